@@ -8,6 +8,7 @@ mod interruption;
 mod pool;
 mod work;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -43,10 +44,10 @@ const REST: Duration = Duration::from_secs(5);
 /// One sentence: what did not work. Everything is cleaned up then, too.
 pub fn run(args: &DemoArgs) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
-        return Err(
-            "the demo mounts a file system and stores trusted attributes: run it as root"
-                .to_owned(),
-        );
+        return Err(format!(
+            "the demo needs root to mount a file system and set trusted.* xattrs; run:\n\n    {}",
+            sudo_command_line()
+        ));
     }
     let args = args.clone();
     // A thread that waits for a mount takes no signals: this one must never do so.
@@ -55,6 +56,28 @@ pub fn run(args: &DemoArgs) -> Result<(), String> {
     story
         .join()
         .unwrap_or_else(|_| Err("the demo failed".to_owned()))
+}
+
+/// This process's command line under `sudo`, quoted for a shell. It names the executable, because
+/// root's `PATH` has neither that nor cargo.
+fn sudo_command_line() -> String {
+    let mut words: Vec<OsString> = std::env::args_os().collect();
+    if let (Ok(executable), Some(first)) = (std::env::current_exe(), words.first_mut()) {
+        *first = executable.into();
+    }
+    let quoted = words
+        .iter()
+        .map(|word| shell_quote(&word.to_string_lossy()));
+    format!("sudo {}", quoted.collect::<Vec<_>>().join(" "))
+}
+
+fn shell_quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-=:,+@".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
 }
 
 fn run_through(args: &DemoArgs) -> Result<(), String> {

@@ -270,6 +270,11 @@ impl Stands {
         }
     }
 
+    /// Records that a peer has joined this generation, without waiting for the next poll.
+    pub(super) fn joined(&self, peer: u64) {
+        lock(&self.apart).remove(&peer);
+    }
+
     fn set(&self, next: Standing) {
         *lock(&self.now) = next;
     }

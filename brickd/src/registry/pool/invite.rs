@@ -428,6 +428,9 @@ impl Inner {
             }
             tokio::time::sleep(Duration::from_millis(LOOK_MS)).await;
         }
+        if let Some(node) = self.node() {
+            node.standing.joined(peer.id);
+        }
         tracing::info!("{} joined the pool", peer.host);
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! each other, so tests run beside each other. Dropping a cluster removes all of it, also after a
 //! panic; what a killed test run left is removed by the next one.
 //!
-//! Needs root, `ip`, `iptables`, `nsenter`, `unshare` and `findmnt`.
+//! Needs root, util-linux, iproute2 and e2fsprogs.
 
 mod bad_disk;
 mod check;
@@ -30,7 +30,7 @@ use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 pub use check::{Allowed, assert_bricks_equal, brick_differences};
 pub use disk::DiskTrouble;
 pub use docker::{Container, Docker, RunOptions};
-pub use host::{CLI_WITHIN, Host, PORT};
+pub use host::{CLI_WITHIN, FAKETIME, Host, PORT};
 pub use mount::Mount;
 pub use net::{Cable, Place};
 pub use pool::VOLUME;

@@ -15,6 +15,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::cluster::wait_until;
+use crate::runner::Variant;
 use crate::simulator::Random;
 
 pub use loose::files_left;
@@ -78,13 +79,15 @@ impl Works {
         std::fs::create_dir(folder).expect("the works' folder");
         let stop = Arc::new(AtomicBool::new(false));
         let slow = Arc::new(AtomicBool::new(false));
-        let works: Vec<Box<dyn Work>> = vec![
+        let mut works: Vec<Box<dyn Work>> = vec![
             Box::new(log::Log::default()),
             Box::new(names::Names::new(random.id())),
             Box::new(blocks::Blocks::new(random.id())),
             Box::new(loose::Loose::default()),
-            Box::new(database::Database::default()),
         ];
+        if Variant::Sqlite.is_active() {
+            works.push(Box::new(database::Database::default()));
+        }
         let start = |mut work: Box<dyn Work>| {
             let (steps, stop) = (Arc::new(AtomicU64::new(0)), Arc::clone(&stop));
             let slow = Arc::clone(&slow);

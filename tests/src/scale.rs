@@ -3,10 +3,19 @@
 use std::time::Duration;
 
 const CI_SEED: u64 = 1;
+const PACE: Duration = Duration::from_millis(20);
 
 /// The full sizes when `MORTAR_TEST_SCALE=full`, else those of CI.
 pub fn pick<T>(ci: T, full: T) -> T {
     if is_full() { full } else { ci }
+}
+
+/// Pauses a background workload between two steps, except at full scale. Unpaced, it would slow
+/// down what the test waits for, and leave more to verify the slower the machine is.
+pub fn pace() {
+    if !is_full() {
+        std::thread::sleep(PACE);
+    }
 }
 
 /// Whether `MORTAR_TEST_SCALE=full`.

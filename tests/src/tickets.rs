@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::cluster::wait_until;
 
 /// Between two tickets of one client.
-const PACE: Duration = Duration::from_millis(20);
+const PACE: Duration = Duration::from_millis(50);
 const GOES_ON_WITHIN: Duration = Duration::from_secs(60);
 
 /// The tickets of one round, in a folder of its own.

@@ -11,6 +11,16 @@ pub fn repository() -> PathBuf {
         .to_owned()
 }
 
+/// Cargo's own directory.
+///
+/// # Panics
+/// When neither `CARGO_HOME` nor `HOME` is set.
+pub fn cargo_home() -> PathBuf {
+    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
+    let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
+    home.expect("CARGO_HOME or HOME")
+}
+
 /// Copies `files` real source files below `into`, in their folders. When the machine has fewer,
 /// it takes them again in another folder.
 ///
@@ -18,9 +28,7 @@ pub fn repository() -> PathBuf {
 /// When cargo has no sources.
 #[track_caller]
 pub fn copy_sources(into: &Path, files: usize) {
-    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
-    let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
-    let sources = home.expect("cargo's folder").join("registry/src");
+    let sources = cargo_home().join("registry/src");
     let mut left = files;
     for round in 0.. {
         let before = left;

@@ -510,6 +510,7 @@ pub(super) fn millis(time: Time) -> u64 {
 mod tests {
     use super::*;
 
+    #[test_macros::needs_root]
     #[test]
     fn a_kernel_handle_leads_back_to_its_directory() {
         let dir = tempfile::tempdir().unwrap();

@@ -302,6 +302,7 @@ mod tests {
     use super::*;
     use std::os::fd::AsFd;
 
+    #[test_macros::needs_root]
     #[test]
     fn attributes_of_a_symlink_are_its_own() {
         let dir = tempfile::tempdir().unwrap();

@@ -139,6 +139,7 @@ fn nothing_unfinished(side: &Side, seed: u64) {
     assert_eq!(left, None, "seed {seed}");
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_only_the_other_side_changed_is_all_brought() {
     for seed in (0..seeds()).chain([MADE_WHERE_ONE_WAS_MOVED_AWAY]) {
@@ -155,6 +156,7 @@ fn what_only_the_other_side_changed_is_all_brought() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_only_the_base_changed_stays() {
     for seed in 0..seeds() / 2 {
@@ -169,6 +171,7 @@ fn what_only_the_base_changed_stays() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn changes_in_different_places_are_joined_without_a_conflict() {
     for seed in (0..seeds()).chain([MOVED_IN_A_CIRCLE]) {
@@ -209,6 +212,7 @@ fn changes_in_different_places_are_joined_without_a_conflict() {
 }
 
 /// Who has a log open goes on with the same file, and what it adds during the merge is no conflict.
+#[test_macros::needs_root]
 #[test]
 fn what_one_side_appended_is_appended() {
     let (base, other) = (Side::new(), Side::new());
@@ -230,6 +234,7 @@ fn what_one_side_appended_is_appended() {
 }
 
 /// Who has a file open that it overwrote goes on with the same file.
+#[test_macros::needs_root]
 #[test]
 fn what_is_open_is_overwritten() {
     for is_open in [false, true] {
@@ -267,6 +272,7 @@ enum InTheWay {
 }
 
 /// As logs and backups are rotated: a directory takes the place of an old one, and a new one its.
+#[test_macros::needs_root]
 #[test]
 fn what_is_put_into_a_new_directory_does_not_move_away_with_the_one_that_was_there() {
     use InTheWay::{EmptyDirectory, File, FilledDirectory};
@@ -314,6 +320,7 @@ fn what_is_put_into_a_new_directory_does_not_move_away_with_the_one_that_was_the
 
 /// A directory is removed and made anew, as programs do with their folders for passing files. What the new one
 /// holds stays, and so does the new one if it holds nothing.
+#[test_macros::needs_root]
 #[test]
 fn a_directory_that_was_made_anew_stays() {
     for (kept, made) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -343,6 +350,7 @@ fn a_directory_that_was_made_anew_stays() {
 }
 
 /// What is in the way was changed by the base too, and stays: so does the directory.
+#[test_macros::needs_root]
 #[test]
 fn a_new_directory_is_joined_with_one_that_cannot_make_way() {
     let (base, other) = (Side::new(), Side::new());
@@ -370,6 +378,7 @@ fn a_new_directory_is_joined_with_one_that_cannot_make_way() {
 
 /// The other side put a directory in the place of a file that the base changed, and moved one of the
 /// base's there.
+#[test_macros::needs_root]
 #[test]
 fn no_directory_of_the_base_is_moved_into_a_version() {
     // Both orders in which a directory lists them.
@@ -403,6 +412,7 @@ fn no_directory_of_the_base_is_moved_into_a_version() {
 }
 
 /// The heart of it: each content that either side wrote alone and still had is there afterwards.
+#[test_macros::needs_root]
 #[test]
 fn whatever_both_changed_nothing_is_lost() {
     let mut conflicts = 0;
@@ -447,6 +457,7 @@ fn whatever_both_changed_nothing_is_lost() {
     );
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_policy_leaves_no_conflict_and_a_command_none_that_is_undecided() {
     let mut decided = 0;
@@ -490,6 +501,7 @@ fn a_policy_leaves_no_conflict_and_a_command_none_that_is_undecided() {
 }
 
 /// The path that was noted leads to another file now.
+#[test_macros::needs_root]
 #[test]
 fn a_file_that_has_moved_since_is_decided_where_it_is() {
     let (base, other) = (Side::new(), Side::new());
@@ -514,6 +526,7 @@ fn a_file_that_has_moved_since_is_decided_where_it_is() {
 }
 
 /// One that needs the administrator's hand keeps no other from being decided.
+#[test_macros::needs_root]
 #[test]
 fn a_command_for_all_decides_all_that_it_can() {
     let (base, other) = (Side::new(), Side::new());

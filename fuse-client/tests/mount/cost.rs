@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::{Mount, until};
 
 /// Promise 8: what an operation costs in requests.
+#[test_macros::needs_root]
 #[test]
 fn requests_per_operation() {
     let mount = Mount::new();
@@ -74,6 +75,7 @@ fn requests_per_operation() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn closed_files_are_released_in_the_background() {
     let mount = Mount::new();

@@ -28,6 +28,7 @@ fn numbered(len: usize) -> Vec<u8> {
         .collect()
 }
 
+#[test_macros::needs_root]
 #[test]
 fn an_asynchronous_append_lies_in_one_piece() {
     for options in ["", "fuse-loop=fuser"] {
@@ -48,6 +49,7 @@ fn an_asynchronous_append_lies_in_one_piece() {
 }
 
 /// Another process reads the file through the page cache all the while.
+#[test_macros::needs_root]
 #[test]
 fn asynchronous_direct_writes_are_seen_when_they_are_done() {
     const BLOCK: usize = 64 << 10;
@@ -88,6 +90,7 @@ fn asynchronous_direct_writes_are_seen_when_they_are_done() {
 
 /// The kernel of the mount whose write fails takes it back: it truncates the file to where it ended
 /// when it last looked.
+#[test_macros::needs_root]
 #[test]
 fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
     for options in ["", "fuse-loop=fuser", "direct-io-mode=enable"] {
@@ -134,6 +137,7 @@ fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
 }
 
 /// Memory that cannot be read fails a write before the kernel sends anything of it.
+#[test_macros::needs_root]
 #[test]
 fn a_write_from_nowhere_cuts_off_nothing_of_another_mount() {
     for options in ["", "fuse-loop=fuser"] {

@@ -12,6 +12,7 @@ use mortar_proto::data::ReplyStatus;
 use crate::Mount;
 use crate::locks::fcntl_lock;
 
+#[test_macros::needs_root]
 #[test]
 fn a_restart_is_a_pause_and_not_an_error() {
     let mount = Mount::new();
@@ -34,6 +35,7 @@ fn a_restart_is_a_pause_and_not_an_error() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_killed_primary_is_followed_by_the_other_brick_at_once() {
     let mount = Mount::new();
@@ -55,6 +57,7 @@ fn a_killed_primary_is_followed_by_the_other_brick_at_once() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_frozen_primary_is_left_when_another_answers() {
     let mount = Mount::new();
@@ -77,6 +80,7 @@ fn a_frozen_primary_is_left_when_another_answers() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_request_whose_answer_was_lost_is_not_done_twice() {
     let mount = Mount::new();
@@ -99,6 +103,7 @@ fn a_request_whose_answer_was_lost_is_not_done_twice() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_client_that_was_put_out_goes_on_with_a_new_session() {
     let mount = Mount::new();
@@ -124,6 +129,7 @@ fn a_client_that_was_put_out_goes_on_with_a_new_session() {
 
 /// A change whose answer is lost together with the session is not made a second time where that
 /// could be seen: not an append, and not a write when others may have written since.
+#[test_macros::needs_root]
 #[test]
 fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
     use ReplyStatus::{ReplyFenced, ReplyUnknownSession};
@@ -164,6 +170,7 @@ fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
 
 /// Every brick was started anew while the mount was idle. What is asked for meanwhile was begun by
 /// nobody, and waits.
+#[test_macros::needs_root]
 #[test]
 fn what_comes_while_all_bricks_start_is_done_when_they_serve() {
     let mount = Mount::new();
@@ -187,6 +194,7 @@ fn what_comes_while_all_bricks_start_is_done_when_they_serve() {
 
 /// Every host lost its power: what was written and not synced is gone, and no fsync may call it
 /// durable. Who opens the file afterwards knows what it finds.
+#[test_macros::needs_root]
 #[test]
 fn an_fsync_after_every_page_cache_was_lost_says_so_once() {
     let mount = Mount::new();
@@ -217,6 +225,7 @@ fn an_fsync_after_every_page_cache_was_lost_says_so_once() {
     assert_eq!(mount.log().matches("another page cache").count(), 2);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_program_that_waits_for_a_lost_volume_can_be_killed() {
     let mount = Mount::new();

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use crate::Mount;
 
+#[test_macros::needs_root]
 #[test]
 fn files_are_made_written_read_moved_and_removed() {
     let mount = Mount::new();
@@ -53,6 +54,7 @@ fn files_are_made_written_read_moved_and_removed() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn attributes_times_space_and_xattrs() {
     let mount = Mount::new();
@@ -137,6 +139,7 @@ fn attributes_times_space_and_xattrs() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_folder_of_1000_entries_is_listed_whole() {
     let mount = Mount::new();
@@ -169,6 +172,7 @@ fn a_folder_of_1000_entries_is_listed_whole() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn seekdir_goes_anywhere() {
     let mount = Mount::new();
@@ -202,6 +206,7 @@ fn seekdir_goes_anywhere() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn o_excl_and_o_trunc() {
     let mount = Mount::new();

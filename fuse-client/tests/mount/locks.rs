@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::{Mount, until};
 
+#[test_macros::needs_root]
 #[test]
 fn appends_from_two_mounts_lose_nothing() {
     let mut mount = Mount::new();
@@ -51,6 +52,7 @@ pub fn fcntl_lock(file: &File, kind: i32, wait: bool) -> std::io::Result<()> {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn two_mounts_that_lock_see_each_others_bytes() {
     const ROUNDS: usize = 100;
@@ -96,6 +98,7 @@ fn two_mounts_that_lock_see_each_others_bytes() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn locks_end_with_the_file_that_held_them_and_waiters_can_be_ended() {
     let mut mount = Mount::new();
@@ -140,6 +143,7 @@ fn locks_end_with_the_file_that_held_them_and_waiters_can_be_ended() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_another_mount_wrote_is_seen_after_open() {
     let mount = Mount::new();
@@ -158,6 +162,7 @@ fn what_another_mount_wrote_is_seen_after_open() {
 
 /// Another mount has put another directory in the place of one that this mount's kernel knows: it is
 /// the other that is moved, and what is found below its new name is the other's.
+#[test_macros::needs_root]
 #[test]
 fn what_is_renamed_is_what_the_name_holds_and_found_so_at_once() {
     let mut mount = Mount::new();
@@ -178,6 +183,7 @@ fn what_is_renamed_is_what_the_name_holds_and_found_so_at_once() {
 }
 
 /// The same of the other side of an exchange, which the kernel does not look up for it either.
+#[test_macros::needs_root]
 #[test]
 fn what_is_exchanged_is_what_both_names_hold() {
     let mut mount = Mount::new();

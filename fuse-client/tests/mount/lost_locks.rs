@@ -81,6 +81,7 @@ impl Drop for Mapped {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
     let mount = Mount::new();
@@ -136,6 +137,7 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
 }
 
 /// What is under way when the session is put out is sent again in the next one: not without its lock.
+#[test_macros::needs_root]
 #[test]
 fn a_change_under_way_is_not_made_when_its_lock_is_lost() {
     type Change = fn(&File) -> io::Result<()>;

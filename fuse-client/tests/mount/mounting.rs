@@ -9,6 +9,7 @@ use mortar_proto::registry::VolumeStatus;
 
 use crate::{Mount, PROGRAM, is_mounted, until};
 
+#[test_macros::needs_root]
 #[test]
 fn unmounting_ends_the_session_and_the_process() {
     let mount = Mount::new();
@@ -42,6 +43,7 @@ fn unmounting_ends_the_session_and_the_process() {
     assert!(!is_mounted(&mount.root()));
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_folder_of_the_volume_can_be_the_root() {
     let mut mount = Mount::new();
@@ -71,6 +73,7 @@ fn a_folder_of_the_volume_can_be_the_root() {
     assert_eq!(inside.unwrap().ino(), outside.unwrap().ino());
 }
 
+#[test_macros::needs_root]
 #[test]
 fn permissions_are_checked_for_every_user() {
     let mount = Mount::new();
@@ -106,6 +109,7 @@ fn permissions_are_checked_for_every_user() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_cannot_be_mounted_is_one_sentence() {
     let mount = Mount::new();
@@ -136,6 +140,7 @@ fn what_cannot_be_mounted_is_one_sentence() {
     mount.fake.publish(VolumeStatus::VolumeStarted);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn the_library_serves_as_our_own_loop_does() {
     let mount = Mount::with("fuse-loop=fuser");
@@ -166,6 +171,7 @@ fn the_library_serves_as_our_own_loop_does() {
     mount.assert_quiet();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_backup_host_is_asked_when_the_first_does_not_answer() {
     let mount = Mount::new();

@@ -301,6 +301,7 @@ mod tests {
         .unwrap();
     }
 
+    #[test_macros::needs_root]
     #[test]
     fn equal_bricks_are_equal_and_each_difference_is_seen() {
         let (a, b) = (brick(7), brick(7));

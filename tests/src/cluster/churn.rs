@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{Cluster, VOLUME};
+use crate::runner::Variant;
 
 /// Of each disk: sparse, and more than any test writes.
 const DISK_MIB: u32 = 8 << 10;
@@ -31,7 +32,7 @@ pub struct Churn {
 
 /// Whether this run of tests has all files move.
 pub fn is_wanted() -> bool {
-    std::env::var_os("MORTAR_TEST_REBALANCE").is_some()
+    Variant::Rebalance.is_active()
 }
 
 impl Cluster {

@@ -19,14 +19,16 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::mount::Mount;
-use super::net::{Cable, Place, Switch, add_namespace, enter_network, in_network, processes_in};
+use super::net::{
+    Cable, Direction, Place, Switch, add_namespace, enter_network, in_network, processes_in,
+};
 use super::power::PowerDisk;
 use super::process::{Process, Ran, program, run, signal_process, wait_until};
 
 /// The port of every brickd.
 pub const PORT: u16 = 24017;
 /// Gives a process another time of day.
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// Where the kernel names its boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Stands before the program in the command line of one that enters a host.
@@ -233,8 +235,6 @@ impl Host {
     /// empty text is the right time. Only the time of day: the kernel's steady clocks are as they are.
     #[track_caller]
     pub fn set_clock(&self, off: &str) {
-        let there = Path::new(FAKETIME).exists();
-        assert!(there, "{FAKETIME} is missing (Debian's libfaketime)");
         *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = off.to_owned();
     }
 
@@ -358,49 +358,38 @@ impl Host {
     /// Drops everything that comes in over the network; what goes out still arrives.
     #[track_caller]
     pub fn drop_incoming(&self) {
-        self.iptables("-A INPUT -i eth0 -j DROP");
+        self.cable.drop(Direction::Incoming, None);
     }
 
     /// Drops everything that goes out over the network; what comes in still arrives.
     #[track_caller]
     pub fn drop_outgoing(&self) {
-        self.iptables("-A OUTPUT -o eth0 -j DROP");
+        self.cable.drop(Direction::Outgoing, None);
     }
 
     /// Drops everything between this host and another, both ways; others are heard as before.
     #[track_caller]
     pub fn drop_between(&self, other: &Host) {
-        self.iptables(&format!("-A INPUT -s {} -j DROP", other.address));
-        self.iptables(&format!("-A OUTPUT -d {} -j DROP", other.address));
+        self.cable.drop(Direction::Incoming, Some(other.address));
+        self.cable.drop(Direction::Outgoing, Some(other.address));
     }
 
     /// Drops what comes in from that host, and from it alone; what goes to it still arrives.
     #[track_caller]
     pub fn drop_from(&self, other: &Host) {
-        self.iptables(&format!("-A INPUT -s {} -j DROP", other.address));
+        self.cable.drop(Direction::Incoming, Some(other.address));
     }
 
     /// Packets that were dropped here since the last [`Host::drop_nothing`].
     #[track_caller]
     pub fn dropped_packets(&self) -> u64 {
-        let listed = ["INPUT", "OUTPUT"].map(|chain| self.iptables(&format!("-nvxL {chain}")));
-        let dropped = |line: &str| {
-            let mut words = line.split_whitespace();
-            let packets = words.next()?.parse::<u64>().ok()?;
-            (words.nth(1)? == "DROP").then_some(packets)
-        };
-        listed
-            .iter()
-            .flat_map(|text| text.lines())
-            .filter_map(dropped)
-            .sum()
+        self.cable.dropped_packets()
     }
 
     /// Ends whatever drops something here.
     #[track_caller]
     pub fn drop_nothing(&self) {
-        self.iptables("-F INPUT");
-        self.iptables("-F OUTPUT");
+        self.cable.drop_nothing();
     }
 
     /// Bytes this host has (received, sent) over its cable since it was made.
@@ -472,15 +461,6 @@ impl Host {
         let mut logs: Vec<_> = folder.map(|entry| entry.expect("a log").path()).collect();
         logs.sort();
         logs
-    }
-
-    #[track_caller]
-    fn iptables(&self, words: &str) -> String {
-        let mut command = enter_network(&Place::Namespace(self.namespace.clone()));
-        command
-            .args(["iptables", "-w"])
-            .args(words.split_whitespace());
-        run(command, CLI_WITHIN).ok()
     }
 
     fn lock_brickd(&self) -> MutexGuard<'_, Option<Process>> {

@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use super::host::Host;
 use super::net::processes_in;
 use super::process::{Ran, program, run, signal_process, wait_until};
+use crate::runner::Variant;
 
 const CLIENT: &str = "mount-mortar";
 /// `mount.mortar` says within this time whether it works.
@@ -37,6 +38,9 @@ impl Mount {
     ) -> Result<Mount, Ran> {
         fs::create_dir_all(path).expect("a mount point");
         let mut all = format!("log-level=info,log-file={}", log.display());
+        if Variant::Fuser.is_active() {
+            all.push_str(",fuse-loop=fuser");
+        }
         if !options.is_empty() {
             all = format!("{all},{options}");
         }
@@ -106,8 +110,7 @@ impl Mount {
     /// When `umount` refuses or the client stays.
     #[track_caller]
     pub fn unmount(mut self) {
-        // A process that another test has just started holds this one's open files until it executes
-        // its program.
+        // The kernel releases closed files asynchronously.
         wait_until(UNMOUNT_WITHIN, "nobody uses the mount any more", || {
             let mut command = Command::new("umount");
             command.arg(&self.path);

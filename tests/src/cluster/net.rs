@@ -42,8 +42,35 @@ pub(super) struct Switch {
 pub struct Cable {
     /// The address at the far end.
     pub address: Ipv4Addr,
-    switch: String,
+    switch: Place,
     port: String,
+}
+
+/// A direction of a host's traffic.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Direction {
+    Incoming,
+    Outgoing,
+}
+
+impl Direction {
+    const BOTH: [Direction; 2] = [Direction::Incoming, Direction::Outgoing];
+
+    /// The tc hook of the switch's port that this traffic passes.
+    fn hook(self) -> &'static str {
+        match self {
+            Direction::Incoming => "egress",
+            Direction::Outgoing => "ingress",
+        }
+    }
+
+    /// The field of the IP header that names the other host.
+    fn peer_field(self) -> &'static str {
+        match self {
+            Direction::Incoming => "src",
+            Direction::Outgoing => "dst",
+        }
+    }
 }
 
 impl Switch {
@@ -51,8 +78,8 @@ impl Switch {
     pub(super) fn new(id: &str) -> Self {
         let namespace = format!("{id}-switch");
         add_namespace(&namespace);
-        ip(&format!("-n {namespace} link add bridge type bridge"));
-        ip(&format!("-n {namespace} link set bridge up"));
+        let commands = "link add bridge type bridge\nlink set bridge up\nlink set lo up";
+        batch("ip", &Place::Namespace(namespace.clone()), commands);
         let subnet = [10, rand::random(), rand::random()];
         Switch {
             namespace,
@@ -67,18 +94,20 @@ impl Switch {
         let host_part = 10 + u8::try_from(number).expect("a cluster is small");
         let [a, b, c] = self.subnet;
         let address = Ipv4Addr::new(a, b, c, host_part);
-        let (port, switch) = (format!("port{number}"), self.namespace.clone());
+        let port = format!("port{number}");
+        let switch = Place::Namespace(self.namespace.clone());
         let peer = match place {
             Place::Namespace(name) => name.clone(),
             Place::Process(pid) => pid.to_string(),
         };
-        ip(&format!(
-            "-n {switch} link add {port} type veth peer name eth0 netns {peer}"
-        ));
-        ip(&format!("-n {switch} link set {port} master bridge up"));
-        ip_at(place, &format!("addr add {address}/24 dev eth0"));
-        ip_at(place, "link set lo up");
-        ip_at(place, "link set eth0 up");
+        let at_switch = format!(
+            "link add {port} type veth peer name eth0 netns {peer}\n\
+             link set {port} master bridge up"
+        );
+        batch("ip", &switch, &at_switch);
+        batch("tc", &switch, &format!("qdisc add dev {port} clsact"));
+        let at_host = format!("addr add {address}/24 dev eth0\nlink set lo up\nlink set eth0 up");
+        batch("ip", place, &at_host);
         Cable {
             address,
             switch,
@@ -90,12 +119,55 @@ impl Switch {
 impl Cable {
     /// Pulls it out: whatever is sent is lost, and nobody is told.
     pub fn cut(&self) {
-        ip(&format!("-n {} link set {} down", self.switch, self.port));
+        batch("ip", &self.switch, &format!("link set {} down", self.port));
     }
 
     /// Puts it back.
     pub fn restore(&self) {
-        ip(&format!("-n {} link set {} up", self.switch, self.port));
+        batch("ip", &self.switch, &format!("link set {} up", self.port));
+    }
+
+    /// Silently drops the IP packets of one direction: those of `peer`, or all.
+    ///
+    /// The filter is on the switch, so the sender's kernel sees no error. It redirects to the
+    /// switch's loopback device, which discards foreign packets: some kernels lack tc's drop action.
+    #[track_caller]
+    pub(super) fn drop(&self, direction: Direction, peer: Option<Ipv4Addr>) {
+        let field = direction.peer_field();
+        let peers = peer.map_or("0.0.0.0/0".to_owned(), |peer| format!("{peer}/32"));
+        let rule = format!(
+            "protocol ip u32 match ip {field} {peers} action mirred egress redirect dev lo"
+        );
+        self.filter("add", &[direction], &rule);
+    }
+
+    /// The number of packets that the current filters have dropped.
+    #[track_caller]
+    pub(super) fn dropped_packets(&self) -> u64 {
+        // "Sent 30 bytes 1 pkt (dropped 0, ..."
+        let packets = |line: &str| {
+            let mut words = line.trim().strip_prefix("Sent ")?.split_whitespace();
+            words.nth(2)?.parse::<u64>().ok()
+        };
+        let listing = self.filter("show", &Direction::BOTH, "");
+        listing.lines().filter_map(packets).sum()
+    }
+
+    /// Removes all filters.
+    #[track_caller]
+    pub(super) fn drop_nothing(&self) {
+        self.filter("del", &Direction::BOTH, "");
+    }
+
+    #[track_caller]
+    fn filter(&self, verb: &str, directions: &[Direction], rule: &str) -> String {
+        let command =
+            |way: &Direction| format!("filter {verb} dev {} {} {rule}\n", self.port, way.hook());
+        batch(
+            "tc",
+            &self.switch,
+            &directions.iter().map(command).collect::<String>(),
+        )
     }
 }
 
@@ -111,11 +183,19 @@ pub(super) fn ip(words: &str) {
     run(command, COMMAND_WITHIN).ok();
 }
 
+/// Runs commands of `ip` or `tc`, one per line, in a place's network. Their own `-netns` option
+/// remounts /sys, which can take a second on a busy machine.
 #[track_caller]
-fn ip_at(place: &Place, words: &str) {
+fn batch(program: &str, place: &Place, commands: &str) -> String {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    fs::write(&file, commands).expect("a batch file");
     let mut command = enter_network(place);
-    command.arg("ip").args(words.split_whitespace());
-    run(command, COMMAND_WITHIN).ok();
+    command
+        .args([program, "-statistics", "-batch"])
+        .arg(file.path());
+    let ran = run(command, COMMAND_WITHIN);
+    assert!(ran.status.success(), "{commands}: {ran}");
+    ran.stdout
 }
 
 /// `nsenter` into a place's network alone, to be followed by a program.

@@ -13,6 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// Between two looks at a condition.
 const POLL: Duration = Duration::from_millis(10);
+/// Limits the pause after an expensive check of a condition.
+const POLL_MAX: Duration = Duration::from_millis(200);
 /// How long a process that was told to end by SIGKILL may take; one that hangs in the kernel is
 /// left to the cluster's own clean-up.
 const REAP_WITHIN: Duration = Duration::from_secs(5);
@@ -24,12 +26,17 @@ const REAP_WITHIN: Duration = Duration::from_secs(5);
 #[track_caller]
 pub fn wait_until(deadline: Duration, what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
-    while !condition() {
+    loop {
+        let checked = Instant::now();
+        if condition() {
+            return;
+        }
         assert!(
             start.elapsed() < deadline,
             "not within {deadline:?}: {what}"
         );
-        std::thread::sleep(POLL);
+        // A condition that runs a program must not take the CPU from what it waits for.
+        std::thread::sleep((2 * checked.elapsed()).clamp(POLL, POLL_MAX));
     }
 }
 

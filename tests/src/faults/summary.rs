@@ -147,11 +147,6 @@ impl Summary {
         lines
     }
 
-    /// How many rounds were on a volume of three copies.
-    pub fn rounds_of_three_copies(&self) -> u64 {
-        self.rounds_of_three_copies
-    }
-
     /// How many faults were made.
     pub fn faults(&self) -> u64 {
         self.faults.values().sum()

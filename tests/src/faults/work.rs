@@ -16,15 +16,27 @@ use rustix::thread::UnshareFlags;
 
 use super::history::{Answer, ClientId, History, Token};
 use super::seats::{Client, Root, Seat};
+use crate::runner::Variant;
 use crate::simulator::Random;
-
-/// Programs of each client.
-const PROGRAMS: usize = 5;
 
 /// One kind of work.
 trait Program: Send {
     /// Does a little. The mount may be gone at any time.
     fn step(&mut self, seat: &mut Seat, root: &Root);
+}
+
+/// The programs of one client.
+fn programs() -> Vec<Box<dyn Program>> {
+    let mut programs: Vec<Box<dyn Program>> = vec![
+        Box::new(names::Names::default()),
+        Box::new(cells::Cells::default()),
+        Box::new(journal::Journal::default()),
+        Box::new(sections::Sections::default()),
+    ];
+    if Variant::Sqlite.is_active() {
+        programs.push(Box::new(rows::Rows::default()));
+    }
+    programs
 }
 
 /// Programs at work.
@@ -54,19 +66,12 @@ impl Works {
         };
         // A program that is started closes what it inherits, and closing a file waits for the mount
         // that a fault has stopped: the nemesis, which starts brickds, must not have such files.
-        let apart = Arc::new(Barrier::new(clients.len() * PROGRAMS + 1));
+        let apart = Arc::new(Barrier::new(clients.len() * programs().len() + 1));
         let first = clients[0].root().expect("a mount");
         prepare(&seat(&clients[0], random), &first.path.join(folder));
         let mut threads = Vec::new();
         for client in clients {
-            let programs: [Box<dyn Program>; PROGRAMS] = [
-                Box::new(names::Names::default()),
-                Box::new(cells::Cells::default()),
-                Box::new(journal::Journal::default()),
-                Box::new(sections::Sections::default()),
-                Box::new(rows::Rows::default()),
-            ];
-            for mut program in programs {
+            for mut program in programs() {
                 let mut seat = seat(client, random);
                 let apart = Arc::clone(&apart);
                 threads.push(std::thread::spawn(move || {
@@ -118,7 +123,9 @@ fn prepare(seat: &Seat, folder: &Path) {
     cells::prepare(seat, folder);
     journal::prepare(folder);
     sections::prepare(folder);
-    rows::prepare(folder);
+    if Variant::Sqlite.is_active() {
+        rows::prepare(folder);
+    }
 }
 
 /// Reads everything, over every mount: the end of a history.
@@ -135,7 +142,9 @@ pub(super) fn read_all(clients: &[Arc<Client>], history: &Arc<History>, folder: 
         names::read_all(&seat, &root);
         cells::read_all(&seat, &root);
         journal::read_all(&seat, &root);
-        rows::read_all(&seat, &root);
+        if Variant::Sqlite.is_active() {
+            rows::read_all(&seat, &root);
+        }
     }
 }
 

@@ -43,6 +43,7 @@ fn named_acl() -> Vec<u8> {
     ])
 }
 
+#[test_macros::needs_root]
 #[test]
 fn attributes_are_set_and_times_are_the_changes() {
     let mut fix = Fixture::new();
@@ -97,6 +98,7 @@ fn attributes_are_set_and_times_are_the_changes() {
     assert_eq!(object.mtime, mtime);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn times_beyond_the_disk_are_cut_alike_everywhere() {
     let mut fix = Fixture::new();
@@ -120,6 +122,7 @@ fn times_beyond_the_disk_are_cut_alike_everywhere() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn xattrs_and_what_is_said_of_them() {
     let mut fix = Fixture::new();
@@ -165,6 +168,7 @@ fn xattrs_and_what_is_said_of_them() {
     assert_eq!(fix.object(dir).size, fix.object(dir).size);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn an_acl_is_part_of_the_mode() {
     let fix = Fixture::new();
@@ -192,6 +196,7 @@ fn an_acl_is_part_of_the_mode() {
     assert_eq!(object.presence, Presence::AclDefault as u32);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn capabilities_go_with_content_and_owner() {
     let fix = Fixture::new();

@@ -5,6 +5,7 @@ use mortar_proto::data::{CopyRangeStep, FallocateStep, FsyncStep};
 use super::super::HealSource;
 use super::*;
 
+#[test_macros::needs_root]
 #[test]
 fn writes_are_read_back_and_counted() {
     let fix = Fixture::new();
@@ -35,6 +36,7 @@ fn writes_are_read_back_and_counted() {
     assert_eq!(read.unwrap_err().fs_error(), FsError::IsDirectory);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn holes_extents_and_sums() {
     let fix = Fixture::new();
@@ -106,6 +108,7 @@ fn holes_extents_and_sums() {
     );
 }
 
+#[test_macros::needs_root]
 #[test]
 fn ranges_are_copied_between_and_within_files() {
     let fix = Fixture::new();
@@ -130,6 +133,7 @@ fn ranges_are_copied_between_and_within_files() {
     );
 }
 
+#[test_macros::needs_root]
 #[test]
 fn every_kind_of_object_can_be_synced() {
     let fix = Fixture::new();
@@ -163,6 +167,7 @@ fn every_kind_of_object_can_be_synced() {
     fix.brick().sync_all().unwrap();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_memory_is_ahead_of_gets_to_the_disk_by_itself() {
     let fix = Fixture::new();
@@ -180,6 +185,7 @@ fn what_memory_is_ahead_of_gets_to_the_disk_by_itself() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn after_a_failure_of_the_disk_nothing_is_applied() {
     let fix = Fixture::new();
@@ -200,6 +206,7 @@ fn after_a_failure_of_the_disk_nothing_is_applied() {
     assert_eq!(fix.object(file).size, 0);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_brick_that_is_not_at_its_place_any_more_is_given_up() {
     let fix = Fixture::new();
@@ -224,6 +231,7 @@ fn a_brick_that_is_not_at_its_place_any_more_is_given_up() {
     assert!(fix.brick().check().is_err());
 }
 
+#[test_macros::needs_root]
 #[test]
 fn many_threads_in_one_directory_leave_what_one_would() {
     let fix = Fixture::new();

@@ -45,6 +45,7 @@ fn assert_is_to_be_healed(fix: &Fixture, files: &[Gfid]) {
     assert_eq!(orphans, files);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_brick_that_is_emptied_while_it_is_open_is_given_up_and_then_healed() {
     for look in [Look::Now, Look::Again] {
@@ -72,6 +73,7 @@ fn a_brick_that_is_emptied_while_it_is_open_is_given_up_and_then_healed() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_brick_that_was_emptied_while_nobody_used_it_is_to_be_healed() {
     let (mut fix, _, files) = filled();
@@ -81,6 +83,7 @@ fn a_brick_that_was_emptied_while_nobody_used_it_is_to_be_healed() {
     assert_is_to_be_healed(&fix, &files);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_is_removed_in_the_volume_is_not_missed() {
     let (mut fix, dir, files) = filled();
@@ -96,6 +99,7 @@ fn what_is_removed_in_the_volume_is_not_missed() {
 }
 
 /// Their handles are symlinks too. That of a directory that is gone leads nowhere, and goes.
+#[test_macros::needs_root]
 #[test]
 fn symlinks_and_directories_are_told_apart() {
     let (mut fix, dir, mut files) = filled();

@@ -82,6 +82,7 @@ fn tree(fix: &Fixture) -> BTreeMap<String, (Object, u64, Vec<u8>)> {
 }
 
 /// A name without a handle: nothing that is done to the object reaches it. It is in the way of what the source has.
+#[test_macros::needs_root]
 #[test]
 fn a_name_whose_handle_was_lost_is_healed() {
     let from = Fixture::new();
@@ -133,6 +134,7 @@ fn a_name_whose_handle_was_lost_is_healed() {
     assert!(to.brick().orphans().unwrap().is_empty());
 }
 
+#[test_macros::needs_root]
 #[test]
 fn an_empty_brick_becomes_a_copy() {
     let from = Fixture::new();
@@ -194,6 +196,7 @@ fn an_empty_brick_becomes_a_copy() {
     assert!(to.brick().next_extent(file, 8192).unwrap().unwrap().2);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_differs_is_displaced_and_taken_from_there() {
     let from = Fixture::new();
@@ -256,6 +259,7 @@ fn what_differs_is_displaced_and_taken_from_there() {
     assert_eq!(to.handles(), from.handles());
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_displaced_directory_is_freed_with_all_it_holds() {
     let from = Fixture::new();
@@ -283,6 +287,7 @@ fn a_displaced_directory_is_freed_with_all_it_holds() {
     assert_eq!(to.object(kept).nlink, 1);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn an_object_of_another_type_is_replaced_only_when_told() {
     let from = Fixture::new();
@@ -300,6 +305,7 @@ fn an_object_of_another_type_is_replaced_only_when_told() {
 
 /// The names that a heal takes away are in its keys, what they hold is not: two names of one file go
 /// at once, by two heals or by a heal and a removal, and the last of them leaves the mark.
+#[test_macros::needs_root]
 #[test]
 fn a_file_whose_names_go_at_once_is_marked_by_the_last() {
     for removes in [false, true] {
@@ -343,6 +349,7 @@ fn a_file_whose_names_go_at_once_is_marked_by_the_last() {
 
 /// A heal takes the name that a file had, and the file gets another one by a change that was made where it had both. It
 /// was taken for removed when this copy became the primary.
+#[test_macros::needs_root]
 #[test]
 fn a_file_that_gets_another_name_while_it_is_healed_is_not_removed() {
     let fix = Fixture::new();
@@ -364,6 +371,7 @@ fn a_file_that_gets_another_name_while_it_is_healed_is_not_removed() {
 
 /// A file is freed while a heal takes its last name: it is gone, or waits with its mark. Without a mark
 /// nobody would ever free it.
+#[test_macros::needs_root]
 #[test]
 fn a_file_that_is_freed_while_it_loses_its_name_keeps_its_mark() {
     let fix = Fixture::new();

@@ -39,6 +39,7 @@ fn list(
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn pages_are_in_order_and_complete() {
     let fix = Fixture::new();
@@ -76,6 +77,7 @@ fn pages_are_in_order_and_complete() {
     assert_eq!(root, ["d"]);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn changes_during_a_listing_show_and_nothing_is_lost_or_doubled() {
     let fix = Fixture::new();
@@ -108,6 +110,7 @@ fn changes_during_a_listing_show_and_nothing_is_lost_or_doubled() {
     assert_eq!(entry.unwrap().r#type, libc::S_IFDIR >> 12);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_reader_never_sees_one_object_under_anothers_gfid() {
     let fix = Fixture::new();

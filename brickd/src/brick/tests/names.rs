@@ -44,6 +44,7 @@ const TYPES: [u32; 7] = [
     libc::S_IFBLK | 0o660,
 ];
 
+#[test_macros::needs_root]
 #[test]
 fn every_type_is_made_complete_and_found_again() {
     let mut fix = Fixture::new();
@@ -110,6 +111,7 @@ fn every_type_is_made_complete_and_found_again() {
     assert_eq!(std::os::unix::fs::MetadataExt::rdev(&device), 0);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_file_without_a_name_is_an_orphan_until_it_gets_one() {
     let mut fix = Fixture::new();
@@ -146,6 +148,7 @@ fn a_file_without_a_name_is_an_orphan_until_it_gets_one() {
     assert!(fix.brick().orphans().unwrap().is_empty());
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_name_that_is_taken_leaves_no_handle() {
     let fix = Fixture::new();
@@ -175,6 +178,7 @@ fn a_name_that_is_taken_leaves_no_handle() {
     assert_eq!(fix.lookup(Gfid::ROOT, ".mortar"), Err(FsError::NotFound));
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_is_not_of_the_volume_is_invisible_and_gets_out_of_the_way() {
     let fix = Fixture::new();
@@ -200,6 +204,7 @@ fn what_is_not_of_the_volume_is_invisible_and_gets_out_of_the_way() {
     assert_eq!(kept, ["foreign", "sub"]);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn the_last_name_frees_unless_somebody_has_it_open() {
     let fix = Fixture::new();
@@ -239,6 +244,7 @@ fn the_last_name_frees_unless_somebody_has_it_open() {
 }
 
 /// A full disk may let the name go and not what follows: the change is then applied once more.
+#[test_macros::needs_root]
 #[test]
 fn a_removal_that_was_cut_in_two_is_finished() {
     let fix = Fixture::new();
@@ -256,6 +262,7 @@ fn a_removal_that_was_cut_in_two_is_finished() {
     assert_eq!(fix.handles(), [moved]);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_big_file_is_freed_in_the_background() {
     let fix = Fixture::new();
@@ -281,6 +288,7 @@ fn a_big_file_is_freed_in_the_background() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn renames_move_replace_and_are_done_once() {
     let fix = Fixture::new();
@@ -331,6 +339,7 @@ fn renames_move_replace_and_are_done_once() {
     assert_eq!(fix.refused(Step::Rename(step)), FsError::Exists);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn exchange_and_whiteout() {
     let mut fix = Fixture::new();
@@ -368,6 +377,7 @@ fn exchange_and_whiteout() {
     );
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_whiteout_cut_in_two_is_finished() {
     let mut fix = Fixture::new();
@@ -390,6 +400,7 @@ fn a_whiteout_cut_in_two_is_finished() {
     assert_eq!(fix.lookup(Gfid::ROOT, "f").unwrap().gfid, Some(white));
 }
 
+#[test_macros::needs_root]
 #[test]
 fn paths_are_found_for_people() {
     let fix = Fixture::new();
@@ -424,6 +435,7 @@ fn paths_are_found_for_people() {
 
 /// A heal reads what is being made. Until a symlink bears its gfid, it looks like the handle of a directory, and one that
 /// leads nowhere is taken away.
+#[test_macros::needs_root]
 #[test]
 fn a_symlink_stays_although_somebody_looks_while_it_is_made() {
     const LINKS: usize = 300;
@@ -457,6 +469,7 @@ fn a_symlink_stays_although_somebody_looks_while_it_is_made() {
 }
 
 /// Primaries look for such folders all the time, and the brick remembers which are missing.
+#[test_macros::needs_root]
 #[test]
 fn a_folder_of_pointers_is_found_as_soon_as_it_is_made() {
     let fix = Fixture::new();
@@ -474,6 +487,7 @@ fn a_folder_of_pointers_is_found_as_soon_as_it_is_made() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_was_removed_is_freed_soon_and_before_the_brick_is_closed() {
     let mut fix = Fixture::new();
@@ -515,6 +529,7 @@ fn what_was_removed_is_freed_soon_and_before_the_brick_is_closed() {
 }
 
 /// Each page of a check goes on in what was listed for the first one.
+#[test_macros::needs_root]
 #[test]
 fn handles_are_told_in_order_page_by_page() {
     let fix = Fixture::new();

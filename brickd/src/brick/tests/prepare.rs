@@ -18,6 +18,7 @@ fn refusal<T: std::fmt::Debug>(done: Result<T, BrickError>) -> String {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn folders_that_cannot_be_bricks_are_refused_in_words() {
     let folder = tempfile::tempdir().unwrap();
@@ -50,6 +51,7 @@ fn folders_that_cannot_be_bricks_are_refused_in_words() {
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn only_the_brick_that_is_meant_is_opened() {
     let folder = tempfile::tempdir().unwrap();
@@ -77,6 +79,7 @@ fn only_the_brick_that_is_meant_is_opened() {
     assert!(refusal(open(&identity())).contains(".mortar/volume"));
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_folder_in_which_nothing_was_changed_is_told() {
     let folder = tempfile::tempdir().unwrap();
@@ -102,6 +105,7 @@ fn a_folder_in_which_nothing_was_changed_is_told() {
     assert_eq!(Brick::unused(&path, Duration::ZERO), None);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn empty_folders_for_other_sets_go_with_the_brick() {
     let folder = tempfile::tempdir().unwrap();
@@ -117,6 +121,7 @@ fn empty_folders_for_other_sets_go_with_the_brick() {
     assert_eq!(left, [".mortar-set-1"]);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn unmake_takes_back_what_make_made() {
     let folder = tempfile::tempdir().unwrap();
@@ -133,6 +138,7 @@ fn unmake_takes_back_what_make_made() {
 }
 
 /// Files that were there before the brick are nobody else's to remove.
+#[test_macros::needs_root]
 #[test]
 fn what_was_in_the_way_of_a_name_outlives_the_brick() {
     let folder = tempfile::tempdir().unwrap();
@@ -156,6 +162,7 @@ fn what_was_in_the_way_of_a_name_outlives_the_brick() {
 }
 
 /// Whoever fills a brick anew emptied its folder, or put a copy of another brick there.
+#[test_macros::needs_root]
 #[test]
 fn a_folder_that_was_a_brick_is_freed_to_be_one_again() {
     let folder = tempfile::tempdir().unwrap();
@@ -189,6 +196,7 @@ fn a_folder_that_was_a_brick_is_freed_to_be_one_again() {
     Brick::check(&path, true).unwrap();
 }
 
+#[test_macros::needs_root]
 #[test]
 fn files_of_a_deleted_volume_stay_but_do_not_come_back_to_life() {
     let mut fix = Fixture::new();
@@ -205,6 +213,7 @@ fn files_of_a_deleted_volume_stay_but_do_not_come_back_to_life() {
     assert_eq!(std::fs::read(fix.root().join("d/f")).unwrap(), b"kept");
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_is_reserved_is_not_shown_as_free() {
     let fix = Fixture::new();

@@ -6,6 +6,7 @@ use mortar_proto::registry::{Copy, Epoch};
 use super::super::{HealSource, StoredState};
 use super::*;
 
+#[test_macros::needs_root]
 #[test]
 fn everything_survives_an_orderly_close() {
     let mut fix = Fixture::new();
@@ -25,6 +26,7 @@ fn everything_survives_an_orderly_close() {
     assert_eq!(fix.brick().stored_state().last_number, last);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn the_stored_state_is_replaced_whole() {
     let mut fix = Fixture::new();
@@ -63,6 +65,7 @@ fn the_stored_state_is_replaced_whole() {
     assert_eq!(fix.brick().record_files().unwrap(), ["partner"]);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn counters_after_a_crash_are_never_those_of_other_content() {
     let mut fix = Fixture::new();
@@ -103,6 +106,7 @@ fn counters_after_a_crash_are_never_those_of_other_content() {
 
 /// A counter is epoch << 40 and more. What was stored had 48 bits of it: from epoch 256 on an object that
 /// was read from the disk again seemed older than before.
+#[test_macros::needs_root]
 #[test]
 fn counters_of_a_late_epoch_are_stored_whole() {
     let mut fix = Fixture::new();
@@ -120,6 +124,7 @@ fn counters(fix: &Fixture, gfid: Gfid) -> (u64, u64) {
     (object.data_counter, object.attr_counter)
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_brick_of_release_0_1_0_is_read_and_becomes_one_of_this() {
     const XATTR: &str = "trusted.mortar";
@@ -169,6 +174,7 @@ fn a_brick_of_release_0_1_0_is_read_and_becomes_one_of_this() {
 
 type BTreeCounters = std::collections::BTreeSet<u64>;
 
+#[test_macros::needs_root]
 #[test]
 fn a_crash_leaves_no_half_made_object() {
     let mut fix = Fixture::new();
@@ -214,6 +220,7 @@ fn a_crash_leaves_no_half_made_object() {
     );
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_brick_restored_elsewhere_finds_its_directories_again() {
     let mut fix = Fixture::new();
@@ -245,6 +252,7 @@ fn a_brick_restored_elsewhere_finds_its_directories_again() {
     assert_eq!(fix.object(file).nlink, 1);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_brick_copied_without_its_hard_links_is_made_whole() {
     let mut fix = Fixture::new();
@@ -274,6 +282,7 @@ fn a_brick_copied_without_its_hard_links_is_made_whole() {
 
 /// The housekeeper takes the list of what is dirty and puts back what was changed lately. A sync in
 /// that moment found nothing to write, and confirmed what was in memory alone.
+#[test_macros::needs_root]
 #[test]
 fn a_sync_passes_by_nothing_that_others_have_in_their_hands() {
     let fix = Fixture::new();

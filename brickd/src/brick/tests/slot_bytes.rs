@@ -36,6 +36,7 @@ fn holds(fix: &Fixture, slot: Slot, bytes: u64) {
     );
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_slot_holds_what_its_files_take() {
     let mut fix = Fixture::new();
@@ -63,6 +64,7 @@ fn a_slot_holds_what_its_files_take() {
     holds(&fix, other, 0);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn lost_counts_begin_at_zero() {
     let mut fix = Fixture::new();
@@ -82,6 +84,7 @@ fn lost_counts_begin_at_zero() {
     holds(&fix, slot, 0);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_volume_of_one_set_counts_nothing() {
     let mut fix = Fixture::new();

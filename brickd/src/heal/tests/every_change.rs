@@ -69,6 +69,7 @@ fn scene(bricks: &mut Bricks, seed: u64) -> Scene {
     scene
 }
 
+#[test_macros::needs_root]
 #[test]
 fn every_kind_of_change_is_healed_also_when_more_changes_meanwhile() {
     let mut bricks = Bricks::new();
@@ -125,6 +126,7 @@ fn every_kind_of_change_is_healed_also_when_more_changes_meanwhile() {
 
 /// A name may hold the same as before when it has changed again, and yet what is around it has
 /// moved: on the copy a directory would come to be below itself.
+#[test_macros::needs_root]
 #[test]
 fn a_directory_that_leaves_and_comes_back_while_it_is_healed_is_healed() {
     let mut bricks = Bricks::new();

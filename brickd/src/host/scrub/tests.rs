@@ -68,6 +68,7 @@ fn refused_for_room(kept: Result<(), ScrubError>) -> bool {
     matches!(kept, Err(ScrubError::Volume(FsError::NoSpace)))
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_version_is_brought_without_its_holes() {
     let other = Copy::new(OTHER, Reserve::default());
@@ -93,6 +94,7 @@ fn a_version_is_brought_without_its_holes() {
     );
 }
 
+#[test_macros::needs_root]
 #[test]
 fn of_a_version_that_could_not_be_brought_whole_nothing_is_left() {
     let other = Copy::new(OTHER, Reserve::default());
@@ -107,6 +109,7 @@ fn of_a_version_that_could_not_be_brought_whole_nothing_is_left() {
     assert!(volume.versions().is_none(), "{:?}", volume.versions());
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_version_that_there_is_no_room_for_is_not_begun() {
     let other = Copy::new(OTHER, Reserve::default());

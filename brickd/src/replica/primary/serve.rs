@@ -560,6 +560,7 @@ mod tests {
         }
     }
 
+    #[test_macros::needs_root]
     #[test]
     fn who_is_greeted_is_answered_also_when_the_brick_stops() {
         let copy = Copy::new(ME, Reserve::default());

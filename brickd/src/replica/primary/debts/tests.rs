@@ -53,6 +53,7 @@ fn has_pointer(copy: &Copy, folder: Gfid) -> bool {
     copy.replica.store.lookup(folder, NAME.as_bytes()).is_ok()
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_hidden_pointer_is_taken_away() {
     let (copy, _, folder) = with_hidden_pointer();
@@ -62,6 +63,7 @@ fn a_hidden_pointer_is_taken_away() {
 
 /// A rename puts the pointer behind the file that it replaces, and then removes the file. A new primary that looks for
 /// hidden pointers in between must not take the only name that is left.
+#[test_macros::needs_root]
 #[test]
 fn a_pointer_that_is_about_to_get_its_name_stays() {
     let (copy, file, folder) = with_hidden_pointer();

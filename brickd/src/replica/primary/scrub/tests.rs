@@ -23,6 +23,7 @@ fn write(gfid: Gfid, bytes: &[u8]) -> Step {
     })
 }
 
+#[test_macros::needs_root]
 #[test]
 fn an_fsync_does_not_overtake_a_write_that_is_not_applied_here_yet() {
     let copy = Copy::with_others(&[]);
@@ -67,6 +68,7 @@ fn lacked(copy: &Copy, gfid: Gfid) -> Option<Range<u64>> {
     marks.look(|marks| marks.pending_range(gfid, 0))
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_a_repair_changed_is_marked_for_a_copy_that_goes_out() {
     let copy = Copy::with_others(&[]);
@@ -98,6 +100,7 @@ fn what_a_repair_changed_is_marked_for_a_copy_that_goes_out() {
     assert!(counter(after) > counter(before), "no cache hears of it");
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_is_given_is_marked_to_the_end_for_a_copy_that_went_out_meanwhile() {
     let copy = Copy::with_others(&[]);
@@ -128,6 +131,7 @@ impl KeepVersions for Asked {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_file_that_differs_throughout_is_settled_in_bounded_parts() {
     const PART: u64 = PIECES_MAX as u64 * FINE_SUM_BYTES;
@@ -146,6 +150,7 @@ fn a_file_that_differs_throughout_is_settled_in_bounded_parts() {
     assert_eq!(asked.concat(), [0..PART, PART..SIZE]);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_comparison_of_a_set_that_changed_repairs_nothing_more() {
     let others = [OTHER, THIRD].map(|id| Copy::new(id, Reserve::default()));

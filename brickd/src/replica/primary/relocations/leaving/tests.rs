@@ -25,6 +25,7 @@ fn cut(here: &Copy, file: Gfid, size: u64) {
     change(here, Step::Setattr(step), &[]);
 }
 
+#[test_macros::needs_root]
 #[test]
 fn what_was_cut_off_is_not_there_when_the_file_has_grown_again() {
     let file = rig::file();

@@ -1,0 +1,27 @@
+#!/bin/sh
+# Cargo starts every program through this script (.cargo/config.toml). Where the machine allows it,
+# libtest programs run in a sandbox and include the tests marked #[needs_root].
+set -eu
+sandbox=${0%/*}/sandbox.sh
+
+case $1 in
+*/deps/cluster-*) exec "$@" ;; # It makes one sandbox per test.
+*/deps/*) ;;
+*) exec "$@" ;; # cargo run
+esac
+
+include=--include-ignored
+for argument; do
+    case $argument in
+    --bench | --list) exec "$@" ;;
+    --ignored | --include-ignored) include= ;;
+    esac
+done
+
+if lacking=$("$sandbox" --check); then
+    exec "$sandbox" "$@" $include
+elif [ "${CI:-}" = true ]; then
+    echo "error: CI=true requires every test to run, but the tests need $lacking" >&2
+    exit 1
+fi
+exec "$@"

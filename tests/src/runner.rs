@@ -1,0 +1,177 @@
+//! The runner of the `cluster` test program. It takes libtest's arguments.
+//!
+//! Each test runs in a process and a sandbox of its own (`tests/sandbox.sh`). A test that cannot
+//! run on this machine is reported as ignored, with the reason. With `CI=true` it fails instead.
+
+mod prerequisites;
+mod schedule;
+mod test;
+mod variant;
+
+use std::fs;
+use std::io::Read;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
+
+use crate::cluster::program;
+use crate::report;
+use prerequisites::{Machine, Verdict, sandbox_script};
+use schedule::Schedule;
+use test::Case;
+
+pub use test::Test;
+pub use variant::Variant;
+
+/// Makes this program run the one test that is named next, inside its sandbox.
+const RUN_ONE: &str = "--run-in-sandbox";
+/// How many tests the summary lists.
+const SLOWEST_LISTED: usize = 10;
+
+/// Runs the registered tests that the arguments select.
+pub fn main() -> ExitCode {
+    let mut cases = test::cases();
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    if let [flag, name] = words.as_slice()
+        && flag == RUN_ONE
+    {
+        let case = cases.iter().find(|case| case.name == *name);
+        case.expect("a registered test").run();
+        return ExitCode::SUCCESS;
+    }
+
+    let mut arguments = Arguments::from_args();
+    let schedule = Schedule::new();
+    arguments.test_threads.get_or_insert(schedule.jobs_max());
+    cases.sort_by_key(Case::start_order);
+    let runner = Arc::new(Runner {
+        machine: Machine::probe(&arguments),
+        schedule,
+        shows_output: arguments.nocapture || arguments.show_output,
+        times: Mutex::default(),
+    });
+    let trial = |case: Case| {
+        // libtest-mimic prints no reason for the flag, so only `--ignored` and `--list` get it.
+        let flagged = case.is_external() && (arguments.ignored || arguments.list);
+        let runner = Arc::clone(&runner);
+        Trial::ignorable_test(case.name.clone(), move || runner.trial(&case))
+            .with_ignored_flag(flagged)
+    };
+    let conclusion = libtest_mimic::run(&arguments, cases.into_iter().map(trial).collect());
+    runner.report_times(if arguments.ignored {
+        "external-test-times.txt"
+    } else {
+        "test-times.txt"
+    });
+    conclusion.exit_code()
+}
+
+struct Runner {
+    machine: Machine,
+    schedule: Schedule,
+    shows_output: bool,
+    times: Mutex<Vec<Time>>,
+}
+
+/// What one test cost.
+struct Time {
+    name: String,
+    elapsed: Duration,
+    cpu: Duration,
+}
+
+impl Runner {
+    fn trial(&self, case: &Case) -> Result<Completion, Failed> {
+        match self.machine.verdict(case) {
+            Verdict::Run => {}
+            Verdict::Ignore(reason) => return Ok(Completion::ignored_with(reason)),
+            Verdict::Fail(reason) => return Err(reason.into()),
+        }
+        let mut command = sandboxed(case)?;
+        let (mut reader, writer) = std::io::pipe()?;
+        command.stdout(writer.try_clone()?).stderr(writer);
+        let _admitted = self.schedule.admit(case.load());
+        let start = Instant::now();
+        let child = command.spawn()?;
+        drop(command);
+        let mut output = Vec::new();
+        reader.read_to_end(&mut output)?;
+        let (passed, cpu) = wait(child)?;
+        let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
+        times.push(Time {
+            name: case.name.clone(),
+            elapsed: start.elapsed(),
+            cpu,
+        });
+        drop(times);
+
+        let output = String::from_utf8_lossy(&output);
+        if !passed {
+            return Err(format!("{output}\nto repeat: {}", case.command_line()).into());
+        }
+        let shown = |line: &&str| self.shows_output || line.starts_with(report::PREFIX);
+        for line in output.lines().filter(shown) {
+            println!("{line}");
+        }
+        Ok(Completion::Completed)
+    }
+
+    /// Writes the time of every test to a file beside the programs, and prints the slowest.
+    fn report_times(&self, file: &str) {
+        let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
+        if times.is_empty() {
+            return;
+        }
+        times.sort_by_key(|time| std::cmp::Reverse(time.elapsed));
+        let line = |time: &Time| {
+            let (elapsed, cpu) = (time.elapsed.as_secs_f64(), time.cpu.as_secs_f64());
+            format!("{elapsed:6.1} s {cpu:6.1} s CPU  {}\n", time.name)
+        };
+        let lines: Vec<String> = times.iter().map(line).collect();
+        let file = program(file);
+        match fs::write(&file, lines.concat()) {
+            Ok(()) => println!("slowest tests (all are in {}):", file.display()),
+            Err(error) => println!("slowest tests ({}: {error}):", file.display()),
+        }
+        println!("{}", lines[..lines.len().min(SLOWEST_LISTED)].concat());
+    }
+}
+
+/// The command that runs one test in its sandbox.
+fn sandboxed(case: &Case) -> std::io::Result<Command> {
+    // This builds Mortar's programs once, instead of once per test.
+    let programs: PathBuf = program("");
+    let mut command = Command::new(sandbox_script());
+    if case.needs_host_network() {
+        command.arg("--host-network");
+    }
+    command
+        .arg(std::env::current_exe()?)
+        .args([RUN_ONE, &case.name])
+        .envs(case.environment().iter().copied())
+        .env("MORTAR_TEST_BIN_DIR", programs)
+        .env("PATH", prerequisites::search_path())
+        .stdin(Stdio::null());
+    Ok(command)
+}
+
+/// Reaps a child. Returns whether it succeeded, and the CPU time of its whole process tree.
+fn wait(child: std::process::Child) -> std::io::Result<(bool, Duration)> {
+    let mut status = 0;
+    // SAFETY: `rusage` holds only integers, for which zero is valid.
+    let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
+    // SAFETY: both pointers are valid for the call, and nothing else waits for this child.
+    if unsafe { libc::wait4(child.id() as libc::pid_t, &mut status, 0, &mut usage) } < 0 {
+        return Err(std::io::Error::last_os_error());
+    }
+    let duration = |time: libc::timeval| {
+        Duration::from_secs(time.tv_sec as u64) + Duration::from_micros(time.tv_usec as u64)
+    };
+    Ok((
+        status == 0,
+        duration(usage.ru_utime) + duration(usage.ru_stime),
+    ))
+}

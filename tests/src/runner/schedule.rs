@@ -1,0 +1,95 @@
+//! Admission of tests by the load that they put on the machine.
+//!
+//! Most tests wait for timeouts and elections, so several share a core. A fixed number of jobs
+//! would either leave the cores idle or overload them.
+
+use std::sync::{Condvar, Mutex, PoisonError};
+
+/// The units of load that one core carries.
+const UNITS_PER_CORE: usize = 3;
+/// Larger machines run no more tests: loop devices, neighbour tables and memory become the limit.
+const CORES_MAX: usize = 6;
+
+/// What a test demands of the machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Load {
+    /// It mostly waits.
+    Light,
+    /// It keeps about one core busy.
+    Busy,
+    /// It asserts a time limit. It gets a core of its own.
+    Timed,
+}
+
+impl Load {
+    fn units(self) -> usize {
+        match self {
+            Load::Light => 1,
+            Load::Busy => 2,
+            Load::Timed => UNITS_PER_CORE,
+        }
+    }
+}
+
+/// A weighted semaphore that admits in order of arrival.
+pub(super) struct Schedule {
+    capacity: usize,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    used: usize,
+    arrived: u64,
+    admitted: u64,
+}
+
+/// Returns a test's units when dropped.
+pub(super) struct Admission<'a> {
+    schedule: &'a Schedule,
+    units: usize,
+}
+
+impl Schedule {
+    pub fn new() -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        Schedule {
+            capacity: cores.min(CORES_MAX) * UNITS_PER_CORE,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        }
+    }
+
+    /// The most tests that run at once.
+    pub fn jobs_max(&self) -> usize {
+        self.capacity
+    }
+
+    /// Blocks until the machine has room for a test.
+    pub fn admit(&self, load: Load) -> Admission<'_> {
+        let units = load.units();
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let ticket = state.arrived;
+        state.arrived += 1;
+        let must_wait =
+            |state: &mut State| state.admitted != ticket || state.used + units > self.capacity;
+        let waited = self.changed.wait_while(state, must_wait);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+        state.admitted += 1;
+        state.used += units;
+        self.changed.notify_all();
+        Admission {
+            schedule: self,
+            units,
+        }
+    }
+}
+
+impl Drop for Admission<'_> {
+    fn drop(&mut self) {
+        let state = self.schedule.state.lock();
+        state.unwrap_or_else(PoisonError::into_inner).used -= self.units;
+        self.schedule.changed.notify_all();
+    }
+}

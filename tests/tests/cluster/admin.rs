@@ -1,0 +1,11 @@
+//! The command line, brickd as a process, access control and monitoring.
+
+mod access;
+mod bad_input;
+mod brickd;
+mod doctor;
+mod metrics;
+mod moving_in;
+mod page;
+mod registry_trouble;
+mod services;

@@ -1,0 +1,122 @@
+//! Bringing the files of another file system in, comparing with a disk, and a pool that is restored from a file.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use tests::cluster::{Cluster, VOLUME, program, run, wait_until};
+
+const WITHIN: Duration = Duration::from_secs(120);
+
+#[test(requires("rsync", "setfacl", "setfattr"))]
+fn files_move_in_while_a_program_changes_them() {
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let old = cluster.folder("old");
+    let new = mount.join("new");
+    fs::create_dir(&new).unwrap();
+    let host = cluster.host("client");
+    let prepare = "mkdir -p a/b; echo one >a/one; echo aaaa >a/b/same; ln a/one a/b/two; ln -s ../a link; mkfifo pipe; \
+        truncate -s 1M sparse; echo end >>sparse; chown 7:8 a/one; chmod 4711 a/one; \
+        setfattr -n user.note -v text a/one; setfacl -m u:9:rw a/b; mkdir .glusterfs; touch .glusterfs/no";
+    run(host.script(&old, prepare), WITHIN).ok();
+    let migrate = |more: &[&str]| {
+        let mut command = host.command(program("mortar"));
+        command.arg("migrate").arg(&old).arg(&new).args(more);
+        run(command, WITHIN)
+    };
+    let said = migrate(&[]).ok();
+    assert!(said.contains("repeat this command with --last"), "{said}");
+    fs::write(old.join("a/one"), "changed").unwrap();
+    // Of the same size and time as before.
+    let same = "touch -r a/b/same ref; echo bbbb >a/b/same; touch -r ref a/b/same; rm ref";
+    run(host.script(&old, same), WITHIN).ok();
+    fs::remove_file(old.join("sparse")).unwrap();
+    let said = migrate(&["--last"]).ok();
+    assert!(said.contains("byte for byte"), "{said}");
+    let list = "find . ! -path './.glusterfs*' -printf '%P %y %m %U:%G %n %l %s\\n' | grep -v '^ d\\| d ' | sort; \
+        getfattr -d a/one; getfacl -n a/b; cat a/b/same";
+    let listed = |folder| run(host.script(folder, list), WITHIN).ok();
+    assert_eq!(listed(&old), listed(&new));
+    assert!(!new.join(".glusterfs").exists());
+
+    // It removes nothing that it has not copied itself.
+    let refused = migrate(&[]).refused();
+    assert!(refused.contains("name an empty folder"), "{refused}");
+    assert!(new.join("a/one").exists());
+    mount.unmount();
+}
+
+#[test]
+fn a_volume_is_compared_with_the_disk_of_its_brick() {
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("gfs01", "gfs01:/v01", "");
+    let mut bench = cluster.host("gfs01").command(program("mortar"));
+    bench.arg("bench").arg(mount.path()).args(["--each", "1s"]);
+    let said = run(bench, WITHIN).ok();
+    assert!(
+        said.contains("A / B") && said.contains("append 4 KiB and fsync"),
+        "{said}"
+    );
+    assert_eq!(
+        fs::read_dir(mount.path()).unwrap().count(),
+        0,
+        "it leaves nothing"
+    );
+    mount.unmount();
+}
+
+#[test]
+fn a_pool_whose_data_directories_are_all_lost_is_restored() {
+    let cluster = Cluster::two_hosts();
+    let source = "gfs01,gfs02:/v01";
+    let mount = cluster.mount("client", source, "");
+    fs::write(mount.join("before"), "kept").unwrap();
+    let file = cluster.folder("backup").join("pool.json");
+    let backup = format!("registry backup {}", file.display());
+    cluster
+        .mortar(
+            "gfs01",
+            &format!("volume set {VOLUME} network.ping-timeout 7"),
+        )
+        .ok();
+    cluster.mortar("gfs01", &backup).ok();
+    // The epoch of the bricks becomes newer than that of the file.
+    cluster.host("gfs02").kill_brickd();
+    fs::write(mount.join("after"), "kept too").unwrap();
+    cluster.host("gfs02").start_brickd();
+    cluster.wait_in_sync(VOLUME);
+    mount.unmount();
+    let restore = format!("registry restore {}", file.display());
+    let refused = cluster.mortar("gfs01", &restore).refused();
+    assert!(refused.contains("in a pool already"), "{refused}");
+
+    for host in ["gfs01", "gfs02"] {
+        cluster.host(host).stop_brickd();
+        fs::remove_dir_all(cluster.host(host).data_dir()).unwrap();
+        cluster.host(host).start_brickd();
+    }
+    let said = cluster.mortar("gfs01", &restore).ok();
+    assert!(said.contains("'mortar peer probe gfs02'"), "{said}");
+    cluster.mortar("gfs01", "peer probe gfs02").ok();
+    cluster.wait_in_sync(VOLUME);
+    let option = cluster
+        .mortar(
+            "gfs02",
+            &format!("volume get {VOLUME} network.ping-timeout"),
+        )
+        .ok();
+    assert!(option.contains('7'), "{option}");
+    let mount = cluster.mount("client", source, "");
+    for (name, text) in [("before", "kept"), ("after", "kept too")] {
+        assert_eq!(fs::read_to_string(mount.join(name)).unwrap(), text);
+    }
+    wait_until(WITHIN, "it is written to", || {
+        fs::write(mount.join("new"), "").is_ok()
+    });
+    mount.unmount();
+    let mut ls = Command::new("ls");
+    ls.arg(cluster.brick("gfs02"));
+    assert!(run(ls, WITHIN).ok().contains("after"));
+    cluster.assert_healed_and_equal();
+}

@@ -1,0 +1,173 @@
+//! Locks and groups for services: a command that runs on one host of several and moves when that host dies, and
+//! who is alive.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::cluster::{
+    Cluster, Container, Docker, RunOptions, Running, program, signal_process, wait_until,
+};
+
+const WITHIN: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_secs(6);
+/// What each of these tests runs once in the whole pool: it says all the time who it is.
+const SERVICE: &str = "sh -c 'while :; do echo $0 >>log; sleep 0.05; done' $0; true";
+
+/// `mortar` with exactly these words, on a host, in this folder.
+fn mortar(cluster: &Cluster, host: &str, folder: &Path, words: &[&str]) -> Command {
+    let mut command = cluster.host(host).command(program("mortar"));
+    command.args(words).current_dir(folder);
+    command
+}
+
+/// Who has said something, in the order in which they began, each as often as it began anew.
+fn runs(folder: &Path) -> Vec<String> {
+    let log = fs::read_to_string(folder.join("log")).unwrap_or_default();
+    let mut runs: Vec<String> = log.lines().map(str::to_owned).collect();
+    runs.dedup();
+    runs
+}
+
+fn wait_for_runs(folder: &Path, expected: &[&str]) {
+    let what = format!("{expected:?} have run");
+    wait_until(WITHIN, &what, || runs(folder).len() >= expected.len());
+    assert_eq!(runs(folder), expected);
+}
+
+#[test]
+fn a_locked_command_runs_once_and_moves_when_its_holder_is_gone() {
+    let cluster = Cluster::three_peers();
+    let folder = cluster.folder("service");
+    let start = |host: &str| {
+        let ttl = format!("{}s", TTL.as_secs());
+        let words = ["lock", "notebook", "--ttl", &ttl, "--name", host, "--"];
+        let words = [&words[..], &["sh", "-c", SERVICE, host]].concat();
+        Running::start(mortar(&cluster, host, &folder, &words))
+    };
+    let say = |host: &str, words: &[&str]| {
+        let within = mortar(&cluster, host, &folder, words);
+        tests::cluster::run(within, WITHIN)
+    };
+    let one = start("gfs01");
+    wait_for_runs(&folder, &["gfs01"]);
+    assert_eq!(
+        say("gfs02", &["lock", "notebook"]).ok(),
+        "gfs01 holds notebook\n"
+    );
+    let refused = say("gfs02", &["lock", "notebook", "--wait", "0", "--", "true"]).refused();
+    assert!(refused.contains("gfs01 holds notebook"), "{refused}");
+
+    // Killed without a word: what it runs goes with it, also what that has started, and its time has to pass.
+    let _two = start("gfs02");
+    signal_process(one.pid(), Signal::KILL);
+    wait_for_runs(&folder, &["gfs01", "gfs02"]);
+    // The brickd that it asks goes, and then its host's way to all others.
+    cluster.host("gfs02").kill_brickd();
+    let three = start("gfs03");
+    std::thread::sleep(2 * TTL);
+    assert_eq!(runs(&folder), ["gfs01", "gfs02"], "another peer is asked");
+    cluster.host("gfs02").cut_link();
+    wait_for_runs(&folder, &["gfs01", "gfs02", "gfs03"]);
+    cluster.host("gfs02").restore_link();
+    cluster.host("gfs02").start_brickd();
+
+    // Told to end, it gives the lock back at once.
+    signal_process(three.pid(), Signal::TERM);
+    let ended = three.finish(WITHIN);
+    assert_eq!(ended.status.code(), Some(128 + 15), "{}", ended.said());
+    wait_for_runs(&folder, &["gfs01", "gfs02", "gfs03", "gfs02"]);
+
+    let status = |script| say("gfs01", &["lock", "other", "--", "sh", "-c", script]).status;
+    assert_eq!(status("exit 7").code(), Some(7));
+    assert!(status("exit 0").success(), "it was given back");
+    let refused = say("gfs01", &["lock", "other", "--", "/no/such/program"]).refused();
+    assert!(refused.contains("cannot run /no/such/program"), "{refused}");
+    assert_eq!(
+        say("gfs01", &["lock", "other"]).ok(),
+        "nobody holds other\n"
+    );
+}
+
+/// Of two peers none can decide alone that the other is gone. The one that is left goes on.
+#[test]
+fn of_two_peers_the_holder_that_is_left_goes_on() {
+    let cluster = Cluster::two_hosts();
+    let folder = cluster.folder("service");
+    let words = [
+        "lock", "notebook", "--ttl", "6s", "--", "sh", "-c", SERVICE, "gfs01",
+    ];
+    let mut holder = Running::start(mortar(&cluster, "gfs01", &folder, &words));
+    wait_for_runs(&folder, &["gfs01"]);
+    cluster.host("gfs02").power_off();
+    let before = fs::metadata(folder.join("log")).unwrap().len();
+    std::thread::sleep(3 * TTL);
+    assert!(holder.is_running());
+    assert!(fs::metadata(folder.join("log")).unwrap().len() > before);
+    cluster.host("gfs02").power_on();
+}
+
+/// Three containers of one image share a volume. Each has the same two lines.
+#[test(requires("dockerd"))]
+fn a_service_moves_between_containers_and_each_knows_who_is_alive() {
+    const NAMES: [&str; 3] = ["c1", "c2", "c3"];
+    const POOL: &str = "mortar --host gfs01,gfs02,gfs03";
+    let cluster = Cluster::three_peers();
+    let docker = Docker::start(&cluster);
+    let containers = NAMES.map(|name| {
+        let options = RunOptions {
+            may_mount: true,
+            name: Some(name.to_owned()),
+            ..RunOptions::default()
+        };
+        let container = docker.run(&cluster, &options);
+        container
+            .sh("[ -e /dev/fuse ] || mknod /dev/fuse c 10 229")
+            .ok();
+        container
+            .sh("mkdir /v01 && mount.mortar gfs01,gfs02,gfs03:/v01 /v01")
+            .ok();
+        container
+    });
+    let alive = |container: &Container<'_>| -> Vec<String> {
+        let listed = container.sh(&format!("{POOL} member list")).ok();
+        listed.split_whitespace().map(str::to_owned).collect()
+    };
+    let watcher = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
+    let mut running: Vec<Running> = Vec::new();
+    for (at, container) in containers.iter().enumerate() {
+        let service = format!(
+            "cd /v01 && exec {POOL} member join --ttl 6s -- {POOL} lock notebook --ttl 6s -- sh -c '{}' {}",
+            SERVICE.replace('\'', "'\\''"),
+            NAMES[at]
+        );
+        running.push(Running::start(container.sh_command(&service)));
+        wait_until(WITHIN, "it has joined", || alive(container).len() == at + 1);
+    }
+    assert!(containers.iter().all(|container| alive(container) == NAMES));
+    wait_for_runs(watcher.path(), &["c1"]);
+
+    containers[0].kill();
+    wait_until(WITHIN, "another one takes over", || {
+        runs(watcher.path()).len() == 2
+    });
+    wait_until(WITHIN, "all know who is gone", || {
+        alive(&containers[1]) == NAMES[1..]
+    });
+    // A host of the pool dies, perhaps the one that leads the registry: nothing moves.
+    cluster.host("gfs01").power_off();
+    std::thread::sleep(2 * TTL);
+    let second = runs(watcher.path());
+    assert_eq!(second.len(), 2, "{second:?}");
+
+    // The container that serves is cut off from all others. Its server ends before another one begins.
+    let at = NAMES.iter().position(|name| second[1] == *name).unwrap();
+    let last = NAMES[3 - at];
+    containers[at].cable.cut();
+    wait_for_runs(watcher.path(), &["c1", NAMES[at], last]);
+    containers[at].cable.restore();
+    wait_until(WITHIN, "it is back", || alive(&containers[at]).len() == 2);
+    wait_for_runs(watcher.path(), &["c1", NAMES[at], last]);
+}

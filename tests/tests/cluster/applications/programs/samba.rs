@@ -1,0 +1,119 @@
+//! Samba: a server on the mount, its own test suite, and files that clients put and get.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::cluster::{Cluster, Process, run, wait_until};
+use tests::outage::{end, mounted, within};
+
+use super::{Bricks, script, work};
+
+const STARTS_WITHIN: Duration = Duration::from_secs(30);
+/// Of smbtorture, what Samba passes on a bare ext4 too and what asks most of the file system: a folder
+/// that is opened, filled and then listed; byte ranges that are locked; reads at odd places.
+const SUITES: [&str; 4] = ["smb2.dir.find", "smb2.lock", "smb2.read", "smb2.mkdir"];
+
+/// smbd on the host `client`, with a folder as its share `s`, for root with the password `x`.
+struct Server<'a> {
+    cluster: &'a Cluster,
+    smbd: Process,
+}
+
+impl<'a> Server<'a> {
+    #[track_caller]
+    fn start(cluster: &'a Cluster, share: &Path) -> Self {
+        let own = cluster.folder("samba");
+        let settings = [
+            ("interfaces", "127.0.0.1/8".to_owned()),
+            ("bind interfaces only", "yes".to_owned()),
+            ("smb ports", "445".to_owned()),
+            ("disable spoolss", "yes".to_owned()),
+            ("passdb backend", format!("tdbsam:{}/passdb", own.display())),
+            ("log file", format!("{}/log", own.display())),
+        ];
+        let folders = ["private dir", "lock directory", "state directory"]
+            .into_iter()
+            .chain(["cache directory", "pid directory", "ncalrpc dir"])
+            .map(|what| {
+                let folder = own.join(what.replace(' ', "-"));
+                fs::create_dir_all(&folder).unwrap();
+                (what, folder.display().to_string())
+            });
+        let mut text = "[global]\n".to_owned();
+        for (what, value) in settings.into_iter().chain(folders) {
+            text += &format!("{what} = {value}\n");
+        }
+        text += &format!(
+            "[s]\npath = {}\nread only = no\nforce user = root\n",
+            share.display()
+        );
+        let config = own.join("smb.conf");
+        fs::write(&config, text).unwrap();
+        let add_root = "printf 'x\\nx\\n' | smbpasswd -c smb.conf -a -s root";
+        run(script(cluster, &own, add_root), within()).ok();
+        let mut command = cluster.host("client").command("smbd");
+        // In a process group of its own, which it ends with itself.
+        command.args(["--foreground", "-s"]);
+        command.arg(&config);
+        let smbd = Process::start(command, &own.join("output"));
+        let server = Server { cluster, smbd };
+        wait_until(STARTS_WITHIN, "smbd answers", || {
+            let ls = server.client("smbclient", &["-c", "ls"]);
+            run(ls, within()).status.success()
+        });
+        server
+    }
+
+    /// One of Samba's clients at the share.
+    fn client(&self, program: &str, arguments: &[&str]) -> Command {
+        let mut command = self.cluster.host("client").command(program);
+        command.args(["//127.0.0.1/s", "-U", "root%x"]);
+        command.args(arguments);
+        command
+    }
+
+    fn end(mut self) {
+        self.smbd.signal(Signal::TERM);
+        self.smbd.wait(within());
+    }
+}
+
+#[test(requires("smbd", "smbtorture"))]
+fn samba_passes_its_own_tests() {
+    let (cluster, mount) = mounted();
+    let server = Server::start(&cluster, mount.path());
+    for suite in SUITES {
+        run(server.client("smbtorture", &[suite]), within()).ok();
+    }
+    server.end();
+    end(&cluster, mount);
+}
+
+fn what_clients_put_they_get(bricks: Bricks) {
+    let (cluster, mount) = mounted();
+    let server = Server::start(&cluster, mount.path());
+    let text = "share() { smbclient //127.0.0.1/s -U root%x -c \"$1\"; }; \
+                here=$(dirname \"$MIDDLE\"); head -c 300000 /dev/urandom >\"$here/sent\"; \
+                share 'mkdir d'; \
+                for i in $(seq 30); do [ $i != 15 ] || : >\"$MIDDLE\"; \
+                share \"put $here/sent d/part-$i; rename d/part-$i d/$i\"; done; \
+                [ $(share 'ls d\\*' | grep -c 300000) = 30 ]; \
+                for i in 1 15 16 30; do share \"get d/$i $here/got\"; cmp \"$here/sent\" \"$here/got\"; \
+                cmp \"$here/sent\" d/$i; done";
+    work(&cluster, &mount, bricks, text);
+    server.end();
+    end(&cluster, mount);
+}
+
+#[test(requires("smbd", "smbclient"))]
+fn samba_gives_back_what_clients_put() {
+    what_clients_put_they_get(Bricks::Stay);
+}
+
+#[test(requires("smbd", "smbclient"))]
+fn samba_gives_back_what_clients_put_and_a_lost_brick() {
+    what_clients_put_they_get(Bricks::Lose("gfs01"));
+}

@@ -1,0 +1,5 @@
+//! Full disks, I/O errors and power loss.
+
+mod failing_disk;
+mod full_disk;
+mod power_cut;

@@ -1,0 +1,8 @@
+//! Volumes of several replica sets: placement, cross-set operations, rebalance and brick changes.
+
+mod bricks;
+mod habits;
+mod placement;
+mod set_down;
+mod sets_cost;
+mod several_sets;

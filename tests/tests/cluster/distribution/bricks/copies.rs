@@ -1,0 +1,159 @@
+//! A volume gets more copies of its files, and fewer, while a program writes: nothing acknowledged is lost
+//! and no error is seen.
+
+use std::fs;
+
+use tests::cluster::{Cluster, VOLUME, assert_bricks_equal};
+use tests::scale::pick;
+
+use super::writer::{Writer, fill, folder};
+
+const FILES: usize = 200;
+
+/// The volume has these bricks in this order, they are healed and equal.
+#[track_caller]
+fn assert_bricks_are(cluster: &Cluster, writer: &Writer, number: &str, bricks: &[&String]) {
+    writer.wait_for_progress();
+    cluster.wait_in_sync(VOLUME);
+    // There is nothing to heal where each file is on one brick alone.
+    if bricks.len() > 1 {
+        cluster.wait_healed(VOLUME);
+    }
+    let info = cluster
+        .any_peer()
+        .mortar(&format!("volume info {VOLUME}"))
+        .ok();
+    assert!(
+        info.contains(&format!("Number of Bricks: {number}\n")),
+        "{info}"
+    );
+    for (at, brick) in bricks.iter().enumerate() {
+        assert!(
+            info.contains(&format!("Brick{}: {brick}\n", at + 1)),
+            "{info}"
+        );
+    }
+    writer.while_it_rests(|| {
+        for other in &bricks[1..] {
+            assert_bricks_equal(&folder(bricks[0]), &folder(other));
+        }
+    });
+    cluster.assert_check_finds_nothing(VOLUME);
+    writer.wait_for_progress();
+}
+
+#[test(busy)]
+fn copies_come_and_go_under_load() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
+    fill(mount.path(), pick(FILES, FILES * 16));
+    let writer = Writer::start(mount.path());
+    let spec = |host: &str| format!("{host}:{}", cluster.brick(host).display());
+    let [one, two] = ["gfs01", "gfs02"].map(spec);
+    let three = cluster.host("gfs03").brick_spec("third");
+    let mortar = |words: &str| cluster.mortar("gfs03", &format!("volume {words}"));
+
+    let added = mortar(&format!("add-brick {VOLUME} replica 3 {three} force")).ok();
+    assert_eq!(added.trim(), "volume add-brick: success");
+    assert_bricks_are(&cluster, &writer, "1 x 3 = 3", &[&one, &two, &three]);
+
+    // The primary goes.
+    let primary = cluster.primary(VOLUME).name.clone();
+    let all = [("gfs01", &one), ("gfs02", &two), ("gfs03", &three)];
+    let goes = all.iter().find(|(host, _)| **host == *primary).unwrap().1;
+    let stay: Vec<&String> = all.iter().map(|it| it.1).filter(|it| *it != goes).collect();
+    let removed = mortar(&format!("remove-brick {VOLUME} replica 2 {goes} force")).ok();
+    assert!(
+        removed.starts_with("volume remove-brick commit force: success"),
+        "{removed}"
+    );
+    assert_bricks_are(&cluster, &writer, "1 x 2 = 2", &stay);
+    assert!(folder(goes).join("big").exists(), "its files stay");
+
+    mortar(&format!(
+        "remove-brick {VOLUME} replica 1 {} force",
+        stay[0]
+    ))
+    .ok();
+    assert_bricks_are(&cluster, &writer, "1", &stay[1..]);
+    let last = stay[1];
+    let refused = mortar(&format!("remove-brick {VOLUME} replica 0 {last} force")).refused();
+    assert!(refused.contains("at least 1"), "{refused}");
+
+    // Two at once, one of them beside the copy that is left.
+    let [fourth, fifth] = ["gfs01", "gfs02"].map(|host| cluster.host(host).brick_spec("again"));
+    let add = format!("add-brick {VOLUME} replica 3 {fourth} {fifth}");
+    let shares = last.starts_with("gfs01") || last.starts_with("gfs02");
+    if shares {
+        let refused = mortar(&add).refused();
+        assert!(refused.contains("on the same server"), "{refused}");
+    }
+    mortar(&format!("{add} force")).ok();
+    assert_bricks_are(&cluster, &writer, "1 x 3 = 3", &[last, &fourth, &fifth]);
+    writer.finish();
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+#[test]
+fn each_set_of_a_distributed_volume_gets_a_second_copy() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let peers = ["gfs01", "gfs02", "gfs03"];
+    let bricks = ["gfs01", "gfs02"].map(|host| cluster.host(host).brick_spec("one"));
+    cluster.found_with(&peers, &bricks, 1);
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    for number in 0..FILES {
+        fs::write(mount.join(format!("f{number}")), format!("{number}")).unwrap();
+    }
+    // The first new brick joins the first set.
+    let new = ["gfs02", "gfs01"].map(|host| cluster.host(host).brick_spec("two"));
+    let mortar = |words: &str| cluster.mortar("gfs03", &format!("volume {words}"));
+    let refused = mortar(&format!("add-brick {VOLUME} replica 2 {}", new[0])).refused();
+    assert!(refused.contains("and 1 were named"), "{refused}");
+    mortar(&format!(
+        "add-brick {VOLUME} replica 2 {} force",
+        new.join(" ")
+    ))
+    .ok();
+    cluster.wait_in_sync(VOLUME);
+    cluster.wait_healed(VOLUME);
+    let info = mortar(&format!("info {VOLUME}")).ok();
+    for expected in [
+        "Type: Distributed-Replicate",
+        "Number of Bricks: 2 x 2 = 4",
+        &format!("Brick2: {}", new[0]),
+        &format!("Brick4: {}", new[1]),
+    ] {
+        assert!(info.contains(expected), "{expected}: {info}");
+    }
+    for (old, new) in bricks.iter().zip(&new) {
+        assert_bricks_equal(&folder(old), &folder(new));
+    }
+    // Both sets live on without a host that had the only copy before.
+    cluster.host("gfs01").kill_brickd();
+    for number in 0..FILES {
+        let text = fs::read_to_string(mount.join(format!("f{number}"))).unwrap();
+        assert_eq!(text, format!("{number}"));
+    }
+    cluster.host("gfs01").start_brickd();
+    cluster.wait_healed(VOLUME);
+    cluster.assert_check_finds_nothing(VOLUME);
+    // One brick of each set has to go.
+    let both = format!(
+        "remove-brick {VOLUME} replica 1 {} {} force",
+        bricks[0], new[0]
+    );
+    let refused = mortar(&both).refused();
+    assert!(refused.contains("set 0 would lose 2"), "{refused}");
+    mortar(&format!(
+        "remove-brick {VOLUME} replica 1 {} {} force",
+        bricks[0], new[1]
+    ))
+    .ok();
+    for number in 0..FILES {
+        let text = fs::read_to_string(mount.join(format!("f{number}"))).unwrap();
+        assert_eq!(text, format!("{number}"));
+    }
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}

@@ -1,0 +1,290 @@
+//! A volume gets a third replica set and gives its disks back, while programs check every byte of many files.
+//!
+//! `MORTAR_TEST_SCALE=full` does it with 50,000 files of 5 GiB together.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use tests::cluster::{Cluster, FileSystem, Signs, VOLUME, cut_power, wait_until};
+use tests::outage::StopWhenDropped;
+use tests::scale;
+use tests::simulator::Random;
+
+use super::writer::folder;
+
+const BLOCK_BYTES: usize = 4096;
+/// Each works on files of its own.
+const PROGRAMS: usize = 3;
+/// In the root, so that all sets have some.
+const FOLDERS: usize = 24;
+
+/// A file as it must be: each block holds its own place and how often it was written.
+struct Known {
+    number: usize,
+    folder: usize,
+    blocks: Vec<u32>,
+}
+
+fn block(number: usize, at: usize, version: u32) -> [u8; BLOCK_BYTES] {
+    let mark = (number as u64) << 40 | (at as u64) << 24 | u64::from(version & 0xff_ffff);
+    let mut block = [0; BLOCK_BYTES];
+    block
+        .chunks_exact_mut(8)
+        .for_each(|place| place.copy_from_slice(&mark.to_le_bytes()));
+    block
+}
+
+impl Known {
+    fn path(&self, root: &Path) -> PathBuf {
+        root.join(format!("d{}/f{}", self.folder, self.number))
+    }
+
+    fn content(&self) -> Vec<u8> {
+        let blocks = self.blocks.iter().enumerate();
+        blocks
+            .flat_map(|(at, version)| block(self.number, at, *version))
+            .collect()
+    }
+
+    /// The first difference of the file in this mount, if any.
+    fn difference(&self, root: &Path) -> Option<String> {
+        let path = self.path(root);
+        let there = match fs::read(&path) {
+            Ok(there) => there,
+            Err(error) => return Some(format!("{}: {error}", path.display())),
+        };
+        let expected = self.content();
+        let differs = there.iter().zip(&expected).position(|(a, b)| a != b);
+        let mark = |of: &[u8], at: usize| of.get(at..at + 8).map(|it| format!("{it:02x?}"));
+        let lens = (there.len(), expected.len());
+        (differs.is_some() || lens.0 != lens.1).then(|| {
+            let at = differs.unwrap_or(lens.0.min(lens.1)) / 8 * 8;
+            let marks = (mark(&there, at), mark(&expected, at));
+            format!("{} at {at}: {marks:?} of {lens:?} bytes", path.display())
+        })
+    }
+
+    fn assert_is_in(&self, root: &Path) {
+        if let Some(difference) = self.difference(root) {
+            std::thread::sleep(Duration::from_secs(2));
+            let later = self.difference(root);
+            panic!("there and expected differ in {difference}; later: {later:?}");
+        }
+    }
+}
+
+/// What programs did since they were last asked.
+#[derive(Default, Clone, Copy)]
+struct Pace {
+    operations: u32,
+    longest: Duration,
+}
+
+/// Changes files through one mount and reads them through both, until it is told to stop.
+fn work(
+    mut files: Vec<Known>,
+    roots: [&Path; 2],
+    pace: &Mutex<Pace>,
+    stop: &AtomicBool,
+) -> Vec<Known> {
+    let mut random = Random::of_this_run();
+    while !stop.load(Ordering::Relaxed) {
+        scale::pace();
+        let at = random.below(files.len());
+        let known = &mut files[at];
+        let began = Instant::now();
+        change(known, roots[0], &mut random);
+        let took = began.elapsed();
+        known.assert_is_in(roots[random.below(2)]);
+        let mut pace = pace.lock().unwrap();
+        pace.operations += 1;
+        pace.longest = pace.longest.max(took);
+    }
+    files
+}
+
+fn change(known: &mut Known, root: &Path, random: &mut Random) {
+    let path = known.path(root);
+    let len = known.blocks.len();
+    match random.below(10) {
+        // Some blocks in the middle.
+        0..=4 => {
+            let file = File::options().write(true).open(path).unwrap();
+            for at in (0..len).filter(|_| random.chance(20)) {
+                known.blocks[at] += 1;
+                let block = block(known.number, at, known.blocks[at]);
+                file.write_all_at(&block, (at * BLOCK_BYTES) as u64)
+                    .unwrap();
+            }
+            if random.chance(20) {
+                file.sync_all().unwrap();
+            }
+        }
+        5 => {
+            let mut file = File::options().append(true).open(path).unwrap();
+            known.blocks.push(1);
+            file.write_all(&block(known.number, len, 1)).unwrap();
+        }
+        6 => {
+            known.blocks.truncate(len.div_ceil(2).max(4));
+            let len = (known.blocks.len() * BLOCK_BYTES) as u64;
+            let file = File::options().write(true).open(path).unwrap();
+            file.set_len(len).unwrap();
+        }
+        // As editors save.
+        7 => {
+            known.blocks.iter_mut().for_each(|version| *version += 1);
+            let new = path.with_extension("new");
+            fs::write(&new, known.content()).unwrap();
+            fs::rename(new, path).unwrap();
+        }
+        8 => {
+            fs::remove_file(&path).unwrap();
+            fs::write(path, known.content()).unwrap();
+        }
+        _ => {
+            known.folder = random.below(FOLDERS);
+            fs::rename(path, known.path(root)).unwrap();
+        }
+    }
+}
+
+/// What the files of a brick take.
+fn used_bytes(folder: &Path) -> u64 {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let sizes = entries.map(|entry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
+        Err(_) => 0,
+    });
+    sizes.sum()
+}
+
+#[test(busy, long)]
+fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
+    let files = scale::pick(300, 50_000);
+    let disk_mib = scale::pick(600, 8 << 10);
+    let blocks = scale::pick(32..=96, 12..=40);
+    let within = scale::pick(Duration::from_secs(240), Duration::from_secs(3600));
+
+    let peers = ["gfs01", "gfs02", "gfs03", "gfs04", "gfs05", "gfs06"];
+    let cluster = Cluster::new(&[&peers[..], &["client", "other"]].concat());
+    let bricks: [String; 6] = std::array::from_fn(|at| {
+        let host = cluster.host(peers[at]);
+        match peers[at] {
+            "gfs05" => host.power_disk(FileSystem::Ext4),
+            _ => host.small_disk(disk_mib, "noatime"),
+        }
+    });
+    cluster.found_with(&peers, &bricks[..4], 2);
+    let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs03:/v01", ""));
+    let roots = [mounts[0].path(), mounts[1].path()];
+    let mut random = Random::of_this_run();
+    (0..FOLDERS).for_each(|at| fs::create_dir(roots[0].join(format!("d{at}"))).unwrap());
+    let mut known: [Vec<Known>; PROGRAMS] = std::array::from_fn(|_| Vec::new());
+    for number in 0..files {
+        let len = random.between(*blocks.start(), *blocks.end()) as usize;
+        let file = Known {
+            number,
+            folder: random.below(FOLDERS),
+            blocks: vec![0; len],
+        };
+        fs::write(file.path(roots[0]), file.content()).unwrap();
+        known[number % PROGRAMS].push(file);
+    }
+
+    let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}"));
+    let new = bricks[4..].join(" ");
+    let pace = Mutex::new(Pace::default());
+    let measured = |what: &str, began: Instant| {
+        let Pace {
+            operations,
+            longest,
+        } = std::mem::take(&mut *pace.lock().unwrap());
+        let rate = f64::from(operations) / began.elapsed().as_secs_f64();
+        println!("{what}: {rate:.0} changes/s, the longest took {longest:?}");
+    };
+    let stop = AtomicBool::new(false);
+    let known = std::thread::scope(|scope| {
+        let _stop = StopWhenDropped(&stop);
+        let programs = known.map(|files| scope.spawn(|| work(files, roots, &pace, &stop)));
+        let fails = || programs.iter().any(|it| it.is_finished());
+        let some_work = || {
+            let began = Instant::now();
+            let is_done = || fails() || pace.lock().unwrap().operations > scale::pick(200, 10_000);
+            wait_until(within, "programs work", is_done);
+            began
+        };
+        // Kills the brickd of two hosts, each after something has come to pass. Then one has no power for a while.
+        let mut lose_hosts = |killed: [&str; 2], wait_before: &dyn Fn(usize)| {
+            for (at, host) in killed.into_iter().enumerate() {
+                wait_before(at);
+                cluster.host(host).kill_brickd();
+                some_work();
+                cluster.host(host).start_brickd();
+            }
+            // What is not synced is on the other copy alone, if one was away.
+            cluster.wait_in_sync(VOLUME);
+            cut_power(&[cluster.host("gfs05")], Signs::Silence, &mut random);
+            some_work();
+            cluster.host("gfs05").power_on();
+        };
+        measured("without a rebalance", some_work());
+
+        mortar(&format!("add-brick {VOLUME} {new} force")).ok();
+        mortar(&format!("rebalance {VOLUME} start")).ok();
+        measured("while files move", some_work());
+        mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+        let arrived = |bytes: u64| {
+            let there = || used_bytes(&folder(&bricks[5])) > bytes;
+            wait_until(within, "files move", || fails() || there());
+        };
+        // The primary of a set that gives, then one of the set that takes, then a host without power.
+        lose_hosts(["gfs01", "gfs06"], &|at| arrived([1, 4][at] << 20));
+        wait_until(within, "the sets are even", || {
+            let status = mortar(&format!("rebalance {VOLUME} status")).ok();
+            fails() || !status.contains("in progress")
+        });
+        let used = [0, 2, 5].map(|at: usize| used_bytes(&folder(&bricks[at])) >> 20);
+        println!("MiB in the replica sets: {used:?}");
+        mortar(&format!("rebalance {VOLUME} stop")).ok();
+
+        std::mem::take(&mut *pace.lock().unwrap());
+        let remove = |what: &str| mortar(&format!("remove-brick {VOLUME} {new} {what}"));
+        remove("start").ok();
+        measured("while a set moves to other disks", some_work());
+        lose_hosts(["gfs03", "gfs06"], &|_| ());
+        wait_until(within, "the disks can be freed", || {
+            let status = remove("status").ok();
+            fails() || status.contains("'commit' frees the old bricks")
+        });
+        if !fails() {
+            remove("commit").ok();
+        }
+        some_work();
+        stop.store(true, Ordering::Relaxed);
+        programs.map(|program| program.join().unwrap())
+    });
+
+    for file in known.iter().flatten() {
+        roots.iter().for_each(|root| file.assert_is_in(root));
+    }
+    let names = (0..FOLDERS).map(|at| {
+        let names = fs::read_dir(roots[1].join(format!("d{at}"))).unwrap();
+        names.count()
+    });
+    assert_eq!(names.sum::<usize>(), files);
+    for brick in &bricks[4..] {
+        assert!(!folder(brick).join(".mortar").exists(), "{brick}");
+    }
+    cluster.wait_in_sync(VOLUME);
+    cluster.wait_healed(VOLUME);
+    cluster.assert_check_finds_nothing(VOLUME);
+    mounts.into_iter().for_each(|mount| mount.unmount());
+    cluster.assert_logs_clean(&[]);
+}

@@ -1,0 +1,97 @@
+//! Names of files that move from set to set and back, looked at all the time.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tests::cluster::{Cluster, VOLUME};
+use tests::scale;
+
+const FILES: usize = 24;
+const FOR: Duration = Duration::from_secs(14);
+const FOR_FULL: Duration = Duration::from_secs(600);
+
+fn name(number: usize) -> String {
+    format!("file{number}")
+}
+
+/// Finds, reads and lists all files, by their names alone.
+fn look(folder: &Path, until: Instant) -> usize {
+    let mut rounds = 0;
+    while Instant::now() < until {
+        for number in 0..FILES {
+            let path = folder.join(name(number));
+            let size = fs::metadata(&path).map(|it| it.len());
+            assert!(
+                matches!(size, Ok(4)),
+                "stat of {}: {size:?}",
+                path.display()
+            );
+            let mut text = String::new();
+            let file = File::open(&path).and_then(|mut file| file.read_to_string(&mut text));
+            assert!(
+                matches!(file, Ok(4)),
+                "reading {}: {file:?}",
+                path.display()
+            );
+        }
+        let listed = fs::read_dir(folder).unwrap().count();
+        assert_eq!(listed, FILES, "names in {}", folder.display());
+        rounds += 1;
+    }
+    rounds
+}
+
+/// Replaces files, appends to them and takes them away, and makes them anew.
+fn change(folder: &Path, until: Instant) -> usize {
+    let mut rounds = 0;
+    while Instant::now() < until {
+        let (file, other) = (folder.join(name(0)), folder.join("other"));
+        fs::write(&file, format!("{rounds}")).unwrap();
+        let mut log = File::options().append(true).open(&file).unwrap();
+        log.write_all(b" and more").unwrap();
+        drop(log);
+        assert_eq!(
+            fs::read_to_string(&file).unwrap(),
+            format!("{rounds} and more")
+        );
+        fs::rename(&file, &other).unwrap();
+        assert!(!file.exists() && other.exists());
+        fs::hard_link(&other, &file).unwrap();
+        fs::remove_file(&other).unwrap();
+        assert_eq!(
+            fs::read_to_string(&file).unwrap(),
+            format!("{rounds} and more")
+        );
+        fs::remove_file(&file).unwrap();
+        assert!(!file.exists());
+        rounds += 1;
+    }
+    rounds
+}
+
+#[test(busy)]
+fn names_are_there_all_the_time_while_files_move_to_and_fro() {
+    let cluster = Cluster::with_files_that_move(&["client", "other"]);
+    let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
+    let [one, two] = [mounts[0].path(), mounts[1].path()];
+    for folder in ["read", "changed", "changed-there"] {
+        fs::create_dir(one.join(folder)).unwrap();
+    }
+    for number in 0..FILES {
+        fs::write(one.join("read").join(name(number)), "text").unwrap();
+    }
+    let until = Instant::now() + scale::pick(FOR, FOR_FULL);
+    std::thread::scope(|scope| {
+        for root in [one, two] {
+            scope.spawn(move || println!("{} rounds of looks", look(&root.join("read"), until)));
+        }
+        for folder in [one.join("changed"), two.join("changed-there")] {
+            scope.spawn(move || println!("{} rounds of changes", change(&folder, until)));
+        }
+    });
+    cluster.assert_check_finds_nothing(VOLUME);
+    mounts.into_iter().for_each(|mount| mount.unmount());
+    cluster.assert_logs_clean(&[]);
+}

@@ -1,0 +1,297 @@
+//! Files move to a replica set that was added while programs have them open all the time.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::locks::range;
+use tests::mapping::{Access, Mapping};
+use tests::outage::StopWhenDropped;
+use tests::runner::Variant;
+use tests::scale;
+use tests::simulator::Random;
+use tests::sqlite::Sqlite;
+
+use super::writer::{WITHIN, folder};
+
+/// Of each brick's disk.
+const DISK_MIB: u32 = 1200;
+/// Each of these is held open.
+const NAMES: [&str; 9] = [
+    "image", "log", "locked", "flocked", "mapped", "idle", "removed", "renamed", "cut",
+];
+const DATABASE: &str = "rows.db";
+const BYTES: usize = 16 << 20;
+/// Files that nobody holds, and that are smaller: they go after the others.
+const OTHERS: usize = 60;
+const OTHER_BYTES: usize = 4 << 20;
+const BLOCK: usize = 4096;
+/// No write may wait for longer while its file moves. A quiet machine needs some milliseconds.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+fn content(number: usize, len: usize) -> Vec<u8> {
+    (0..len).map(|at| (at / BLOCK + number * 7) as u8).collect()
+}
+
+fn open(path: &Path) -> File {
+    File::options().read(true).write(true).open(path).unwrap()
+}
+
+/// Writes blocks anywhere in a file, through one descriptor, and reads others back.
+fn use_image(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
+    let mut expected = content(0, BYTES);
+    let mut random = Random::of_this_run();
+    let mut longest = Duration::ZERO;
+    while !stop.load(Ordering::Relaxed) {
+        scale::pace();
+        let at = random.below(BYTES / BLOCK) * BLOCK;
+        let block = [random.below(256) as u8; BLOCK];
+        let began = Instant::now();
+        file.write_all_at(&block, at as u64).unwrap();
+        longest = longest.max(began.elapsed());
+        expected[at..at + BLOCK].copy_from_slice(&block);
+        let at = random.below(BYTES / BLOCK) * BLOCK;
+        let mut there = [0; BLOCK];
+        file.read_exact_at(&mut there, at as u64).unwrap();
+        assert!(there == expected[at..at + BLOCK], "the block at {at}");
+        if random.below(50) == 0 {
+            file.sync_data().unwrap();
+        }
+    }
+    (expected, longest)
+}
+
+/// Cuts a file, writes behind its end and reads it back: what was cut off must not come back.
+fn cut(file: &File, stop: &AtomicBool) {
+    let mut random = Random::of_this_run();
+    let mut expected = content(NAMES.len() - 1, BYTES);
+    while !stop.load(Ordering::Relaxed) {
+        // It stays one of the largest, which go first.
+        let end = BYTES / 2 + random.below(BYTES / 2);
+        let at = random.below(BYTES - BLOCK);
+        file.set_len(end as u64).unwrap();
+        expected.truncate(end);
+        // It may be copied while it is short.
+        std::thread::sleep(Duration::from_millis(random.between(0, 60)));
+        let block = [random.below(256) as u8; BLOCK];
+        file.write_all_at(&block, at as u64).unwrap();
+        expected.resize(expected.len().max(at + BLOCK), 0);
+        expected[at..at + BLOCK].copy_from_slice(&block);
+        let from = random.below(expected.len());
+        let mut there = vec![0; (expected.len() - from).min(1 << 20)];
+        file.read_exact_at(&mut there, from as u64).unwrap();
+        assert!(
+            there == expected[from..from + there.len()],
+            "what was cut, from {from}"
+        );
+    }
+    let mut there = vec![0; expected.len()];
+    file.read_exact_at(&mut there, 0).unwrap();
+    assert!(there == expected, "what was cut");
+}
+
+/// Appends lines through one descriptor. Returns how many.
+fn append(path: &Path, who: char, stop: &AtomicBool) -> usize {
+    let mut log = File::options().append(true).open(path).unwrap();
+    let lines = (0..).take_while(|_| !stop.load(Ordering::Relaxed));
+    lines
+        .map(|number| {
+            let line = format!("{who}{number:07}\n");
+            log.write_all(line.as_bytes()).unwrap();
+            scale::pace();
+        })
+        .count()
+}
+
+/// Adds rows, one transaction each. Returns how many.
+fn insert(database: &Path, stop: &AtomicBool) -> usize {
+    let mut sqlite = Sqlite::start(database).unwrap();
+    let rows = (0..).take_while(|_| !stop.load(Ordering::Relaxed));
+    rows.map(|row| {
+        let sql = format!("INSERT INTO rows VALUES ({row}, randomblob(2000)); SELECT changes();");
+        assert_eq!(sqlite.ask(&sql).unwrap(), "1");
+        scale::pace();
+    })
+    .count()
+}
+
+/// Who cannot have a lock that somebody else has.
+fn is_refused(file: &File) -> bool {
+    range(file, libc::F_OFD_SETLK, libc::F_WRLCK, 100, 10) == Err(rustix::io::Errno::AGAIN)
+}
+
+#[test(busy, long)]
+fn files_move_while_they_are_open() {
+    move_open_files(|_, _| ());
+}
+
+#[test(also(Sqlite), busy, long)]
+fn open_files_move_although_primaries_die() {
+    move_open_files(|cluster, has_moved| {
+        for (moved, host) in [(1, "gfs01"), (3, "gfs03")] {
+            wait_until(WITHIN, "files move", || has_moved() >= moved);
+            cluster.host(host).kill_brickd();
+            cluster.host(host).start_brickd();
+        }
+    });
+}
+
+fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
+    let disk = |host: &str| cluster.host(host).small_disk(DISK_MIB, "noatime");
+    let bricks = [disk("gfs01"), disk("gfs02")];
+    cluster.found_with(&["gfs01", "gfs02", "gfs03", "gfs04"], &bricks, 2);
+    let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
+    let [one, two] = [mounts[0].join("tree"), mounts[1].join("tree")];
+    fs::create_dir(&one).unwrap();
+    for (number, name) in NAMES.iter().enumerate() {
+        fs::write(one.join(name), content(number, BYTES)).unwrap();
+    }
+    fs::write(one.join("log"), []).unwrap();
+    // Its first lines are as long as the others.
+    let mut log = File::options().append(true).open(one.join("log")).unwrap();
+    log.write_all(&b"0       \n".repeat(BYTES / 9)).unwrap();
+    drop(log);
+    for number in 0..OTHERS {
+        let other = one.join(format!("other{number}"));
+        fs::write(other, content(number, OTHER_BYTES)).unwrap();
+    }
+    let database = Variant::Sqlite.is_active().then(|| one.join(DATABASE));
+    if let Some(database) = &database {
+        let begin = "CREATE TABLE rows (id INTEGER PRIMARY KEY, bytes BLOB); \
+                     CREATE TABLE ballast AS SELECT randomblob(8000000) AS bytes; SELECT 'made';";
+        assert_eq!(Sqlite::start(database).unwrap().ask(begin).unwrap(), "made");
+    }
+
+    let open_here = |name: &str| open(&one.join(name));
+    let (image, to_cut) = (open_here("image"), open_here("cut"));
+    let (locked, flocked) = (open_here("locked"), open_here("flocked"));
+    range(&locked, libc::F_OFD_SETLK, libc::F_WRLCK, 100, 10).unwrap();
+    flocked.lock().unwrap();
+    let other_side = open(&two.join("locked"));
+    let other_flock = open(&two.join("flocked"));
+    let mapping = Mapping::new(&open_here("mapped"), BYTES, Access::Write).unwrap();
+    let (idle, removed, renamed) = (
+        open_here("idle"),
+        open_here("removed"),
+        open_here("renamed"),
+    );
+    let inode = image.metadata().unwrap().ino();
+
+    let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}"));
+    let new = [disk("gfs03"), disk("gfs04")];
+    mortar(&format!("add-brick {VOLUME} {} force", new.join(" "))).ok();
+    let old: PathBuf = folder(&bricks[1]).join("tree");
+    let all: Vec<&str> = NAMES
+        .into_iter()
+        .chain(database.as_ref().map(|_| DATABASE))
+        .collect();
+    let has_moved = || all.iter().filter(|name| !old.join(name).exists()).count();
+    let stop = AtomicBool::new(false);
+    let (written, longest, lines, rows) = std::thread::scope(|scope| {
+        let _stop = StopWhenDropped(&stop);
+        let writer = scope.spawn(|| use_image(&image, &stop));
+        let cutter = scope.spawn(|| cut(&to_cut, &stop));
+        let appenders = [(&one, 'a'), (&two, 'b')];
+        let appenders = appenders.map(|(at, who)| {
+            let (log, stop) = (at.join("log"), &stop);
+            scope.spawn(move || append(&log, who, stop))
+        });
+        let inserter = database
+            .as_ref()
+            .map(|it| scope.spawn(|| insert(it, &stop)));
+        let fails = || {
+            let appends = appenders.iter().any(|it| it.is_finished());
+            let inserts = inserter.iter().any(|it| it.is_finished());
+            writer.is_finished() || cutter.is_finished() || inserts || appends
+        };
+        mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+        mortar(&format!("rebalance {VOLUME} start")).ok();
+        meanwhile(&cluster, &has_moved);
+        let mut stored = 0;
+        wait_until(WITHIN, "all open files have moved", || {
+            stored += 1;
+            mapping.store(stored * 5000 % BYTES, &[stored as u8]);
+            assert!(is_refused(&other_side) && other_flock.try_lock().is_err());
+            fails() || has_moved() == all.len()
+        });
+        stop.store(true, Ordering::Relaxed);
+        let (written, longest) = writer.join().unwrap();
+        cutter.join().unwrap();
+        let lines = appenders.map(|it| it.join().unwrap());
+        (
+            written,
+            longest,
+            lines,
+            inserter.map(|it| it.join().unwrap()),
+        )
+    });
+    println!("the longest write took {} ms", longest.as_millis());
+    assert!(longest < PAUSE_MAX * 4, "{longest:?}");
+
+    // What is seen through descriptors from before, and by names on the other mount.
+    assert!(fs::read(two.join("image")).unwrap() == written);
+    assert_eq!(image.metadata().unwrap().ino(), inode);
+    let log = fs::read_to_string(two.join("log")).unwrap();
+    for (who, count) in [('a', lines[0]), ('b', lines[1])] {
+        let of_one = log.lines().filter(|line| line.starts_with(who));
+        let expected = (0..count).map(|number| format!("{who}{number:07}"));
+        assert!(of_one.eq(expected), "lines of {who}");
+    }
+    if let Some(rows) = rows {
+        let count = Sqlite::start(&two.join(DATABASE))
+            .unwrap()
+            .ask_for::<2>("SELECT count(*) FROM rows; PRAGMA integrity_check;")
+            .unwrap();
+        assert_eq!(count, [rows.to_string(), "ok".to_owned()]);
+    }
+    let stored = mapping.load(0, BYTES);
+    mapping.sync().unwrap();
+    assert!(fs::read(two.join("mapped")).unwrap() == stored);
+    assert!(is_refused(&other_side) && other_flock.try_lock().is_err());
+    drop((locked, flocked));
+    // close(2) does not wait until the locks are given up; another mount may ask before that.
+    wait_until(WITHIN, "the locks are free", || {
+        !is_refused(&other_side) && other_flock.try_lock().is_ok()
+    });
+    fs::remove_file(two.join("removed")).unwrap();
+    fs::rename(two.join("renamed"), two.join("new-name")).unwrap();
+    for (name, file) in [
+        ("idle", &idle),
+        ("removed", &removed),
+        ("renamed", &renamed),
+    ] {
+        let number = NAMES.iter().position(|it| *it == name).unwrap();
+        let mut there = Vec::new();
+        (&*file).read_to_end(&mut there).unwrap();
+        assert!(there == content(number, BYTES), "{name}");
+        file.write_all_at(b"end", BYTES as u64).unwrap();
+        file.sync_all().unwrap();
+    }
+    assert_eq!(removed.metadata().unwrap().nlink(), 0);
+    assert!(fs::read(two.join("new-name")).unwrap().ends_with(b"end"));
+    drop((
+        to_cut,
+        image,
+        mapping,
+        idle,
+        removed,
+        renamed,
+        other_side,
+        other_flock,
+    ));
+    fs::remove_dir_all(&one).unwrap();
+    // Nobody has anything open any more, and it takes no room.
+    let files = || {
+        let away = folder(&new[0]).join(".mortar-set-1");
+        fs::read_dir(away).map_or(0, Iterator::count)
+    };
+    wait_until(WITHIN, "removed files are freed", || files() == 0);
+    cluster.assert_check_finds_nothing(VOLUME);
+    mounts.into_iter().for_each(|mount| mount.unmount());
+    cluster.assert_logs_clean(&[]);
+}

@@ -1,0 +1,339 @@
+//! Files move to a replica set that was added, while programs read and write them.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::fs::{XattrFlags, setxattr};
+use tests::cluster::{Cluster, FileSystem, Host, Signs, VOLUME, cut_power, wait_until};
+use tests::outage::StopWhenDropped;
+use tests::simulator::Random;
+
+use super::writer::{WITHIN, Writer, folder, folder_of_each_set};
+
+/// Of each brick's disk.
+const DISK_MIB: u32 = 600;
+const FILES: usize = 60;
+const FILE_BYTES: usize = 2 << 20;
+/// Files that a program changes all the time.
+const CHANGED: usize = 10;
+/// Files that move before a host dies.
+const MOVED_BEFORE: usize = 5;
+
+fn content(number: usize) -> Vec<u8> {
+    (0..FILE_BYTES)
+        .map(|at| (at / 4096 + number * 7) as u8)
+        .collect()
+}
+
+fn path_of(root: &Path, number: usize) -> std::path::PathBuf {
+    root.join(format!("tree/{}/f{number}", number % 5))
+}
+
+/// Writes a block into one file after the other, under a lock for nobody, and reads back what it wrote before.
+fn change_files(root: &Path, stop: &AtomicBool) -> Vec<u64> {
+    let mut written = vec![0; CHANGED];
+    for round in 1.. {
+        if stop.load(Ordering::Relaxed) {
+            break;
+        }
+        for (number, last) in written.iter_mut().enumerate() {
+            let file = File::options()
+                .read(true)
+                .write(true)
+                .open(path_of(root, number))
+                .unwrap();
+            let mut there = [0; 8];
+            file.read_exact_at(&mut there, FILE_BYTES as u64 - 8)
+                .unwrap();
+            if *last != 0 {
+                assert_eq!(u64::from_le_bytes(there), *last, "file {number}");
+            }
+            file.write_all_at(&u64::to_le_bytes(round), FILE_BYTES as u64 - 8)
+                .unwrap();
+            *last = round;
+            tests::scale::pace();
+        }
+    }
+    written
+}
+
+/// Files that have come to a brick of the new set.
+fn moved(brick: &str) -> usize {
+    let away = fs::read_dir(folder(brick).join(".mortar-set-1"));
+    let files = away.into_iter().flatten().flatten();
+    let whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.len() >= FILE_BYTES as u64);
+    files.filter(whole).count()
+}
+
+#[test(busy, long)]
+fn files_move_to_a_new_set_while_they_are_used() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
+    let disk = |host: &str| cluster.host(host).small_disk(DISK_MIB, "noatime");
+    let bricks = [disk("gfs01"), disk("gfs02")];
+    cluster.found_with(&["gfs01", "gfs02", "gfs03", "gfs04"], &bricks, 2);
+    let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
+    let [one, two] = [mounts[0].path(), mounts[1].path()];
+    for number in 0..FILES {
+        let path = path_of(one, number);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, content(number)).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+    }
+    // A hole stays one.
+    let sparse = File::create(one.join("tree/sparse")).unwrap();
+    sparse.write_all_at(&content(1), 64 << 20).unwrap();
+    sparse.set_len(100 << 20).unwrap();
+    drop(sparse);
+    let mut held = File::options()
+        .append(true)
+        .open(path_of(one, FILES - 1))
+        .unwrap();
+    let writer = Writer::start(one);
+    let before: Vec<fs::Metadata> = (0..FILES)
+        .map(|number| fs::metadata(path_of(two, number)).unwrap())
+        .collect();
+
+    let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}"));
+    let refused = mortar(&format!("rebalance {VOLUME} start")).refused();
+    assert!(refused.contains("nothing to even out"), "{refused}");
+    let new = [disk("gfs03"), disk("gfs04")];
+    mortar(&format!("add-brick {VOLUME} {} force", new.join(" "))).ok();
+    let stop = AtomicBool::new(false);
+    let changed = std::thread::scope(|scope| {
+        let _stop = StopWhenDropped(&stop);
+        let changer = scope.spawn(|| change_files(two, &stop));
+        mortar(&format!("set {VOLUME} cluster.rebal-throttle lazy")).ok();
+        mortar(&format!("rebalance {VOLUME} start")).ok();
+        // The primary of each set dies while files move.
+        for (number, host) in [(MOVED_BEFORE, "gfs01"), (2 * MOVED_BEFORE, "gfs03")] {
+            wait_until(WITHIN, "files move", || {
+                changer.is_finished() || moved(&new[1]) > number
+            });
+            cluster.host(host).kill_brickd();
+            cluster.host(host).start_brickd();
+        }
+        mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+        wait_until(WITHIN, "the sets are even", || {
+            let status = mortar(&format!("rebalance {VOLUME} status")).ok();
+            changer.is_finished() || !status.contains("in progress")
+        });
+        stop.store(true, Ordering::Relaxed);
+        changer.join().unwrap()
+    });
+    let status = mortar(&format!("rebalance {VOLUME} status")).ok();
+    assert!(status.contains("completed"), "{status}");
+    held.write_all(b"more").unwrap();
+    drop(held);
+    for (number, before) in before.iter().enumerate() {
+        let mut expected = content(number);
+        if let Some(last) = changed.get(number) {
+            expected[FILE_BYTES - 8..].copy_from_slice(&last.to_le_bytes());
+        }
+        if number == FILES - 1 {
+            expected.extend(b"more");
+        }
+        for root in [one, two] {
+            let path = path_of(root, number);
+            assert!(fs::read(&path).unwrap() == expected, "{}", path.display());
+            let now = fs::metadata(&path).unwrap();
+            let attributes = |it: &fs::Metadata| (it.ino(), it.mode(), it.uid(), it.nlink());
+            assert_eq!(attributes(&now), attributes(before));
+            if (CHANGED..FILES - 1).contains(&number) {
+                let times = |it: &fs::Metadata| (it.mtime(), it.mtime_nsec(), it.ctime_nsec());
+                assert_eq!(times(&now), times(before), "{}", path.display());
+            }
+        }
+    }
+    let sparse = fs::metadata(two.join("tree/sparse")).unwrap();
+    assert_eq!(sparse.len(), 100 << 20);
+    assert!(
+        sparse.blocks() * 512 < 8 << 20,
+        "{} blocks",
+        sparse.blocks()
+    );
+    let moved = moved(&new[0]);
+    assert!(
+        (FILES / 3..=FILES / 2 + 2).contains(&moved),
+        "{moved} files moved"
+    );
+    writer.finish();
+    fs::remove_dir_all(one.join("tree")).unwrap();
+    cluster.assert_check_finds_nothing(VOLUME);
+    mounts.into_iter().for_each(|mount| mount.unmount());
+    cluster.assert_logs_clean(&[]);
+}
+
+/// It is full, too: making room is what more sets are for.
+#[test]
+fn a_set_that_does_not_have_the_root_gives_files_too() {
+    let hosts = ["gfs01", "gfs02", "gfs03"];
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let bricks = hosts.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
+    cluster.found_with(&hosts, &bricks[..2], 1);
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let [_, full] = folder_of_each_set(mount.path(), &folder(&bricks[0]));
+    let full = mount.join(full);
+    for number in 0..FILES {
+        fs::write(full.join(format!("f{number}")), content(number)).unwrap();
+    }
+    let mut ballast = File::create(full.join("ballast")).unwrap();
+    let mut fill = || (0..).find_map(|_| ballast.write_all(&[7; 1 << 20]).err());
+    assert_eq!(fill().unwrap().kind(), ErrorKind::StorageFull);
+    drop(ballast);
+    let mortar = |words: &str| cluster.mortar("gfs01", &format!("volume {words}"));
+    mortar(&format!("add-brick {VOLUME} {} force", bricks[2])).ok();
+    mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+    mortar(&format!("rebalance {VOLUME} start")).ok();
+    let arrived = |set: usize| {
+        let away = fs::read_dir(folder(&bricks[set]).join(format!(".mortar-set-{set}")));
+        let files = away.into_iter().flatten().flatten();
+        let whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
+        files.filter(whole).count()
+    };
+    wait_until(WITHIN, "both other sets have a share", || {
+        arrived(2) > FILES / 5 && arrived(0) > FILES / 5
+    });
+    wait_until(WITHIN, "the sets are even", || {
+        let status = mortar(&format!("rebalance {VOLUME} status")).ok();
+        !status.contains("in progress")
+    });
+    for number in 0..FILES {
+        let there = fs::read(full.join(format!("f{number}"))).unwrap();
+        assert!(there == content(number), "f{number}");
+    }
+    fs::create_dir(full.join("new")).unwrap();
+    cluster.assert_check_finds_nothing(VOLUME);
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+/// Files of a folder that is spread have their names in one set, and lie in any. They go on to a third one, and their
+/// names lead there for mounts that knew them before too.
+#[test]
+fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
+    let hosts = ["gfs01", "gfs02", "gfs03"];
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client", "other"]);
+    // The third has room for most files. So the others give many, whoever got more of them at first.
+    let disks = [DISK_MIB, DISK_MIB, 4 * DISK_MIB];
+    let bricks: [String; 3] =
+        std::array::from_fn(|at| cluster.host(hosts[at]).small_disk(disks[at], "noatime"));
+    cluster.found_with(&hosts, &bricks[..2], 1);
+    let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
+    let [one, two] = [mounts[0].join("images"), mounts[1].join("images")];
+    fs::create_dir(&one).unwrap();
+    setxattr(
+        &one,
+        "user.mortar.placement",
+        b"spread",
+        XattrFlags::empty(),
+    )
+    .unwrap();
+    for number in 0..FILES {
+        fs::write(one.join(format!("f{number}")), content(number)).unwrap();
+    }
+    let name = |number: usize| format!("f{number}");
+    let held: Vec<File> = (0..FILES)
+        .map(|number| File::open(two.join(name(number))).unwrap())
+        .collect();
+    // A file of set 0 lies in set 1 if its name there ends so.
+    let lie_in = |set: usize| {
+        let away = fs::read_dir(folder(&bricks[set]).join(format!(".mortar-set-{set}")));
+        let files = away.into_iter().flatten().flatten();
+        let is_whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.is_file());
+        files.filter(is_whole).count()
+    };
+    let before = [lie_in(0), lie_in(1)];
+    let mortar = |words: &str| cluster.mortar("gfs01", &format!("volume {words}"));
+    mortar(&format!("add-brick {VOLUME} {} force", bricks[2])).ok();
+    mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+    mortar(&format!("rebalance {VOLUME} start")).ok();
+    wait_until(WITHIN, "the sets are even", || {
+        let status = mortar(&format!("rebalance {VOLUME} status")).ok();
+        lie_in(2) > FILES / 5 && !status.contains("in progress")
+    });
+    let after = [lie_in(0), lie_in(1), lie_in(2)];
+    println!("files that lie beside their names: {before:?}, then {after:?}");
+    assert!(after[0] + after[1] < before[0] + before[1], "{after:?}");
+    for (number, held) in held.iter().enumerate() {
+        for root in [&one, &two] {
+            let there = fs::read(root.join(name(number))).unwrap();
+            assert!(there == content(number), "{}", name(number));
+        }
+        let mut there = vec![0; FILE_BYTES];
+        held.read_exact_at(&mut there, 0).unwrap();
+        assert!(there == content(number), "{}", name(number));
+    }
+    // Names of files that have moved on are changed like any others.
+    for number in 0..FILES {
+        let path = one.join(name(number));
+        match number % 3 {
+            0 => fs::remove_file(path).unwrap(),
+            1 => fs::rename(path, mounts[0].join(name(number))).unwrap(),
+            _ => fs::hard_link(path, one.join(format!("link{number}"))).unwrap(),
+        }
+    }
+    drop(held);
+    assert_eq!(fs::read_dir(&two).unwrap().count(), FILES * 2 / 3);
+    for number in (1..FILES).step_by(3) {
+        let there = fs::read(mounts[1].join(name(number))).unwrap();
+        assert!(there == content(number), "{}", name(number));
+    }
+    cluster.assert_check_finds_nothing(VOLUME);
+    mounts.into_iter().for_each(|mount| mount.unmount());
+    cluster.assert_logs_clean(&[]);
+}
+
+/// Files that power cuts find on their way, of 1 MiB each.
+const SYNCED: usize = 80;
+
+#[test(busy, long)]
+fn synced_files_outlive_power_cuts_while_they_move() {
+    let hosts = ["gfs01", "gfs02", "gfs03", "gfs04"];
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client"]);
+    let bricks = hosts.map(|host| cluster.host(host).power_disk(FileSystem::Ext4));
+    cluster.found_with(&hosts, &bricks[..2], 2);
+    let mortar = |words: &str| cluster.mortar("gfs01", &format!("volume {words}"));
+    let content = |number: usize| vec![number as u8 + 1; 1 << 20];
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    for number in 0..SYNCED {
+        let mut file = File::create(mount.join(format!("f{number}"))).unwrap();
+        file.write_all(&content(number)).unwrap();
+        file.sync_all().unwrap();
+    }
+    mount.unmount();
+    let new = bricks[2..].join(" ");
+    mortar(&format!("add-brick {VOLUME} {new} force")).ok();
+    mortar(&format!("set {VOLUME} cluster.rebal-throttle lazy")).ok();
+    mortar(&format!("rebalance {VOLUME} start")).ok();
+    let mut random = Random::of_this_run();
+    let all: Vec<&Host> = hosts.iter().map(|host| cluster.host(host)).collect();
+    for before in [0, MOVED_BEFORE] {
+        wait_until(WITHIN, "files move", || away(&bricks[2]) > before);
+        cut_power(&all, Signs::ClosedConnections, &mut random);
+        all.iter().for_each(|host| host.power_on());
+        cluster.wait_in_sync(VOLUME);
+    }
+    mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+    wait_until(WITHIN, "the sets are even", || {
+        let status = mortar(&format!("rebalance {VOLUME} status")).ok();
+        away(&bricks[2]) > 2 * MOVED_BEFORE && !status.contains("in progress")
+    });
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    assert_eq!(fs::read_dir(mount.path()).unwrap().count(), SYNCED);
+    for number in 0..SYNCED {
+        let there = fs::read(mount.join(format!("f{number}"))).unwrap();
+        assert!(there == content(number), "f{number}");
+    }
+    cluster.wait_healed(VOLUME);
+    cluster.assert_check_finds_nothing(VOLUME);
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+/// Names of other sets in a brick of the new one.
+fn away(brick: &str) -> usize {
+    fs::read_dir(folder(brick).join(".mortar-set-1")).map_or(0, Iterator::count)
+}

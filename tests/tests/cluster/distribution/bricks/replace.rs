@@ -1,0 +1,386 @@
+//! A brick's place is given to another one while a program writes: nothing acknowledged is lost, no
+//! error is seen, the new copy is filled and the old one serves no more.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tests::cluster::{Cluster, Host, VOLUME, assert_bricks_equal, wait_until};
+use tests::outage::files_below;
+use tests::scale::pick;
+
+use super::writer::{WITHIN, Writer, fill, folder};
+
+/// Files that a new brick is filled with.
+const FILES: usize = 800;
+
+/// Whether the command also freed the old brick's folder; a slow disk may leave that undone, which it
+/// says.
+fn replace(cluster: &Cluster, volume: &str, asked: &str, old: &str, new: &str) -> bool {
+    let said = cluster
+        .mortar(
+            asked,
+            &format!("volume replace-brick {volume} {old} {new} commit force"),
+        )
+        .ok();
+    assert!(
+        said.starts_with(
+            "volume replace-brick: success: replace-brick commit force operation successful"
+        ),
+        "{said}"
+    );
+    !said.contains("could not be removed")
+}
+
+/// The bricks of the volume, as its registry has them, are healed, equal, and exactly these.
+fn assert_bricks_are(cluster: &Cluster, writer: &Writer, bricks: [&str; 2]) {
+    cluster.wait_healed(VOLUME);
+    let info = cluster
+        .any_peer()
+        .mortar(&format!("volume info {VOLUME}"))
+        .ok();
+    for brick in bricks {
+        assert!(info.contains(&format!(": {brick}\n")), "{brick}: {info}");
+    }
+    assert_eq!(cluster.volume(VOLUME).bricks.len(), 2, "{info}");
+    writer.while_it_rests(|| assert_bricks_equal(&folder(bricks[0]), &folder(bricks[1])));
+    cluster.assert_check_finds_nothing(VOLUME);
+    writer.wait_for_progress();
+}
+
+/// Whether a brick was in sync in any epoch that the registry remembers.
+fn ever_in_sync(cluster: &Cluster, volume: &str, brick: u64) -> bool {
+    let volume = cluster.volume(volume);
+    let set = &volume.sets[0];
+    let mut epochs = set.history.iter().chain(&set.epoch);
+    epochs.any(|epoch| epoch.lists(brick))
+}
+
+fn id_of(cluster: &Cluster, volume: &str, brick: &str) -> u64 {
+    let path = folder(brick);
+    let volume = cluster.volume(volume);
+    let found = volume
+        .bricks
+        .iter()
+        .find(|one| Path::new(&one.path) == path);
+    found.expect("a brick of the volume").id
+}
+
+fn is_brick(folder: &Path) -> bool {
+    folder.join(".mortar/volume").exists()
+}
+
+fn old_spec(host: &Host, cluster: &Cluster) -> String {
+    format!("{}:{}", host.name, cluster.brick(&host.name).display())
+}
+
+/// Replaces a brick whose brickd was killed by one on another host. When the dead host is back, its
+/// old brick is served no more, and it can leave the pool.
+fn replace_dead(
+    cluster: &Cluster,
+    writer: &Writer,
+    (dead, old): (&Host, &str),
+    stays: &str,
+    other: &Host,
+) {
+    let new = other.brick_spec("third");
+    let gone = id_of(cluster, VOLUME, old);
+    dead.kill_brickd();
+    replace(cluster, VOLUME, &other.name, old, &new);
+    writer.wait_for_progress();
+    assert_bricks_are(cluster, writer, [stays, &new]);
+    dead.start_brickd();
+    writer.wait_for_progress();
+    assert!(is_brick(&folder(old)), "nobody could take that from it");
+    wait_until(WITHIN, "the old brick is not served", || {
+        let states = dead.brick_states(VOLUME).unwrap_or_default();
+        !states.is_empty() && states.iter().all(|state| state.id != gone)
+    });
+    let again = format!("volume replace-brick {VOLUME} {new} {old} commit force");
+    let again = other.mortar(&again).refused();
+    assert!(again.contains("is already part of a volume"), "{again}");
+    assert_bricks_are(cluster, writer, [stays, &new]);
+    other.mortar(&format!("peer detach {}", dead.name)).ok();
+    writer.wait_for_progress();
+}
+
+#[test(busy)]
+fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
+    fill(mount.path(), pick(FILES / 4, FILES * 4));
+    let writer = Writer::start(mount.path());
+
+    // A backup that runs.
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    let (first, old) = (old_spec(primary, &cluster), old_spec(backup, &cluster));
+    let spare = cluster.host("gfs03").brick_spec("spare");
+    let freed = replace(&cluster, VOLUME, "gfs03", &old, &spare);
+    writer.wait_for_progress();
+    assert_bricks_are(&cluster, &writer, [&first, &spare]);
+    assert_eq!(is_brick(&folder(&old)), !freed);
+    assert!(folder(&old).join("big").exists(), "its files stay");
+
+    // The primary, which runs.
+    let primary = cluster.primary(VOLUME).name.clone();
+    let (old, stays) = if primary == "gfs03" {
+        (spare, first)
+    } else {
+        (first, spare)
+    };
+    let second = backup.brick_spec("second");
+    let freed = replace(&cluster, VOLUME, &primary, &old, &second);
+    writer.wait_for_progress();
+    assert_bricks_are(&cluster, &writer, [&stays, &second]);
+    assert_eq!(is_brick(&folder(&old)), !freed);
+
+    // One whose host is dead, the primary of now.
+    let dead = cluster.host(stays.split(':').next().unwrap());
+    let names = ["gfs01", "gfs02", "gfs03"];
+    let other = |name: &&str| **name != *dead.name && **name != *backup.name;
+    let third = cluster.host(names.iter().find(|name| other(name)).unwrap());
+    replace_dead(&cluster, &writer, (dead, &stays), &second, third);
+
+    writer.finish();
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+/// Waits until a part of the files has come to a new brick.
+fn wait_filled(new: &str, files: usize) {
+    let data = folder(new).join("data");
+    let start = Instant::now();
+    while files_below(&data) < files {
+        assert!(start.elapsed() < WITHIN, "no {files} files came to {new}");
+        std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
+#[track_caller]
+fn assert_still_filled(cluster: &Cluster, volume: &str, new: u64) {
+    let ended = ever_in_sync(cluster, volume, new);
+    assert!(!ended, "the fill had ended: nothing was interrupted");
+}
+
+#[test(busy, long)]
+fn a_fill_goes_on_after_kills_of_the_new_brick_and_of_the_primary() {
+    const THREE: &str = "v03";
+    let cluster = Cluster::three_peers();
+    let names = ["gfs01", "gfs02", "gfs03"];
+    let specs = names.map(|name| cluster.host(name).brick_spec("copy"));
+    let create = format!("volume create {THREE} replica 3 {} force", specs.join(" "));
+    cluster.mortar("gfs01", &create).ok();
+    cluster
+        .mortar("gfs01", &format!("volume start {THREE}"))
+        .ok();
+    cluster.wait_in_sync(THREE);
+    let mount = cluster.mount("client", &format!("gfs01,gfs02,gfs03:/{THREE}"), "");
+    let files = pick(FILES, FILES * 8);
+    fill(mount.path(), files);
+    let writer = Writer::start(mount.path());
+    let (primary, filling) = (cluster.primary(THREE), cluster.backup(THREE));
+    let is_on = |spec: &&String, host: &Host| spec.starts_with(&format!("{}:", host.name));
+    let old = specs.iter().find(|spec| is_on(spec, filling)).unwrap();
+    let new = filling.brick_spec("new");
+    replace(&cluster, THREE, &primary.name, old, &new);
+    let id = id_of(&cluster, THREE, &new);
+
+    wait_filled(&new, files / 20);
+    filling.kill_brickd();
+    assert_still_filled(&cluster, THREE, id);
+    writer.wait_for_progress();
+    filling.start_brickd();
+
+    wait_filled(&new, files / 4);
+    primary.kill_brickd();
+    assert_still_filled(&cluster, THREE, id);
+    writer.wait_for_progress();
+    assert_ne!(
+        cluster.primary(THREE).name,
+        primary.name,
+        "nobody took over"
+    );
+    primary.start_brickd();
+
+    cluster.wait_healed(THREE);
+    assert!(ever_in_sync(&cluster, THREE, id));
+    writer.while_it_rests(|| {
+        for spec in specs.iter().filter(|spec| *spec != old) {
+            assert_bricks_equal(&folder(spec), &folder(&new));
+        }
+    });
+    cluster.assert_check_finds_nothing(THREE);
+    writer.finish();
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+#[test(busy, long)]
+fn a_copy_that_is_not_filled_yet_serves_nobody_while_the_only_whole_one_is_dead() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
+    let files = pick(FILES * 2, FILES * 8);
+    fill(mount.path(), files);
+    let writer = Writer::start(mount.path());
+    let primary = cluster.primary(VOLUME);
+    let stays = old_spec(primary, &cluster);
+    let old = old_spec(cluster.backup(VOLUME), &cluster);
+    let spare = cluster.host("gfs03").brick_spec("spare");
+    replace(&cluster, VOLUME, &primary.name, &old, &spare);
+    let new = id_of(&cluster, VOLUME, &spare);
+    wait_filled(&spare, files / 20);
+    // It rests: a change that is under way when every copy that knows its session restarts gets EIO.
+    writer.while_it_rests(|| {
+        primary.kill_brickd();
+        assert_still_filled(&cluster, VOLUME, new);
+        let (epoch, start) = (cluster.volume(VOLUME).sets[0].epoch.clone(), Instant::now());
+        // Longer than a copy in sync takes to take over.
+        while start.elapsed() < Duration::from_secs(3) {
+            assert_eq!(cluster.volume(VOLUME).sets[0].epoch, epoch);
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        primary.start_brickd();
+        // The client finds out by a read, which may be repeated.
+        let nothing = fs::metadata(mount.join("never-made")).unwrap_err();
+        assert_eq!(nothing.kind(), std::io::ErrorKind::NotFound);
+    });
+    writer.wait_for_progress();
+    assert_bricks_are(&cluster, &writer, [&stays, &spare]);
+    writer.finish();
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+/// A command is refused in words that hold these, and the registry is as it was.
+#[track_caller]
+fn assert_refused(cluster: &Cluster, words: &str, because: &str) {
+    let before = cluster.volume(VOLUME);
+    let said = cluster
+        .mortar("gfs03", &format!("volume {words}"))
+        .refused();
+    assert!(said.contains(because), "{words}: {said}");
+    assert!(said.contains(": failed: "), "{words}: {said}");
+    let now = cluster.volume(VOLUME);
+    let (now, before) = ((now.bricks, now.sets), (before.bricks, before.sets));
+    assert_eq!(now, before, "{words}");
+}
+
+/// A command succeeds in exactly these words.
+#[track_caller]
+fn assert_done(cluster: &Cluster, words: &str, said: &str) {
+    let done = cluster.mortar("gfs03", &format!("volume {words}")).ok();
+    let expected = format!("volume reset-brick: success: reset-brick {said} operation successful");
+    assert_eq!(done.trim(), expected);
+}
+
+#[test(busy, long)]
+fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
+    fill(mount.path(), FILES / 4);
+    let writer = Writer::start(mount.path());
+    let kept = old_spec(cluster.primary(VOLUME), &cluster);
+    let emptied = old_spec(cluster.backup(VOLUME), &cluster);
+    let spare = cluster.host("gfs03").brick_spec("spare");
+    let refused = |words: &str, because: &str| assert_refused(&cluster, words, because);
+    let replace = format!("replace-brick {VOLUME}");
+    refused(
+        &format!("{replace} gfs01:/none {spare} commit force"),
+        "does not exist in volume: v01",
+    );
+    refused(
+        &format!("{replace} {emptied} {kept} commit force"),
+        "is already part of a volume",
+    );
+    refused(
+        &format!("{replace} {emptied} {spare} commit"),
+        "commit force",
+    );
+    let reset = format!("reset-brick {VOLUME} {emptied}");
+    refused(
+        &format!("{reset} {emptied} commit force"),
+        "Source brick must be stopped",
+    );
+
+    assert_done(&cluster, &format!("{reset} start"), "start");
+    refused(
+        &format!("{replace} {kept} {spare} commit force"),
+        "it holds the only up-to-date copy",
+    );
+    assert!(!folder(&spare).exists(), "a refusal leaves no folder");
+    refused(
+        &format!("{reset} {spare} commit force"),
+        "please use replace-brick command",
+    );
+    refused(
+        &format!("{reset} {emptied} commit"),
+        "is already part of a volume",
+    );
+    let old = id_of(&cluster, VOLUME, &emptied);
+    fs::remove_dir_all(folder(&emptied)).unwrap();
+    fs::create_dir(folder(&emptied)).unwrap();
+    writer.wait_for_progress();
+    let commit = format!("{reset} {emptied} commit force");
+    assert_done(&cluster, &commit, "commit force");
+    assert_ne!(
+        id_of(&cluster, VOLUME, &emptied),
+        old,
+        "it is another brick"
+    );
+    assert_bricks_are(&cluster, &writer, [&kept, &emptied]);
+
+    // And again: over what the brick held ('force' gives that up), in the same folder without its
+    // files, and over a copy that somebody made of the other brick.
+    let leave = |_: &Path| {};
+    let empty = |folder: &Path| {
+        for entry in fs::read_dir(folder).unwrap() {
+            let path = entry.unwrap().path();
+            let removed = if path.is_dir() {
+                fs::remove_dir_all
+            } else {
+                fs::remove_file
+            };
+            removed(&path).unwrap();
+        }
+    };
+    let copy = |to: &Path| {
+        let from = folder(&kept);
+        writer.while_it_rests(|| {
+            fs::remove_dir_all(to).unwrap();
+            let mut cp = std::process::Command::new("cp");
+            let copied = cp.arg("-a").args([&from, to]).status().unwrap();
+            assert!(copied.success(), "{copied}");
+        });
+    };
+    for change in [&leave as &dyn Fn(&Path), &empty, &copy] {
+        assert_done(&cluster, &format!("{reset} start"), "start");
+        writer.wait_for_progress();
+        change(&folder(&emptied));
+        assert_done(&cluster, &commit, "commit force");
+        assert_bricks_are(&cluster, &writer, [&kept, &emptied]);
+    }
+    writer.finish();
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+#[test]
+fn with_two_voters_both_bricks_are_replaced_under_load() {
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    fill(mount.path(), FILES / 8);
+    let writer = Writer::start(mount.path());
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    let new = [backup, primary].map(|host| {
+        let old = old_spec(host, &cluster);
+        let new = host.brick_spec("new");
+        replace(&cluster, VOLUME, "gfs01", &old, &new);
+        writer.wait_for_progress();
+        cluster.wait_healed(VOLUME);
+        new
+    });
+    assert_bricks_are(&cluster, &writer, [&new[0], &new[1]]);
+    writer.finish();
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}

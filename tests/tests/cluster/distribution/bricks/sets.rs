@@ -1,0 +1,110 @@
+//! A volume gets more replica sets while programs work on two mounts: they see no error, and new files begin
+//! in the new set at once.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::outage::StopWhenDropped;
+
+use super::writer::{WITHIN, Writer, fill, folder};
+
+const FILES: usize = 100;
+/// Names that come to each new set.
+const MADE: usize = 20;
+
+/// Makes folders and files in the root, one after the other, until it is told to stop. Returns their names.
+fn make_names(root: &Path, prefix: &str, stop: &AtomicBool) -> io::Result<Vec<PathBuf>> {
+    let mut made = Vec::new();
+    while !stop.load(Ordering::Relaxed) {
+        let number = made.len();
+        let new = root.join(format!("{prefix}{number}"));
+        if number % 2 == 0 {
+            fs::create_dir(&new)?;
+            fs::write(new.join("inside"), new.as_os_str().as_encoded_bytes())?;
+        } else {
+            let first = root.join(format!("new{prefix}{number}"));
+            fs::write(&first, new.as_os_str().as_encoded_bytes())?;
+            fs::rename(&first, &new)?;
+        }
+        made.push(new);
+    }
+    Ok(made)
+}
+
+/// All of them hold what was written, as another mount sees it.
+#[track_caller]
+fn assert_whole(made: &[PathBuf], written_at: &Path, seen_at: &Path) {
+    for path in made {
+        let seen = seen_at.join(path.strip_prefix(written_at).unwrap());
+        let file = if seen.is_dir() {
+            seen.join("inside")
+        } else {
+            seen
+        };
+        let text = fs::read(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        assert_eq!(text, path.as_os_str().as_encoded_bytes());
+    }
+}
+
+/// What lies in a new set and has its name in another one.
+fn away(brick: &str, set: usize) -> usize {
+    let away = folder(brick).join(format!(".mortar-set-{set}"));
+    fs::read_dir(&away).map_or(0, Iterator::count)
+}
+
+#[test(busy, long)]
+fn a_volume_gets_more_sets_under_load() {
+    let cluster = Cluster::three_peers_and(2, &["client", "other"]);
+    let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02,gfs03:/v01", ""));
+    let [one, two] = [mounts[0].path(), mounts[1].path()];
+    fill(one, FILES);
+    let writer = Writer::start(one);
+    let spec = |host: &str, name: &str| cluster.host(host).brick_spec(name);
+    let new = [
+        [spec("gfs03", "second"), spec("gfs01", "second")],
+        [spec("gfs02", "third"), spec("gfs03", "third")],
+    ];
+    let stop = AtomicBool::new(false);
+    let made = std::thread::scope(|scope| {
+        let _stop = StopWhenDropped(&stop);
+        let makers = [(one, "a"), (two, "b")]
+            .map(|(root, prefix)| scope.spawn(|| make_names(root, prefix, &stop)));
+        for (at, bricks) in new.iter().enumerate() {
+            let grow = format!("volume add-brick {VOLUME} {} force", bricks.join(" "));
+            let added = cluster.mortar("gfs02", &grow).ok();
+            assert!(added.starts_with("volume add-brick: success"), "{added}");
+            wait_until(WITHIN, "new names begin in the new set", || {
+                makers.iter().any(|it| it.is_finished()) || away(&bricks[0], at + 1) > MADE
+            });
+        }
+        stop.store(true, Ordering::Relaxed);
+        makers.map(|maker| maker.join().unwrap().expect("a program sees no error"))
+    });
+    let info = cluster
+        .mortar("gfs01", &format!("volume info {VOLUME}"))
+        .ok();
+    for expected in [
+        "Distributed-Replicate",
+        "3 x 2 = 6",
+        &format!("Brick5: {}", new[1][0]),
+    ] {
+        assert!(info.contains(expected), "{expected}: {info}");
+    }
+    assert_whole(&made[0], one, two);
+    assert_whole(&made[1], two, one);
+    cluster.wait_in_sync(VOLUME);
+    cluster.wait_healed(VOLUME);
+    // All sets go on without a host that has bricks of two.
+    cluster.host("gfs01").kill_brickd();
+    writer.wait_for_progress();
+    assert_whole(&made[0], one, two);
+    cluster.host("gfs01").start_brickd();
+    cluster.wait_healed(VOLUME);
+    writer.finish();
+    cluster.assert_check_finds_nothing(VOLUME);
+    mounts.into_iter().for_each(|mount| mount.unmount());
+    cluster.assert_logs_clean(&[]);
+}

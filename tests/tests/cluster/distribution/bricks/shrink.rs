@@ -1,0 +1,146 @@
+//! A replica set moves to other disks while programs use all that lies in it, and its own disks are free.
+
+use std::fs::{self, File};
+use std::io::{Read, Seek, Write};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use rustix::fs::{FlockOperation, flock};
+use tests::cluster::{Cluster, VOLUME, wait_until};
+
+use super::writer::{WITHIN, Writer, fill, folder, folder_of_each_set};
+
+/// Of each disk.
+const DISK_MIB: u32 = 600;
+const FILES: usize = 300;
+const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
+
+/// What a program has in its hands while the set moves.
+struct Held {
+    log: File,
+    _locked: File,
+    unnamed: File,
+}
+
+impl Held {
+    fn take(folder: &Path) -> Self {
+        fs::create_dir(folder).unwrap();
+        let open = |name: &str| {
+            let mut options = File::options();
+            options.read(true).append(true).create(true);
+            options.open(folder.join(name)).unwrap()
+        };
+        let (log, locked, mut unnamed) = (open("log"), open("locked"), open("unnamed"));
+        flock(locked.as_fd(), FlockOperation::NonBlockingLockExclusive).unwrap();
+        unnamed.write_all(b"kept").unwrap();
+        fs::remove_file(folder.join("unnamed")).unwrap();
+        fs::hard_link(folder.join("log"), folder.join("link")).unwrap();
+        Held {
+            log,
+            _locked: locked,
+            unnamed,
+        }
+    }
+
+    /// All of it is as it was, also as another mount sees it.
+    fn assert_holds(&mut self, folder: &Path, line: &str) {
+        self.log.write_all(line.as_bytes()).unwrap();
+        let link = fs::read_to_string(folder.join("link")).unwrap();
+        assert!(link.ends_with(line), "{link:?}");
+        let other = File::open(folder.join("locked")).unwrap();
+        let taken = flock(other.as_fd(), FlockOperation::NonBlockingLockExclusive);
+        assert_eq!(taken, Err(rustix::io::Errno::WOULDBLOCK));
+        let mut text = String::new();
+        self.unnamed.rewind().unwrap();
+        self.unnamed.read_to_string(&mut text).unwrap();
+        assert_eq!(text, "kept");
+    }
+}
+
+#[test(busy)]
+fn a_set_moves_to_other_disks_under_load() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
+    let bricks = PEERS.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
+    cluster.found_with(&PEERS, &bricks, 2);
+    let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs03,gfs04:/v01", ""));
+    let [one, two] = [mounts[0].path(), mounts[1].path()];
+    fill(one, FILES);
+    let folders = folder_of_each_set(one, &folder(&bricks[0]));
+    let mut held = folders
+        .each_ref()
+        .map(|name| Held::take(&one.join(name).join("held")));
+    let writer = Writer::start(one);
+    let mortar = |words: &str| cluster.mortar("gfs04", &format!("volume {words}"));
+    let old = bricks[..2].join(" ");
+    let remove = |what: &str| mortar(&format!("remove-brick {VOLUME} {old} {what}"));
+
+    let refused = remove("commit").refused();
+    assert!(refused.contains("does not move"), "{refused}");
+    let refused = mortar(&format!("remove-brick {VOLUME} {} start", bricks[0])).refused();
+    assert!(refused.contains(&old), "{refused}");
+    let refused = remove("force").refused();
+    assert!(refused.contains("would lose the files"), "{refused}");
+
+    // Begun, given up, and begun again.
+    let started = remove("start").ok();
+    assert!(started.contains("moves to gfs0"), "{started}");
+    remove("stop").ok();
+    let info = mortar(&format!("info {VOLUME}")).ok();
+    assert!(info.contains("Number of Bricks: 2 x 2 = 4\n"), "{info}");
+    remove("start").ok();
+    let refused = remove("start").refused();
+    assert!(refused.contains("moves already"), "{refused}");
+    // The primary dies meanwhile, and a host with a new copy.
+    for host in ["gfs01", "gfs03"] {
+        cluster.host(host).kill_brickd();
+        writer.wait_for_progress();
+        cluster.host(host).start_brickd();
+    }
+    for (held, name) in held.iter_mut().zip(&folders) {
+        held.assert_holds(&two.join(name).join("held"), "while it moves\n");
+    }
+    wait_until(WITHIN, "all files are there", || {
+        let status = remove("status").ok();
+        status.contains("'commit' frees the old bricks")
+    });
+    // A commit that is cut off leaves an old brick stopped: the new copies are not given up for it.
+    let stopped = cluster.mortar("gfs04", &format!("brick stop {}", bricks[0]));
+    stopped.ok();
+    writer.wait_for_progress();
+    let status = remove("status").ok();
+    assert!(status.contains("say 'commit' again"), "{status}");
+    let refused = remove("stop").refused();
+    assert!(refused.contains("lacks changes"), "{refused}");
+    let committed = remove("commit").ok();
+    assert!(committed.contains("are free"), "{committed}");
+
+    // The old disks can be taken away.
+    for host in ["gfs01", "gfs02"] {
+        cluster.host(host).kill_brickd();
+    }
+    for brick in &bricks[..2] {
+        assert!(!folder(brick).join(".mortar").exists(), "{brick}");
+    }
+    writer.wait_for_progress();
+    for (held, name) in held.iter_mut().zip(&folders) {
+        held.assert_holds(&two.join(name).join("held"), "after it moved\n");
+    }
+    drop(held);
+    for host in ["gfs01", "gfs02"] {
+        cluster.host(host).start_brickd();
+    }
+    writer.finish();
+    cluster.wait_in_sync(VOLUME);
+    cluster.wait_healed(VOLUME);
+    cluster.assert_check_finds_nothing(VOLUME);
+    let info = mortar(&format!("info {VOLUME}")).ok();
+    for (host, brick) in [("gfs03", &bricks[2]), ("gfs04", &bricks[3])] {
+        assert!(info.contains(&format!("{brick}.set0-")), "{host}: {info}");
+    }
+    // Two sets share a disk now, and its room is counted once.
+    let sizes = rustix::fs::statvfs(one).unwrap();
+    let mib = (sizes.f_blocks * sizes.f_frsize) >> 20;
+    assert!(mib <= u64::from(DISK_MIB), "{mib} MiB");
+    mounts.into_iter().for_each(|mount| mount.unmount());
+    cluster.assert_logs_clean(&[]);
+}

@@ -1,0 +1,145 @@
+//! Small files that are open move to another replica set and back, several at once, while a program works on them.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::outage::StopWhenDropped;
+use tests::simulator::Random;
+
+use super::writer::{WITHIN, folder};
+
+const DISK_MIB: u32 = 1600;
+/// What lies beside a brick and makes its disk the fuller one.
+const BALLAST_MIB: u64 = 700;
+const FILES: usize = 80;
+const BYTES: usize = 200_000;
+/// They go, and come back, so often.
+const ROUNDS: usize = 2;
+/// Programs on the mount. Each has its part of the files.
+const PROGRAMS: usize = 4;
+
+/// Writes into files and appends to others, through descriptors that are open all the time, and reads them back.
+fn use_files(tree: &Path, program: usize, stop: &AtomicBool) {
+    let mut random = Random::of_this_run();
+    let mut files: Vec<(File, Vec<u8>, bool)> = (program..FILES)
+        .step_by(PROGRAMS)
+        .map(|number| {
+            let is_log = number % 3 == 0;
+            let mut options = File::options();
+            options.read(true).create(true).write(true).append(is_log);
+            let file = options.open(tree.join(format!("f{number}"))).unwrap();
+            let content = vec![number as u8; BYTES];
+            file.write_all_at(&content, 0).unwrap();
+            (file, content, is_log)
+        })
+        .collect();
+    while !stop.load(Ordering::Relaxed) {
+        let at = random.below(files.len());
+        let (file, content, is_log) = &mut files[at];
+        let block = vec![random.below(256) as u8; 1 + random.below(4000)];
+        if *is_log {
+            if content.len() > 2 * BYTES {
+                file.set_len(BYTES as u64).unwrap();
+                content.truncate(BYTES);
+            }
+            // Written where it ends, whatever the offset.
+            file.write_all_at(&block, 0).unwrap();
+            content.extend(&block);
+        } else {
+            let offset = random.below(BYTES - block.len());
+            file.write_all_at(&block, offset as u64).unwrap();
+            content[offset..offset + block.len()].copy_from_slice(&block);
+        }
+        if random.below(8) == 0 {
+            file.sync_all().unwrap();
+        }
+        let seen = file.metadata().unwrap();
+        assert_eq!(
+            (seen.nlink(), seen.len()),
+            (1, content.len() as u64),
+            "file {at} of {program}"
+        );
+        let mut there = vec![0; content.len()];
+        file.read_exact_at(&mut there, 0).unwrap();
+        assert!(there == *content, "file {at} of {program}");
+    }
+    for (at, (file, content, _)) in files.into_iter().enumerate() {
+        drop(file);
+        let there = fs::read(tree.join(format!("f{}", program + at * PROGRAMS))).unwrap();
+        assert!(there == content, "file {at} of {program}, by its name");
+    }
+}
+
+#[test(busy, long)]
+fn open_files_go_to_another_set_and_come_back() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+    let sets = [0, 1].map(|set| {
+        let disk = |host| cluster.host(host).disk_of_set(set, DISK_MIB);
+        ["gfs01", "gfs02"].map(disk)
+    });
+    cluster.found_with(&["gfs01", "gfs02"], sets.as_flattened(), 2);
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let tree = mount.join("tree");
+    fs::create_dir(&tree).unwrap();
+    let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}"));
+    mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+    let ballast = |set: usize| {
+        sets[set]
+            .each_ref()
+            .map(|brick| folder(brick).with_file_name("ballast"))
+    };
+    let files_in = |set: usize| {
+        // Files lie under their names in the set of their folder, and else by their number.
+        let brick = folder(&sets[set][0]);
+        let of_others = fs::read_dir(brick.join(format!(".mortar-set-{set}")));
+        let there = [fs::read_dir(brick.join("tree")), of_others];
+        let entries = there.into_iter().flatten().flatten().flatten();
+        entries
+            .filter(|it| {
+                it.metadata()
+                    .is_ok_and(|it| it.is_file() && it.len() >= BYTES as u64)
+            })
+            .count()
+    };
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = StopWhenDropped(&stop);
+        let (tree, stop) = (&tree, &stop);
+        let programs =
+            [0, 1, 2, 3].map(|program| scope.spawn(move || use_files(tree, program, stop)));
+        let fails = || programs.iter().any(|it| it.is_finished());
+        wait_until(WITHIN, "the files are there", || {
+            fails() || files_in(0) + files_in(1) == FILES
+        });
+        for round in 0..2 * ROUNDS {
+            let (full, other) = (round % 2, 1 - round % 2);
+            for path in ballast(other) {
+                let _ = fs::remove_file(path);
+            }
+            for path in ballast(full) {
+                let file = File::create(path).unwrap();
+                rustix::fs::fallocate(
+                    &file,
+                    rustix::fs::FallocateFlags::empty(),
+                    0,
+                    BALLAST_MIB << 20,
+                )
+                .unwrap();
+            }
+            if round == 0 {
+                mortar(&format!("rebalance {VOLUME} start")).ok();
+            }
+            wait_until(WITHIN, "the files have gone to the other set", || {
+                fails() || files_in(full) == 0
+            });
+        }
+        stop.store(true, Ordering::Relaxed);
+        programs.into_iter().for_each(|it| it.join().unwrap());
+    });
+    cluster.assert_check_finds_nothing(VOLUME);
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}

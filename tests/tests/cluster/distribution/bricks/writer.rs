@@ -1,0 +1,153 @@
+//! A program that writes while bricks come and go, and what it finds in the end.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use tests::cluster::wait_until;
+
+/// Bytes of the one big file.
+const BIG_BYTES: usize = 24 << 20;
+/// How long anything may take.
+pub const WITHIN: Duration = Duration::from_secs(90);
+/// A new file is made with every so many records.
+const RECORDS_A_FILE: u64 = 16;
+/// Between two records: a program that never rests leaves a small machine no time for the fill.
+const REST: Duration = Duration::from_millis(10);
+
+/// A program that appends records, makes each durable, and counts what was acknowledged.
+pub struct Writer {
+    folder: PathBuf,
+    stop: Arc<AtomicBool>,
+    pause: Arc<Pause>,
+    acknowledged: Arc<AtomicU64>,
+    thread: JoinHandle<std::io::Result<()>>,
+}
+
+/// The writer rests while this is wanted, and says that it does.
+#[derive(Default)]
+struct Pause {
+    wanted: AtomicBool,
+    rests: AtomicBool,
+}
+
+fn record(number: u64) -> String {
+    format!(
+        "{number:08} {:016x}\n",
+        number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    )
+}
+
+impl Writer {
+    pub fn start(mount: &Path) -> Self {
+        let folder = mount.join("writer");
+        fs::create_dir(&folder).unwrap();
+        let stop = Arc::new(AtomicBool::new(false));
+        let acknowledged = Arc::new(AtomicU64::new(0));
+        let pause = Arc::new(Pause::default());
+        let rest = Arc::clone(&pause);
+        let (ended, count, place) = (Arc::clone(&stop), Arc::clone(&acknowledged), folder.clone());
+        let thread = std::thread::spawn(move || {
+            let mut log = File::options()
+                .append(true)
+                .create(true)
+                .open(place.join("log"))?;
+            for number in 0.. {
+                while rest.wanted.load(Ordering::SeqCst) {
+                    rest.rests.store(true, Ordering::SeqCst);
+                    std::thread::sleep(Duration::from_millis(5));
+                }
+                if ended.load(Ordering::Relaxed) {
+                    break;
+                }
+                log.write_all(record(number).as_bytes())?;
+                log.sync_data()?;
+                if number % RECORDS_A_FILE == 0 {
+                    fs::write(place.join(format!("file-{number}")), record(number))?;
+                }
+                count.store(number + 1, Ordering::Relaxed);
+                std::thread::sleep(REST);
+            }
+            Ok(())
+        });
+        let writer = Writer {
+            folder,
+            stop,
+            pause,
+            acknowledged,
+            thread,
+        };
+        writer.wait_for_progress();
+        writer
+    }
+
+    pub fn wait_for_progress(&self) {
+        let before = self.acknowledged.load(Ordering::Relaxed);
+        wait_until(WITHIN, "the writer goes on", || {
+            self.thread.is_finished()
+                || self.acknowledged.load(Ordering::Relaxed) > before + RECORDS_A_FILE
+        });
+    }
+
+    /// Does something while the program rests: bricks that are written to cannot be compared.
+    pub fn while_it_rests(&self, work: impl FnOnce()) {
+        self.pause.rests.store(false, Ordering::SeqCst);
+        self.pause.wanted.store(true, Ordering::SeqCst);
+        wait_until(WITHIN, "the writer rests", || {
+            self.pause.rests.load(Ordering::SeqCst) || self.thread.is_finished()
+        });
+        work();
+        self.pause.wanted.store(false, Ordering::SeqCst);
+    }
+
+    /// Ends it; everything acknowledged must be there, and it must have seen no error.
+    pub fn finish(self) {
+        self.stop.store(true, Ordering::Relaxed);
+        let seen = self.thread.join().expect("the writer");
+        assert!(seen.is_ok(), "the program saw {seen:?}");
+        let count = self.acknowledged.load(Ordering::Relaxed);
+        let log = fs::read_to_string(self.folder.join("log")).unwrap();
+        let expected: String = (0..count).map(record).collect();
+        assert!(log.starts_with(&expected), "acknowledged records are lost");
+        for number in (0..count).step_by(RECORDS_A_FILE as usize) {
+            let file = self.folder.join(format!("file-{number}"));
+            assert_eq!(fs::read_to_string(file).unwrap(), record(number));
+        }
+    }
+}
+
+/// What the volume holds before a brick is replaced.
+pub fn fill(mount: &Path, files: usize) {
+    for number in 0..files {
+        let folder = mount.join(format!("data/{}", number % 20));
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(folder.join(format!("f{number}")), record(number as u64)).unwrap();
+    }
+    let pattern: Vec<u8> = (0..BIG_BYTES).map(|at| (at / 4096) as u8).collect();
+    fs::write(mount.join("big"), pattern).unwrap();
+}
+
+/// The folder of a brick named HOST:/PATH.
+pub fn folder(brick: &str) -> PathBuf {
+    brick.split_once(':').expect("HOST:/PATH").1.into()
+}
+
+/// Folders of the root until each of the two sets has one.
+pub fn folder_of_each_set(root: &Path, brick: &Path) -> [String; 2] {
+    let mut of_set: [Option<String>; 2] = [None, None];
+    for number in 0.. {
+        let name = format!("d{number}");
+        fs::create_dir(root.join(&name)).unwrap();
+        // The root lies in the first set, which has the folders that live there.
+        let set = usize::from(!brick.join(&name).exists());
+        of_set[set].get_or_insert(name);
+        if let [Some(first), Some(second)] = &of_set {
+            return [first.clone(), second.clone()];
+        }
+    }
+    unreachable!("names do not end")
+}

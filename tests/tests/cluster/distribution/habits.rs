@@ -1,0 +1,267 @@
+//! What people's programs do in a folder costs the same on a volume of five replica sets as on one of one.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use tempfile::TempDir;
+use tests::cluster::run;
+use tests::counted::{Counted, Tally};
+use tests::{report, scale};
+
+/// Replica sets of the second volume.
+const SETS: usize = 5;
+/// How often both volumes are measured before a difference counts. The kernel asks again for what it has not
+/// used for a second, so a busy machine adds requests to either volume. What the sets cost shows every time.
+const ATTEMPTS: usize = 3;
+/// How long one habit may take.
+const WITHIN: Duration = Duration::from_secs(60);
+const WITHIN_FULL: Duration = Duration::from_secs(1_200);
+/// What git, rsync and cp work with.
+const FOLDERS: usize = 4;
+const FILES: usize = 10;
+
+/// Whether a habit moves folders from one folder to another.
+///
+/// On several sets each such move is made under a lock of the volume's root, after a look at the names above the
+/// new place: two mounts could put each of two folders into the other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Folders {
+    Stay,
+    Move,
+}
+
+/// Of a folder that changes its parent: the lock, its end, and the names above both places of an exchange, those
+/// of one set at once.
+const LOCKS_OF_MOVE: u64 = 2;
+const LOOKS_OF_MOVE_MAX: u64 = 4;
+const NAMES_OF_MOVE_MAX: u64 = 8;
+
+/// What is removed in the moment in which it is closed is freed by a change of its own: at most this part of all.
+const FREED_SHARE: u64 = 20;
+
+/// Does the same in a folder of a volume with one set and of one with five.
+#[track_caller]
+fn costs_the_same(habit: &str, folders: Folders, work: impl Fn(&Counted, &Path)) {
+    for attempt in 1..=ATTEMPTS {
+        let [one, five] = [1, SETS].map(|sets| {
+            let counted = Counted::new(sets);
+            let folder = counted.folder().join("work");
+            // The first change in a set begins a session there.
+            fs::create_dir(&folder).unwrap();
+            let tally = counted.tally(|| work(&counted, &folder));
+            report::say(&format!(
+                "{habit}, {sets} sets: {} requests, {} changes",
+                tally.requests, tally.changes
+            ));
+            tally
+        });
+        match compare(&one, &five, folders) {
+            Ok(()) => return,
+            Err(difference) if attempt < ATTEMPTS => {
+                report::say(&format!("{habit}, attempt {attempt}: {difference}"));
+            }
+            Err(difference) => panic!("{habit}, {ATTEMPTS} times: {difference}"),
+        }
+    }
+}
+
+/// Says what costs more or less on five sets than on one.
+fn compare(one: &Tally, five: &Tally, folders: Folders) -> Result<(), String> {
+    let expected = expected_on_several(one, five, folders);
+    let same = |what: &str, [expected, five]: [String; 2]| {
+        (expected == five)
+            .then_some(())
+            .ok_or_else(|| format!("{what}: {five} on {SETS} sets instead of {expected}"))
+    };
+    same(
+        "operations",
+        [&expected.ops, &five.ops].map(|ops| format!("{ops:?}")),
+    )?;
+    same(
+        "requests",
+        [&expected, five].map(|tally| tally.requests.to_string()),
+    )?;
+    let pages = [one.first_pages, five.first_pages];
+    if pages[1] > 2 * pages[0] {
+        return Err(format!("{pages:?} first pages"));
+    }
+    let changes = [expected.changes, five.changes];
+    if changes[0].abs_diff(changes[1]) > one.changes / FREED_SHARE {
+        return Err(format!("{changes:?} changes"));
+    }
+    Ok(())
+}
+
+/// What a habit may cost on several sets that costs `one` on a single one.
+fn expected_on_several(one: &Tally, five: &Tally, folders: Folders) -> Tally {
+    let mut expected = one.clone();
+    // The room of a volume is that of all of its sets.
+    let rooms = one.of("Statfs") * (SETS as u64 - 1);
+    expected.add("Statfs", rooms);
+    expected.requests += rooms;
+    if folders == Folders::Move {
+        let more = |op: &str| five.of(op).saturating_sub(one.of(op));
+        let (locks, names) = (more("Setlock"), more("Lookup"));
+        let moves = locks / LOCKS_OF_MOVE;
+        let looks = five.requests.saturating_sub(expected.requests + locks);
+        let cost = format!("{looks} requests for {names} names in {moves} moves");
+        assert!((1..=one.of("Rename")).contains(&moves), "{cost}");
+        assert!(names <= moves * NAMES_OF_MOVE_MAX, "{cost}");
+        assert!(looks <= moves * LOOKS_OF_MOVE_MAX, "{cost}");
+        expected.add("Setlock", locks);
+        expected.add("Lookup", names);
+        expected.requests += locks + looks;
+        expected.changes += locks;
+    }
+    expected
+}
+
+/// Runs a script in a folder of the mount.
+#[track_caller]
+fn script(counted: &Counted, folder: &Path, text: &str) {
+    let command = counted.client().script(folder, text);
+    run(command, scale::pick(WITHIN, WITHIN_FULL)).ok();
+}
+
+/// Writes a file as programs do that want it to be there whole after a crash.
+fn write_durably(path: &Path, text: &str) {
+    let mut file = File::create_new(path).unwrap();
+    file.write_all(text.as_bytes()).unwrap();
+    file.sync_all().unwrap();
+}
+
+#[test]
+fn a_file_saved_by_an_editor() {
+    const TIMES: usize = 20;
+    costs_the_same("saving", Folders::Stay, |_, folder| {
+        let (file, new) = (folder.join("notes"), folder.join(".notes.new"));
+        for time in 0..TIMES {
+            let text = format!("saved {time} times\n");
+            write_durably(&new, &text);
+            fs::rename(&new, &file).unwrap();
+            File::open(folder).unwrap().sync_all().unwrap();
+            assert_eq!(fs::read_to_string(&file).unwrap(), text);
+        }
+    });
+}
+
+#[test]
+fn letters_are_delivered_and_read() {
+    const LETTERS: usize = 40;
+    costs_the_same("Maildir", Folders::Stay, |_, folder| {
+        let at = |name: &str| folder.join(name);
+        for name in ["tmp", "new", "cur"] {
+            fs::create_dir(at(name)).unwrap();
+        }
+        for letter in 0..LETTERS {
+            let name = letter.to_string();
+            write_durably(&at("tmp").join(&name), &name);
+            fs::rename(at("tmp").join(&name), at("new").join(&name)).unwrap();
+            for entry in fs::read_dir(at("new")).unwrap() {
+                let seen = at("cur").join(format!("{name}:2,S"));
+                fs::rename(entry.unwrap().path(), &seen).unwrap();
+                assert_eq!(fs::read_to_string(&seen).unwrap(), name);
+            }
+        }
+        assert_eq!(fs::read_dir(at("cur")).unwrap().count(), LETTERS);
+    });
+}
+
+#[test(requires("git"))]
+fn a_repository_is_worked_in() {
+    let sources = sources();
+    let sources = sources.path().display();
+    costs_the_same("git", Folders::Stay, |counted, folder| {
+        let text = format!(
+            "git init -q .; git config user.name m; git config user.email m@m; git config pack.threads 1; \
+             git config gc.auto 0; \
+             export GIT_AUTHOR_DATE='2020-01-01 00:00:00 +0000' GIT_COMMITTER_DATE='2020-01-01 00:00:00 +0000'; cp -a '{sources}/.' .; git add .; git commit -qm all; \
+             git checkout -q -b other; git mv 0 moved; git commit -qam moved; git checkout -q -; \
+             touch -d 2020-01-01 0/*; git gc -q --prune=now; git status --porcelain; git fsck --full --strict"
+        );
+        script(counted, folder, &text);
+    });
+}
+
+#[test]
+fn a_program_is_built() {
+    costs_the_same("cargo", Folders::Stay, |counted, folder| {
+        let text = "cargo init -q --vcs none --name hello .; echo 'pub fn f() {}' >src/lib.rs; \
+                    cargo build -q --offline -j 1; ./target/debug/hello";
+        script(counted, folder, text);
+    });
+}
+
+#[test]
+fn layers_of_a_container() {
+    let sources = sources();
+    let sources = sources.path().display();
+    costs_the_same("overlayfs", Folders::Move, |counted, folder| {
+        let text = format!(
+            "cp -a '{sources}' lower; mkdir upper work merged; \
+             mount -t overlay layers -o lowerdir=lower,upperdir=upper,workdir=work merged; cd merged; \
+             for file in 0/*; do echo more >>$file; done; rm 1/0; rm -r 2; mkdir 2; echo new >2/new; \
+             mkdir -p 3/a/b/c; mv 3/0 3/a/b/c; cd ..; umount merged"
+        );
+        script(counted, folder, &text);
+    });
+}
+
+#[test(requires("rsync"))]
+fn a_tree_is_copied_twice() {
+    let sources = sources();
+    let sources = sources.path().display();
+    costs_the_same("rsync", Folders::Stay, |counted, folder| {
+        let copy_changed_in =
+            |year| format!("touch -d {year}-01-01 '{sources}/0/0'; rsync -a '{sources}/' .");
+        let text = format!("{}; {}", copy_changed_in(2020), copy_changed_in(2021));
+        script(counted, folder, &text);
+    });
+}
+
+#[test]
+fn snapshots_of_hard_links() {
+    let sources = sources();
+    let sources = sources.path().display();
+    costs_the_same("cp -al", Folders::Stay, |counted, folder| {
+        let text = format!(
+            "cp -a '{sources}' now; cp -al now monday; rm now/0/0; echo new >now/0/0; cp -al now tuesday; \
+             rm -r monday"
+        );
+        script(counted, folder, &text);
+    });
+}
+
+#[test]
+fn a_flat_folder_of_uploads() {
+    let uploads = scale::pick(500, 100_000);
+    costs_the_same("uploads", Folders::Stay, |_, folder| {
+        for upload in 0..uploads {
+            fs::write(folder.join(format!("{upload:06}.jpg")), "an image").unwrap();
+        }
+        assert_eq!(fs::read_dir(folder).unwrap().count(), uploads);
+    });
+}
+
+/// Files outside of the volume, in folders `0`, `1` and so on, each with files `0`, `1` and so on.
+///
+/// All of it is old. git reads a file again that changed in the second in which it was added. rsync sets no time
+/// that is right to the second.
+fn sources() -> TempDir {
+    let sources = tempfile::tempdir().unwrap();
+    let old = SystemTime::now() - Duration::from_secs(3_600);
+    for folder in 0..FOLDERS {
+        let folder = sources.path().join(folder.to_string());
+        fs::create_dir(&folder).unwrap();
+        for number in 0..FILES {
+            let path = folder.join(number.to_string());
+            fs::write(&path, format!("{}\n", path.display()).repeat(100)).unwrap();
+            File::open(&path).unwrap().set_modified(old).unwrap();
+        }
+        File::open(&folder).unwrap().set_modified(old).unwrap();
+    }
+    File::open(&sources).unwrap().set_modified(old).unwrap();
+    sources
+}

@@ -1,0 +1,165 @@
+//! brickd is stopped in order and started again while programs work: it has answered what it was
+//! asked, so that no program sees an error, also when there is no other copy.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use tests::cluster::{Cluster, VOLUME, run, wait_until};
+use tests::outage::StopWhenDropped;
+use tests::scale::pick;
+
+const PROGRAMS: usize = 4;
+/// Between two restarts the programs come so much further.
+const ROUNDS_BETWEEN: u64 = 50;
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// One of each change that must not be done twice, nor be lost.
+fn round(folder: &Path, number: u64) -> io::Result<()> {
+    let [file, moved, linked] =
+        ["file", "moved", "linked"].map(|it| folder.join(format!("{it}-{number}")));
+    let mut made = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .open(&file)?;
+    made.write_all(b"x")?;
+    drop(made);
+    fs::rename(&file, &moved)?;
+    fs::hard_link(&moved, &linked)?;
+    fs::remove_file(&moved)?;
+    fs::remove_file(&linked)?;
+    fs::create_dir(&file)?;
+    fs::remove_dir(&file)
+}
+
+/// Restarts these hosts' brickds again and again, one at a time, under work. The next one's turn is
+/// after `ready`.
+fn restart_under_work(cluster: &Cluster, hosts: &[&str], restarts: usize, ready: fn(&Cluster)) {
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
+    let work = |program: usize| -> io::Result<()> {
+        let folder = mount.join(format!("program-{program}"));
+        fs::create_dir(&folder)?;
+        for number in 0.. {
+            if stop.load(Ordering::Relaxed) {
+                break;
+            }
+            round(&folder, number)?;
+            rounds.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let stopping = StopWhenDropped(&stop);
+        let work = &work;
+        let programs: Vec<_> = (0..PROGRAMS)
+            .map(|one| scope.spawn(move || work(one)))
+            .collect();
+        let go_on = || {
+            let before = rounds.load(Ordering::Relaxed);
+            wait_until(WITHIN, "the programs go on", || {
+                let ended = programs.iter().any(|program| program.is_finished());
+                ended || rounds.load(Ordering::Relaxed) > before + ROUNDS_BETWEEN
+            });
+        };
+        go_on();
+        for host in hosts.iter().cycle().take(restarts) {
+            let host = cluster.host(host);
+            host.stop_brickd();
+            host.start_brickd();
+            ready(cluster);
+            go_on();
+        }
+        drop(stopping);
+        for program in programs {
+            let seen = program.join().expect("a program");
+            assert!(seen.is_ok(), "a program saw {seen:?}");
+        }
+    });
+    File::open(mount.path()).unwrap().sync_all().unwrap();
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+#[test]
+fn the_only_copy_is_started_anew_and_no_program_sees_an_error() {
+    let cluster = Cluster::one_host();
+    let serves = |cluster: &Cluster| cluster.wait_in_sync(VOLUME);
+    restart_under_work(&cluster, &["gfs01"], pick(4, 40), serves);
+}
+
+/// As docs/administration.md says it: the next host's turn is when `heal info` lists nothing.
+#[test(busy, long)]
+fn one_host_after_the_other_is_started_anew_and_no_program_sees_an_error() {
+    let cluster = Cluster::two_hosts();
+    let healed = |cluster: &Cluster| cluster.wait_healed(VOLUME);
+    restart_under_work(&cluster, &["gfs01", "gfs02"], pick(4, 40), healed);
+}
+
+/// Whoever stops a volume may delete it at once and make another one of the same folders. What was in them
+/// is nobody's to remove, also when the new volume has the same names.
+#[test]
+fn folders_are_free_and_keep_their_files_when_a_volume_is_deleted() {
+    const VOLUMES: usize = 3;
+    const FILES: usize = 30;
+    let cluster = Cluster::two_hosts();
+    let bricks = ["gfs01", "gfs02"].map(|host| (host, cluster.brick(host)));
+    let specs = bricks
+        .each_ref()
+        .map(|(host, path)| format!("{host}:{}", path.display()));
+    let create = format!("volume create v01 replica 2 {} force", specs.join(" "));
+    for volume in 0..VOLUMES {
+        let mount = cluster.mount("client", "gfs01:/v01", "");
+        fs::create_dir(mount.join("folder")).unwrap();
+        for file in 0..FILES {
+            fs::write(mount.join(format!("folder/{file}")), format!("{volume}")).unwrap();
+        }
+        for words in [
+            "volume stop v01",
+            "volume delete v01",
+            &create,
+            "volume start v01",
+        ] {
+            let said = cluster.mortar("gfs01", words).ok();
+            assert!(!said.contains("could not"), "{words}: {said}");
+        }
+        drop(mount);
+    }
+    for (host, brick) in bricks {
+        let find = cluster
+            .host(host)
+            .script(&brick, "find . -regex '.*/folder/[0-9]+' -type f | wc -l");
+        let found = run(find, WITHIN).ok();
+        assert_eq!(found.trim(), format!("{}", VOLUMES * FILES), "on {host}");
+    }
+}
+
+/// A brick's folder is let go of when `volume stop` returns: its disk can be unmounted by the next command.
+#[test]
+fn a_stopped_volume_holds_no_disk() {
+    const FILES: usize = 300;
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    let held = |host: &str| {
+        let brick = cluster.brick(host);
+        let pid = cluster.host(host).brickd_pid().unwrap();
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
+        let places = descriptors.filter_map(|it| fs::read_link(it.ok()?.path()).ok());
+        places.filter(|place| place.starts_with(&brick)).count()
+    };
+    for round in 0..3 {
+        let folder = mount.join(format!("folder{round}"));
+        fs::create_dir(&folder).unwrap();
+        for number in 0..FILES {
+            fs::write(folder.join(number.to_string()), "text").unwrap();
+        }
+        fs::remove_dir_all(&folder).unwrap();
+        assert!(held("gfs01") > 0 && held("gfs02") > 0);
+        cluster.mortar("gfs01", "volume stop v01").ok();
+        assert_eq!((held("gfs01"), held("gfs02")), (0, 0), "round {round}");
+        cluster.mortar("gfs01", "volume start v01").ok();
+    }
+    mount.unmount();
+}

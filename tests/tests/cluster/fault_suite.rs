@@ -1,0 +1,189 @@
+//! The cluster fault suite: seeded faults on real processes and mounts, and a record of what
+//! programs were told that must hold ([`tests::faults`]).
+//!
+//! It runs a fixed number of rounds. `MORTAR_FAULT_SECONDS=3600` runs for an hour instead. The seed
+//! is printed: `MORTAR_FAULT_SEED=N` repeats its plan, and `MORTAR_FAULT_ROUND=M` one round of it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tests::faults::apart::{self, Told};
+use tests::faults::{Rig, Summary};
+use tests::{report, scale};
+
+/// Rounds of an ordinary run. The last one is on three replicas.
+const ROUNDS: u64 = FIRST_ROUNDS + 1;
+/// Histories of two hosts without a witness in an ordinary run.
+const APART_ROUNDS: u64 = 3;
+/// Histories at a time: most of each is waiting.
+const APART_AT_ONCE: u64 = 3;
+/// Rounds on each of the first two clusters: of two copies, and of three.
+const FIRST_ROUNDS: u64 = 2;
+/// Rounds on one cluster later on before the hosts are made anew.
+const ROUNDS_A_CLUSTER: u64 = 5;
+/// Every so many clusters one has three copies.
+const THREE_COPIES_EVERY: u64 = 3;
+
+/// Which rounds run.
+#[derive(Clone, Copy)]
+enum Extent {
+    Rounds(u64),
+    Until(Instant),
+    Only(u64),
+}
+
+impl Extent {
+    fn from_environment(rounds: u64) -> Self {
+        match (number("MORTAR_FAULT_ROUND"), number("MORTAR_FAULT_SECONDS")) {
+            (Some(round), _) => Extent::Only(round),
+            (None, Some(seconds)) => Extent::Until(Instant::now() + Duration::from_secs(seconds)),
+            (None, None) => Extent::Rounds(rounds),
+        }
+    }
+
+    fn first(self) -> u64 {
+        match self {
+            Extent::Only(round) => round,
+            Extent::Rounds(_) | Extent::Until(_) => 0,
+        }
+    }
+
+    fn includes(self, round: u64) -> bool {
+        match self {
+            Extent::Rounds(count) => round < count,
+            Extent::Until(end) => Instant::now() < end,
+            Extent::Only(only) => round == only,
+        }
+    }
+}
+
+/// Which cluster a round runs on, and how many copies that has.
+fn cluster_of(round: u64) -> (u64, usize) {
+    let number = match round / FIRST_ROUNDS {
+        first @ 0..2 => first,
+        _ => 2 + (round - 2 * FIRST_ROUNDS) / ROUNDS_A_CLUSTER,
+    };
+    match number % THREE_COPIES_EVERY {
+        1 => (number, 3),
+        _ => (number, 2),
+    }
+}
+
+#[test(also(Rebalance, Sqlite), long)]
+fn no_promise_is_broken_by_what_happens_to_hosts() {
+    let seed = scale::seed("MORTAR_FAULT_SEED");
+    let extent = Extent::from_environment(ROUNDS);
+    report::say(&format!("MORTAR_FAULT_SEED={seed}"));
+    let mut replay = Replay { seed, round: 0 };
+    let mut total = Summary::default();
+    let start = Instant::now();
+    let mut rig: Option<(u64, Rig)> = None;
+    for round in (extent.first()..).take_while(|round| extent.includes(*round)) {
+        replay.round = round;
+        let (number, copies) = cluster_of(round);
+        if rig.as_ref().is_none_or(|(of, _)| *of != number) {
+            if let Some((_, old)) = rig.take() {
+                total.add(&old.finish());
+            }
+            rig = Some((number, Rig::new(copies)));
+        }
+        let Some((_, rig)) = &rig else { continue };
+        match rig.round(seed, round) {
+            Ok(summary) => {
+                report::say(&format!("round {round} holds: {}", summary.line()));
+                total.add(&summary);
+            }
+            Err(failed) => panic!("round {round}: {failed}"),
+        }
+    }
+    if let Some((_, rig)) = rig {
+        total.add(&rig.finish());
+    }
+    let seconds = start.elapsed().as_secs();
+    total
+        .lines()
+        .iter()
+        .for_each(|line| report::say(&format!("in {seconds} s: {line}")));
+    assert!(
+        total.faults() > 0 && total.operations() > 0,
+        "nothing was tested"
+    );
+}
+
+/// Two hosts without a witness go on alone, are started anew, lose their power, are recovered.
+#[test(long, busy)]
+fn what_was_synced_is_kept_when_two_hosts_go_on_alone() {
+    let seed = scale::seed("MORTAR_FAULT_SEED");
+    let extent = Extent::from_environment(APART_ROUNDS);
+    report::say(&format!("MORTAR_FAULT_SEED={seed}"));
+    let start = Instant::now();
+    let next = AtomicU64::new(extent.first());
+    let total = Mutex::new(Told::default());
+    let failures = Mutex::new(Vec::new());
+    let lock_failures = || failures.lock().unwrap_or_else(PoisonError::into_inner);
+    let work = || {
+        while lock_failures().is_empty() {
+            let round = next.fetch_add(1, Ordering::Relaxed);
+            if !extent.includes(round) {
+                return;
+            }
+            let replay = Replay { seed, round };
+            match apart::run(seed, round) {
+                Ok(told) => total
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .add(&told),
+                Err(why) => {
+                    replay.say();
+                    // Said at once: a history beside this one may panic.
+                    report::say(&format!("history {round}: {why}"));
+                    lock_failures().push(format!("history {round}: {why}"));
+                }
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..APART_AT_ONCE {
+            scope.spawn(work);
+        }
+    });
+    let total = total.into_inner().unwrap_or_else(PoisonError::into_inner);
+    report::say(&format!("in {} s: {total}", start.elapsed().as_secs()));
+    let failures = failures
+        .into_inner()
+        .unwrap_or_else(PoisonError::into_inner);
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+    assert!(total.synced > 0, "nothing was tested");
+}
+
+/// Says how a failure is repeated.
+struct Replay {
+    seed: u64,
+    round: u64,
+}
+
+impl Replay {
+    fn say(&self) {
+        report::say(&format!(
+            "to repeat only this round, set MORTAR_FAULT_SEED={} MORTAR_FAULT_ROUND={}",
+            self.seed, self.round
+        ));
+    }
+}
+
+impl Drop for Replay {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.say();
+        }
+    }
+}
+
+fn number(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{variable}={text} is not a number")),
+    )
+}

@@ -1,0 +1,24 @@
+//! End-to-end tests on real processes and mounts, one module per subject.
+//!
+//! `#[test]` in this program registers a test with [`tests::runner`], which also lists its options.
+
+#[macro_use]
+extern crate test_macros;
+
+mod admin;
+mod applications;
+mod coherence;
+mod disks;
+mod distribution;
+mod failover;
+mod fault_suite;
+mod harness;
+mod heal;
+mod mount;
+mod packaging;
+mod posix;
+mod two_peers;
+
+fn main() -> std::process::ExitCode {
+    tests::runner::main()
+}

@@ -1,0 +1,7 @@
+//! The client as a process: mounting, signals and request counts.
+
+mod cpu_latency;
+mod fstab;
+mod other_network;
+mod requests;
+mod signals;

@@ -1,0 +1,203 @@
+//! `packaging/Dockerfile` and `packaging/compose.yml` with a real engine. No registry is asked: the
+//! image is built on busybox, and in place of a compiler it finds the programs that are built already.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::cluster::{Cluster, Process, Ran, Running, program, run, wait_until};
+
+const WITHIN: Duration = Duration::from_secs(120);
+/// Debian's busybox-static.
+const BUSYBOX: &str = "/bin/busybox";
+const BASE: &str = "busybox-with-programs";
+
+/// Stands for cargo in the image that builds.
+const CARGO: &str = "#!/bin/sh
+mkdir -p target/release && cp /ready/* target/release/
+";
+
+/// Each line is written and synced by a process of its own. Says why one was not, and how many there are.
+const WRITE: &str = "
+    i=0
+    until [ -e /tmp/enough ]; do
+        echo $i | dd of=/data/lines oflag=append conv=notrunc,fsync 2>/tmp/why || cat /tmp/why
+        i=$((i+1))
+    done
+    echo $i
+";
+
+/// dockerd in the network of a host that has nothing else, ended with its containers when dropped.
+struct Engine<'a> {
+    cluster: &'a Cluster,
+    folder: PathBuf,
+    daemon: Process,
+}
+
+impl<'a> Engine<'a> {
+    fn start(cluster: &'a Cluster) -> Self {
+        let folder = cluster.folder("engine");
+        let mut command = cluster.host("engine").command("dockerd");
+        for (flag, name) in [
+            ("--data-root", "data"),
+            ("--exec-root", "exec"),
+            ("--pidfile", "pid"),
+        ] {
+            command.arg(flag).arg(folder.join(name));
+        }
+        let name = folder.to_string_lossy().trim_matches('/').replace('/', "-");
+        command.args(["--containerd-namespace", &name]);
+        command.args(["--containerd-plugins-namespace", &format!("{name}-plugins")]);
+        command.args(["--host", &socket_of(&folder)]);
+        let mut engine = Engine {
+            cluster,
+            daemon: Process::start(command, &folder.join("log")),
+            folder,
+        };
+        wait_until(WITHIN, "dockerd answers", || {
+            let says = engine.daemon.log_tail();
+            assert!(
+                engine.daemon.is_running(),
+                "dockerd cannot run here:\n{says}"
+            );
+            run(engine.command("docker", "version"), WITHIN)
+                .status
+                .success()
+        });
+        engine
+    }
+
+    fn command(&self, program: &str, words: &str) -> Command {
+        let mut command = Command::new(program);
+        command.args(words.split_whitespace());
+        command.env("DOCKER_HOST", socket_of(&self.folder));
+        command
+    }
+
+    /// `docker compose` with the file that users are given.
+    fn compose(&self, words: &str) -> Command {
+        let mut command = self.command("docker-compose", "--file compose.yml");
+        command.args(words.split_whitespace());
+        command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging"));
+        command
+    }
+
+    fn run(&self, words: &str) -> Ran {
+        run(self.compose(words), WITHIN)
+    }
+
+    /// Runs a script in the container of a service.
+    fn sh(&self, service: &str, script: &str) -> Command {
+        let mut command = self.compose(&format!("exec -T {service} sh -c"));
+        command.arg(script);
+        command
+    }
+
+    /// Makes the image that the Dockerfile begins and ends with.
+    fn import_base(&self) {
+        let root = self.cluster.folder("root");
+        let place = |from: &Path, to: &str| {
+            let to = root.join(to.trim_start_matches('/'));
+            fs::create_dir_all(to.parent().unwrap()).unwrap();
+            fs::copy(from, to).unwrap_or_else(|error| panic!("{}: {error}", from.display()));
+        };
+        place(Path::new(BUSYBOX), "bin/busybox");
+        let mut list = Command::new(BUSYBOX);
+        list.arg("--list");
+        for applet in run(list, WITHIN)
+            .ok()
+            .lines()
+            .filter(|name| *name != "busybox")
+        {
+            symlink("busybox", root.join("bin").join(applet)).unwrap();
+        }
+        fs::write(root.join("bin/cargo"), CARGO).unwrap();
+        fs::set_permissions(root.join("bin/cargo"), Permissions::from_mode(0o755)).unwrap();
+        fs::create_dir_all(root.join("tmp")).unwrap();
+
+        let mut libraries = BTreeSet::new();
+        for name in ["brickd", "mortar", "mount-mortar"] {
+            let mut ldd = Command::new("ldd");
+            ldd.arg(program(name));
+            let listed = run(ldd, WITHIN).ok();
+            let paths = listed
+                .split_whitespace()
+                .filter(|word| word.starts_with('/'));
+            libraries.extend(paths.map(str::to_owned));
+            fs::create_dir_all(root.join("ready")).unwrap();
+            let mut strip = Command::new("strip");
+            strip
+                .arg("-o")
+                .arg(root.join("ready").join(name))
+                .arg(program(name));
+            run(strip, WITHIN).ok();
+        }
+        libraries
+            .iter()
+            .for_each(|library| place(Path::new(library), library));
+
+        let archive = self.cluster.folder("archive").join("base.tar");
+        let mut tar = Command::new("tar");
+        tar.arg("-C").arg(&root).arg("-cf").arg(&archive).arg(".");
+        run(tar, WITHIN).ok();
+        let mut import = self.command("docker", "import");
+        import.arg(&archive).arg(BASE);
+        run(import, WITHIN).ok();
+    }
+}
+
+impl Drop for Engine<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let _ = self.compose("logs --tail 40").status();
+        }
+        let _ = self.compose("kill").output();
+        // What stays is removed with the cluster.
+        self.daemon.signal(Signal::TERM);
+        let start = std::time::Instant::now();
+        while self.daemon.is_running() && start.elapsed() < WITHIN {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+}
+
+fn socket_of(folder: &Path) -> String {
+    format!("unix://{}", folder.join("sock").display())
+}
+
+#[test(requires("dockerd", "docker-compose", "busybox"))]
+fn composed_hosts_lose_nothing_with_a_container_and_keep_it_when_all_go() {
+    let cluster = Cluster::new(&["engine"]);
+    let engine = Engine::start(&cluster);
+    engine.import_base();
+    let bases = format!("--build-arg RUST_IMAGE={BASE} --build-arg DEBIAN_IMAGE={BASE}");
+    engine.run(&format!("build {bases}")).ok();
+    engine.run("up --detach").ok();
+
+    let writer = Running::start(engine.sh("client", WRITE));
+    let ask = |script: &str| run(engine.sh("client", script), WITHIN).ok();
+    let count = || ask("cat /data/lines | wc -l").trim().parse().unwrap_or(0);
+    let goes_on = |from: usize| {
+        wait_until(WITHIN, "lines are written", || count() > from + 20);
+    };
+    goes_on(0);
+    engine.run("kill gfs01").ok();
+    goes_on(count());
+    // As at first: the pool is there, and is left as it is.
+    engine.run("up --detach").ok();
+    goes_on(count());
+    ask("touch /tmp/enough");
+    let said = writer.finish(WITHIN).ok();
+    let written: usize = said.trim().parse().expect("a number and no failure");
+
+    engine.run("down").ok();
+    engine.run("up --detach").ok();
+    let expected: String = (0..written).map(|line| format!("{line}\n")).collect();
+    assert_eq!(ask("cat /data/lines"), expected);
+    let check = run(engine.sh("gfs01", "mortar volume check v01"), WITHIN).ok();
+    assert!(check.contains("nothing is wrong"), "{check}");
+}

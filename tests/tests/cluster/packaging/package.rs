@@ -1,0 +1,93 @@
+//! The Debian package in a clean Debian: from nothing to a mounted volume of two copies.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use tests::cluster::{program, run};
+
+const WITHIN: Duration = Duration::from_secs(120);
+/// It downloads and unpacks about 100 packages.
+const DEBIAN_WITHIN: Duration = Duration::from_secs(600);
+
+/// In namespaces of its own: what it changes is seen by nobody else, and goes with it.
+const ON_A_HOST: &str = r#"
+set -eu
+hostname gfs01
+ip link set lo up
+mount --rbind /dev root/dev
+mount -t proc proc root/proc
+mount -t tmpfs tmpfs root/run
+echo '127.0.0.1 localhost gfs01' >root/etc/hosts
+cp mortar_*.deb root/root/
+exec chroot root sh -euc '
+    dpkg --install /root/mortar_*.deb
+    for page in man1/mortar.1 man8/brickd.8 man8/mount.mortar.8; do
+        zcat /usr/share/man/$page.gz | grep -q mortar
+    done
+    brickd >/tmp/log 2>&1 &
+    until mortar peer status >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done
+    mortar volume create v01 replica 2 gfs01:/srv/b1 gfs01:/srv/b2 force
+    mortar volume start v01
+    mount -t mortar gfs01:/v01 /mnt
+    echo "it is there" >/mnt/file
+    cat /srv/b1/file /srv/b2/file
+    umount /mnt
+    kill $!
+    wait $!
+    dpkg --remove mortar
+    ! command -v brickd
+'
+"#;
+
+/// The smallest Debian of this machine's release, from the mirror that apt uses here.
+fn install_debian(to: &Path) {
+    let debootstrap = r#"
+        . /etc/os-release
+        mirror=$(apt-get indextargets --format '$(SITE)' 'Created-By: Packages' | grep -v security | head -n 1)
+        exec debootstrap --variant=minbase "$VERSION_CODENAME" "$1" "$mirror"
+    "#;
+    let mut install = Command::new("sh");
+    install.args(["-euc", debootstrap, "sh"]).arg(to);
+    // Debian's tools are not in everybody's PATH.
+    let path = std::env::var("PATH").unwrap_or_default();
+    install.env("PATH", format!("{path}:/usr/sbin:/sbin"));
+    run(install, DEBIAN_WITHIN).ok();
+}
+
+#[test(requires("debootstrap", "dpkg-deb"), downloads, long)]
+fn a_clean_debian_with_the_package_gets_a_mounted_volume() {
+    let folder = tempfile::tempdir().unwrap();
+    let root = folder.path().join("root");
+    install_debian(&root);
+    assert!(
+        !root.join("usr/bin/fusermount3").exists(),
+        "it is not clean"
+    );
+    let mut build = Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../packaging/build-deb.sh"
+    ));
+    build.env("BUILD", program("mortar").parent().unwrap());
+    build.arg(folder.path());
+    // Small is for those who download it.
+    build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    let package = run(build, WITHIN).ok();
+    assert!(package.ends_with(".deb\n"), "{package}");
+
+    let mut host = Command::new("unshare");
+    host.args([
+        "--mount",
+        "--uts",
+        "--net",
+        "--pid",
+        "--fork",
+        "--kill-child",
+    ]);
+    host.args(["sh", "-c", ON_A_HOST])
+        .current_dir(folder.path());
+    let said = run(host, WITHIN).ok();
+    assert!(said.contains("it is there\nit is there\n"), "{said}");
+    fs::remove_dir_all(&root).unwrap();
+}

@@ -1,0 +1,78 @@
+//! The programs of `packaging/build-static.sh` on a host that has no C library.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use tests::cluster::{Cluster, run};
+
+/// A link, and a build when the programs are older than their sources.
+const BUILT_WITHIN: Duration = Duration::from_secs(1800);
+const WITHIN: Duration = Duration::from_secs(60);
+/// Debian's busybox-static.
+const BUSYBOX: &str = "/bin/busybox";
+
+/// In the root's folder and a mount namespace of its own.
+const IN_THE_ROOT: &str = r#"
+    mount --rbind /dev dev
+    mount -t proc proc proc
+    exec chroot . /bin/busybox sh -euc '
+        export PATH=/bin
+        busybox --install -s /bin
+        mount.mortar gfs01,gfs02:/v01 /mnt
+        echo "it is there" >/mnt/file
+        cat /mnt/file
+        mortar --host gfs02 volume info v01
+        umount /mnt
+
+        # As mount(8) finds it where only mortar is installed.
+        mkdir /sbin
+        ln -s /bin/mortar /sbin/mount.mortar
+        /sbin/mount.mortar gfs01:/v01 /mnt
+        cat /mnt/file
+        umount /mnt
+    '
+"#;
+
+#[test(requires(BUSYBOX))]
+fn a_host_without_a_c_library_mounts_by_name() {
+    let cluster = Cluster::two_hosts();
+    let root = cluster.folder("root");
+    for folder in ["bin", "dev", "etc", "mnt", "proc"] {
+        fs::create_dir(root.join(folder)).unwrap();
+    }
+    fs::copy(BUSYBOX, root.join("bin/busybox")).unwrap();
+    let names = cluster.hosts().iter();
+    let names = names.map(|host| format!("{} {}\n", host.address, host.name));
+    fs::write(root.join("etc/hosts"), names.collect::<String>()).unwrap();
+    // Modules that no static program has.
+    fs::write(root.join("etc/nsswitch.conf"), "hosts: compat ldap\n").unwrap();
+    build_into(&root.join("bin"));
+
+    let mut inside = cluster.host("client").command("unshare");
+    inside.args(["--mount", "sh", "-euc", IN_THE_ROOT]);
+    inside.current_dir(&root);
+    let said = run(inside, WITHIN).ok();
+    assert!(said.starts_with("it is there\n"), "{said}");
+    assert!(said.ends_with("it is there\n"), "{said}");
+    assert!(said.contains("Status: Started"), "{said}");
+    let copy = fs::read_to_string(cluster.brick("gfs02").join("file"));
+    assert_eq!(copy.unwrap(), "it is there\n");
+    cluster.assert_healed_and_equal();
+    cluster.assert_logs_clean(&[]);
+}
+
+/// In this test's own target folder and with its profile, where all of it is built already.
+fn build_into(folder: &Path) {
+    let mut build = Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../packaging/build-static.sh"
+    ));
+    let is_debug = cfg!(debug_assertions);
+    build.env("PROFILE", if is_debug { "dev" } else { "release" });
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
+    build.env("CARGO_TARGET_DIR", target.unwrap());
+    build.arg(folder);
+    run(build, BUILT_WITHIN).ok();
+}

@@ -1,0 +1,264 @@
+//! fsx, which does random reads, writes, maps, truncations, holes and copies on one file and knows
+//! what every byte must be: on one mount, through two mounts in turns, and while bricks are killed
+//! and healed.
+//!
+//! In CI each test goes on for a while with short runs; `MORTAR_TEST_SCALE=full` makes ten runs of
+//! a million operations of each, which takes two cores an hour and a half (a `TMPDIR` in memory saves
+//! the disk the work). A failure names the seed, with which fsx does the same again.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use tests::cluster::{Cluster, Mount, Running, VOLUME};
+use tests::report::say;
+use tests::scale;
+use tests::tools::assert_version;
+
+const VERSION: &str = "0.3.2";
+/// How long a test begins new runs in CI, and operations of one run.
+const GOES_ON: Duration = Duration::from_secs(12);
+const OPERATIONS: u64 = 500;
+/// Runs at a time, each on a file of its own.
+const SIDE_BY_SIDE: usize = 4;
+/// Heals that end while fsx runs at least, and how long a killed brick is away before each.
+const HEALS: usize = 4;
+const AWAY: Duration = Duration::from_millis(300);
+/// From the end of a heal to the next kill when a run takes minutes: fsx is to get on.
+const CALM_FULL: Duration = Duration::from_secs(5);
+const RUNS_FULL: u64 = 10;
+const OPERATIONS_FULL: u64 = 1_000_000;
+const WITHIN: Duration = Duration::from_secs(240);
+const WITHIN_FULL: Duration = Duration::from_secs(55 * 60);
+/// Between two looks whether a run has ended.
+const POLL: Duration = Duration::from_millis(5);
+
+/// How often fsx closes its file and opens it again.
+#[derive(Clone, Copy)]
+enum Closes {
+    Sometimes,
+    Often,
+}
+
+/// Everything fsx can do on Linux. With an even seed each write to a map is synced at once, with
+/// an odd one it stays in the page cache until the kernel writes it. Of four seeds two make small
+/// changes, within few pages. None is of 0 bytes: an empty posix_fallocate is EINVAL on any disk,
+/// which fsx takes for a missing feature.
+fn configuration(seed: u64, closes: Closes) -> String {
+    let close_open = match closes {
+        Closes::Sometimes => 2,
+        Closes::Often => 15,
+    };
+    // fsx never unmaps what it read by a map: a process may have 65,530 of them, and each makes the
+    // next truncation slower, on any disk.
+    let mapread = scale::pick(10.0, 0.1);
+    let max = if seed % 4 < 2 { 65_536 } else { 8_192 };
+    format!(
+        "nomsyncafterwrite = {}
+[opsize]
+min = 1
+max = {max}
+[weights]
+close_open = {close_open}
+copy_file_range = 6
+fdatasync = 0.3
+fsync = 0.3
+invalidate = 1
+mapread = {mapread}
+mapwrite = 10
+posix_fadvise = 2
+posix_fallocate = 4
+punch_hole = 6
+read = 10
+sendfile = 5
+truncate = 5
+write = 10
+",
+        seed % 2 == 1
+    )
+}
+
+/// fsx, ready to run on a volume.
+struct Fsx {
+    folder: PathBuf,
+    closes: Closes,
+    operations: u64,
+    heading: &'static str,
+}
+
+impl Fsx {
+    fn new(cluster: &Cluster, heading: &'static str, closes: Closes) -> Self {
+        assert_version("fsx", VERSION);
+        Fsx {
+            folder: cluster.folder("fsx"),
+            closes,
+            operations: scale::pick(OPERATIONS, OPERATIONS_FULL),
+            heading,
+        }
+    }
+
+    fn start(&self, seed: u64, file: &Path) -> Run {
+        let configuration_file = self.folder.join(format!("fsx-{seed}.toml"));
+        fs::write(&configuration_file, configuration(seed, self.closes)).unwrap();
+        let mut command = Command::new("fsx");
+        command
+            .args(["-N", &self.operations.to_string()])
+            .args(["-S", &seed.to_string()])
+            .arg("-f")
+            .arg(configuration_file)
+            .arg("-P")
+            .arg(&self.folder)
+            .arg(file);
+        Run {
+            seed,
+            process: Running::start(command),
+            since: Instant::now(),
+        }
+    }
+
+    /// Runs it with one seed after the other, each on a file of its own that `file` makes the path
+    /// for, and with `meanwhile` again and again, until it is `enough`. Every byte must be what fsx
+    /// expects.
+    #[track_caller]
+    fn run(
+        &self,
+        file: impl Fn(u64) -> PathBuf,
+        mut meanwhile: impl FnMut(),
+        enough: impl Fn() -> bool,
+    ) {
+        let start = Instant::now();
+        let goes_on = |runs| match scale::is_full() {
+            true => runs < RUNS_FULL,
+            false => start.elapsed() < GOES_ON || runs < 2 || !enough(),
+        };
+        let mut runs = 0;
+        let mut running: Vec<Run> = Vec::new();
+        loop {
+            while running.len() < SIDE_BY_SIDE && goes_on(runs) {
+                runs += 1;
+                running.push(self.start(runs, &file(runs)));
+            }
+            if running.is_empty() {
+                break;
+            }
+            meanwhile();
+            std::thread::sleep(POLL);
+            for ended in running.extract_if(.., Run::is_over) {
+                self.assert_right(ended);
+            }
+        }
+        say(&format!(
+            "fsx {VERSION} {}: {runs} runs of {} operations in {:.0} s",
+            self.heading,
+            self.operations,
+            start.elapsed().as_secs_f64()
+        ));
+    }
+
+    #[track_caller]
+    fn assert_right(&self, run: Run) {
+        let ran = run.process.finish(Duration::ZERO);
+        let is_right = ran.status.success();
+        assert!(is_right, "{}, seed {}: {ran}", self.heading, run.seed);
+        if scale::is_full() {
+            let took_s = ran.took.as_secs_f64();
+            say(&format!(
+                "fsx {}, seed {}: right, {took_s:.0} s",
+                self.heading, run.seed
+            ));
+        }
+    }
+}
+
+/// One fsx at work.
+struct Run {
+    seed: u64,
+    process: Running,
+    since: Instant,
+}
+
+impl Run {
+    /// Whether it has ended, or should have.
+    fn is_over(&mut self) -> bool {
+        !self.process.is_running() || self.since.elapsed() > scale::pick(WITHIN, WITHIN_FULL)
+    }
+}
+
+#[track_caller]
+fn end(cluster: &Cluster, mounts: impl IntoIterator<Item = Mount>) {
+    cluster.assert_healed_and_equal();
+    mounts.into_iter().for_each(Mount::unmount);
+    cluster.assert_logs_clean(&[]);
+}
+
+#[test(requires("fsx"), also(Rebalance))]
+fn every_byte_is_right_on_one_mount() {
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let fsx = Fsx::new(&cluster, "on one mount", Closes::Sometimes);
+    fsx.run(|run| mount.join(format!("file-{run}")), || {}, || true);
+    end(&cluster, [mount]);
+}
+
+/// fsx opens its file by a link that leads now into one mount, now into the other: what it does
+/// between an open and a close it does through one of them.
+#[test(requires("fsx"), also(Rebalance))]
+fn every_byte_is_right_through_two_mounts_in_turns() {
+    let cluster = Cluster::two_hosts();
+    let mounts = [
+        cluster.mount("client", "gfs01,gfs02:/v01", ""),
+        cluster.mount("client", "gfs02,gfs01:/v01", ""),
+    ];
+    let fsx = Fsx::new(&cluster, "through two mounts in turns", Closes::Often);
+    let (link, next) = (fsx.folder.join("volume"), fsx.folder.join("next"));
+    let mut turns = mounts.iter().cycle();
+    let mut turn = || {
+        let mount = turns.next().expect("without end");
+        symlink(mount.path(), &next).unwrap();
+        fs::rename(&next, &link).unwrap();
+    };
+    turn();
+    let mut turned = 0;
+    fsx.run(
+        |run| link.join(format!("file-{run}")),
+        || {
+            turn();
+            turned += 1;
+        },
+        || true,
+    );
+    assert!(turned > 10, "only {turned} turns were taken");
+    end(&cluster, mounts);
+}
+
+#[test(requires("fsx"), also(Rebalance))]
+fn every_byte_is_right_while_bricks_are_killed_and_healed() {
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let fsx = Fsx::new(&cluster, "while bricks are killed", Closes::Sometimes);
+    let healed = AtomicUsize::new(0);
+    let enough = || healed.load(Ordering::Relaxed) >= HEALS;
+    std::thread::scope(|scope| {
+        let runs = scope.spawn(|| fsx.run(|run| mount.join(format!("file-{run}")), || {}, enough));
+        for victim in ["gfs01", "gfs02"].into_iter().cycle() {
+            let victim = cluster.host(victim);
+            victim.kill_brickd();
+            std::thread::sleep(AWAY);
+            victim.start_brickd();
+            cluster.wait_in_sync(VOLUME);
+            if runs.is_finished() {
+                break;
+            }
+            healed.fetch_add(1, Ordering::Relaxed);
+            std::thread::sleep(scale::pick(Duration::ZERO, CALM_FULL));
+        }
+    });
+    say(&format!(
+        "fsx: {} heals ended meanwhile",
+        healed.into_inner()
+    ));
+    end(&cluster, [mount]);
+}

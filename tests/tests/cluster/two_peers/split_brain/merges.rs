@@ -1,0 +1,386 @@
+//! What only one side changed is merged, whatever happens meanwhile.
+
+use std::fs::{self, File};
+use std::io::{Seek, SeekFrom, Write};
+use std::os::unix::fs::{MetadataExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+use tests::cluster::{Allowed, VOLUME, wait_until};
+
+use super::{
+    ALONE_WITHIN, MERGED_WITHIN, SIDES, SPLIT_IS_LOGGED, Split, UNSYNCED_MAY_BE_LOST, read,
+};
+
+/// What the kill of a base may bring: the other side's changes come through a client's session.
+const MERGER_IS_PUT_OUT: Allowed<'static> = Allowed {
+    text: "a change was under way when this client was put out",
+    why: "the merge is a client of the base, which was killed: it begins anew",
+};
+
+/// Sets a flag when it goes, also with a test that fails.
+struct Sets<'a>(&'a AtomicBool);
+
+impl Drop for Sets<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn what_one_side_changed_heals_without_asking() {
+    merge_what_each_changed(&[]);
+}
+
+/// A kill takes nothing from a host that went on alone: what both had before the cut is no change of the other.
+#[test]
+fn so_it_does_after_brickd_was_killed_on_the_first_host() {
+    merge_what_each_changed(&["gfs01"]);
+}
+
+#[test]
+fn so_it_does_after_brickd_was_killed_on_both_hosts() {
+    merge_what_each_changed(&SIDES);
+}
+
+/// `killed`: where brickd is killed and started while the hosts are apart.
+fn merge_what_each_changed(killed: &[&str]) {
+    let restart = |split: &Split, host: &str| {
+        if killed.contains(&host) {
+            split.cluster.host(host).kill_brickd();
+            split.cluster.host(host).start_brickd();
+        }
+    };
+    let split = Split::new(|root| {
+        for name in [
+            "of-one",
+            "of-two",
+            "removed-by-one",
+            "removed-by-two",
+            "moved-by-two",
+        ] {
+            fs::write(root.join(name), "before").unwrap();
+        }
+        fs::create_dir(root.join("dir")).unwrap();
+        fs::write(root.join("dir/kept"), "before").unwrap();
+    });
+    split.apart(
+        |root| {
+            fs::write(root.join("of-one"), "after one").unwrap();
+            fs::remove_file(root.join("removed-by-one")).unwrap();
+            fs::write(root.join("dir/new-of-one"), "one").unwrap();
+            fs::create_dir_all(root.join("both/deep")).unwrap();
+            fs::write(root.join("both/deep/one"), "one").unwrap();
+            restart(&split, "gfs01");
+        },
+        |root| {
+            let mut file = File::options()
+                .append(true)
+                .open(root.join("of-two"))
+                .unwrap();
+            file.write_all(b" after two").unwrap();
+            drop(file);
+            fs::remove_file(root.join("removed-by-two")).unwrap();
+            fs::rename(root.join("moved-by-two"), root.join("dir/moved")).unwrap();
+            fs::write(root.join("dir/new-of-two"), "two").unwrap();
+            fs::hard_link(root.join("dir/kept"), root.join("dir/linked")).unwrap();
+            fs::create_dir_all(root.join("both/deep")).unwrap();
+            fs::write(root.join("both/deep/two"), "two").unwrap();
+            restart(&split, "gfs02");
+        },
+    );
+    split.merged();
+    let after = |name: &str, text: &str| {
+        split.both(&format!("{name} is '{text}'"), |root| {
+            read(root.join(name)).as_deref() == Some(text)
+        });
+    };
+    after("of-one", "after one");
+    after("of-two", "before after two");
+    after("dir/new-of-one", "one");
+    after("dir/new-of-two", "two");
+    after("dir/moved", "before");
+    after("dir/linked", "before");
+    after("both/deep/one", "one");
+    after("both/deep/two", "two");
+    split.both("what was removed is", |root| {
+        ["removed-by-one", "removed-by-two", "moved-by-two"]
+            .iter()
+            .all(|name| !root.join(name).exists())
+    });
+    assert_eq!(split.versions(), Vec::new());
+    split.end();
+}
+
+/// Each side makes one of every kind of object, with an owner, a time and an xattr where it may have one.
+#[test]
+fn every_kind_of_object_is_merged() {
+    fn make(root: &Path, side: &str) {
+        let of = |name: &str| root.join(format!("{name}-of-{side}"));
+        symlink(format!("target of {side}"), of("link")).unwrap();
+        for (name, kind) in [
+            ("fifo", FileType::Fifo),
+            ("socket", FileType::Socket),
+            ("device", FileType::CharacterDevice),
+        ] {
+            mknodat(
+                CWD,
+                of(name),
+                kind,
+                Mode::from_raw_mode(0o640),
+                makedev(1, 3),
+            )
+            .unwrap();
+        }
+        fs::create_dir(of("directory")).unwrap();
+        symlink("..", of("directory").join("up")).unwrap();
+        for name in ["link", "fifo", "socket", "device", "directory"] {
+            lchown(of(name), Some(1_000), Some(1_001)).unwrap();
+        }
+    }
+    let split = Split::new(|_| ());
+    split.apart(|root| make(root, "one"), |root| make(root, "two"));
+    split.merged();
+    for side in ["one", "two"] {
+        split.both(&format!("what side {side} made is there"), |root| {
+            let of = |name: &str| root.join(format!("{name}-of-{side}"));
+            let is = |name: &str, mode: u32| {
+                let meta = fs::symlink_metadata(of(name));
+                meta.is_ok_and(|it| (it.mode(), it.uid(), it.gid()) == (mode, 1_000, 1_001))
+            };
+            let target = fs::read_link(of("link")).ok();
+            let rdev = fs::symlink_metadata(of("device")).map_or(0, |it| it.rdev());
+            target == Some(format!("target of {side}").into())
+                && rdev == makedev(1, 3)
+                && is("link", libc::S_IFLNK | 0o777)
+                && is("fifo", libc::S_IFIFO | 0o640)
+                && is("socket", libc::S_IFSOCK | 0o640)
+                && is("device", libc::S_IFCHR | 0o640)
+                && is("directory", libc::S_IFDIR | 0o755)
+                && fs::read_link(of("directory").join("up")).is_ok()
+        });
+    }
+    assert_eq!(split.versions(), Vec::new());
+    split.end();
+}
+
+/// While the hosts are apart each brickd is started anew, twice, the second time by a kill.
+#[test]
+fn what_is_synced_after_a_restart_alone_is_not_lost() {
+    let split = Split::new(|root| fs::write(root.join("shared"), "before").unwrap());
+    let work = |host: &'static str, root: &Path| {
+        let brickd = split.cluster.host(host);
+        let sync = |name: &str| {
+            let mut file = File::create(root.join(format!("{name}-{host}"))).unwrap();
+            file.write_all(name.as_bytes()).unwrap();
+            file.sync_all().unwrap();
+        };
+        sync("first");
+        brickd.stop_brickd();
+        brickd.start_brickd();
+        sync("second");
+        brickd.kill_brickd();
+        brickd.start_brickd();
+        sync("third");
+    };
+    split.apart(
+        |root| {
+            work("gfs01", root);
+            // What the base changed after its restarts is not replaced by the other's version.
+            fs::write(root.join("shared"), "of one").unwrap();
+        },
+        |root| {
+            fs::write(root.join("shared"), "of two").unwrap();
+            work("gfs02", root);
+        },
+    );
+    split.merged();
+    split.both("all that was synced is there", |root| {
+        SIDES.iter().all(|host| {
+            ["first", "second", "third"]
+                .iter()
+                .all(|name| read(root.join(format!("{name}-{host}"))).as_deref() == Some(*name))
+        })
+    });
+    let versions = split.versions();
+    let names: Vec<&str> = versions.iter().map(|(path, _)| path.as_str()).collect();
+    assert_eq!(names, ["/shared"]);
+    // Which side goes on is decided when they meet.
+    let kept = split.cluster.brick("gfs01").join("shared");
+    let mut texts = [kept, versions[0].1.clone()].map(|path| read(path).unwrap());
+    texts.sort();
+    assert_eq!(texts, ["of one", "of two"]);
+    split.heal("split-brain latest-mtime /shared");
+    split.end_with(&[SPLIT_IS_LOGGED, UNSYNCED_MAY_BE_LOST]);
+}
+
+/// Programs write as the hosts lose each other, while they are apart, and while they merge. What one had no answer
+/// to it asks the side that it still reaches: both sides then have that change, and it is no conflict. Whoever comes
+/// back from the closed side waits until its changes are there, and goes on with the files that it has open.
+#[test(busy)]
+fn programs_that_write_all_the_time_notice_nothing() {
+    /// Rounds before the cut, of each side alone, and afterwards.
+    const ROUNDS: usize = 50;
+    let split = Split::new(|root| {
+        for side in SIDES {
+            fs::create_dir(root.join(side)).unwrap();
+        }
+    });
+    let rounds = SIDES.map(|_| AtomicUsize::new(0));
+    let stop = SIDES.map(|_| AtomicBool::new(false));
+    let work = |folder: PathBuf, rounds: &AtomicUsize, stop: &AtomicBool| {
+        let mut log = File::create(folder.join("log")).unwrap();
+        let mut state = File::create(folder.join("state")).unwrap();
+        let mut logged = String::new();
+        while !stop.load(Ordering::Relaxed) {
+            let text = format!("{}\n", rounds.load(Ordering::Relaxed));
+            log.write_all(text.as_bytes()).unwrap();
+            logged += &text;
+            assert_eq!(read(folder.join("log")).as_ref(), Some(&logged));
+            state.set_len(0).unwrap();
+            state.seek(SeekFrom::Start(0)).unwrap();
+            state.write_all(text.as_bytes()).unwrap();
+            assert_eq!(read(folder.join("state")).as_ref(), Some(&text));
+            fs::write(folder.join("new"), &text).unwrap();
+            fs::rename(folder.join("new"), folder.join("saved")).unwrap();
+            assert_eq!(read(folder.join("saved")).as_ref(), Some(&text));
+            fs::create_dir(folder.join("passing")).unwrap();
+            fs::write(folder.join("passing/file"), &text).unwrap();
+            fs::remove_dir_all(folder.join("passing")).unwrap();
+            rounds.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    std::thread::scope(|scope| {
+        let _ends = stop.each_ref().map(Sets);
+        let mut workers = Vec::new();
+        for (at, side) in SIDES.into_iter().enumerate() {
+            let (rounds, stop, work) = (&rounds[at], &stop[at], &work);
+            let folder = split.mounts[at].join(side);
+            workers.push(scope.spawn(move || work(folder, rounds, stop)));
+        }
+        let some_more = |at: usize| {
+            let before = rounds[at].load(Ordering::Relaxed);
+            wait_until(ALONE_WITHIN, &format!("work at {}", SIDES[at]), || {
+                rounds[at].load(Ordering::Relaxed) >= before + ROUNDS || workers[at].is_finished()
+            });
+        };
+        (0..SIDES.len()).for_each(some_more);
+        split.apart(|_| some_more(0), |_| some_more(1));
+        split.merged();
+        (0..SIDES.len()).for_each(some_more);
+        for stop in &stop {
+            stop.store(true, Ordering::Relaxed);
+        }
+        for worker in workers {
+            worker.join().unwrap();
+        }
+    });
+    for (at, side) in SIDES.into_iter().enumerate() {
+        let rounds = rounds[at].load(Ordering::Relaxed);
+        let log: String = (0..rounds).map(|round| format!("{round}\n")).collect();
+        let last = format!("{}\n", rounds - 1);
+        split.both(&format!("what was written at {side} is there"), |root| {
+            let folder = root.join(side);
+            let mut names: Vec<_> = fs::read_dir(&folder)
+                .unwrap()
+                .map(|entry| entry.unwrap().file_name())
+                .collect();
+            names.sort();
+            names == ["log", "saved", "state"]
+                && read(folder.join("log")).as_ref() == Some(&log)
+                && read(folder.join("saved")).as_ref() == Some(&last)
+                && read(folder.join("state")).as_ref() == Some(&last)
+        });
+    }
+    assert_eq!(split.versions(), Vec::new());
+    split.end();
+}
+
+/// Work goes on at the base while the other side's changes are brought, and both processes are
+/// killed in the middle of it: first the one that brings, then the base.
+#[test(busy, long)]
+fn a_merge_goes_on_after_kills_while_others_write() {
+    const FILES: usize = 400;
+    const FEW: usize = 10;
+    let removed = |number: usize| format!("of-two/removed-{number}");
+    let split = Split::new(|root| {
+        fs::create_dir(root.join("of-two")).unwrap();
+        for number in 0..FILES {
+            fs::write(root.join(format!("of-two/{number}")), "before").unwrap();
+        }
+        for number in 0..FEW {
+            fs::write(root.join(removed(number)), "before").unwrap();
+        }
+    });
+    let cluster = &split.cluster;
+    assert_eq!(cluster.primary(VOLUME).name, "gfs01");
+    let text = |number: usize| format!("file {number} of two");
+    split.apart(
+        |root| fs::write(root.join("of-one"), "one").unwrap(),
+        |root| {
+            for number in 0..FILES {
+                fs::write(root.join(format!("of-two/{number}")), text(number)).unwrap();
+            }
+            for number in 0..FEW {
+                fs::remove_file(root.join(removed(number))).unwrap();
+            }
+        },
+    );
+    let brought = || {
+        let folder = cluster.brick("gfs01").join("of-two");
+        let is_there =
+            |number: &usize| read(folder.join(number.to_string())).as_ref() == Some(&text(*number));
+        (0..FILES).filter(is_there).count()
+    };
+    let done = AtomicBool::new(false);
+    let live = |number: usize| format!("live-{number}");
+    let written = std::thread::scope(|scope| {
+        let root = split.mounts[0].path();
+        let end = Sets(&done);
+        let writer = scope.spawn(|| {
+            let mut written = Vec::new();
+            for number in 0.. {
+                match fs::write(root.join(live(number)), text(number)) {
+                    Ok(()) => written.push(number),
+                    // The base is the only copy: what was under way when it was killed may be done
+                    // or not, and says so.
+                    Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}"),
+                }
+                if done.load(Ordering::Relaxed) {
+                    break;
+                }
+                tests::scale::pace();
+            }
+            written
+        });
+        let mut before = 0;
+        for host in ["gfs02", "gfs01"] {
+            let what = format!("the merge is under way before {host} is killed");
+            wait_until(MERGED_WITHIN, &what, || brought() >= before + FEW);
+            cluster.host(host).kill_brickd();
+            before = brought();
+            assert!(before < FILES, "{host} was killed too late to matter");
+            cluster.host(host).start_brickd();
+        }
+        split.merged();
+        drop(end);
+        writer.join().expect("the writer")
+    });
+    assert!(written.len() > FEW);
+    split.both("everything is there", |root| {
+        let of_two = (0..FILES).all(|number| {
+            read(root.join(format!("of-two/{number}"))).is_some_and(|it| it == text(number))
+        });
+        let of_writer = written
+            .iter()
+            .all(|number| read(root.join(live(*number))) == Some(text(*number)));
+        let is_gone = |number: usize| !root.join(removed(number)).exists();
+        of_two
+            && of_writer
+            && (0..FEW).all(is_gone)
+            && read(root.join("of-one")).as_deref() == Some("one")
+    });
+    assert_eq!(split.versions(), Vec::new());
+    split.end_with(&[SPLIT_IS_LOGGED, MERGER_IS_PUT_OUT]);
+}

@@ -1,0 +1,336 @@
+//! Two hosts without a witness, of which one is lost: what an administrator does then, typed as the
+//! commands' own words say it, loses nothing that was synced.
+
+mod several_sets;
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tests::cluster::{Allowed, Cluster, Host, Mount, VOLUME, wait_until};
+
+const WITHIN: Duration = Duration::from_secs(90);
+const SIDES: [&str; 2] = ["gfs01", "gfs02"];
+
+const CLOSED: Allowed<'static> = Allowed {
+    text: "this copy is closed",
+    why: "both sides went on alone: one of them closes until it is merged",
+};
+const LEFT_BEHIND: Allowed<'static> = Allowed {
+    text: "this peer's bricks answer nothing: the pool went on without",
+    why: "the pool was recovered while this host was away",
+};
+
+/// Writes a file and syncs it, its name too.
+fn put(mount: &Mount, name: &str) {
+    let mut file = File::create(mount.join(name)).unwrap();
+    file.write_all(name.as_bytes()).unwrap();
+    file.sync_all().unwrap();
+    File::open(mount.path()).unwrap().sync_all().unwrap();
+}
+
+/// Waits until a mount has all these files with their content.
+#[track_caller]
+fn assert_has(mount: &Mount, names: &[&str]) {
+    for name in names {
+        wait_until(WITHIN, &format!("{name} is in the volume"), || {
+            fs::read_to_string(mount.join(name)).is_ok_and(|text| text == *name)
+        });
+    }
+}
+
+/// Runs `peer probe` until it is taken: on a busy machine a peer may not answer in time.
+#[track_caller]
+fn probe(from: &Host, host: &str) -> String {
+    let mut said = String::new();
+    wait_until(
+        WITHIN,
+        &format!("{} takes {host} into the pool", from.name),
+        || {
+            let ran = from.mortar(&format!("peer probe {host}"));
+            said = ran.to_string();
+            ran.status.success()
+        },
+    );
+    let status = from.mortar("peer status").ok();
+    assert!(
+        !status.contains(&format!("{host} and this peer are apart")),
+        "{status}"
+    );
+    said
+}
+
+fn other(host: &Host) -> &'static str {
+    let [one, two] = SIDES;
+    if host.name == one { two } else { one }
+}
+
+fn spec(host: &Host) -> String {
+    host.brick_spec("glusterfs/distributed")
+}
+
+/// `volume status` of the volume, on this host.
+#[track_caller]
+fn status(host: &Host) -> String {
+    host.mortar(&format!("volume status {VOLUME}")).ok()
+}
+
+#[track_caller]
+fn wait_for_note(host: &Host, words: &str) -> String {
+    let mut said = String::new();
+    let what = format!("'volume status' on {} says '{words}'", host.name);
+    wait_until(WITHIN, &what, || {
+        said = status(host);
+        said.contains(words)
+    });
+    said
+}
+
+/// Both lose their power and one is gone for good: the other says what has it serve again.
+#[test]
+fn the_one_of_two_that_comes_back_says_what_helps() {
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    put(&mount, "kept");
+    // Neither lives to see the other's end and to go on alone.
+    let hosts = SIDES.map(|host| cluster.host(host));
+    hosts.iter().for_each(|host| host.freeze_brickd());
+    hosts.iter().for_each(|host| host.kill_brickd());
+    let left = cluster.host("gfs02");
+    left.start_brickd();
+    let trust = format!("volume start {VOLUME} force {}", spec(left));
+    let said = wait_for_note(left, "registry recover --force");
+    assert!(said.contains(&trust), "{said}");
+    let row = said.lines().find(|line| line.contains(" N "));
+    assert!(row.is_some(), "the brick does not serve: {said}");
+    let refused = left.mortar(&trust).refused();
+    assert!(refused.contains("registry recover --force"), "{refused}");
+    let refused = left
+        .mortar(&format!("volume start {VOLUME} force"))
+        .refused();
+    assert!(refused.contains("no copy of it may serve"), "{refused}");
+
+    left.mortar("registry recover --force").ok();
+    let said = wait_for_note(left, &trust);
+    assert!(!said.contains("registry recover"), "{said}");
+    left.mortar(&trust).ok();
+    assert_has(&mount, &["kept"]);
+    put(&mount, "later");
+    // The lost one is found again after all.
+    cluster.host("gfs01").start_brickd();
+    probe(left, "gfs01");
+    cluster.assert_healed_and_equal();
+    assert_has(&mount, &["kept", "later"]);
+    mount.unmount();
+    cluster.assert_logs_clean(&[LEFT_BEHIND]);
+}
+
+/// The lost host had gone on alone before it was lost, and the other one is trusted in its place. It
+/// comes back.
+#[test]
+fn a_lost_host_that_comes_back_waits_and_what_it_had_is_merged() {
+    let cluster = Cluster::two_hosts();
+    let lost = cluster.primary(VOLUME);
+    let left = cluster.host(other(lost));
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    put(&mount, "before");
+    left.kill_brickd();
+    put(&mount, "alone");
+    mount.unmount();
+    lost.kill_brickd();
+
+    left.start_brickd();
+    left.mortar("registry recover --force").ok();
+    left.mortar(&format!("volume start {VOLUME} force {}", spec(left)))
+        .ok();
+    let mount = cluster.mount("client", &format!("{}:/v01", left.name), "");
+    put(&mount, "after");
+
+    lost.start_brickd();
+    let words = format!("peer probe {}", lost.name);
+    let said = wait_for_note(lost, &words);
+    assert!(said.contains("went on without"), "{said}");
+    // Also when the other one is away.
+    left.kill_brickd();
+    lost.stop_brickd();
+    lost.start_brickd();
+    wait_for_note(lost, &words);
+    left.start_brickd();
+    let refused = lost.mortar(&format!("peer probe {}", left.name)).refused();
+    assert!(refused.contains(&words), "{refused}");
+
+    probe(left, &lost.name);
+    assert_has(&mount, &["before", "alone", "after"]);
+    cluster.assert_healed_and_equal();
+    mount.unmount();
+    cluster.assert_logs_clean(&[CLOSED, LEFT_BEHIND]);
+}
+
+/// Each side of a cut is made a pool of its own.
+#[test]
+fn both_recovered_become_one_pool_again() {
+    let cluster = Cluster::two_hosts();
+    let mounts = SIDES.map(|host| cluster.mount(host, &format!("{host}:/v01"), ""));
+    put(&mounts[0], "before");
+    cluster.host("gfs01").cut_link();
+    std::thread::scope(|scope| {
+        for (mount, name) in mounts.iter().zip(["one", "two"]) {
+            scope.spawn(move || put(mount, name));
+        }
+    });
+    for host in SIDES {
+        cluster.mortar(host, "registry recover --force").ok();
+    }
+    for (mount, name) in mounts.iter().zip(["one-later", "two-later"]) {
+        put(mount, name);
+    }
+    cluster.host("gfs01").restore_link();
+    probe(cluster.host("gfs01"), "gfs02");
+    let said = probe(cluster.host("gfs02"), "gfs01");
+    assert!(said.contains("already in peer list"), "{said}");
+    for mount in &mounts {
+        assert_has(mount, &["before", "one", "two", "one-later", "two-later"]);
+    }
+    cluster.assert_healed_and_equal();
+    mounts.into_iter().for_each(Mount::unmount);
+    cluster.assert_logs_clean(&[CLOSED]);
+}
+
+/// Each side of a cut is made a pool of its own, and one has a new volume: it is not taken in by the other.
+#[test]
+fn a_probe_that_is_refused_changes_nothing() {
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("gfs02", "gfs02:/v01", "");
+    put(&mount, "before");
+    cluster.host("gfs01").cut_link();
+    put(&mount, "alone");
+    for host in SIDES {
+        cluster.mortar(host, "registry recover --force").ok();
+    }
+    let two = cluster.host("gfs02");
+    let create = format!("volume create new {} force", two.brick_spec("new"));
+    two.mortar(&create).ok();
+    put(&mount, "later");
+    cluster.host("gfs01").restore_link();
+
+    let mut refused = String::new();
+    wait_until(WITHIN, "gfs02 says why it does not join", || {
+        refused = cluster.mortar("gfs01", "peer probe gfs02").refused();
+        refused.contains("which this pool does not have")
+    });
+    let names = ["before", "alone", "later"];
+    assert_has(&mount, &names);
+    two.stop_brickd();
+    two.start_brickd();
+    for name in names {
+        assert_eq!(fs::read_to_string(mount.join(name)).unwrap(), name);
+    }
+    put(&mount, "restarted");
+
+    two.mortar("volume delete new").ok();
+    probe(cluster.host("gfs01"), "gfs02");
+    assert_has(&mount, &["before", "alone", "later", "restarted"]);
+    cluster.assert_healed_and_equal();
+    mount.unmount();
+    cluster.assert_logs_clean(&[CLOSED]);
+}
+
+/// As docs/administration.md has it: the pool is recovered, a new host is probed, and takes the lost one's place.
+#[test]
+fn a_host_that_is_lost_for_good_is_replaced() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    cluster.found(&SIDES, 2);
+    cluster.host("gfs03").start_brickd();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    put(&mount, "before");
+    cluster.host("gfs02").power_off();
+    put(&mount, "alone");
+    let (old, new) = (spec(cluster.host("gfs02")), spec(cluster.host("gfs03")));
+    let left = |words: &str| cluster.mortar("gfs01", words).ok();
+    left("registry recover --force");
+    probe(cluster.host("gfs01"), "gfs03");
+    left(&format!(
+        "volume replace-brick {VOLUME} {old} {new} commit force"
+    ));
+    left("peer detach gfs02 force");
+    cluster.wait_healed(VOLUME);
+    tests::cluster::assert_bricks_equal(&cluster.brick("gfs01"), &cluster.brick("gfs03"));
+    // The new one is a full partner: it goes on alone, too.
+    cluster.host("gfs01").kill_brickd();
+    assert_has(&mount, &["before", "alone"]);
+    put(&mount, "later");
+    cluster.host("gfs01").start_brickd();
+    cluster.wait_healed(VOLUME);
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+/// One of two lost its data directory, but not its brick.
+#[test]
+fn a_wiped_host_of_two_has_its_brick_again() {
+    let cluster = Cluster::two_hosts();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    put(&mount, "before");
+    let wiped = cluster.host("gfs02");
+    wiped.kill_brickd();
+    put(&mount, "alone");
+    fs::remove_dir_all(wiped.data_dir()).unwrap();
+    wiped.start_brickd();
+    let refused = cluster.mortar("gfs01", "peer probe gfs02").refused();
+    assert!(refused.contains("quorum is not met"), "{refused}");
+    cluster.mortar("gfs01", "registry recover --force").ok();
+    let said = probe(cluster.host("gfs01"), "gfs02");
+    assert!(said.contains("had lost its data directory"), "{said}");
+    cluster.assert_healed_and_equal();
+    assert_has(&mount, &["before", "alone"]);
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+/// A host that was detached is another peer when it is probed again: it runs bricks all the same.
+#[test]
+fn a_host_that_left_and_came_back_runs_bricks() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    for host in ["gfs01", "gfs02", "gfs03"] {
+        cluster.host(host).start_brickd();
+    }
+    let first = |words: &str| cluster.mortar("gfs01", words).ok();
+    probe(cluster.host("gfs01"), "gfs02");
+    first("peer detach gfs02");
+    probe(cluster.host("gfs01"), "gfs02");
+    let bricks = SIDES.map(|host| spec(cluster.host(host))).join(" ");
+    first(&format!("volume create {VOLUME} replica 2 {bricks} force"));
+    first(&format!("volume start {VOLUME}"));
+    cluster.wait_in_sync(VOLUME);
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    put(&mount, "kept");
+    cluster.assert_healed_and_equal();
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
+/// With a witness: the only copy in sync is lost, and the other one is trusted. When the lost one
+/// comes back, what it alone had is merged.
+#[test]
+fn a_copy_trusted_over_the_only_one_in_sync_loses_nothing() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
+    put(&mount, "before");
+    let (lost, left) = (cluster.host("gfs01"), cluster.host("gfs02"));
+    left.kill_brickd();
+    put(&mount, "alone");
+    mount.unmount();
+    lost.kill_brickd();
+    left.start_brickd();
+    let trust = format!("volume start {VOLUME} force {}", spec(left));
+    wait_for_note(left, &trust);
+    left.mortar(&trust).ok();
+    let mount = cluster.mount("client", "gfs02:/v01", "");
+    put(&mount, "after");
+    lost.start_brickd();
+    assert_has(&mount, &["before", "alone", "after"]);
+    cluster.assert_healed_and_equal();
+    mount.unmount();
+    cluster.assert_logs_clean(&[CLOSED]);
+}

@@ -7,7 +7,7 @@
 //! - What the base did not change too is simply brought. A file is made whole and durable in the folder of
 //!   versions (`/.split-brain`) first and then renamed to its place, so no reader ever sees half of it.
 //! - What was appended is appended, and a small file that a program of the closed side has open is overwritten. Both
-//!   keep the file's id: the program goes on with it. Who has another replaced file open gets ESTALE, so that nobody
+//!   keep the file's id: the program goes on with it. Who has another replaced file open gets EIO, so that nobody
 //!   writes to what nobody sees.
 //! - Clients of the closed side wait at the base until the merge is done (`replica/split/returning.rs`).
 //! - What both changed is a conflict: the other side's version stays in the folder of versions, under a name

@@ -30,6 +30,7 @@ mod remove;
 mod retries;
 mod root_names;
 mod space;
+mod stale;
 mod statfs;
 mod tree;
 mod xattr;
@@ -65,6 +66,7 @@ pub use open::{DropFirst, OpenHow, Opened, PageUse};
 pub use range_changes::RangeChange;
 pub use remove::RenameHow;
 pub use space::page_bytes;
+pub use stale::PathRetries;
 pub use xattr::XattrAnswer;
 
 /// One operation is sent after a file that moves from set to set so often at most.
@@ -125,6 +127,7 @@ pub struct Fs {
     renames: Retries,
     /// What is done to a directory or in it.
     in_directories: Retries,
+    path_retries: Arc<PathRetries>,
     places: Places,
     lock_waiters: lock::Waiters,
     closes: Arc<Closes>,
@@ -180,6 +183,7 @@ impl Fs {
             retries: Retries::default(),
             renames: Retries::default(),
             in_directories: Retries::default(),
+            path_retries: Arc::default(),
             places: Places::default(),
             lock_waiters: lock::Waiters::default(),
             closes: Arc::default(),
@@ -193,6 +197,8 @@ impl Fs {
             let of_locks = weak.clone();
             session.when_locks_are_lost(move |files| {
                 if let Some(fs) = of_locks.upgrade() {
+                    // Called for every lost session, also if it held no lock.
+                    fs.path_retries.session_lost();
                     fs.locks_lost(files);
                 }
             });
@@ -212,6 +218,11 @@ impl Fs {
     /// Files that are being closed.
     pub fn closes(&self) -> &Arc<Closes> {
         &self.closes
+    }
+
+    /// Threads that may be retrying a path after ESTALE.
+    pub fn path_retries(&self) -> &Arc<PathRetries> {
+        &self.path_retries
     }
 
     /// Whether root is nobody.

@@ -26,6 +26,7 @@ mod page_writes;
 mod reply;
 mod request;
 mod squash;
+mod stale;
 
 use std::io;
 use std::os::fd::OwnedFd;

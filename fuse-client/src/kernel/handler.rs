@@ -14,6 +14,7 @@ use super::convert::rename_how;
 use super::reply::{Answerer, Reply};
 use super::request::{Operation, Request};
 use super::squash::squash;
+use super::stale::StaleFilter;
 use crate::cache::NodeId;
 use crate::fs::notes::{Note, PageRange, Then};
 use crate::fs::{
@@ -130,7 +131,7 @@ impl Handler {
     fn rest(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Reply {
         let fs = &self.fs;
         match *op {
-            Operation::GetAttr => or_error(fs.getattr(caller, node), |(attrs, timeout)| {
+            Operation::GetAttr { .. } => or_error(fs.getattr(caller, node), |(attrs, timeout)| {
                 Reply::Attrs(attrs, timeout)
             }),
             Operation::SetAttr(change) => {
@@ -276,6 +277,7 @@ impl Handler {
 impl Serve for Handler {
     fn serve(&self, mut request: Request<'_>, answer: impl Answerer) {
         let (kind, began) = (request.op.kind(), Instant::now());
+        let answer = StaleFilter::new(answer, self.fs.path_retries(), &request);
         let may = match self.fs.squashes_root() {
             true => squash(&self.fs, &mut request),
             false => Ok(()),
@@ -368,7 +370,7 @@ impl Handler {
                 answer.answer(match reply {
                     Reply::Error(FsError::Stale) => Reply::Error(self.fs.went_away(caller, node)),
                     reply => {
-                        if !matches!(op, Operation::Lookup { .. } | Operation::GetAttr) {
+                        if !matches!(op, Operation::Lookup { .. } | Operation::GetAttr { .. }) {
                             self.fs.went_well(caller);
                         }
                         reply

@@ -23,7 +23,10 @@ pub enum Operation<'a> {
     Lookup {
         name: &'a [u8],
     },
-    GetAttr,
+    GetAttr {
+        /// Sent for an open file, by read(2) or lseek(2) for example. Not set by fstat(2).
+        has_handle: bool,
+    },
     SetAttr(AttrChange),
     ReadLink,
     Symlink {
@@ -157,7 +160,7 @@ impl Operation<'_> {
     pub fn kind(&self) -> Option<OperationKind> {
         Some(match self {
             Operation::Lookup { .. } => OperationKind::Lookup,
-            Operation::GetAttr => OperationKind::GetAttr,
+            Operation::GetAttr { .. } => OperationKind::GetAttr,
             Operation::SetAttr(_) => OperationKind::SetAttr,
             Operation::Symlink { .. }
             | Operation::MkNod { .. }
@@ -194,7 +197,7 @@ impl Operation<'_> {
     pub fn name(&self) -> &'static str {
         match self {
             Operation::Lookup { .. } => "LOOKUP",
-            Operation::GetAttr => "GETATTR",
+            Operation::GetAttr { .. } => "GETATTR",
             Operation::SetAttr(_) => "SETATTR",
             Operation::ReadLink => "READLINK",
             Operation::Symlink { .. } => "SYMLINK",

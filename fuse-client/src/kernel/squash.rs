@@ -100,7 +100,7 @@ impl Judge<'_> {
                 Err(FsError::NoAttribute)
             }
             // Everybody may, or it goes through what was opened.
-            Operation::GetAttr
+            Operation::GetAttr { .. }
             | Operation::ReadLink
             | Operation::Read { .. }
             | Operation::Write { .. }

@@ -93,10 +93,12 @@ impl Filesystem for Adapter {
         &self,
         req: &fuser::Request,
         ino: INodeNo,
-        _fh: Option<FileHandle>,
+        fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        self.serve(caller_of(req), ino, Operation::GetAttr, Form::Attr(reply));
+        let has_handle = fh.is_some();
+        let op = Operation::GetAttr { has_handle };
+        self.serve(caller_of(req), ino, op, Form::Attr(reply));
     }
 
     fn setattr(

@@ -9,6 +9,9 @@ use crate::fs::{AttrChange, KillSetId, TimeChange};
 use crate::kernel::convert::device_from_kernel;
 use crate::kernel::request::{Operation, Request};
 
+/// `FUSE_GETATTR_FH` in `getattr_flags`.
+const GETATTR_FH: u32 = 1;
+
 /// `None` = the operation is none of these.
 pub(super) fn decode<'a>(
     opcode: u32,
@@ -21,7 +24,9 @@ pub(super) fn decode<'a>(
         LOOKUP => Operation::Lookup {
             name: fields.name()?,
         },
-        GETATTR => Operation::GetAttr,
+        GETATTR => Operation::GetAttr {
+            has_handle: fields.u32()? & GETATTR_FH != 0,
+        },
         SETATTR => Operation::SetAttr(attr_change(fields)?),
         READLINK => Operation::ReadLink,
         SYMLINK => Operation::Symlink {

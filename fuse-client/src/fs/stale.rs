@@ -1,0 +1,110 @@
+//! Detects a path retry that was interrupted by the loss of a session.
+//!
+//! The kernel retries a path operation once after ESTALE; a second ESTALE reaches the application. The lookup of
+//! that retry holds the file open (`lookup.rs`), but an eviction drops the open, so the file can be freed before the
+//! kernel uses it. Such a retry fails with EIO, like other operations that are in flight during an eviction.
+//!
+//! Session losses are counted, not timed: a frozen client can resume after any delay.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use mortar_common::FsError;
+
+/// The table is cleared at this size. A retry that was forgotten returns ESTALE.
+const THREADS_MAX: usize = 1024;
+
+/// Threads that received ESTALE and may be retrying.
+#[derive(Debug, Default)]
+pub struct PathRetries {
+    session_losses: AtomicU64,
+    /// For each thread, `session_losses` at its ESTALE or at the start of its last successful lookup.
+    threads: Mutex<HashMap<u32, u64>>,
+    /// Size of `threads`, to skip the lock while it is empty.
+    len: AtomicUsize,
+}
+
+impl PathRetries {
+    /// Records the loss of a session. Must be called before the next session serves requests.
+    pub fn session_lost(&self) {
+        self.session_losses.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Number of sessions that this mount has lost.
+    pub fn session_losses(&self) -> u64 {
+        self.session_losses.load(Ordering::SeqCst)
+    }
+
+    /// Returns the error for a path operation of `thread` that found its object gone.
+    pub fn stale(&self, thread: u32) -> FsError {
+        let now = self.session_losses();
+        self.update(|threads| {
+            if threads.remove(&thread).is_some_and(|then| then != now) {
+                return FsError::Io;
+            }
+            if threads.len() >= THREADS_MAX {
+                threads.clear();
+            }
+            threads.insert(thread, now);
+            FsError::Stale
+        })
+    }
+
+    /// A lookup of `thread`, which started after `session_losses` losses, has succeeded.
+    pub fn looked_up(&self, thread: u32, session_losses: u64) {
+        if self.len.load(Ordering::Relaxed) > 0 {
+            self.update(|threads| {
+                if let Some(then) = threads.get_mut(&thread) {
+                    *then = session_losses;
+                }
+            });
+        }
+    }
+
+    /// The system call of `thread` is past path resolution.
+    pub fn finished(&self, thread: u32) {
+        if self.len.load(Ordering::Relaxed) > 0 {
+            self.update(|threads| threads.remove(&thread));
+        }
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut HashMap<u32, u64>) -> T) -> T {
+        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut threads);
+        self.len.store(threads.len(), Ordering::Relaxed);
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_retry_that_spans_a_session_loss_returns_eio() {
+        let retries = PathRetries::default();
+        for thread in [1, 1, 2, 3] {
+            assert_eq!(retries.stale(thread), FsError::Stale);
+        }
+        retries.finished(2);
+        let before = retries.session_losses();
+        retries.session_lost();
+        retries.looked_up(1, before);
+        retries.looked_up(3, retries.session_losses());
+        assert_eq!(retries.stale(1), FsError::Io);
+        assert_eq!(retries.stale(1), FsError::Stale, "the next system call");
+        assert_eq!(retries.stale(2), FsError::Stale, "its retry had finished");
+        assert_eq!(retries.stale(3), FsError::Stale, "a newer lookup");
+        assert_eq!(retries.stale(4), FsError::Stale, "a first attempt");
+    }
+
+    #[test]
+    fn the_table_is_bounded() {
+        let retries = PathRetries::default();
+        for thread in 0..3 * THREADS_MAX as u32 {
+            retries.stale(thread);
+        }
+        assert!(retries.update(|threads| threads.len()) <= THREADS_MAX);
+    }
+}

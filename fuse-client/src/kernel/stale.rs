@@ -1,0 +1,99 @@
+//! Replaces ESTALE with EIO where the kernel will not resolve the path again.
+//!
+//! - A request through a file handle has no path to retry. Its file is gone because the session that held it open
+//!   was lost, or because a merge replaced it.
+//! - A path retry that spans the loss of a session gets no third attempt ([`PathRetries`]).
+//!
+//! fstat(2), fchmod(2) and the like arrive without a handle. They cannot be told from path operations, which need
+//! ESTALE, so they keep it.
+
+use std::sync::Arc;
+
+use mortar_common::FsError;
+
+use super::reply::{Answerer, Reply};
+use super::request::{Operation, Request};
+use crate::fs::{DirSink, Interrupt, PathRetries};
+
+/// How a request reaches its object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Access {
+    /// Through an open file.
+    Handle,
+    /// It may be part of path resolution: a lookup, a permission check or a symlink.
+    Resolution,
+    /// It is the operation that a path was resolved for.
+    Resolved,
+}
+
+impl Access {
+    fn of(op: &Operation<'_>) -> Self {
+        match op {
+            Operation::SetAttr(change) if change.handle.is_some() => Access::Handle,
+            Operation::GetAttr { has_handle: true }
+            | Operation::Read { .. }
+            | Operation::Write { .. }
+            | Operation::Flush { .. }
+            | Operation::Fsync { .. }
+            | Operation::GetLock(_)
+            | Operation::SetLock { .. }
+            | Operation::Fallocate { .. }
+            | Operation::Seek { .. }
+            | Operation::CopyRange { .. } => Access::Handle,
+            Operation::Lookup { .. }
+            | Operation::GetAttr { has_handle: false }
+            | Operation::GetXattr { .. }
+            | Operation::ReadLink => Access::Resolution,
+            _ => Access::Resolved,
+        }
+    }
+}
+
+/// Applies these rules to the reply to one request.
+pub(super) struct StaleFilter<A> {
+    inner: A,
+    retries: Arc<PathRetries>,
+    thread: u32,
+    access: Access,
+    /// Session losses when the request arrived.
+    session_losses: u64,
+}
+
+impl<A> StaleFilter<A> {
+    pub(super) fn new(inner: A, retries: &Arc<PathRetries>, request: &Request<'_>) -> Self {
+        StaleFilter {
+            inner,
+            retries: Arc::clone(retries),
+            thread: request.caller.pid,
+            access: Access::of(&request.op),
+            session_losses: retries.session_losses(),
+        }
+    }
+}
+
+impl<A: Answerer> Answerer for StaleFilter<A> {
+    fn listing(&mut self) -> &mut dyn DirSink {
+        self.inner.listing()
+    }
+
+    fn interrupt(&mut self) -> Option<Arc<Interrupt>> {
+        self.inner.interrupt()
+    }
+
+    fn answer(self, mut reply: Reply) {
+        match (&mut reply, self.access) {
+            (Reply::Error(error), access) if *error == FsError::Stale => {
+                *error = match access {
+                    Access::Handle => FsError::Io,
+                    Access::Resolution | Access::Resolved => self.retries.stale(self.thread),
+                };
+            }
+            (Reply::Entry(_), Access::Resolution) => {
+                self.retries.looked_up(self.thread, self.session_losses);
+            }
+            (_, Access::Resolution) => {}
+            (_, Access::Handle | Access::Resolved) => self.retries.finished(self.thread),
+        }
+        self.inner.answer(reply);
+    }
+}

@@ -12,6 +12,7 @@ mod blanks;
 mod closes;
 mod dir;
 mod failed_write;
+mod fence;
 mod file;
 mod gone;
 mod handles;
@@ -36,7 +37,6 @@ mod tree;
 mod xattr;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -47,6 +47,7 @@ use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, SplitW
 
 use crate::cache::{Attrs, Inodes, KnownXattrs, Names, NodeId};
 use crate::options::{ListingAttributes, PageCache, RootSquash};
+use fence::{Fence, NeededLocks};
 use handles::{File, Handles};
 use listings::Listings;
 use mortar_client::addressed_to;
@@ -266,7 +267,7 @@ impl Fs {
         payload: &[u8],
         effect: Effect,
     ) -> FsResult<Answer> {
-        self.ask_through(&[], caller, ops, payload, effect)
+        self.ask_fenced(NeededLocks::by_path(effect), caller, ops, payload, effect)
     }
 
     /// The same through open files: it fails when a lock that was held through one is lost.
@@ -279,13 +280,33 @@ impl Fs {
         effect: Effect,
     ) -> FsResult<Answer> {
         files.iter().try_for_each(|file| file.usable())?;
+        let needs = match files {
+            [] => NeededLocks::by_path(effect),
+            [_, ..] => NeededLocks::OfHandles(files),
+        };
+        self.ask_fenced(needs, caller, ops, payload, effect)
+    }
+
+    /// Like [`Fs::ask`], but fails with EIO if a lock in `needs` is lost.
+    fn ask_fenced(
+        &self,
+        needs: NeededLocks<'_>,
+        caller: Caller,
+        ops: Vec<op::Op>,
+        payload: &[u8],
+        effect: Effect,
+    ) -> FsResult<Answer> {
         let home = ops.first().and_then(addressed_to).unwrap_or(Gfid::ROOT);
         let takes_room = matches!(
             ops.first(),
             Some(op::Op::Write(_) | op::Op::Fallocate(_) | op::Op::CopyRange(_))
         );
         let ops = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
-        let locks_lost: Vec<&AtomicBool> = files.iter().map(|file| &*file.locks_lost).collect();
+        let fence = Fence {
+            fs: self,
+            caller,
+            needs,
+        };
         let call = |ops| Call {
             caller,
             ops,
@@ -293,7 +314,7 @@ impl Fs {
             effect,
             split: SplitWork::SplitNone,
             asker: Asker::Client,
-            locks_lost: &locks_lost,
+            precondition: Some(&fence),
         };
         let session = self.session_of(home)?;
         let mut answer = self.root_names.call(&self.router, &session, call(ops))?;

@@ -62,7 +62,7 @@ impl BrickHost {
             effect: Effect::Repeatable,
             split: SplitWork::SplitNone,
             asker: Asker::ReplicaSet,
-            locks_lost: &[],
+            precondition: None,
         };
         Some(session.call_while(call, &waiting).ok()?.results)
     }

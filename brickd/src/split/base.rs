@@ -48,7 +48,7 @@ impl Base for SessionBase {
             effect,
             split: work,
             asker: Asker::Client,
-            locks_lost: &[],
+            precondition: None,
         })?;
         Ok(Told {
             result: answer.take(0)?,

@@ -30,7 +30,7 @@ use life::Life;
 use route::Route;
 
 pub use attendant::Attendant;
-pub use call::{Answer, Asker, Call, Effect};
+pub use call::{Answer, Asker, Call, Effect, Precondition};
 pub use life::LifeNumber;
 pub use waiting::{Waiting, caller_is_dying, is_unmounting, signal_waits};
 

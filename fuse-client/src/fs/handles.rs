@@ -4,8 +4,9 @@
 //! The client learns it from the answer to its next request or keep-alive. From then on:
 //! - Every request through a handle that held such a lock answers EIO until the handle is closed, also
 //!   ftruncate, fallocate and copies.
-//! - A request that was under way is not sent again in the next session (`Call.locks_lost`). A grant that comes
+//! - A request that was under way is not sent again in the next session (`fence.rs`). A grant that comes
 //!   in late is lost too.
+//! - The process that took the lock cannot change anything by path until it closes the handle (`fence.rs`).
 //! - The kernel is told to drop the pages that it has of the file. A mapping gets SIGBUS.
 
 use std::collections::HashMap;

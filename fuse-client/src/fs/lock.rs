@@ -52,7 +52,7 @@ pub struct LockAsk {
     pub handle: u64,
     /// The kernel's lock owner.
     pub owner: u64,
-    /// The process, as `F_GETLK` shows it to others.
+    /// The thread group of the caller, for every kind of lock. `F_GETLK` shows it to others.
     pub pid: u32,
     /// Of flock(2) or of fcntl(2); the two do not meet.
     pub kind: LockKind,
@@ -222,6 +222,7 @@ impl Fs {
         }
         let held = HeldLock {
             owner: ask.owner,
+            process: ask.pid,
             handle: ask.handle,
             kind: ask.kind,
             lost: file.locks_lost.clone(),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, LockKind, Open, Read, ReleaseOwner, op, result};
 
+use super::fence::NeededLocks;
 use super::handles::{File, Head, Purpose};
 use super::{Fs, FsResult, KillSetId, is_ordinary, is_uncertain, own_object, to_the_end};
 use crate::cache::{Attrs, Cached, NodeId};
@@ -125,7 +126,12 @@ impl Fs {
                 len: HEAD_BYTES_MAX,
             }));
         }
-        let answer = self.ask(caller, ops, &[], effect).and_then(|mut answer| {
+        let needs = match flags & libc::O_ACCMODE {
+            libc::O_RDONLY => NeededLocks::by_path(effect),
+            _ => NeededLocks::OfProcess,
+        };
+        let answer = self.ask_fenced(needs, caller, ops, &[], effect);
+        let answer = answer.and_then(|mut answer| {
             let object = answer
                 .take(0)
                 .and_then(|result| own_object(&result).cloned())?;
@@ -240,6 +246,8 @@ impl Fs {
         let life = session.life_number();
         // Out before they are given up: see `Fs::unlock`.
         let taken = holdings.take_locks_of(file.gfid, owner, LockKind::LockPosix);
+        // Lifts the fence of a POSIX lock. Other kinds have another owner and last until RELEASE.
+        self.router.held().suspects().closed(handle, owner);
         if !taken.is_empty() {
             let release = ReleaseOwner {
                 gfid: Some(file.gfid),

@@ -88,14 +88,15 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
     let file = locked(&mount);
     let mapped = Mapped::new(&file);
     mapped.read().unwrap();
-    put_out(&mount);
-    // Whoever comes next makes the new session.
-    fs::write(mount.path("other"), b"goes on").unwrap();
+    fs::write(mount.path("other"), b"").unwrap();
     let other = File::options()
         .read(true)
         .write(true)
         .open(mount.path("other"))
         .unwrap();
+    put_out(&mount);
+    // The next request starts the new session.
+    other.write_all_at(b"goes on", 0).unwrap();
 
     let copied = |from: &File, to: &File| {
         let (mut at, mut to_at) = (0, 0);
@@ -163,4 +164,18 @@ fn a_change_under_way_is_not_made_when_its_lock_is_lost() {
         assert_eq!(errno, Some(libc::EIO), "{what}");
         assert_eq!(content(&mount), CONTENT, "{what}");
     }
+}
+
+#[test]
+fn a_change_by_path_that_discovers_the_eviction_is_not_retried() {
+    let mount = Mount::new();
+    let journal = mount.path("journal");
+    fs::write(&journal, b"live").unwrap();
+    let file = locked(&mount);
+    put_out(&mount);
+    let refused = fs::remove_file(&journal).unwrap_err();
+    assert_eq!(refused.raw_os_error(), Some(libc::EIO));
+    assert_eq!(fs::read(&journal).unwrap(), b"live");
+    drop(file);
+    fs::remove_file(&journal).unwrap();
 }

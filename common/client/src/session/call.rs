@@ -1,8 +1,9 @@
 //! One request of a session: it is sent until a brick judges it, and in another life of the session only if
 //! that does no harm.
 
+use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -47,6 +48,15 @@ pub enum Asker {
     ReplicaSet,
 }
 
+/// Checked before a call is first sent, and again before it is retried in a new session.
+pub trait Precondition: fmt::Debug + Sync {
+    /// Runs with no mutex or slot held, so it may send requests of its own.
+    ///
+    /// # Errors
+    /// The error with which the call fails.
+    fn check(&self) -> Result<(), FsError>;
+}
+
 /// One request: operations in order, with the bytes that writes among them carry.
 #[derive(Clone, Debug)]
 pub struct Call<'a> {
@@ -62,9 +72,8 @@ pub struct Call<'a> {
     pub split: SplitWork,
     /// Who asks.
     pub asker: Asker,
-    /// Of the open files that it goes through: set when a lock that was held through one was lost.
-    /// Then the call fails, also if it was under way at that moment.
-    pub locks_lost: &'a [&'a AtomicBool],
+    /// Fails the call when a lock that it depends on is lost, also while it is in flight.
+    pub precondition: Option<&'a dyn Precondition>,
 }
 
 impl Call<'_> {
@@ -77,7 +86,7 @@ impl Call<'_> {
             effect,
             split: SplitWork::SplitNone,
             asker: Asker::Client,
-            locks_lost: &[],
+            precondition: None,
         }
     }
 }
@@ -181,7 +190,7 @@ impl Session {
         // The locks of a life are lost before the next one begins: a request in this life either
         // is made under its locks, or is refused with it.
         let mut life = self.life();
-        has_its_locks(call.locks_lost)?;
+        call.precondition.map_or(Ok(()), Precondition::check)?;
         let mut slot = take_slot(&life, call.effect, waiting)?;
         let mut request = Request {
             caller: Some(call.caller),
@@ -225,7 +234,7 @@ impl Session {
                         return Err(FsError::Io);
                     }
                     life = self.life();
-                    has_its_locks(call.locks_lost)?;
+                    call.precondition.map_or(Ok(()), Precondition::check)?;
                     slot = take_slot(&life, call.effect, waiting)?;
                     tries = Tries::of(call.effect);
                 }
@@ -445,14 +454,6 @@ impl Tries {
     fn are_all_refused(&mut self) -> bool {
         let since = *self.refused_since.get_or_insert_with(Instant::now);
         since.elapsed() >= REFUSED_FOR
-    }
-}
-
-/// What was written or read under a lock must not be sent again without it: others have the lock.
-fn has_its_locks(lost: &[&AtomicBool]) -> Result<(), FsError> {
-    match lost.iter().any(|lost| lost.load(Ordering::Acquire)) {
-        true => Err(FsError::Io),
-        false => Ok(()),
     }
 }
 

@@ -6,6 +6,7 @@
 //! primary of its set says so before (`attendant.rs`). From then on the file may be in either set: what one of
 //! the two loses counts as lost, and the next request finds out where the file is ([`Table::has_moved`]).
 
+mod suspects;
 #[cfg(test)]
 mod tests;
 
@@ -19,6 +20,8 @@ use mortar_common::{FsError, Gfid, Signal};
 use mortar_proto::data::{LockKind, Op, Open, op};
 
 use super::life::LifeNumber;
+
+pub use suspects::{Suspect, Suspects};
 
 /// Opens taken again in one request after a fence.
 const REOPEN_OPS_MAX: usize = 256;
@@ -46,6 +49,8 @@ pub struct Table {
     changed: Signal,
     /// Whether a file may have moved while it was open.
     has_moving: AtomicBool,
+    /// Its mutex is taken after `state`.
+    suspects: Suspects,
 }
 
 #[derive(Debug, Default)]
@@ -90,6 +95,8 @@ enum Stage {
 pub struct HeldLock {
     /// The kernel's lock owner.
     pub owner: u64,
+    /// The thread group that took it; 0 if that is outside the mount's PID namespace.
+    pub process: u32,
     /// The handle through which it was taken.
     pub handle: u64,
     /// Its kind. An open-file-description lock and a flock of one open file have one owner.
@@ -311,6 +318,7 @@ impl Holdings {
     ) -> Result<(), FsError> {
         let mut state = self.lock();
         if state.lost_of(self.set).is_some_and(|lost| life <= lost) {
+            self.table.suspects.add(&lock);
             lock.lost.store(true, Ordering::Release);
             return Err(FsError::Io);
         }
@@ -350,13 +358,16 @@ impl Holdings {
     }
 
     /// This life of the session was fenced: all locks are gone, and their handles are told. So are
-    /// those whose grants of this life come in later.
+    /// those whose grants of this life come in later. Every lock of the mount becomes a [`Suspect`].
     pub fn lose_locks(&self, life: LifeNumber) -> Lost {
         let mut state = self.lock();
         state.lost.insert(self.set, life);
         let mut lost = Lost::default();
         let State { held, moving, .. } = &mut *state;
         for (gfid, held) in held {
+            for lock in &held.locks {
+                self.table.suspects.add(lock);
+            }
             if held.set != self.set && moving.get(gfid) != Some(&self.set) {
                 continue;
             }
@@ -408,6 +419,11 @@ impl Holdings {
 }
 
 impl Table {
+    /// Locks that are lost or may be lost.
+    pub fn suspects(&self) -> &Suspects {
+        &self.suspects
+    }
+
     /// The set to which a file that is held may have moved.
     pub fn moving_to(&self, gfid: Gfid) -> Option<SetIndex> {
         if !self.has_moving.load(Ordering::Acquire) {

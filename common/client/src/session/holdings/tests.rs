@@ -71,6 +71,7 @@ fn a_fence_takes_the_locks_and_tells_their_handles() {
     let lost = Arc::new(AtomicBool::new(false));
     let lock = HeldLock {
         owner: 1,
+        process: 100,
         handle: 7,
         kind: LockKind::LockPosix,
         lost: lost.clone(),
@@ -104,6 +105,7 @@ fn a_grant_while_others_are_given_up_is_remembered() {
     let holdings = Holdings::default();
     let lock = |handle| HeldLock {
         owner: 1,
+        process: 100,
         handle,
         kind: LockKind::LockPosix,
         lost: Arc::default(),
@@ -154,6 +156,7 @@ fn a_file_that_moves_takes_its_opens_and_locks_along() {
     let lost = Arc::new(AtomicBool::new(false));
     let lock = HeldLock {
         owner: 1,
+        process: 100,
         handle: 7,
         kind: LockKind::LockFlock,
         lost: lost.clone(),
@@ -180,6 +183,37 @@ fn a_file_that_moves_takes_its_opens_and_locks_along() {
     new.close(FILE);
     assert!(old.take_idle(8, Duration::ZERO).is_empty());
     assert_eq!(new.take_idle(8, Duration::ZERO), [FILE]);
+}
+
+#[test]
+fn a_session_loss_makes_the_locks_of_every_set_suspect() {
+    let table = Arc::new(Table::default());
+    let [here, there] = [0, 1].map(|set| Holdings::of(SetIndex(set), table.clone()));
+    let lock = HeldLock {
+        owner: 1,
+        process: 100,
+        handle: 7,
+        kind: LockKind::LockPosix,
+        lost: Arc::default(),
+    };
+    let life = LifeNumber::default();
+    here.lock_granted(FILE, lock, life).unwrap();
+    let suspects = table.suspects();
+    assert!(suspects.all().is_empty());
+
+    assert_eq!(there.lose_locks(life).locks, 0);
+    let first = suspects.all()[0];
+    assert_eq!((first.handle, first.process), (7, 100));
+    suspects.clear(first);
+    assert!(suspects.all().is_empty());
+
+    assert_eq!(here.lose_locks(life).locks, 1);
+    suspects.clear(first);
+    assert_eq!(suspects.all().len(), 1, "cleared by an outdated snapshot");
+    suspects.closed(7, 2);
+    assert_eq!(suspects.all().len(), 1, "cleared by another owner's close");
+    suspects.closed(7, 1);
+    assert!(suspects.all().is_empty());
 }
 
 #[test]

@@ -1,0 +1,129 @@
+//! Fences a process that has lost a lock: its changes by path fail with EIO until it closes the descriptor.
+//!
+//! A lock often protects more than its own file. SQLite, for example, unlinks its journal after an I/O error, and
+//! after an eviction that name may belong to another client's transaction.
+//!
+//! The fence is a [`Precondition`] of the request, so it is checked again before a retry in a new session. Until
+//! the mount loses a session in which a lock is held, the check is one atomic load.
+
+use mortar_client::session::{Effect, Precondition};
+use mortar_proto::data::{Caller, GetAttr, op};
+
+use super::handles::File;
+use super::{Fs, FsResult};
+
+/// The locks that a request depends on.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum NeededLocks<'a> {
+    /// It reads by path, or maintains the session's opens and locks.
+    None,
+    /// Those taken through these handles.
+    OfHandles(&'a [&'a File]),
+    /// All locks of the calling process.
+    OfProcess,
+}
+
+impl NeededLocks<'_> {
+    /// For a request that has no file handle.
+    pub(super) fn by_path(effect: Effect) -> Self {
+        match effect {
+            Effect::Read | Effect::Repeatable => NeededLocks::None,
+            Effect::Overwrites | Effect::Once => NeededLocks::OfProcess,
+        }
+    }
+}
+
+/// Fails a request if a lock that it depends on is lost.
+#[derive(Debug)]
+pub(super) struct Fence<'a> {
+    pub fs: &'a Fs,
+    pub caller: Caller,
+    pub needs: NeededLocks<'a>,
+}
+
+impl Precondition for Fence<'_> {
+    fn check(&self) -> FsResult<()> {
+        match self.needs {
+            NeededLocks::None => Ok(()),
+            NeededLocks::OfHandles(files) => files.iter().try_for_each(|file| file.usable()),
+            NeededLocks::OfProcess => self.fs.check_process_locks(self.caller),
+        }
+    }
+}
+
+impl Fs {
+    fn check_process_locks(&self, caller: Caller) -> FsResult<()> {
+        let suspects = self.router.held().suspects();
+        for suspect in suspects.all() {
+            if let Ok(file) = self.handles.file(suspect.handle) {
+                if !is_thread_of(caller.pid, suspect.process) {
+                    continue;
+                }
+                if let Err(error) = self.confirm_locks(caller, &file) {
+                    // close(2) returns before its RELEASE is served.
+                    self.closes.wait();
+                    if self.handles.file(suspect.handle).is_ok() {
+                        return Err(error);
+                    }
+                }
+            }
+            suspects.clear(suspect);
+        }
+        Ok(())
+    }
+
+    /// Fails if a lock of `file` is lost. If no loss is known, a request tests the session with its replica set.
+    fn confirm_locks(&self, caller: Caller, file: &File) -> FsResult<()> {
+        let get = op::Op::Getattr(GetAttr {
+            gfid: Some(file.gfid),
+            ..GetAttr::default()
+        });
+        self.ask_through(&[file], caller, vec![get], &[], Effect::Read)?;
+        file.usable()
+    }
+}
+
+/// Whether `thread` is in the thread group `process`.
+///
+/// The kernel reports 0 for every task outside the mount's PID namespace, so those count as one process. tgkill(2)
+/// is used because `/proc` may hide other users or belong to another namespace.
+fn is_thread_of(thread: u32, process: u32) -> bool {
+    if thread == process {
+        return true;
+    }
+    let (Ok(thread @ 1..), Ok(process @ 1..)) = (i32::try_from(thread), i32::try_from(process))
+    else {
+        return false;
+    };
+    let (thread, process) = (libc::c_long::from(thread), libc::c_long::from(process));
+    let no_signal: libc::c_long = 0;
+    // SAFETY: the arguments are plain integers, and signal 0 is never delivered.
+    let result = unsafe { libc::syscall(libc::SYS_tgkill, process, thread, no_signal) };
+    // Membership is checked before permission, so only ESRCH rules it out.
+    result == 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn threads_match_only_their_own_process() {
+        let process = std::process::id();
+        let parent = std::os::unix::process::parent_id();
+        let in_thread = std::thread::spawn(move || {
+            let thread = rustix::thread::gettid().as_raw_nonzero().get() as u32;
+            assert!(is_thread_of(thread, process));
+            assert!(!is_thread_of(thread, parent));
+        });
+        in_thread.join().unwrap();
+        assert!(is_thread_of(process, process));
+    }
+
+    #[test]
+    fn tasks_outside_the_pid_namespace_count_as_one_process() {
+        assert!(is_thread_of(0, 0));
+        assert!(!is_thread_of(0, std::process::id()));
+        assert!(!is_thread_of(std::process::id(), 0));
+    }
+}

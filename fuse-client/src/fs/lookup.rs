@@ -113,6 +113,7 @@ impl Fs {
         let waiting = session.patience(&caller);
         let holdings = session.holdings();
         let registration = holdings.begin_open(gfid, &|| session.may_go_on(&waiting))?;
+        let session_losses = self.path_retries.session_losses();
         let outcome = match registration {
             Registration::Known => Ok(()),
             Registration::Needed => {
@@ -127,6 +128,7 @@ impl Fs {
         if outcome.as_ref().is_ok() || outcome.is_err_and(is_uncertain) {
             holdings.registered(gfid);
         }
+        let outcome = outcome.and_then(|()| self.reopen_if_evicted(caller, gfid, session_losses));
         holdings.close_awaiting_open(gfid, Instant::now() + OPENED_WITHIN);
         outcome
     }

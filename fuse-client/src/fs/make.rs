@@ -100,6 +100,7 @@ impl Fs {
         let parent_gfid = self.inodes.gfid(parent)?;
         let mode = libc::S_IFREG | mode & !libc::S_IFMT;
         let must_be_new = how.flags & libc::O_EXCL != 0;
+        let session_losses = self.path_retries.session_losses();
         let made = self.in_a_set_that_serves(|| {
             let mut create = Create {
                 exclusive: must_be_new || is_ordinary(&caller),
@@ -122,9 +123,7 @@ impl Fs {
         let entry = self.entry(&object, sent_at)?;
         self.saw_name(parent, parent_gfid, name, &entry, gfid);
         let opened = if result.created {
-            let session = self.register_open(gfid)?;
-            let made = (entry.node, gfid);
-            Ok(self.opened(&session, made, &entry.attrs, how.flags, None))
+            self.open_created(caller, (&entry, gfid), how, session_losses)
         } else {
             self.open_named(caller, entry.node, how, true)
         };
@@ -159,14 +158,30 @@ impl Fs {
             open: true,
             ..Default::default()
         };
+        let session_losses = self.path_retries.session_losses();
         let (result, sent_at) = self.create_open(caller, create)?;
         let object = own_object(&result)?;
         let entry = self.entry(object, sent_at)?;
         self.inodes.name_removed(object);
+        let opened = self.open_created(caller, (&entry, gfid), how, session_losses);
+        if opened.is_err() {
+            self.inodes.forget(entry.node, 1);
+        }
+        Ok((entry, opened?))
+    }
+
+    /// Returns the handle of a file that was created open. `session_losses` was read before the request.
+    fn open_created(
+        &self,
+        caller: Caller,
+        (entry, gfid): (&Entry, Gfid),
+        how: OpenHow,
+        session_losses: u64,
+    ) -> FsResult<Opened> {
         let session = self.register_open(gfid)?;
-        let made = (entry.node, gfid);
-        let opened = self.opened(&session, made, &entry.attrs, how.flags, None);
-        Ok((entry, opened))
+        self.reopen_if_evicted(caller, gfid, session_losses)
+            .inspect_err(|_| session.holdings().close(gfid))?;
+        Ok(self.opened(&session, (entry.node, gfid), &entry.attrs, how.flags, None))
     }
 
     /// Gives an object one more name, or its first.

@@ -130,6 +130,7 @@ impl Fs {
             libc::O_RDONLY => NeededLocks::by_path(effect),
             _ => NeededLocks::OfProcess,
         };
+        let session_losses = self.path_retries.session_losses();
         let answer = self.ask_fenced(needs, caller, ops, &[], effect);
         let answer = answer.and_then(|mut answer| {
             let object = answer
@@ -139,6 +140,7 @@ impl Fs {
             // believe in, and looks again on ESTALE.
             let there = self.router.session_with(answer.set)?;
             there.holdings().registered(gfid);
+            self.reopen_if_evicted(caller, gfid, session_losses)?;
             if object.nlink == 0 && !unnamed {
                 return Err(FsError::Stale);
             }
@@ -152,6 +154,27 @@ impl Fs {
             .ok_or(FsError::Io)?;
         let head = head_of(&answer, &attrs);
         Ok(self.opened(&session, (node, gfid), &attrs, flags, head))
+    }
+
+    /// Registers an open again if a session was lost since `session_losses` was read, before the open was sent.
+    ///
+    /// A new session reopens only files that are marked as registered, so it misses one whose reply is still being
+    /// processed. Call this after marking the file: later sessions then reopen it themselves.
+    pub(super) fn reopen_if_evicted(
+        &self,
+        caller: Caller,
+        gfid: Gfid,
+        session_losses: u64,
+    ) -> FsResult<()> {
+        if self.path_retries.session_losses() == session_losses {
+            return Ok(());
+        }
+        let open = op::Op::Open(Open {
+            gfid: Some(gfid),
+            unnamed: true,
+            ..Default::default()
+        });
+        self.change_op(caller, open, Effect::Repeatable).map(drop)
     }
 
     /// A file that is being executed is not truncated. For an open to write, the kernel makes sure

@@ -1,20 +1,29 @@
-//! A client is frozen until it is evicted, and its open files without a name are freed. I/O on them
-//! must fail with EIO, not ESTALE, while other descriptors and path operations keep working.
+//! A client is frozen until it is evicted, which frees its open files without a name and its locks.
+//! I/O on those files fails with EIO, and a process that has lost a lock is fenced.
 //!
-//! Keep this the only test of its binary: a process that is spawned during the freeze inherits
-//! descriptors of the frozen mount and blocks when it closes them.
+//! Every test holds `SERIAL`: a process that is spawned during a freeze inherits descriptors of the
+//! frozen mount and blocks when it closes them.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
+use std::path::Path;
+use std::process::Command;
+use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
+use rustix::fs::{
+    CWD, FallocateFlags, FileType, FlockOperation, Mode, OFlags, XattrFlags, fallocate, fcntl_lock,
+    flock, mknodat, setxattr,
+};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use tests::cluster::{Allowed, Cluster, Mount, signal_process, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
+
+static SERIAL: Mutex<()> = Mutex::new(());
 
 /// Stops a process until it is dropped, so that a failed assertion does not hang on close(2).
 struct Frozen(u32);
@@ -62,6 +71,7 @@ fn assert_io_fails(name: &str, file: &File) {
 
 #[test]
 fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Cluster::two_hosts();
     // The dentries outlive the freeze, so path operations depend on the kernel's ESTALE retry.
     let victim = cluster.mount("client", "gfs01,gfs02:/v01", "entry-timeout=600");
@@ -118,4 +128,140 @@ fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
         text: "locks are lost",
         why: "the evicted client held a lock",
     }]);
+}
+
+#[derive(Clone, Copy)]
+enum LockKind {
+    Posix,
+    Flock,
+}
+
+impl LockKind {
+    fn try_lock(self, file: &File) -> Result<(), Errno> {
+        let exclusive = FlockOperation::NonBlockingLockExclusive;
+        match self {
+            LockKind::Posix => fcntl_lock(file, exclusive),
+            LockKind::Flock => flock(file, exclusive),
+        }
+    }
+}
+
+fn names(directory: &Path) -> Vec<OsString> {
+    let entries = fs::read_dir(directory).unwrap();
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name()).collect();
+    names.sort();
+    names
+}
+
+fn assert_changes_by_path_fail(mount: &Mount) {
+    let [journal, new, directory] = ["journal", "new", "directory"].map(|name| mount.join(name));
+    let open = |path: &Path, flags| rustix::fs::open(path, flags, Mode::RWXU).err();
+    let chmod = rustix::fs::chmod(&journal, Mode::RUSR);
+    let mknod = mknodat(CWD, &new, FileType::Fifo, Mode::RWXU, 0);
+    let setxattr = setxattr(&journal, "user.a", b"1", XattrFlags::empty());
+    let results = [
+        ("unlink", errno(fs::remove_file(&journal))),
+        ("rmdir", errno(fs::remove_dir(&directory))),
+        ("rename", errno(fs::rename(&journal, &new))),
+        ("link", errno(fs::hard_link(&journal, &new))),
+        ("symlink", errno(symlink("journal", &new))),
+        ("mkdir", errno(fs::create_dir(&new))),
+        ("mknod", mknod.err()),
+        ("create", open(&new, OFlags::CREATE)),
+        ("O_WRONLY", open(&journal, OFlags::WRONLY)),
+        ("O_RDWR", open(&journal, OFlags::RDWR)),
+        ("O_TRUNC", open(&journal, OFlags::TRUNC)),
+        ("chmod", chmod.err()),
+        ("setxattr", setxattr.err()),
+    ];
+    for (call, result) in results {
+        assert_eq!(result, Some(Errno::IO), "{call}");
+    }
+}
+
+fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
+    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let cluster = Cluster::two_hosts();
+    // Dentries and attributes outlive the freeze, so the queued request is the UNLINK itself.
+    let cached = format!("{fuse_loop},entry-timeout=600,attribute-timeout=600");
+    let victim = cluster.mount("client", "gfs01,gfs02:/v01", &cached);
+    let other = cluster.mount("client", "gfs02,gfs01:/v01", fuse_loop);
+    let journal = victim.join("journal");
+    fs::create_dir(victim.join("directory")).unwrap();
+    fs::write(victim.join("unrelated"), "").unwrap();
+    fs::write(&journal, "live").unwrap();
+    let locked = create(&victim, "db");
+    kind.try_lock(&locked).unwrap();
+    let successor = File::options().write(true).open(other.join("db")).unwrap();
+    let before = names(other.path());
+    for path in [victim.path(), journal.as_path()] {
+        fs::metadata(path).unwrap();
+    }
+
+    // Another thread than the one that took the lock: the fence covers the thread group.
+    let queued = std::thread::scope(|scope| {
+        let frozen = Frozen::new(victim.pid());
+        wait_until(WITHIN, "the evicted client's lock is free", || {
+            kind.try_lock(&successor).is_ok()
+        });
+        let (send, receive) = mpsc::channel();
+        let journal = &journal;
+        let unlink = scope.spawn(move || {
+            send.send(rustix::thread::gettid()).unwrap();
+            fs::remove_file(journal)
+        });
+        let thread = receive.recv().unwrap().as_raw_nonzero();
+        wait_until(WITHIN, "the unlink blocks in the kernel", || {
+            let stat = fs::read_to_string(format!("/proc/self/task/{thread}/stat")).unwrap();
+            stat.contains(") S ") || stat.contains(") D ")
+        });
+        drop(frozen);
+        unlink.join().unwrap()
+    });
+    assert_eq!(errno(queued), Some(Errno::IO), "the queued unlink");
+    assert_changes_by_path_fail(&victim);
+    assert_eq!(names(other.path()), before);
+    for mount in [&victim, &other] {
+        assert_eq!(fs::read(mount.join("journal")).unwrap(), b"live");
+    }
+
+    let rm = Command::new("rm").arg(victim.join("unrelated")).status();
+    assert!(rm.unwrap().success(), "another process is fenced");
+    // Neither the child's close of the inherited descriptor nor a close of a new one lifts the fence.
+    drop(File::open(victim.join("db")).unwrap());
+    assert_eq!(errno(fs::remove_file(&journal)), Some(Errno::IO));
+
+    drop(locked);
+    fs::remove_file(&journal).unwrap();
+    fs::write(victim.join("new"), "new").unwrap();
+
+    drop(successor);
+    victim.unmount();
+    other.unmount();
+    cluster.assert_healed_and_equal();
+    cluster.assert_logs_clean(&[
+        Allowed {
+            text: "locks are lost",
+            why: "the evicted client held a lock",
+        },
+        Allowed {
+            text: "whether it was made is not known",
+            why: "the queued unlink may use a connection that the eviction closed",
+        },
+    ]);
+}
+
+#[test]
+fn a_lost_posix_lock_fences_its_process() {
+    a_lost_lock_fences_its_process("fuse-loop=own", LockKind::Posix);
+}
+
+#[test]
+fn a_lost_flock_fences_its_process() {
+    a_lost_lock_fences_its_process("fuse-loop=own", LockKind::Flock);
+}
+
+#[test]
+fn a_lost_lock_fences_its_process_with_the_fuser_loop() {
+    a_lost_lock_fences_its_process("fuse-loop=fuser", LockKind::Posix);
 }

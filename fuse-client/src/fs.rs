@@ -267,7 +267,7 @@ impl Fs {
         payload: &[u8],
         effect: Effect,
     ) -> FsResult<Answer> {
-        self.ask_fenced(NeededLocks::by_path(effect), caller, ops, payload, effect)
+        self.ask_through(&[], caller, ops, payload, effect)
     }
 
     /// The same through open files: it fails when a lock that was held through one is lost.
@@ -279,11 +279,7 @@ impl Fs {
         payload: &[u8],
         effect: Effect,
     ) -> FsResult<Answer> {
-        files.iter().try_for_each(|file| file.usable())?;
-        let needs = match files {
-            [] => NeededLocks::by_path(effect),
-            [_, ..] => NeededLocks::OfHandles(files),
-        };
+        let needs = NeededLocks::of(files, effect);
         self.ask_fenced(needs, caller, ops, payload, effect)
     }
 
@@ -296,6 +292,7 @@ impl Fs {
         payload: &[u8],
         effect: Effect,
     ) -> FsResult<Answer> {
+        needs.check_handles()?;
         let home = ops.first().and_then(addressed_to).unwrap_or(Gfid::ROOT);
         let takes_room = matches!(
             ops.first(),

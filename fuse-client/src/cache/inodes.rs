@@ -399,6 +399,13 @@ impl Inodes {
         }
     }
 
+    /// The kernel's pages match no version of the file. The next open or lock drops them.
+    pub fn distrust_pages(&self, node: NodeId) {
+        if let Some(inode) = self.shard(node).get_mut(&node) {
+            inode.pages = UNKNOWN;
+        }
+    }
+
     /// The kernel has dropped its pages: what it reads from now on is of this content or newer.
     pub fn dropped(&self, node: NodeId, data_counter: u64) {
         if let Some(inode) = self.shard(node).get_mut(&node)

@@ -1,13 +1,16 @@
-//! Fences a process that has lost a lock: its changes by path fail with EIO until it closes the descriptor.
+//! Fences a process that has lost a lock: its changes fail with EIO until it closes the descriptor.
 //!
-//! A lock often protects more than its own file. SQLite, for example, unlinks its journal after an I/O error, and
-//! after an eviction that name may belong to another client's transaction.
+//! A lock often protects more than its own file. SQLite, for example, writes and unlinks its journal under the
+//! database's lock. After an eviction that journal may belong to another client's transaction.
 //!
 //! The fence is a [`Precondition`] of the request, so it is checked again before a retry in a new session. Until
 //! the mount loses a session in which a lock is held, the check is one atomic load.
 
+use std::time::Duration;
+
 use mortar_client::session::{Effect, Precondition};
 use mortar_proto::data::{Caller, GetAttr, op};
+use rustix::time::{ClockId, clock_gettime};
 
 use super::handles::File;
 use super::{Fs, FsResult};
@@ -15,21 +18,25 @@ use super::{Fs, FsResult};
 /// The locks that a request depends on.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NeededLocks<'a> {
-    /// It reads by path, or maintains the session's opens and locks.
-    None,
     /// Those taken through these handles.
     OfHandles(&'a [&'a File]),
-    /// All locks of the calling process.
-    OfProcess,
+    /// Those, and all locks of the calling process.
+    OfProcess(&'a [&'a File]),
 }
 
-impl NeededLocks<'_> {
-    /// For a request that has no file handle.
-    pub(super) fn by_path(effect: Effect) -> Self {
+impl<'a> NeededLocks<'a> {
+    /// For a system call through `files`, or by path if there are none.
+    pub(super) fn of(files: &'a [&'a File], effect: Effect) -> Self {
         match effect {
-            Effect::Read | Effect::Repeatable => NeededLocks::None,
-            Effect::Overwrites | Effect::Once => NeededLocks::OfProcess,
+            Effect::Read | Effect::Repeatable => NeededLocks::OfHandles(files),
+            Effect::Overwrites | Effect::Once => NeededLocks::OfProcess(files),
         }
+    }
+
+    /// Fails if a lock that was taken through one of the handles is lost.
+    pub(super) fn check_handles(self) -> FsResult<()> {
+        let (NeededLocks::OfHandles(files) | NeededLocks::OfProcess(files)) = self;
+        files.iter().try_for_each(|file| file.usable())
     }
 }
 
@@ -43,10 +50,10 @@ pub(super) struct Fence<'a> {
 
 impl Precondition for Fence<'_> {
     fn check(&self) -> FsResult<()> {
+        self.needs.check_handles()?;
         match self.needs {
-            NeededLocks::None => Ok(()),
-            NeededLocks::OfHandles(files) => files.iter().try_for_each(|file| file.usable()),
-            NeededLocks::OfProcess => self.fs.check_process_locks(self.caller),
+            NeededLocks::OfHandles(_) => Ok(()),
+            NeededLocks::OfProcess(_) => self.fs.check_process_locks(self.caller),
         }
     }
 }
@@ -56,7 +63,9 @@ impl Fs {
         let suspects = self.router.held().suspects();
         for suspect in suspects.all() {
             if let Ok(file) = self.handles.file(suspect.handle) {
-                if !is_thread_of(caller.pid, suspect.process) {
+                if !is_thread_of(caller.pid, suspect.process)
+                    || started_after(suspect.process, suspect.requested_at)
+                {
                     continue;
                 }
                 if let Err(error) = self.confirm_locks(caller, &file) {
@@ -103,6 +112,27 @@ fn is_thread_of(thread: u32, process: u32) -> bool {
     result == 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
 }
 
+/// `CLOCK_BOOTTIME`, the clock of process start times.
+pub(super) fn since_boot() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or(Duration::MAX)
+}
+
+/// Whether `/proc` shows that a process started after `time` on the clock of [`since_boot`].
+fn started_after(process: u32, time: Duration) -> bool {
+    /// `starttime` of proc_pid_stat(5), counted from the field after the command name.
+    const START_TIME_FIELD: usize = 19;
+    /// `USER_HZ` is 100.
+    const TICK_MS: u64 = 10;
+    let start = || {
+        let stat = std::fs::read(format!("/proc/{process}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+        let ticks: u64 = fields.nth(START_TIME_FIELD)?.parse().ok()?;
+        Some(Duration::from_millis(ticks.saturating_mul(TICK_MS)))
+    };
+    start().is_some_and(|start| start > time)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -118,6 +148,14 @@ mod tests {
         });
         in_thread.join().unwrap();
         assert!(is_thread_of(process, process));
+    }
+
+    #[test]
+    fn a_process_that_started_after_a_lock_was_taken_is_not_its_holder() {
+        let process = std::process::id();
+        assert!(started_after(process, Duration::ZERO));
+        assert!(!started_after(process, since_boot()));
+        assert!(!started_after(0, Duration::ZERO));
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! READ, WRITE, FSYNC, FSYNCDIR.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Fsync, Read, Write, op, result};
 
+use super::fence::NeededLocks;
 use super::handles::File;
 use super::notes::{Note, PageRange};
 use super::ranges::Ranges;
@@ -123,6 +126,11 @@ impl Fs {
             }
         };
         self.note_outcome(node, &file, (offset, bytes.len()), how, &outcome);
+        if !how.past_page_cache && !how.from_page_cache {
+            let accepted = outcome.map_or(0, u64::from);
+            let end = offset.saturating_add(bytes.len() as u64);
+            self.drop_refused_bytes(caller, node, &file, offset.saturating_add(accepted)..end);
+        }
         let len = outcome?;
         let were_there = readers_before.is_some_and(|before| !readers().none_since(before));
         let range = PageRange {
@@ -134,6 +142,23 @@ impl Fs {
             len,
             read_meanwhile,
         })
+    }
+
+    /// Invalidates the part of a buffered write that the bricks did not accept.
+    ///
+    /// The kernel copies the bytes into the page cache before it sends the write, and some versions keep
+    /// the pages valid after an error. Reads would return those bytes, and writeback would store them.
+    /// The write holds a page lock, so it cannot wait for the invalidation. Opens and locks do.
+    fn drop_refused_bytes(&self, caller: Caller, node: NodeId, file: &File, range: Range<u64>) {
+        if range.is_empty() {
+            return;
+        }
+        self.inodes.distrust_pages(node);
+        self.notes
+            .push(match file.range_changes.begin(range, caller.pid) {
+                Ok(change) => Note::DropRefused { node, change },
+                Err(_killed) => Note::DropPages { node, then: None },
+            });
     }
 
     /// Writes back what a program has stored to a mapping, without the zeros that stand for bytes the
@@ -200,7 +225,12 @@ impl Fs {
         };
         let mut through: Vec<&File> = all.iter().map(|one| &**one).collect();
         through.push(file);
-        let mut answer = self.ask_through(&through, caller, ops, bytes, effect)?;
+        let needs = match how.from_page_cache {
+            // Writeback has no calling process, and the page may hold the stores of any.
+            true => NeededLocks::OfHandles(&through),
+            false => NeededLocks::OfProcess(&through),
+        };
+        let mut answer = self.ask_fenced(needs, caller, ops, bytes, effect)?;
         let result = answer.take(0)?;
         if let Some(object) = object_of(&result, file.gfid) {
             self.inodes.wrote(node, object.data_counter, wrote);

@@ -6,7 +6,7 @@
 //!   ftruncate, fallocate and copies.
 //! - A request that was under way is not sent again in the next session (`fence.rs`). A grant that comes
 //!   in late is lost too.
-//! - The process that took the lock cannot change anything by path until it closes the handle (`fence.rs`).
+//! - The process that took the lock cannot change any other file or name until it closes the handle (`fence.rs`).
 //! - The kernel is told to drop the pages that it has of the file. A mapping gets SIGBUS.
 
 use std::collections::HashMap;

@@ -223,6 +223,7 @@ impl Fs {
         let held = HeldLock {
             owner: ask.owner,
             process: ask.pid,
+            requested_at: super::fence::since_boot(),
             handle: ask.handle,
             kind: ask.kind,
             lost: file.locks_lost.clone(),

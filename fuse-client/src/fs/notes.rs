@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
+use super::RangeChange;
 use crate::cache::NodeId;
 
 /// Names remembered so that they can be given back when the kernel knows too many inodes.
@@ -41,6 +42,13 @@ pub enum Note {
         range: PageRange,
         /// Waits for it.
         then: Then,
+    },
+    /// These pages hold bytes of a write that failed.
+    DropRefused {
+        /// The file.
+        node: NodeId,
+        /// Excludes the bytes from writeback until the pages are dropped.
+        change: RangeChange,
     },
     /// This name is not to be kept in memory any longer.
     DropName {
@@ -160,6 +168,7 @@ impl Notes {
                 Note::DropAttributes { node, .. } => kernel.drop_attributes(*node),
                 Note::DropPages { node, .. } => kernel.drop_pages(*node, PageRange::ALL),
                 Note::DropRange { node, range, .. } => kernel.drop_pages(*node, *range),
+                Note::DropRefused { node, change } => kernel.drop_pages(*node, change.pages()),
                 Note::DropName { parent, name, .. } => kernel.drop_name(*parent, name),
             }
             finish(note);
@@ -192,6 +201,7 @@ fn finish(note: Note) {
         | Note::DropName {
             then: Some(then), ..
         } => then(),
+        Note::DropRefused { change, .. } => drop(change),
         Note::DropPages { then: None, .. } | Note::DropName { then: None, .. } => {}
     }
 }

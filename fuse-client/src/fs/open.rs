@@ -127,8 +127,8 @@ impl Fs {
             }));
         }
         let needs = match flags & libc::O_ACCMODE {
-            libc::O_RDONLY => NeededLocks::by_path(effect),
-            _ => NeededLocks::OfProcess,
+            libc::O_RDONLY => NeededLocks::of(&[], effect),
+            _ => NeededLocks::OfProcess(&[]),
         };
         let session_losses = self.path_retries.session_losses();
         let answer = self.ask_fenced(needs, caller, ops, &[], effect);

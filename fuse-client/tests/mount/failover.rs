@@ -114,7 +114,7 @@ fn a_client_that_was_put_out_goes_on_with_a_new_session() {
     let (session, _) = shared.tree.lock().unwrap().opens[0];
     shared.fenced.lock().unwrap().push(session);
     shared.tree.lock().unwrap().opens.clear();
-    plain.write_all_at(b"goes on", 0).unwrap();
+    plain.sync_all().unwrap();
     assert_eq!(
         shared.tree.lock().unwrap().opens.len(),
         2,
@@ -123,6 +123,7 @@ fn a_client_that_was_put_out_goes_on_with_a_new_session() {
     let refusal = locked.write_all_at(b"no", 0).unwrap_err();
     assert_eq!(refusal.raw_os_error(), Some(libc::EIO));
     drop(locked);
+    plain.write_all_at(b"goes on", 0).unwrap();
     fs::write(mount.path("locked"), b"yes").unwrap();
     assert!(mount.log().contains("1 locks are lost"));
 }

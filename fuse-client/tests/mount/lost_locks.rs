@@ -88,7 +88,7 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
     let file = locked(&mount);
     let mapped = Mapped::new(&file);
     mapped.read().unwrap();
-    fs::write(mount.path("other"), b"").unwrap();
+    fs::write(mount.path("other"), b"other").unwrap();
     let other = File::options()
         .read(true)
         .write(true)
@@ -96,7 +96,7 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
         .unwrap();
     put_out(&mount);
     // The next request starts the new session.
-    other.write_all_at(b"goes on", 0).unwrap();
+    other.sync_all().unwrap();
 
     let copied = |from: &File, to: &File| {
         let (mut at, mut to_at) = (0, 0);
@@ -111,6 +111,7 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
     let sought = outcome(unsafe { libc::lseek(file.as_raw_fd(), 0, libc::SEEK_DATA) });
     let refused = [
         ("write", file.write_all_at(b"no", 0)),
+        ("write to another file", other.write_all_at(b"no", 0)),
         ("ftruncate", file.set_len(1)),
         ("fallocate", allocated),
         ("copy_file_range to it", copied(&other, &file)),
@@ -133,6 +134,7 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
 
     drop(file);
     drop(mapped);
+    other.write_all_at(b"goes on", 0).unwrap();
     assert_eq!(fs::read(mount.path("locked")).unwrap(), CONTENT);
     assert!(mount.log().contains("1 locks are lost"));
 }
@@ -166,6 +168,7 @@ fn a_change_under_way_is_not_made_when_its_lock_is_lost() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn a_change_by_path_that_discovers_the_eviction_is_not_retried() {
     let mount = Mount::new();
@@ -178,4 +181,26 @@ fn a_change_by_path_that_discovers_the_eviction_is_not_retried() {
     assert_eq!(fs::read(&journal).unwrap(), b"live");
     drop(file);
     fs::remove_file(&journal).unwrap();
+}
+
+/// The kernel copies a write into the page cache before it learns that the write fails.
+#[test_macros::needs_root]
+#[test]
+fn the_bytes_of_a_refused_write_are_not_read() {
+    let mount = Mount::new();
+    let file = locked(&mount);
+    let reader = File::open(mount.path("locked")).unwrap();
+    put_out(&mount);
+    until("the loss of the lock has dropped the pages", || {
+        file.sync_all().is_err() && file.read_exact_at(&mut [0; 4], 0).is_err()
+    });
+    for _ in 0..3 {
+        assert_eq!(fs::read(mount.path("locked")).unwrap(), CONTENT);
+        file.write_all_at(b"refused", 100).unwrap_err();
+    }
+    until("an open descriptor reads what the bricks hold", || {
+        let mut read = [0; CONTENT.len()];
+        reader.read_exact_at(&mut read, 0).unwrap();
+        read == CONTENT
+    });
 }

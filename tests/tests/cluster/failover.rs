@@ -1,6 +1,7 @@
 //! Killed, frozen and partitioned hosts and clients.
 
 mod client_death;
+mod client_eviction;
 mod cut_off_client;
 mod failover_posix;
 mod founding;

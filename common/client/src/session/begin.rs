@@ -155,8 +155,8 @@ impl Session {
             tracing::warn!(
                 "session {old:016x} is over, {new:016x} begins: this client was silent for too \
                  long, or every brick that knew it was started again; {lost_locks} locks are lost, \
-                 files they were held on answer EIO until they are closed, and so do changes by path \
-                 of the processes that held them"
+                 files they were held on answer EIO until they are closed, and so do all changes \
+                 of the processes that took them"
             );
         }
     }

@@ -97,6 +97,8 @@ pub struct HeldLock {
     pub owner: u64,
     /// The thread group that took it; 0 if that is outside the mount's PID namespace.
     pub process: u32,
+    /// `CLOCK_BOOTTIME` at the request. A process that started later has only reused the id.
+    pub requested_at: Duration,
     /// The handle through which it was taken.
     pub handle: u64,
     /// Its kind. An open-file-description lock and a flock of one open file have one owner.

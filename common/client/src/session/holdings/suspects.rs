@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use super::HeldLock;
 
@@ -16,6 +17,8 @@ pub struct Suspect {
     pub handle: u64,
     /// See [`HeldLock::process`].
     pub process: u32,
+    /// See [`HeldLock::requested_at`].
+    pub requested_at: Duration,
     owner: u64,
     /// Distinguishes this entry from one that a later session loss adds for the same lock.
     serial: u64,
@@ -42,6 +45,7 @@ impl Suspects {
             let suspect = Suspect {
                 handle: lock.handle,
                 process: lock.process,
+                requested_at: lock.requested_at,
                 owner: lock.owner,
                 serial: state.last_serial,
             };

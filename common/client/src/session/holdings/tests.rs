@@ -72,6 +72,7 @@ fn a_fence_takes_the_locks_and_tells_their_handles() {
     let lock = HeldLock {
         owner: 1,
         process: 100,
+        requested_at: Duration::ZERO,
         handle: 7,
         kind: LockKind::LockPosix,
         lost: lost.clone(),
@@ -106,6 +107,7 @@ fn a_grant_while_others_are_given_up_is_remembered() {
     let lock = |handle| HeldLock {
         owner: 1,
         process: 100,
+        requested_at: Duration::ZERO,
         handle,
         kind: LockKind::LockPosix,
         lost: Arc::default(),
@@ -157,6 +159,7 @@ fn a_file_that_moves_takes_its_opens_and_locks_along() {
     let lock = HeldLock {
         owner: 1,
         process: 100,
+        requested_at: Duration::ZERO,
         handle: 7,
         kind: LockKind::LockFlock,
         lost: lost.clone(),
@@ -192,6 +195,7 @@ fn a_session_loss_makes_the_locks_of_every_set_suspect() {
     let lock = HeldLock {
         owner: 1,
         process: 100,
+        requested_at: Duration::ZERO,
         handle: 7,
         kind: LockKind::LockPosix,
         lost: Arc::default(),

@@ -1,8 +1,5 @@
 //! A client is frozen until it is evicted, which frees its open files without a name and its locks.
 //! I/O on those files fails with EIO, and a process that has lost a lock is fenced.
-//!
-//! Every test holds `SERIAL`: a process that is spawned during a freeze inherits descriptors of the
-//! frozen mount and blocks when it closes them.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -10,7 +7,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use rustix::fs::{
@@ -22,8 +19,6 @@ use rustix::process::Signal;
 use tests::cluster::{Allowed, Cluster, Mount, signal_process, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
-
-static SERIAL: Mutex<()> = Mutex::new(());
 
 /// Stops a process until it is dropped, so that a failed assertion does not hang on close(2).
 struct Frozen(u32);
@@ -71,7 +66,6 @@ fn assert_io_fails(name: &str, file: &File) {
 
 #[test]
 fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
-    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Cluster::two_hosts();
     // The dentries outlive the freeze, so path operations depend on the kernel's ESTALE retry.
     let victim = cluster.mount("client", "gfs01,gfs02:/v01", "entry-timeout=600");
@@ -113,6 +107,8 @@ fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
     for (name, file) in &freed {
         assert_io_fails(name, file);
     }
+    // Lifts the fence of the lost lock.
+    drop(freed);
     kept.write_all_at(b"kept", 0).unwrap();
     kept.sync_all().unwrap();
     assert_eq!(fs::read(other.join("kept")).unwrap(), b"kept");
@@ -120,7 +116,7 @@ fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
     let removed = fs::metadata(victim.join("removed"));
     assert_eq!(errno(removed), Some(Errno::NOENT));
 
-    drop((kept, freed));
+    drop(kept);
     victim.unmount();
     other.unmount();
     cluster.assert_healed_and_equal();
@@ -180,7 +176,6 @@ fn assert_changes_by_path_fail(mount: &Mount) {
 }
 
 fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
-    let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Cluster::two_hosts();
     // Dentries and attributes outlive the freeze, so the queued request is the UNLINK itself.
     let cached = format!("{fuse_loop},entry-timeout=600,attribute-timeout=600");
@@ -190,6 +185,7 @@ fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
     fs::create_dir(victim.join("directory")).unwrap();
     fs::write(victim.join("unrelated"), "").unwrap();
     fs::write(&journal, "live").unwrap();
+    let open_journal = File::options().write(true).open(&journal).unwrap();
     let locked = create(&victim, "db");
     kind.try_lock(&locked).unwrap();
     let successor = File::options().write(true).open(other.join("db")).unwrap();
@@ -220,6 +216,8 @@ fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
     });
     assert_eq!(errno(queued), Some(Errno::IO), "the queued unlink");
     assert_changes_by_path_fail(&victim);
+    assert_eq!(errno(open_journal.write_at(b"dead", 0)), Some(Errno::IO));
+    assert_eq!(errno(open_journal.set_len(0)), Some(Errno::IO));
     assert_eq!(names(other.path()), before);
     for mount in [&victim, &other] {
         assert_eq!(fs::read(mount.join("journal")).unwrap(), b"live");
@@ -232,6 +230,8 @@ fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
     assert_eq!(errno(fs::remove_file(&journal)), Some(Errno::IO));
 
     drop(locked);
+    open_journal.write_all_at(b"next", 0).unwrap();
+    drop(open_journal);
     fs::remove_file(&journal).unwrap();
     fs::write(victim.join("new"), "new").unwrap();
 

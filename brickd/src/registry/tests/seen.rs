@@ -27,7 +27,9 @@ async fn a_snapshot_that_was_refused_counts_for_nothing() {
         sender.raft.get_snapshot().await.unwrap()
     })
     .await;
+    // Nobody may win an election: a peer that follows a leader grants no vote.
     cluster.network.cut(leader, &[1, 2, 3]);
+    cluster.network.cut(behind, &[1, 2, 3]);
 
     // As it would be far ahead of the other.
     let old = sender.metrics().vote;
@@ -37,8 +39,7 @@ async fn a_snapshot_that_was_refused_counts_for_nothing() {
     let voter = cluster.node(behind);
     let voted = wait("the vote", || async {
         let term = voter.metrics().current_term + 1;
-        let log = voter.metrics().last_applied;
-        let asks = VoteRequest::new(Vote::new(term, stranger), log);
+        let asks = VoteRequest::new(Vote::new(term, stranger), Some(last));
         let answer = voter.raft.vote(asks).await.unwrap();
         answer.vote_granted.then_some(answer.vote)
     })

@@ -10,6 +10,9 @@ case $1 in
 *) exec "$@" ;; # cargo run
 esac
 
+# Most of these tests wait for timers and disks.
+export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((3 * $(nproc)))}"
+
 include=--include-ignored
 for argument; do
     case $argument in

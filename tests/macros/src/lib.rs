@@ -24,8 +24,7 @@ pub fn test(options: TokenStream, item: TokenStream) -> TokenStream {
     });
     quote! {
         #function
-        // inventory names target systems that this compiler does not know.
-        #[allow(unexpected_cfgs, unused_imports)]
+        #[allow(unused_imports)]
         const _: () = {
             use ::tests::runner::Variant::*;
             ::inventory::submit! {

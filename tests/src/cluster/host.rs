@@ -1,26 +1,29 @@
 //! One host of a cluster: a network of its own, a view of `/etc/hosts` of its own, folders of its
 //! own, and at most one brickd.
 //!
-//! A program enters a host's network with `nsenter`, and a mount namespace of its own in which
+//! A program enters a host's network, and a mount namespace of its own in which
 //! only `/etc/hosts` is another file, and once the host's power was cut the kernel's id of its
 //! boot. The mounts under the cluster's folder stay *shared* with the test's own mount namespace,
 //! so a volume mounted on a host is seen by the test at the same path. (`ip netns exec` would make
 //! all mounts of the host invisible to the test.)
 
-use std::ffi::OsStr;
+use std::ffi::{CString, OsStr};
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use rustix::process::Signal;
+use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::mount::Mount;
 use super::net::{
-    Cable, Direction, Place, Switch, add_namespace, enter_network, in_network, processes_in,
+    Cable, Direction, Place, Switch, add_namespace, c_path, command_in, in_network, processes_in,
 };
 use super::power::PowerDisk;
 use super::process::{Process, Ran, program, run, signal_process, wait_until};
@@ -31,8 +34,6 @@ pub const PORT: u16 = 24017;
 pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// Where the kernel names its boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Stands before the program in the command line of one that enters a host.
-pub(super) const ENTERED: &str = "entered-host";
 /// A command of the CLI ends within this time or is a failure.
 pub const CLI_WITHIN: Duration = Duration::from_secs(60);
 const START_WITHIN: Duration = Duration::from_secs(30);
@@ -84,32 +85,23 @@ impl Host {
 
     /// A command that runs `program` on this host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = enter_network(&Place::Namespace(self.namespace.clone()));
-        let boot = self.boot_id();
-        let booted_again = if boot.exists() {
-            format!(
-                "mount --make-private /proc && mount --bind '{}' {BOOT_ID} && ",
-                boot.display()
-            )
-        } else {
-            String::new()
-        };
-        let script = format!(
-            "mount --make-private '{}' && mount --bind '{}' /etc/hosts && {booted_again}exec \"$@\"",
+        let mut command = command_in(&Place::Namespace(self.namespace.clone()), program);
+        let mut binds = vec![PrivateBind::new(
+            &self.hosts_file,
+            "/etc/hosts",
             mount_of_etc_hosts(),
-            self.hosts_file.display()
-        );
-        command
-            .args([
-                "unshare",
-                "--mount",
-                "--propagation",
-                "unchanged",
-                "/bin/sh",
-                "-c",
-            ])
-            .args([script.as_str(), ENTERED])
-            .arg(program)
+        )];
+        let boot = self.boot_id();
+        if boot.exists() {
+            binds.push(PrivateBind::new(&boot, BOOT_ID, "/proc"));
+        }
+        let enter = move || {
+            // SAFETY: the child has one thread, and its descriptor table stays as it is.
+            unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
+            Ok(binds.iter().try_for_each(PrivateBind::mount)?)
+        };
+        // SAFETY: between fork and exec it only makes system calls, and allocates nothing.
+        unsafe { command.pre_exec(enter) }
             .env("MORTAR_DATA_DIR", self.data_dir())
             .env("MORTAR_SOCKET", self.socket());
         command
@@ -465,6 +457,29 @@ impl Host {
 
     fn lock_brickd(&self) -> MutexGuard<'_, Option<Process>> {
         self.brickd.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A file that replaces another one in a single mount namespace.
+struct PrivateBind {
+    source: CString,
+    target: CString,
+    /// The mount that holds the target. It is made private first, so nothing propagates.
+    parent: CString,
+}
+
+impl PrivateBind {
+    fn new(source: &Path, target: &str, parent: &str) -> Self {
+        PrivateBind {
+            source: c_path(source),
+            target: c_path(target),
+            parent: c_path(parent),
+        }
+    }
+
+    fn mount(&self) -> rustix::io::Result<()> {
+        mount_change(&*self.parent, MountPropagationFlags::PRIVATE)?;
+        mount_bind(&*self.source, &*self.target)
     }
 }
 

@@ -4,15 +4,19 @@
 //! network, so its addresses can collide with nothing, the machine's firewall does not see its
 //! frames, and everything is gone with its namespaces.
 
+use std::ffi::{CString, OsStr};
 use std::fs;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags, open};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::process::run;
@@ -189,22 +193,32 @@ pub(super) fn ip(words: &str) {
 fn batch(program: &str, place: &Place, commands: &str) -> String {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     fs::write(&file, commands).expect("a batch file");
-    let mut command = enter_network(place);
-    command
-        .args([program, "-statistics", "-batch"])
-        .arg(file.path());
+    let mut command = command_in(place, program);
+    command.args(["-statistics", "-batch"]).arg(file.path());
     let ran = run(command, COMMAND_WITHIN);
     assert!(ran.status.success(), "{commands}: {ran}");
     ran.stdout
 }
 
-/// `nsenter` into a place's network alone, to be followed by a program.
-pub(super) fn enter_network(place: &Place) -> Command {
-    let mut command = Command::new("nsenter");
+/// A command that runs in a place's network.
+pub(super) fn command_in(place: &Place, program: impl AsRef<OsStr>) -> Command {
+    let file = c_path(network_file(place));
+    let enter = move || {
+        let network = open(&*file, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(move_into_link_name_space(
+            network.as_fd(),
+            Some(LinkNameSpaceType::Network),
+        )?)
+    };
+    let mut command = Command::new(program);
+    // SAFETY: between fork and exec it only makes system calls, and allocates nothing.
+    unsafe { command.pre_exec(enter) };
     command
-        .arg(format!("--net={}", network_file(place).display()))
-        .arg("--");
-    command
+}
+
+/// A path for use between fork and exec, where nothing may be allocated.
+pub(super) fn c_path(path: impl AsRef<Path>) -> CString {
+    CString::new(path.as_ref().as_os_str().as_bytes()).expect("a path without NUL")
 }
 
 fn network_file(place: &Place) -> PathBuf {

@@ -274,7 +274,7 @@ impl Cluster {
                 !late,
                 "{volume} is not in sync within {IN_SYNC_WITHIN:?}: {why}"
             );
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(100));
         }
     }
 

@@ -255,8 +255,7 @@ impl Process {
         }
     }
 
-    /// Its process id. The programs that enter a host replace themselves by it, so that this is
-    /// the server's own.
+    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -399,15 +398,11 @@ fn whole(file: &mut File) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// The command line without what is only there to enter a host.
+/// The command line, for messages.
 fn words_of(command: &Command) -> String {
     let words: Vec<String> = std::iter::once(command.get_program())
         .chain(command.get_args())
         .map(|word| word.to_string_lossy().into_owned())
         .collect();
-    let from = words
-        .iter()
-        .position(|word| word == super::host::ENTERED)
-        .map_or(0, |at| at + 1);
-    words[from..].join(" ")
+    words.join(" ")
 }

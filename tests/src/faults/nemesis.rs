@@ -30,7 +30,7 @@ const LONG: Duration = Duration::from_secs(6);
 const SILENT: Duration = Duration::from_secs(5);
 /// What a fault did to a client is over so long after it.
 const AFTERMATH: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// A group as it was carried out.
 #[derive(Clone, Debug)]

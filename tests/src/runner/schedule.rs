@@ -6,7 +6,7 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 
 /// The units of load that one core carries.
-const UNITS_PER_CORE: usize = 3;
+const UNITS_PER_CORE: usize = 4;
 /// Larger machines run no more tests: loop devices, neighbour tables and memory become the limit.
 const CORES_MAX: usize = 6;
 

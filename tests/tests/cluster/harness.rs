@@ -168,7 +168,6 @@ fn a_container_is_on_the_clusters_network() {
     assert!(pings(&cluster, "gfs01", &address));
 }
 
-/// The programs that enter the host run first, and start others.
 fn wait_until_only_sleep_runs(host: &Host) {
     wait_until(SOON, "only sleep runs", || {
         let commands: Vec<_> = host.processes().into_iter().map(command_of).collect();

@@ -2,6 +2,11 @@
 //!
 //! `#[test]` in this program registers a test with [`tests::runner`], which also lists its options.
 
+#![allow(
+    unexpected_cfgs,
+    reason = "inventory names targets that rustc 1.95 lacks"
+)]
+
 #[macro_use]
 extern crate test_macros;
 

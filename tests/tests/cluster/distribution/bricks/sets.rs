@@ -30,6 +30,7 @@ fn make_names(root: &Path, prefix: &str, stop: &AtomicBool) -> io::Result<Vec<Pa
             fs::rename(&first, &new)?;
         }
         made.push(new);
+        tests::scale::pace();
     }
     Ok(made)
 }

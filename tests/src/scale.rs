@@ -38,8 +38,8 @@ pub fn seed(variable: &str) -> u64 {
     }
 }
 
-/// A limit on throughput work, stated for an optimised build: three times as long without
-/// optimisation. Limits on stalls are not stretched: they are timeouts, not speed.
+/// A limit on throughput work, stated for a release build: three times as long in a debug
+/// build. Limits on stalls are not stretched: they are timeouts, not speed.
 pub fn build_time(limit: Duration) -> Duration {
     if cfg!(debug_assertions) {
         limit * 3

@@ -289,6 +289,7 @@ fn inner_of(opened: prepare::Opened, reserve: Reserve) -> Result<Inner, Errno> {
         last_applied: AtomicU64::new(0),
         state: Mutex::new(StateFile::new(file)),
         last_names: ObjectLocks::default(),
+        creating: Default::default(),
         new_symlinks: ObjectLocks::default(),
         streamed: Streamed::default(),
         freeing: Freeing::default(),

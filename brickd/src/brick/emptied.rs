@@ -102,10 +102,16 @@ impl Inner {
                 files.len(),
             ));
         }
-        if watched.is_old() {
+        // The sample includes files that have already lost their names, and a suspicious sample is
+        // kept for the second look. Otherwise a loss just before resampling would never be noticed.
+        if watched.is_old() && !tells_enough(watched.nameless.len(), watched.files.len()) {
             let began = Instant::now();
-            let named = |stat: &Stat| stat.st_nlink > 1;
-            watched.files = self.some_files(&named)?;
+            watched.files = self.unmarked_files()?;
+            if self.creating.try_write().is_err() {
+                // A create has no name yet either, and a slow disk can hold it for long.
+                let nameless = self.without_name(&watched.files)?;
+                watched.files.retain(|gfid| !nameless.contains(gfid));
+            }
             (watched.chosen, watched.took) = (Some(began), began.elapsed());
         }
         let before = std::mem::take(&mut watched.nameless);
@@ -153,13 +159,13 @@ impl Inner {
 
     /// Up to [`WATCHED_MAX`] files that have a name, or should have one.
     fn unmarked_files(&self) -> Result<Vec<Gfid>, Errno> {
-        let mut files = self.some_files(&|_| true)?;
+        let mut files = self.some_files()?;
         files.retain(|gfid| !self.is_orphan(*gfid));
         Ok(files)
     }
 
     /// Up to [`WATCHED_MAX`] files, of all ages.
-    fn some_files(&self, wanted: &dyn Fn(&Stat) -> bool) -> Result<Vec<Gfid>, Errno> {
+    fn some_files(&self) -> Result<Vec<Gfid>, Errno> {
         let buckets = self.buckets()?;
         let step = buckets.len().div_ceil(WATCHED_MAX).max(1);
         let first = rand::random_range(0..step);
@@ -172,7 +178,7 @@ impl Inner {
                     Err(Errno::NOENT) => continue,
                     other => other?,
                 };
-                if of_this < of_each && is_file(&stat) && wanted(&stat) {
+                if of_this < of_each && is_file(&stat) {
                     files.push(gfid);
                     of_this += 1;
                 }

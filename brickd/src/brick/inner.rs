@@ -77,6 +77,8 @@ pub(super) struct Inner {
     /// one, marks it and does it. Changes of one object hold its key, but a heal takes names from what
     /// is in their way, which is in nobody's keys. Nothing else is locked in it.
     pub last_names: ObjectLocks,
+    /// Shared by every create while its file has a handle but no name yet. Nobody waits for it.
+    pub creating: std::sync::RwLock<()>,
     /// Held by whoever makes a symlink, until it bears its gfid. Before that it looks like the handle of a directory.
     /// Nothing else is locked in it.
     pub new_symlinks: ObjectLocks,

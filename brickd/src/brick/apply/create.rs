@@ -99,6 +99,7 @@ impl Inner {
         dir: &Arc<OwnedFd>,
         name: &EntryName,
     ) -> Result<(), Errno> {
+        let _creating = self.creating.read();
         let handle = HandleName::of(new.gfid);
         let hot = match self.make_node(new) {
             Ok(hot) => hot,
@@ -135,6 +136,7 @@ impl Inner {
     /// Makes a file that has no name yet. Its marker comes last: a crash before it leaves what is
     /// swept, and with it this was done before.
     fn create_unnamed(&self, new: &NewObject<'_>) -> Result<(), Errno> {
+        let _creating = self.creating.read();
         let hot = match self.make_node(new) {
             Ok(hot) => hot,
             Err(Errno::EXIST) if self.is_orphan(new.gfid) => return Ok(()),

@@ -75,6 +75,16 @@ fn a_brick_that_is_emptied_while_it_is_open_is_given_up_and_then_healed() {
 
 #[test_macros::needs_root]
 #[test]
+fn a_brick_that_is_emptied_before_its_files_are_sampled_is_noticed() {
+    let (fix, _, _) = filled();
+    empty(&fix);
+    fix.brick().check_names(Look::Again).unwrap();
+    let refused = fix.brick().check_names(Look::Again).unwrap_err();
+    assert!(matches!(refused, BrickError::Emptied(_)), "{refused}");
+}
+
+#[test_macros::needs_root]
+#[test]
 fn a_brick_that_was_emptied_while_nobody_used_it_is_to_be_healed() {
     let (mut fix, _, files) = filled();
     fix.brick = None;

@@ -17,6 +17,8 @@ use tokio::net::TcpListener;
 
 use super::{Host, agree, create, end, leader, option, pool, slow, wait};
 
+// It needs the sandbox's /etc/hosts: a minimal root cannot resolve localhost.
+#[test_macros::needs_root]
 #[tokio::test(flavor = "multi_thread")]
 async fn two_hosts_make_a_pool_and_both_vote() {
     let hosts = pool(2, slow()).await;
@@ -469,6 +471,8 @@ async fn a_peer_probed_from_two_sides_joins_once() {
 }
 
 /// In DNS the case of letters does not count: nor does it for what a peer is called.
+// It needs the sandbox's /etc/hosts: a minimal root cannot resolve localhost.
+#[test_macros::needs_root]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_lost_its_directory_is_known_in_any_case() {
     let first = Host::new(slow()).await;

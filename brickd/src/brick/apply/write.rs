@@ -156,6 +156,8 @@ fn copy_by_hand(
 mod tests {
     use super::*;
 
+    /// It needs the sandbox's ext4: tmpfs lacks `FALLOC_FL_ZERO_RANGE`.
+    #[test_macros::needs_root]
     #[test]
     fn by_hand_gives_the_content_the_kernel_gives() {
         let modes = [

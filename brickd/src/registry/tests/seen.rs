@@ -45,11 +45,12 @@ async fn a_snapshot_that_was_refused_counts_for_nothing() {
     })
     .await;
     assert!(voted > old);
-    cluster.network.mend();
 
+    // Only this link crosses the partition. Entries of a new term would outrank the snapshot.
+    const NOT_PARTITIONED: u64 = 0;
     let mut links = Links {
         transport: Arc::new(Wire {
-            from: leader,
+            from: NOT_PARTITIONED,
             network: Arc::clone(&cluster.network),
         }),
         applied: cluster.places[&leader].applied.clone(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::cluster::{Cluster, FAKETIME, VOLUME, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -37,7 +37,7 @@ fn wait_for(cluster: &Cluster, host: &str, words: &str, cure: &str) {
     });
 }
 
-#[test]
+#[test(requires(FAKETIME))]
 fn hosts_that_do_not_find_each_other_are_named() {
     let cluster = Cluster::three_peers();
     let hosts = ["gfs01", "gfs02", "gfs03"].map(|name| cluster.host(name));

@@ -12,6 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate};
+use serde_json::Value;
 
 use super::{Cluster, VOLUME};
 use crate::runner::Variant;
@@ -99,6 +100,15 @@ impl Cluster {
             // It may have been stopped before.
             println!("{}", self.hosts()[0].mortar(&stop));
         }
+    }
+
+    /// How many files the current primaries have migrated to other sets.
+    #[track_caller]
+    pub fn files_migrated(&self) -> u64 {
+        let words = format!("--json volume rebalance {VOLUME} status");
+        let status: Value = serde_json::from_str(&self.hosts()[0].mortar(&words).ok()).unwrap();
+        let sets = status["sets"].as_array().expect("a list of sets");
+        sets.iter().map(|set| set["files"].as_u64().unwrap()).sum()
     }
 
     /// What has moved, for the log of a test.

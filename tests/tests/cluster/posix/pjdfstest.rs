@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, Mount, Ran, Running, VOLUME, program};
+use tests::cluster::{Cluster, Mount, Ran, Running, VOLUME, program, wait_until};
 use tests::report::say;
 use tests::tools::assert_version;
 
@@ -27,6 +27,8 @@ const CASES: usize = 397;
 const REMOUNTING: &str = "::erofs_";
 /// Files that are made in each absence of a brick, so that there is something to heal.
 const FILES_AWAY: usize = 150;
+/// Files for a rebalance to migrate. The suite's own files live for milliseconds.
+const FILES_TO_MIGRATE: usize = 60;
 
 /// The two parts of the suite.
 #[derive(Clone, Copy)]
@@ -68,6 +70,12 @@ impl Suite {
         assert_version("pjdfstest", VERSION);
         let cluster = Cluster::two_hosts();
         let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+        if cluster.files_move() {
+            for number in 0..FILES_TO_MIGRATE {
+                fs::write(mount.join(format!("migrant-{number}")), vec![1; 1 << 16]).unwrap();
+            }
+            wait_until(WITHIN, "files migrate", || cluster.files_migrated() > 0);
+        }
         let folder = cluster.folder("suite");
         // The suite remounts with mount(8), which needs Mortar's helper for that.
         let sbin = folder.join("sbin");
@@ -170,7 +178,12 @@ impl Outcomes {
 #[test(requires("pjdfstest"), also(Rebalance, Fuser))]
 fn every_case_passes_with_all_bricks_up() {
     let suite = Suite::new();
-    suite.run("with all bricks up", |_| {});
+    let cluster = &suite.cluster;
+    let before = cluster.files_move().then(|| cluster.files_migrated());
+    wait_until(WITHIN, "a run that overlaps a migration, if any", || {
+        suite.run("with all bricks up", |_| {});
+        before.is_none_or(|before| cluster.files_migrated() > before)
+    });
     suite.end();
 }
 

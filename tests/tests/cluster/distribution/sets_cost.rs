@@ -1,8 +1,12 @@
 //! What an operation costs does not grow with the number of replica sets.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::os::fd::OwnedFd;
+use std::path::Path;
 
+use rustix::fs::{Mode, OFlags};
 use tests::counted::Counted;
 use tests::report;
 
@@ -14,6 +18,11 @@ const IN_ROOT: usize = 24;
 
 /// Requests and ordered changes.
 type Cost = (Vec<String>, u64);
+
+/// Keeps a dentry in the kernel's cache, which may otherwise reclaim it between two measurements.
+fn pin(path: &Path) -> OwnedFd {
+    rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).unwrap()
+}
 
 /// What work in a folder costs.
 fn in_a_folder(counted: Counted) -> BTreeMap<&'static str, Cost> {
@@ -28,7 +37,7 @@ fn in_a_folder(counted: Counted) -> BTreeMap<&'static str, Cost> {
     let counted = counted.again();
     let folder = counted.mount.join("folder");
     let at = |name: &str| folder.join(name);
-    fs::metadata(&folder).unwrap();
+    let _folder = pin(&folder);
     let mut costs = BTreeMap::new();
     let mut costs_of = |what, work: &dyn Fn()| {
         let (mut asked, changes) = counted.cost(work);
@@ -36,16 +45,22 @@ fn in_a_folder(counted: Counted) -> BTreeMap<&'static str, Cost> {
         asked.dedup_by(|next, last| next == last && next == "Getattr+Readdir");
         costs.insert(what, (asked, changes));
     };
+    let pinned = RefCell::new(Vec::new());
+    let keep = |name: &str| pinned.borrow_mut().push(pin(&at(name)));
     costs_of("stat", &|| {
-        assert!(fs::metadata(at("there")).unwrap().is_file())
+        keep("there");
+        assert!(fs::metadata(at("there")).unwrap().is_file());
     });
     costs_of("open and read", &|| drop(fs::read(at("there")).unwrap()));
     costs_of("mkdir", &|| fs::create_dir(at("new")).unwrap());
-    costs_of("create", &|| drop(File::create(at("file")).unwrap()));
+    costs_of("create", &|| {
+        drop(File::create(at("file")).unwrap());
+        keep("file");
+    });
     costs_of("rename", &|| fs::rename(at("file"), at("moved")).unwrap());
     costs_of("unlink", &|| fs::remove_file(at("moved")).unwrap());
     for (what, folder, entries) in [("list 10", "small", SMALL), ("list 1000", "large", LARGE)] {
-        fs::metadata(at(folder)).unwrap();
+        keep(folder);
         costs_of(what, &|| {
             assert_eq!(fs::read_dir(at(folder)).unwrap().count(), entries);
         });

@@ -13,7 +13,7 @@ pub const FS_TYPE: &str = "fuse.mortar";
 const DEAD_MAX: usize = 16;
 
 /// One mount.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Mount {
     /// `MAJOR:MINOR` of its device.
     pub device: String,
@@ -21,6 +21,28 @@ pub struct Mount {
     pub point: PathBuf,
     /// Its file system.
     pub fs_type: String,
+    /// What was mounted: a device, or `HOST:/EXPORT`.
+    pub source: String,
+}
+
+/// The mounts of this thread's namespace, oldest first.
+///
+/// # Errors
+/// When the table cannot be read.
+pub fn all() -> io::Result<Vec<Mount>> {
+    let table = std::fs::read("/proc/thread-self/mountinfo")?;
+    let table = String::from_utf8_lossy(&table);
+    Ok(table.lines().filter_map(read).collect())
+}
+
+/// The mount that a canonical path lies on. In a chroot the table may lack it; that is the default.
+///
+/// # Errors
+/// When the table cannot be read.
+pub fn containing(path: &Path) -> io::Result<Mount> {
+    let above = all()?.into_iter().filter(|it| path.starts_with(&it.point));
+    let deepest = above.max_by_key(|mount| mount.point.as_os_str().len());
+    Ok(deepest.unwrap_or_default())
 }
 
 /// The topmost mount at a place.
@@ -28,9 +50,7 @@ pub struct Mount {
 /// # Errors
 /// When the table cannot be read.
 pub fn at(point: &Path) -> io::Result<Option<Mount>> {
-    let table = std::fs::read_to_string("/proc/thread-self/mountinfo")?;
-    let mut mounts = table.lines().rev().filter_map(read);
-    Ok(mounts.find(|mount| mount.point == point))
+    Ok(all()?.into_iter().rfind(|mount| mount.point == point))
 }
 
 /// Takes away what is left at a place of a client that was killed, so that the volume can be
@@ -82,10 +102,12 @@ fn read(line: &str) -> Option<Mount> {
     let mut fields = mount.split(' ');
     let device = fields.nth(2)?.to_owned();
     let point = unescape(fields.nth(1)?);
+    let mut file_system = file_system.split(' ');
     Some(Mount {
         device,
         point: PathBuf::from(OsStr::from_bytes(&point)),
-        fs_type: file_system.split(' ').next()?.to_owned(),
+        fs_type: file_system.next()?.to_owned(),
+        source: String::from_utf8_lossy(&unescape(file_system.next()?)).into_owned(),
     })
 }
 
@@ -124,6 +146,7 @@ mod tests {
         assert_eq!(mount.device, "0:61");
         assert_eq!(mount.point, Path::new("/mnt/a b\\"));
         assert_eq!(mount.fs_type, FS_TYPE);
+        assert_eq!(mount.source, "gfs01:/v01");
         assert_eq!(unescape("/mnt"), b"/mnt");
         assert!(at(Path::new("/proc")).unwrap().is_some());
     }

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use fuse_client::mounts;
 use mortar_proto::control::Empty;
 use serde_json::{Value, json};
 
@@ -92,17 +93,9 @@ async fn disk_of_brick(folder: &Path, session: &Session<'_>) -> Option<PathBuf> 
 
 /// The volume that a folder lies in, as the table of mounts has it.
 pub fn volume_of(folder: &Path) -> Option<String> {
-    let folder = folder.canonicalize().ok()?;
-    let mounts = std::fs::read_to_string("/proc/self/mounts").ok()?;
-    let lines = mounts.lines().filter_map(|line| {
-        let mut words = line.split(' ');
-        let (source, point, kind) = (words.next()?, words.next()?, words.next()?);
-        folder
-            .starts_with(point)
-            .then_some((point.len(), source, kind))
-    });
-    let (_, source, kind) = lines.max_by_key(|(length, ..)| *length)?;
-    let (_, volume) = source.split_once(":/").filter(|_| kind == "fuse.mortar")?;
+    let mount = mounts::containing(&folder.canonicalize().ok()?).ok()?;
+    let source = mount.source.split_once(":/");
+    let (_, volume) = source.filter(|_| mount.fs_type == mounts::FS_TYPE)?;
     volume.split('/').next().map(str::to_owned)
 }
 

@@ -47,6 +47,75 @@ fn files_move_in_while_a_program_changes_them() {
     mount.unmount();
 }
 
+#[test(requires("rsync", "setfattr"))]
+fn a_source_that_would_lose_data_is_refused_or_reported() {
+    let cluster = Cluster::one_host();
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    let (host, sources) = (cluster.host("client"), cluster.folder("sources"));
+    let shell = |script: &str| run(host.script(&sources, script), WITHIN).ok();
+    let migrate = |name: &str, more: &[&str]| {
+        fs::create_dir_all(mount.join(name)).unwrap();
+        let mut command = host.command(program("mortar"));
+        command.arg("migrate").arg(sources.join(name));
+        command.arg(mount.join(name)).args(more);
+        run(command, WITHIN)
+    };
+
+    shell("mkdir old; mount -t tmpfs old old; echo data >old/file");
+    migrate("old", &[]).ok();
+    shell("umount old");
+    let refused = migrate("old", &["--last"]).refused();
+    assert!(refused.contains("is empty"), "{refused}");
+    shell("touch old/below-the-mount");
+    let refused = migrate("old", &["--last"]).refused();
+    assert!(refused.contains("is a copy from tmpfs"), "{refused}");
+    assert!(mount.join("old/file").exists());
+
+    for (name, partial, why) in [
+        ("sharded", "mkdir .shard; touch .shard/g.1", "shards"),
+        ("linked", "install -m 1000 /dev/null link", "link files"),
+        (
+            "distributed",
+            "setfattr -n trusted.glusterfs.dht -v 0x0000000100000000000000007fffffff .",
+            "distributed",
+        ),
+        (
+            "dispersed",
+            "setfattr -n trusted.ec.version -v 1 .",
+            "dispersed",
+        ),
+        (
+            "arbiter",
+            ": >file; setfattr -n trusted.afr.dirty -v 0 file",
+            "arbiter",
+        ),
+        ("replica", "setfattr -n trusted.gfid -v 1 file", ""),
+    ] {
+        shell(&format!(
+            "mkdir {name}; cd {name}; setfattr -n trusted.glusterfs.volume-id -v 1 .; \
+             echo data >file; {partial}"
+        ));
+        let ran = migrate(name, &["--last"]);
+        let is_copied = mount.join(name).join("file").exists();
+        assert_eq!(is_copied, why.is_empty(), "{name}: {ran}");
+        assert_eq!(ran.status.success(), is_copied, "{name}: {ran}");
+        assert!(ran.said().contains(why), "{name}: {ran}");
+    }
+    let mut names = [0; 256];
+    let copied = rustix::fs::listxattr(mount.join("replica/file"), &mut names[..]);
+    assert_eq!(copied, Ok(0), "metadata of the brick was copied");
+
+    shell("mkdir -p outer/inner; mount -t tmpfs inner outer/inner; echo data >outer/file");
+    shell("setfattr -n security.selinux -v system_u:object_r:fusefs_t:s0 outer/file");
+    let said = migrate("outer", &["--last"]).ok();
+    assert!(
+        said.contains("NOT copied") && said.contains("outer/inner"),
+        "{said}"
+    );
+    shell("umount outer/inner");
+    mount.unmount();
+}
+
 #[test]
 fn a_volume_is_compared_with_the_disk_of_its_brick() {
     let cluster = Cluster::two_hosts();

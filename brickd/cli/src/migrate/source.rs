@@ -1,0 +1,219 @@
+//! The source of a migration: which file system it is on, and whether it shows all its files.
+
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use fuse_client::mounts::{self, Mount};
+use rustix::io::Errno;
+
+use super::{Failure, failed};
+
+/// GlusterFS's own directories at the top of a brick or a volume.
+pub const INTERNAL: [&str; 2] = [".glusterfs", ".trashcan"];
+const GLUSTER_MOUNT: &str = "fuse.glusterfs";
+/// The hash range of a brick's directory ends with its first and last hash, big-endian.
+const HASH_RANGE: &str = "trusted.glusterfs.dht";
+const ALL_HASHES: [u8; 8] = [0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
+/// The mode of a DHT link file: a regular file with only the sticky bit.
+const LINK_FILE_MODE: u32 = 0o101_000;
+
+/// An open source directory.
+pub struct Source {
+    pub path: PathBuf,
+    mount: Mount,
+    /// Also keeps the mount busy.
+    directory: fs::File,
+}
+
+impl Source {
+    /// Opens a canonical path, and refuses it if a copy would silently lack data.
+    pub fn open(path: PathBuf) -> Result<Self, Failure> {
+        let unreadable = |error| unreadable(&path, &error);
+        let source = Source {
+            directory: fs::File::open(&path).map_err(unreadable)?,
+            mount: mounts::containing(&path).map_err(unreadable)?,
+            path,
+        };
+        source.check_present()?;
+        source.check_acls()?;
+        source.check_brick()?;
+        Ok(source)
+    }
+
+    /// Identifies the file system across reboots. Device names and server names can change, so
+    /// only the export of a network file system counts.
+    pub fn file_system(&self) -> String {
+        let Mount { fs_type, point, .. } = &self.mount;
+        match self.mount.source.rsplit_once(':') {
+            Some((_, export)) => {
+                let export = export.trim_start_matches('/');
+                format!("{fs_type} '{export}' at {}", point.display())
+            }
+            None => format!("{fs_type} at {}", point.display()),
+        }
+    }
+
+    /// Refuses a source that is empty or was replaced. rsync would delete the copy.
+    pub fn check_present(&self) -> Result<(), Failure> {
+        let unreadable = |error| unreadable(&self.path, &error);
+        check_in_place(&self.directory, &self.path)?;
+        for entry in fs::read_dir(&self.path).map_err(unreadable)? {
+            let name = entry.map_err(unreadable)?.file_name();
+            if !INTERNAL.iter().any(|internal| name == *internal) {
+                return Ok(());
+            }
+        }
+        Err(failed(format!(
+            "{} is empty: mount the old volume there",
+            self.path.display()
+        )))
+    }
+
+    /// The other file systems below the source, which rsync copies as empty directories.
+    pub fn submounts(&self) -> Result<Vec<PathBuf>, Failure> {
+        let unreadable = |error| unreadable(&self.path, &error);
+        let device = self.directory.metadata().map_err(unreadable)?.dev();
+        let mut found = Vec::new();
+        for mount in mounts::all().map_err(unreadable)? {
+            let is_below = mount.point.starts_with(&self.path) && mount.point != self.path;
+            if is_below && mount.device != self.mount.device && mount.point.is_dir() {
+                found.push(mount.point);
+            }
+        }
+        // A subvolume has its own device number, but no entry in the mount table.
+        if self.mount.fs_type == "btrfs" {
+            self.walk(&mut |path, metadata| {
+                if metadata.is_dir() && metadata.dev() != device {
+                    found.push(path.to_owned());
+                }
+            })?;
+        }
+        found.sort();
+        found.dedup();
+        Ok(found)
+    }
+
+    /// Without `-o acl` a GlusterFS mount hides ACLs, and shows their mask as the group's bits.
+    fn check_acls(&self) -> Result<(), Failure> {
+        let hides_acls = || xattr(&self.path, "system.posix_acl_access") == Err(Errno::NOTSUP);
+        if self.mount.fs_type == GLUSTER_MOUNT && hides_acls() {
+            return Err(failed(format!(
+                "the GlusterFS mount at {} hides ACLs, so the copy would have other permissions: \
+                 mount it with '-o acl'",
+                self.mount.point.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// A GlusterFS brick is a valid source only if it is a whole replica of its volume.
+    fn check_brick(&self) -> Result<(), Failure> {
+        let is_brick = |path: &&Path| {
+            xattr(path, "trusted.glusterfs.volume-id").is_ok() || path.join(INTERNAL[0]).is_dir()
+        };
+        let above = self.path.ancestors();
+        let mut on_this_mount = above.take_while(|path| path.starts_with(&self.mount.point));
+        let root = on_this_mount.find(is_brick);
+        let Some(root) = root.filter(|_| self.mount.fs_type != GLUSTER_MOUNT) else {
+            return Ok(());
+        };
+        match self.why_partial(root)? {
+            None => Ok(()),
+            Some(why) => Err(failed(format!(
+                "{} is a GlusterFS brick that {why}: mount the volume with '-o acl' and migrate \
+                 from the mount",
+                root.display()
+            ))),
+        }
+    }
+
+    fn why_partial(&self, root: &Path) -> Result<Option<&'static str>, Failure> {
+        if fs::read_dir(root.join(".shard")).is_ok_and(|mut shards| shards.next().is_some()) {
+            return Ok(Some("holds files in shards"));
+        }
+        if xattr(root, HASH_RANGE).is_ok_and(|range| !range.ends_with(&ALL_HASHES)) {
+            return Ok(Some("holds only its share of a distributed volume"));
+        }
+        if xattr(root, "trusted.ec.version").is_ok() {
+            return Ok(Some("holds only fragments of a dispersed volume"));
+        }
+        let (mut link_files, mut replicated, mut bytes) = (0, 0, 0);
+        self.walk(&mut |path, metadata| {
+            if metadata.is_file() {
+                link_files += u64::from(metadata.mode() == LINK_FILE_MODE);
+                replicated += u64::from(bytes == 0 && xattr(path, "trusted.afr.dirty").is_ok());
+                bytes += metadata.len();
+            }
+        })?;
+        Ok(if link_files > 0 {
+            Some("holds link files, whose data is on other bricks")
+        } else if replicated > 0 && bytes == 0 {
+            Some("holds only empty files, as an arbiter does")
+        } else {
+            None
+        })
+    }
+
+    /// Visits every entry on the source's own file system, and the roots of the others.
+    fn walk(&self, visit: &mut dyn FnMut(&Path, &Metadata)) -> Result<(), Failure> {
+        let mut walk = || -> io::Result<()> {
+            let device = self.directory.metadata()?.dev();
+            let internal = INTERNAL.map(|name| self.path.join(name));
+            let mut pending = vec![self.path.clone()];
+            while let Some(directory) = pending.pop() {
+                for entry in unless_vanished(fs::read_dir(directory))?
+                    .into_iter()
+                    .flatten()
+                {
+                    let entry = entry?;
+                    let Some(metadata) = unless_vanished(entry.metadata())? else {
+                        continue;
+                    };
+                    let path = entry.path();
+                    visit(&path, &metadata);
+                    if metadata.is_dir() && metadata.dev() == device && !internal.contains(&path) {
+                        pending.push(path);
+                    }
+                }
+            }
+            Ok(())
+        };
+        walk().map_err(|error| unreadable(&self.path, &error))
+    }
+}
+
+/// Refuses when `path` no longer leads to the open directory, as after `umount -l`.
+pub fn check_in_place(directory: &fs::File, path: &Path) -> Result<(), Failure> {
+    let identity = |metadata: io::Result<Metadata>| {
+        let identity = metadata.map(|it| (it.dev(), it.ino()));
+        identity.map_err(|error| unreadable(path, &error))
+    };
+    if identity(directory.metadata())? == identity(fs::metadata(path))? {
+        return Ok(());
+    }
+    Err(failed(format!(
+        "{} was unmounted or replaced during the copy: mount it again and repeat the command",
+        path.display()
+    )))
+}
+
+/// Programs still delete files while the source is walked.
+fn unless_vanished<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> Failure {
+    failed(format!("{}: {error}", path.display()))
+}
+
+pub fn xattr(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
+    let mut value = vec![0; 8192];
+    let length = rustix::fs::getxattr(path, name, &mut value[..])?;
+    value.truncate(length);
+    Ok(value)
+}

@@ -1,8 +1,10 @@
 //! `mortar lock` and `mortar member`: names in the registry that belong to whoever renews them.
 
-pub mod guard;
+mod descendants;
 mod keeper;
 mod program;
+mod service;
+mod supervisor;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -16,7 +18,8 @@ use super::grammar::{Cli, Command, Global, Holder, Lock, MemberCommand};
 use super::{Failure, Report, tell};
 use keeper::{Keeper, Pool, Taken};
 pub use program::dies_with_this_process;
-use program::{Ended, Program, Signals};
+use program::{Program, Signals};
+use service::{Ended, Service};
 
 /// Between two looks at whether a lock is free.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
@@ -38,6 +41,14 @@ pub fn hold(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
         }
         Command::Member(MemberCommand::Join { group, holder }) => {
             Some(run_here(join(group, holder, &cli.global)))
+        }
+        Command::Supervise {
+            pipe,
+            silence_ms,
+            command,
+        } => {
+            let silence = Duration::from_millis(*silence_ms);
+            Some(supervisor::run(*pipe, silence, command))
         }
         _ => None,
     }
@@ -75,17 +86,16 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
                 return Ok(program::status_of(signal));
             }
         };
-        let mut program = match Program::start(&lock.holder.command) {
-            Ok(program) => program,
-            Err((failure, status)) => {
+        let service = match Service::start(&lock.holder.command, lock.holder.ttl) {
+            Ok(service) => service,
+            Err(error) => {
                 pool.release(taken.id).await;
-                tell(&failure.0);
-                return Ok(status);
+                return Err(Failure(format!("cannot start a process: {error}")));
             }
         };
         has_run = true;
         let mut keeper = Keeper::start(pool.clone(), taken, lock.holder.ttl);
-        match program.run(&mut signals, &mut keeper).await? {
+        match service.run(&mut signals, &mut keeper).await {
             Ended::ByItself(status) => {
                 keeper.release().await;
                 return Ok(status);

@@ -146,16 +146,16 @@ pub enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
-    /// What 'mortar lock' starts to end its command if it dies itself
+    /// Run the command of 'mortar lock', and kill it if the holder dies
     #[command(hide = true)]
-    EndWithLock {
-        /// The command's process
-        pid: i32,
-        /// After so long without a word
+    Supervise {
+        /// The descriptor that carries heartbeats and signals
+        pipe: i32,
+        /// The longest silence on it
         silence_ms: u64,
-        /// Its whole group
-        #[arg(long)]
-        group: bool,
+        /// The command
+        #[arg(last = true)]
+        command: Vec<OsString>,
     },
     /// Print completions for a shell
     Completions {

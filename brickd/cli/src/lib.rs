@@ -209,14 +209,6 @@ fn run(cli: Cli) -> Result<Report, Failure> {
         Command::Daemon { options } => tools::daemon(options),
         Command::Completions { shell } => Ok(tools::completions(shell)),
         Command::Man { dir } => tools::man(&dir),
-        Command::EndWithLock {
-            pid,
-            silence_ms,
-            group,
-        } => {
-            claims::guard::watch(pid, silence_ms, group);
-            Ok(Report::words(""))
-        }
         Command::Migrate { from, to, last } => migrate::run(&from, &to, last, global.json),
         command => {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -251,7 +243,7 @@ async fn administer(command: Command, global: &Global) -> Result<Report, Failure
         | Command::Demo(_)
         | Command::Member(MemberCommand::Join { .. })
         | Command::Migrate { .. }
-        | Command::EndWithLock { .. }
+        | Command::Supervise { .. }
         | Command::Daemon { .. }
         | Command::Completions { .. }
         | Command::Man { .. } => Ok(Report::words("")),

@@ -207,11 +207,6 @@ impl Keeper {
         }
     }
 
-    /// Its time to live.
-    pub fn ttl(&self) -> Duration {
-        self.ttl
-    }
-
     /// The share of its time to live that has passed since the last renewal, in percent.
     pub fn spent_percent(&self) -> u128 {
         match &*self.state.borrow() {

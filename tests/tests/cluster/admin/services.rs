@@ -91,6 +91,62 @@ fn a_locked_command_runs_once_and_moves_when_its_holder_is_gone() {
     );
 }
 
+/// A service in a session of its own, which takes a second to shut down.
+const SLOW_SERVICE: &str = "say() { for i in $(seq $1); do echo $0 >>log; sleep 0.05; done; }; \
+    trap 'say 20; exit' TERM; say 2000";
+
+#[test]
+fn a_lock_is_held_until_the_last_descendant_has_ended() {
+    let cluster = Cluster::one_host();
+    let folder = cluster.folder("service");
+    let start = |name: &str, wrapper: &str| {
+        let words = [
+            "lock",
+            "job",
+            "--ttl",
+            "5s",
+            "--",
+            "sh",
+            "-c",
+            wrapper,
+            SLOW_SERVICE,
+            name,
+        ];
+        Running::start(mortar(&cluster, "gfs01", &folder, &words))
+    };
+    let (waits, daemonizes) = ("setsid sh -c \"$0\" $1; true", "setsid sh -c \"$0\" $1 &");
+    let first = start("first", waits);
+    wait_for_runs(&folder, &["first"]);
+    let second = start("second", daemonizes);
+    signal_process(first.pid(), Signal::TERM);
+    assert_eq!(first.finish(WITHIN).status.code(), Some(128 + 15));
+    wait_for_runs(&folder, &["first", "second"]);
+
+    let third = start("third", waits);
+    signal_process(second.pid(), Signal::KILL);
+    wait_for_runs(&folder, &["first", "second", "third"]);
+
+    let fourth = start("fourth", waits);
+    let children = format!("/proc/{0}/task/{0}/children", third.pid());
+    let supervisor = fs::read_to_string(children).unwrap();
+    signal_process(supervisor.trim().parse().unwrap(), Signal::KILL);
+    wait_for_runs(&folder, &["first", "second", "third", "fourth"]);
+    signal_process(fourth.pid(), Signal::TERM);
+    fourth.finish(WITHIN);
+    assert_eq!(runs(&folder), ["first", "second", "third", "fourth"]);
+}
+
+#[test]
+fn a_lock_under_nohup_ignores_a_hangup() {
+    let cluster = Cluster::one_host();
+    let mut command = cluster.host("gfs01").command("nohup");
+    let hang_up = "kill -HUP $PPID $$; sleep 0.5; exit 3";
+    command
+        .arg(program("mortar"))
+        .args(["lock", "job", "--", "sh", "-c", hang_up]);
+    assert_eq!(tests::cluster::run(command, WITHIN).status.code(), Some(3));
+}
+
 /// Of two peers none can decide alone that the other is gone. The one that is left goes on.
 #[test]
 fn of_two_peers_the_holder_that_is_left_goes_on() {

@@ -1,0 +1,102 @@
+//! Finds and signals the descendants of this process, whatever their group or session.
+//!
+//! Process ids are those of `/proc`, which may belong to an outer PID namespace. So a process is
+//! signalled through its directory there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+
+use rustix::process::{Signal, pidfd_send_signal};
+
+/// A process, as `/proc/PID/stat` shows it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Process {
+    pub pid: i32,
+    pub group: i32,
+    pub is_zombie: bool,
+    parent: i32,
+}
+
+impl Process {
+    /// A process that has exited needs no signal, and one of another user cannot get it.
+    pub fn signal(self, signal: Signal) {
+        if let Ok(directory) = fs::File::open(format!("/proc/{}", self.pid)) {
+            let _ = pidfd_send_signal(directory, signal);
+        }
+    }
+
+    fn read(name: &str) -> io::Result<Self> {
+        let stat = fs::read(format!("/proc/{name}/stat"))?;
+        Self::parse(&String::from_utf8_lossy(&stat)).ok_or(io::ErrorKind::InvalidData.into())
+    }
+
+    /// The command name is in parentheses, and may contain any byte.
+    fn parse(stat: &str) -> Option<Self> {
+        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+        Some(Process {
+            pid: stat.split_once(' ')?.0.parse().ok()?,
+            is_zombie: fields.next()? == "Z",
+            parent: fields.next()?.parse().ok()?,
+            group: fields.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// A snapshot of the process tree.
+pub struct Descendants {
+    this: i32,
+    by_parent: BTreeMap<i32, Vec<Process>>,
+}
+
+impl Descendants {
+    pub fn find() -> io::Result<Self> {
+        let mut by_parent: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
+        for entry in fs::read_dir("/proc")? {
+            let name = entry?.file_name();
+            let pid = name.to_str().filter(|name| name.parse::<i32>().is_ok());
+            // It may have exited since the listing.
+            if let Some(process) = pid.and_then(|pid| Process::read(pid).ok()) {
+                by_parent.entry(process.parent).or_default().push(process);
+            }
+        }
+        let this = Process::read("self")?.pid;
+        Ok(Descendants { this, by_parent })
+    }
+
+    /// The direct children, including adopted orphans.
+    pub fn children(&self) -> &[Process] {
+        self.by_parent.get(&self.this).map_or(&[], Vec::as_slice)
+    }
+
+    /// Sends SIGKILL to all but the subtrees of `spared`. Returns how many were still alive. A
+    /// process can fork meanwhile, so the caller repeats this until none is left.
+    pub fn kill(mut self, spared: &BTreeSet<i32>) -> usize {
+        let mut alive = 0;
+        let mut pending = vec![self.this];
+        while let Some(parent) = pending.pop() {
+            for child in self.by_parent.remove(&parent).unwrap_or_default() {
+                if !spared.contains(&child.pid) {
+                    // Other threads can outlive a zombie main thread.
+                    child.signal(Signal::KILL);
+                    alive += usize::from(!child.is_zombie);
+                    pending.push(child.pid);
+                }
+            }
+        }
+        alive
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_name_cannot_fake_the_fields_behind_it() {
+        let process = Process::parse("7 (a) Z 1 1 (b) S 5 6 6 0").unwrap();
+        let fields = (process.pid, process.parent, process.group);
+        assert_eq!((fields, process.is_zombie), ((7, 5, 6), false));
+        assert_eq!(Process::parse("7 (a"), None);
+    }
+}

@@ -1,0 +1,108 @@
+//! The command of `mortar lock` with all its descendants, as seen from the holder of the lock.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::io::{self, PipeWriter, Write};
+use std::os::fd::AsRawFd;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
+use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, wait};
+use tokio::process::{Child, Command};
+
+use super::descendants::Descendants;
+use super::keeper::Keeper;
+use super::program::{Signals, code_of};
+use super::supervisor::{self, HEARTBEAT};
+
+/// Between two heartbeats, and between two checks of the lease.
+const TICK: Duration = Duration::from_millis(100);
+/// The supervisor kills the service after this fraction of the time to live without a heartbeat.
+const SILENCES: u32 = 4;
+/// The service gets SIGTERM at this percentage of the time to live …
+const STOP_PERCENT: u128 = 60;
+/// … and SIGKILL at this one.
+const KILL_PERCENT: u128 = 85;
+
+/// Why the last process of a service ended.
+pub enum Ended {
+    ByItself(ExitCode),
+    /// It was stopped, because another host may run it from now on.
+    WithoutLock(String),
+}
+
+/// A running service.
+pub struct Service {
+    supervisor: Child,
+    pipe: PipeWriter,
+    /// Children that this process had before, as after `daemon & exec mortar lock`.
+    unrelated: BTreeSet<i32>,
+}
+
+impl Service {
+    /// Starts the command under a supervisor.
+    pub fn start(words: &[OsString], ttl: Duration) -> io::Result<Self> {
+        // If the supervisor is killed, this process inherits its children.
+        set_child_subreaper(Some(getpid()))?;
+        let before = Descendants::find()?;
+        let unrelated = before.children().iter().map(|child| child.pid).collect();
+        let (reader, pipe) = io::pipe()?;
+        // A stopped supervisor must not block the renewals.
+        ioctl_fionbio(&pipe, true)?;
+        fcntl_setfd(&reader, FdFlags::empty())?;
+        let mut command = Command::new("/proc/self/exe");
+        command.arg(supervisor::COMMAND);
+        command.arg(reader.as_raw_fd().to_string());
+        command.arg((ttl / SILENCES).as_millis().to_string());
+        // It must keep running when this process group is stopped or killed.
+        let supervisor = command.arg("--").args(words).process_group(0).spawn()?;
+        Ok(Service {
+            supervisor,
+            pipe,
+            unrelated,
+        })
+    }
+
+    /// Returns when no process of the service is left.
+    pub async fn run(mut self, signals: &mut Signals, keeper: &mut Keeper) -> Ended {
+        let ended = self.run_while_held(signals, keeper).await;
+        self.send(Signal::KILL.as_raw() as u8);
+        let status = self.supervisor.wait().await;
+        if !status.is_ok_and(|status| status.code().is_some()) {
+            while Descendants::find().map_or(1, |all| all.kill(&self.unrelated)) > 0 {
+                tokio::time::sleep(TICK).await;
+            }
+            while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+        }
+        ended
+    }
+
+    async fn run_while_held(&mut self, signals: &mut Signals, keeper: &mut Keeper) -> Ended {
+        while keeper.spent_percent() < STOP_PERCENT {
+            self.send(HEARTBEAT);
+            tokio::select! {
+                status = self.supervisor.wait() => return Ended::ByItself(code_of(status)),
+                signal = signals.next() => self.send(signal.as_raw() as u8),
+                why = keeper.lost() => return Ended::WithoutLock(why),
+                () = tokio::time::sleep(TICK) => {}
+            }
+        }
+        self.send(Signal::TERM.as_raw() as u8);
+        while keeper.spent_percent() < KILL_PERCENT {
+            if tokio::time::timeout(TICK, self.supervisor.wait())
+                .await
+                .is_ok()
+            {
+                break;
+            }
+        }
+        let why = "the pool could not be reached, and others may take over soon";
+        Ended::WithoutLock(why.to_owned())
+    }
+
+    /// A supervisor that has exited needs no message.
+    fn send(&mut self, byte: u8) {
+        let _ = self.pipe.write(&[byte]);
+    }
+}

@@ -1,0 +1,198 @@
+//! The process between `mortar lock` and its command.
+//!
+//! It is a subreaper: it adopts whatever the command leaves behind, and exits only after the last
+//! descendant. `mortar lock` sends it heartbeats and signals through a pipe. When the heartbeats
+//! stop, it kills all descendants before the lock can expire.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::io::{self, Read};
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, FdFlags, fcntl_setfd};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, set_child_subreaper, wait};
+
+use super::super::{Failure, tell};
+use super::descendants::Descendants;
+use super::keeper::now;
+use super::program::{self, Group, forwarded_signals};
+
+/// The hidden command that runs it.
+pub const COMMAND: &str = "supervise";
+/// On the pipe: the lock is still held. Any other byte is the number of a signal.
+pub const HEARTBEAT: u8 = 0;
+/// The longest sleep between two checks.
+const TICK: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 100_000_000,
+};
+
+/// What the supervisor does with the descendants.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Running,
+    /// Orphans get this signal when they are adopted: their parent died before forwarding it.
+    Stopping(Signal),
+    Killing,
+}
+
+struct Supervisor {
+    command: Pid,
+    group: Group,
+    /// The command's exit status, once it has been reaped.
+    status: Option<ExitCode>,
+    phase: Phase,
+    /// Children that have had the last signal.
+    signalled: BTreeSet<i32>,
+}
+
+/// Runs the command and all its descendants to their end. Returns the command's exit status.
+pub fn run(pipe: RawFd, silence: Duration, words: &[OsString]) -> Result<ExitCode, Failure> {
+    let failed = |error: io::Error| Failure(format!("cannot supervise the command: {error}"));
+    let (pipe, wakeups) = prepare(pipe).map_err(failed)?;
+    let group = Group::for_stdin();
+    // SAFETY: getpgid(2) has no preconditions. It returns 0 for a group of an outer PID namespace.
+    let terminal_group = unsafe { libc::getpgid(libc::getppid()) }.max(0);
+    let spawn = |mut command: std::process::Command| {
+        if group == Group::Shared {
+            command.process_group(terminal_group);
+        }
+        command.spawn()
+    };
+    let child = match program::spawn(words, group, spawn) {
+        Ok(child) => child,
+        Err((failure, status)) => {
+            tell(&failure.0);
+            return Ok(status);
+        }
+    };
+    let supervisor = Supervisor {
+        command: Pid::from_child(&child),
+        group,
+        status: None,
+        phase: Phase::Running,
+        signalled: BTreeSet::new(),
+    };
+    Ok(supervisor.supervise(&pipe, &wakeups, silence))
+}
+
+/// Returns the pipe from `mortar lock`, and a socket that is readable after any signal.
+fn prepare(pipe: RawFd) -> io::Result<(OwnedFd, UnixStream)> {
+    std::fs::symlink_metadata(format!("/proc/self/fd/{pipe}"))?;
+    // SAFETY: the descriptor is open, and was inherited for this function alone.
+    let pipe = unsafe { OwnedFd::from_raw_fd(pipe) };
+    fcntl_setfd(&pipe, FdFlags::CLOEXEC)?;
+    set_child_subreaper(Some(getpid()))?;
+    Descendants::find()?;
+    let (wakeups, wake) = UnixStream::pair()?;
+    wakeups.set_nonblocking(true)?;
+    // systemd signals every process of a unit. The supervisor has to survive that.
+    for signal in forwarded_signals().chain([Signal::CHILD]) {
+        signal_hook::low_level::pipe::register(signal.as_raw(), wake.try_clone()?)?;
+    }
+    Ok((pipe, wakeups))
+}
+
+impl Supervisor {
+    fn supervise(
+        mut self,
+        pipe: &OwnedFd,
+        mut wakeups: &UnixStream,
+        silence: Duration,
+    ) -> ExitCode {
+        let mut heard = now();
+        let mut bytes = [0; 64];
+        loop {
+            if let Some(status) = self.reap() {
+                return status;
+            }
+            let mut ready = [
+                PollFd::new(&wakeups, PollFlags::IN),
+                PollFd::new(pipe, PollFlags::IN),
+            ];
+            // A closed pipe is always readable.
+            let polled = if self.phase == Phase::Killing { 1 } else { 2 };
+            let _interrupted = poll(&mut ready[..polled], Some(&TICK));
+            let has_message = !ready[1].revents().is_empty();
+            let _drained = wakeups.read(&mut bytes);
+            match has_message.then(|| rustix::io::read(pipe, &mut bytes)) {
+                Some(Ok(0)) => self.phase = Phase::Killing,
+                Some(Ok(count)) => {
+                    heard = now();
+                    let signals = bytes[..count].iter().map(|byte| i32::from(*byte));
+                    for signal in signals.filter_map(Signal::from_named_raw) {
+                        self.forward(signal);
+                    }
+                }
+                Some(Err(_)) | None if now() >= heard + silence => self.phase = Phase::Killing,
+                Some(Err(_)) | None => {}
+            }
+            match self.phase {
+                Phase::Running => {}
+                Phase::Stopping(signal) => self.signal_orphans(signal),
+                Phase::Killing => {
+                    self.signal_command(Signal::KILL);
+                    let _retried = Descendants::find().map(|all| all.kill(&BTreeSet::new()));
+                }
+            }
+        }
+    }
+
+    /// Reaps the children that have exited. Returns the command's status when none is left.
+    fn reap(&mut self) -> Option<ExitCode> {
+        loop {
+            match wait(WaitOptions::NOHANG) {
+                Ok(Some((pid, status))) if pid == self.command => {
+                    let signal = status.terminating_signal();
+                    self.status = Some(program::exit_code(status.exit_status(), signal));
+                }
+                Ok(Some(_)) => {}
+                Err(Errno::CHILD) => return Some(self.status.unwrap_or(ExitCode::FAILURE)),
+                Ok(None) | Err(_) => return None,
+            }
+        }
+    }
+
+    fn forward(&mut self, signal: Signal) {
+        self.signalled.clear();
+        if self.phase != Phase::Killing {
+            match signal {
+                Signal::KILL => self.phase = Phase::Killing,
+                Signal::TERM | Signal::INT => self.phase = Phase::Stopping(signal),
+                _ => {}
+            }
+        }
+        if self.group.needs_forwarding(signal) {
+            self.signal_command(signal);
+        }
+        self.signal_orphans(signal);
+    }
+
+    /// A group keeps its id only while it has members, so it is signalled only while its leader is
+    /// not reaped or another member is a child.
+    fn signal_command(&self, signal: Signal) {
+        let id = self.command.as_raw_nonzero().get();
+        let has_member = |all: Descendants| all.children().iter().any(|child| child.group == id);
+        let group_lives = || self.group == Group::Own && Descendants::find().is_ok_and(has_member);
+        if self.status.is_none() || group_lives() {
+            self.group.signal(self.command, signal);
+        }
+    }
+
+    /// Signals the children that a signal to the command does not reach, once each.
+    fn signal_orphans(&mut self, signal: Signal) {
+        let Ok(all) = Descendants::find() else { return };
+        let id = self.command.as_raw_nonzero().get();
+        for child in all.children() {
+            let is_reached = child.pid == id || child.group == id;
+            if !is_reached && self.signalled.insert(child.pid) {
+                child.signal(signal);
+            }
+        }
+    }
+}

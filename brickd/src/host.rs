@@ -46,6 +46,7 @@ use crate::replica::primary::relocations::Rebalance;
 use crate::replica::{Moves, Replica, Setting};
 
 pub use self::admission::{NotAdmitted, Wants};
+pub use self::root_names::FOLDER as ROOT_NAMES;
 
 /// A brick that could not be started is tried again after this.
 const RETRY: Duration = Duration::from_secs(5);

@@ -72,6 +72,8 @@ use types::PoolMeta;
 const THREADS: usize = 2;
 /// The registry's file in the data directory.
 const FILE: &str = "registry.redb";
+/// All its files there.
+pub const FILES: [&str; 2] = [FILE, identity::FILE];
 
 /// What a registry needs to know of its host.
 #[derive(Clone, Debug)]
@@ -134,7 +136,7 @@ impl Registry {
     /// # Errors
     /// [`RegistryError::Storage`] when the data directory cannot be used.
     pub async fn start(config: RegistryConfig) -> Result<Self, RegistryError> {
-        std::fs::create_dir_all(&config.data_dir)
+        mortar_common::private::directory(&config.data_dir)
             .map_err(|error| RegistryError::storage(&config.data_dir, error))?;
         // A log that is gone is never begun again under the same id.
         let identity = match config.data_dir.join(FILE).exists() {

@@ -14,6 +14,7 @@ pub mod lookup;
 pub mod name;
 pub mod placement;
 pub mod pointer;
+pub mod private;
 pub mod signal;
 pub mod switch;
 pub mod wanted;

@@ -5,6 +5,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -69,7 +70,10 @@ impl LogFile {
 }
 
 fn append_to(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+    // The log may belong to another user, who has shared it.
+    let _ = crate::private::restrict(path);
+    let mut options = OpenOptions::new();
+    options.create(true).append(true).mode(0o644).open(path)
 }
 
 fn reopen_on_hangup(file: Option<Arc<LogFile>>) -> io::Result<()> {

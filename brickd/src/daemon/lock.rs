@@ -1,10 +1,15 @@
 //! One brickd a data folder.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::{Read, Seek, Write};
 use std::path::Path;
 
+use mortar_common::private;
+
 use super::DaemonError;
+use crate::{host, registry};
+
+const LOCK: &str = "brickd.lock";
 
 /// The right to use a data folder, for the life of this process.
 pub struct DataDirLock {
@@ -17,13 +22,12 @@ pub fn take(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
         path: data_dir.to_owned(),
         source,
     };
-    std::fs::create_dir_all(data_dir).map_err(failed)?;
-    let mut file = OpenOptions::new()
-        .create(true)
+    private::directory(data_dir).map_err(failed)?;
+    restrict(data_dir).map_err(failed)?;
+    let mut file = private::file()
         .read(true)
-        .write(true)
         .truncate(false)
-        .open(data_dir.join("brickd.lock"))
+        .open(data_dir.join(LOCK))
         .map_err(failed)?;
     match file.try_lock() {
         Ok(()) => {}
@@ -42,4 +46,18 @@ pub fn take(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
     file.rewind().map_err(failed)?;
     writeln!(file, "{}", std::process::id()).map_err(failed)?;
     Ok(DataDirLock { _file: file })
+}
+
+/// Releases up to 0.2.0 left these writable by everybody. The directory can also hold bricks, so
+/// only brickd's own files are changed.
+fn restrict(data_dir: &Path) -> std::io::Result<()> {
+    private::restrict(data_dir)?;
+    for name in registry::FILES.into_iter().chain([LOCK, host::ROOT_NAMES]) {
+        private::restrict(&data_dir.join(name))?;
+    }
+    let root_names = std::fs::read_dir(data_dir.join(host::ROOT_NAMES));
+    for entry in root_names.into_iter().flatten() {
+        private::restrict(&entry?.path())?;
+    }
+    Ok(())
 }

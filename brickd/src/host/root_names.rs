@@ -4,7 +4,7 @@
 //! They are read once a second, and kept in `root-names/` below the data directory.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::private;
 use mortar_common::{Gfid, VolumeId};
 use mortar_proto::control::RootNames;
 use mortar_proto::data::op::Op as OpKind;
@@ -35,7 +36,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const NAMES_MAX: usize = 20_000;
 const PAGE_BYTES: u32 = 64 << 10;
 /// The folder in the data directory that has a file for each volume.
-const FOLDER: &str = "root-names";
+pub const FOLDER: &str = "root-names";
 
 /// What this host knows of the roots of volumes.
 pub(super) struct KnownRoots {
@@ -116,10 +117,10 @@ impl KnownRoots {
     }
 
     fn store(&self, volume: VolumeId, names: &RootNames) -> io::Result<()> {
-        fs::create_dir_all(&self.folder)?;
+        private::directory(&self.folder)?;
         let file = self.file(volume);
         let new = file.with_extension("new");
-        let mut written = File::create(&new)?;
+        let mut written = private::file().truncate(true).open(&new)?;
         written.write_all(&names.encode_to_vec())?;
         written.sync_all()?;
         fs::rename(new, file)

@@ -145,9 +145,10 @@ struct Shared {
 impl Disk {
     /// Opens or makes the file and reads it.
     pub fn open(path: &Path) -> Result<(Self, Stored), String> {
+        let file = mortar_common::private::file().read(true).open(path);
         let database = Database::builder()
             .set_cache_size(CACHE_BYTES)
-            .create(path)
+            .create_file(file.map_err(|error| error.to_string())?)
             .map_err(|error| error.to_string())?;
         keep_room(path);
         let stored = read(&database)?;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::RegistryError;
 
-const FILE: &str = "identity";
+pub const FILE: &str = "identity";
 
 /// This peer's id and the uuid that `peer status` shows.
 ///
@@ -51,7 +51,7 @@ impl Identity {
 
     fn write(&self, data_dir: &Path) -> io::Result<()> {
         let fresh = data_dir.join("identity.new");
-        let mut file = fs::File::create(&fresh)?;
+        let mut file = mortar_common::private::file().truncate(true).open(&fresh)?;
         file.write_all(&serde_json::to_vec(self).map_err(io::Error::other)?)?;
         file.sync_all()?;
         fs::rename(&fresh, data_dir.join(FILE))?;

@@ -208,3 +208,28 @@ fn a_mount_ends_by_umount_and_by_sigterm_and_leaves_nothing() {
     assert_eq!(cluster.host("client").processes(), Vec::<u32>::new());
     cluster.assert_logs_clean(&[]);
 }
+
+#[test]
+fn only_the_owner_can_write_the_data_directory_and_the_log() {
+    let cluster = Cluster::new(&["gfs01"]);
+    cluster.found_sets(&["gfs01"], 1, 2);
+    let host = cluster.host("gfs01");
+    let shell = |script: &str| run(host.script(&host.data_dir(), script), SOON).ok();
+    let writable = "find . ! -type s -perm /022";
+    wait_until(SOON, "the root's names are stored", || {
+        fs::read_dir(host.data_dir().join("root-names")).is_ok_and(|it| it.count() > 0)
+    });
+    assert_eq!(shell(writable), "");
+
+    host.stop_brickd();
+    shell("chmod -R a+w .");
+    let log = host.data_dir().join("brickd.log");
+    let mut brickd = host.brickd_command();
+    brickd.arg("--log-file").arg(&log);
+    let brickd = tests::cluster::Running::start(brickd);
+    wait_until(SOON, "it runs", || host.view().is_ok());
+    fs::remove_file(&log).unwrap();
+    tests::cluster::signal_process(brickd.pid(), Signal::HUP);
+    wait_until(SOON, "the log is reopened", || log.exists());
+    assert_eq!(shell(writable), "");
+}

@@ -10,6 +10,7 @@
 //! Raft runs on two threads of its own and writes through a third, so that neither a busy brick
 //! nor a slow disk delays a heartbeat.
 
+mod catch_up;
 mod claims;
 mod cleared;
 mod connect;
@@ -118,6 +119,7 @@ pub(crate) struct Inner {
     pool_lock: tokio::sync::Mutex<()>,
     /// Held while the leader changes Raft's membership: one at a time.
     membership_lock: tokio::sync::Mutex<()>,
+    catch_up: catch_up::CatchUp,
     stopping: watch::Sender<bool>,
 }
 
@@ -325,6 +327,7 @@ impl Inner {
             raft_connections: Connections::for_ever(runtime),
             pool_lock: tokio::sync::Mutex::new(()),
             membership_lock: tokio::sync::Mutex::new(()),
+            catch_up: catch_up::CatchUp::default(),
             stopping: watch::Sender::new(false),
         });
         match found {

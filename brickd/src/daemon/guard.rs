@@ -1,4 +1,4 @@
-//! Lets only those administer the pool over the network, watch it, and hold locks in it, who may.
+//! Access control for gRPC methods and for the status page.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,20 +7,30 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use mortar_proto::control::{admin_server, claims_server};
+use mortar_proto::control::{claims_server, pool_server};
 use tonic::Status;
 use tonic::transport::server::TcpConnectInfo;
 
 use crate::host::{BrickHost, Wants};
 
-/// Passes commands on, or refuses them with a sentence. Everything else goes through.
+/// Methods of `Pool` that change nothing and are open to all. Clients and hosts outside the pool
+/// need them. `GetRootNames` checks `auth.allow` itself.
+const OPEN_METHODS: [&str; 4] = ["WatchView", "GetRootNames", "Identify", "Recall"];
+
+/// The right that a gRPC path needs. Every method that is not listed needs the administrator's,
+/// which peers have too.
+fn right_for(path: &str) -> Option<Wants<'static>> {
+    match path.trim_start_matches('/').split_once('/') {
+        Some((pool_server::SERVICE_NAME, method)) if OPEN_METHODS.contains(&method) => None,
+        Some((claims_server::SERVICE_NAME, _)) => Some(Wants::Claims),
+        Some(_) | None => Some(Wants::Administration),
+    }
+}
+
+/// Passes a call on, or refuses it with a sentence.
 pub async fn guard(State(host): State<Arc<BrickHost>>, request: Request, next: Next) -> Response {
-    let path = request.uri().path().strip_prefix('/');
-    let service = path.and_then(|path| path.split_once('/'));
-    let wants = match service {
-        Some((admin_server::SERVICE_NAME, _)) => Wants::Administration,
-        Some((claims_server::SERVICE_NAME, _)) => Wants::Claims,
-        Some(_) | None => return next.run(request).await,
+    let Some(wants) = right_for(request.uri().path()) else {
+        return next.run(request).await;
     };
     match admit(host, wants, ends_of(&request)).await {
         Ok(()) => next.run(request).await,
@@ -54,10 +64,34 @@ async fn admit(
     wants: Wants<'static>,
     ends: Option<(IpAddr, IpAddr)>,
 ) -> Result<(), String> {
+    if host.is_open_to_all() {
+        return Ok(());
+    }
     let ends = ends.ok_or("nobody knows where this comes from")?;
     let admitted = tokio::task::spawn_blocking(move || host.admit_command(wants, ends));
     match admitted.await {
         Ok(admitted) => admitted.map_err(|refusal| refusal.to_string()),
         Err(error) => Err(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::control::raft_server;
+
+    use super::*;
+
+    #[test]
+    fn a_method_is_closed_unless_it_is_listed() {
+        let needs_admin = |service: &str, method: &str| {
+            let right = right_for(&format!("/{service}/{method}"));
+            matches!(right, Some(Wants::Administration))
+        };
+        for method in ["Propose", "Join", "Leave", "PrepareBrick", "Unknown"] {
+            assert!(needs_admin(pool_server::SERVICE_NAME, method), "{method}");
+        }
+        assert!(needs_admin(raft_server::SERVICE_NAME, "Append"));
+        assert!(needs_admin(raft_server::SERVICE_NAME, "WatchView"));
+        assert!(!needs_admin(pool_server::SERVICE_NAME, "WatchView"));
     }
 }

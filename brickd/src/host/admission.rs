@@ -202,7 +202,17 @@ impl BrickHost {
         ends: (IpAddr, IpAddr),
     ) -> Result<(), NotAdmitted> {
         let nobody = Who::of(&Hello::default());
-        self.may(wants, nobody, ends, &self.registry.view())
+        let view = self.registry.view();
+        self.may(wants, nobody, ends, &view).or_else(|refusal| {
+            // A peer that was away does not know a leader that has joined since.
+            let newer = self.registry.newer_view().ok_or(refusal)?;
+            self.may(wants, nobody, ends, &newer)
+        })
+    }
+
+    /// Whether every host may administer the pool, as it may by default.
+    pub fn is_open_to_all(&self) -> bool {
+        self.registry.view().admin_allow.is_empty()
     }
 
     fn may(

@@ -13,7 +13,7 @@ use mortar_proto::control::{
     RootNames, RootNamesRequest, VolumeHealReply, VolumeHealRequest, VolumeName, VolumeStatusReply,
     WatchViewRequest,
 };
-use mortar_proto::registry::{ReplicaSet, View, Volume};
+use mortar_proto::registry::{Command, Outcome, ReplicaSet, View, Volume};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{CLI_WITHIN, Cluster, FileSystem, Host, PORT, churn, program, run, wait_until};
@@ -395,6 +395,18 @@ impl Host {
             })
         });
         page.expect("a host that answers").into_inner()
+    }
+
+    /// Has this host call `Pool.Propose` on another one, as peers do. The error is the refusal.
+    pub fn propose_at(&self, other: &Host, command: Command) -> Result<Outcome, String> {
+        let to = format!("http://{}:{PORT}", other.address);
+        self.in_network(|| {
+            ask(async {
+                let outcome = PoolClient::new(connect(to).await?).propose(command).await;
+                let outcome = outcome.map(tonic::Response::into_inner);
+                outcome.map_err(|status| status.message().to_owned())
+            })
+        })
     }
 
     /// What this host is told of the root's names by another one.

@@ -6,6 +6,8 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use mortar_proto::data::{Hello, Role};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Command, SetAdminAllow};
 use tests::cluster::{Allowed, Cluster, PORT, VOLUME, wait_until};
 use tests::frames;
 
@@ -297,4 +299,38 @@ fn a_stranger_gets_no_connection_that_is_for_peers() {
         });
         assert_ne!(answer.refusal, "", "{role:?} is served");
     }
+}
+
+#[test]
+fn only_administrators_and_peers_change_the_registry() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "gfs05", "client"]);
+    cluster.found(&["gfs01", "gfs02", "gfs03"], 2);
+    cluster.mortar("gfs01", "pool admin-allow peers").ok();
+    let [first, away, client] = ["gfs01", "gfs03", "client"].map(|it| cluster.host(it));
+    let allow_all = Command {
+        what: Some(What::SetAdminAllow(SetAdminAllow::default())),
+    };
+    let refused = client.propose_at(first, allow_all.clone()).unwrap_err();
+    assert!(refused.contains("may not administer"), "{refused}");
+
+    // A peer whose log lacks a new member accepts that member all the same.
+    wait_until(SOON, "the list is applied", || {
+        away.view().is_ok_and(|view| !view.admin_allow.is_empty())
+    });
+    away.stop_brickd();
+    for new in ["gfs04", "gfs05"] {
+        cluster.host(new).start_brickd();
+        first.mortar(&format!("peer probe {new}")).ok();
+    }
+    let leader = cluster.leader();
+    away.drop_between(leader);
+    away.start_brickd();
+    let empty = Command::default();
+    wait_until(SOON, "the new member is admitted", || {
+        let answer = cluster.host("gfs05").propose_at(away, empty.clone());
+        !answer.is_err_and(|why| why.contains("may not administer"))
+    });
+    assert_eq!(away.view().unwrap().peers.len(), 3, "its log is behind");
+    let refused = client.propose_at(away, allow_all).unwrap_err();
+    assert!(refused.contains("may not administer"), "{refused}");
 }

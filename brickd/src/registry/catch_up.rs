@@ -1,0 +1,63 @@
+//! The view of other peers, for a peer whose own log is behind.
+//!
+//! Under `pool admin-allow` a peer accepts Raft messages only from addresses in its view. It learns
+//! of a leader that joined in its absence from the peers that it knows.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use mortar_proto::control::WatchViewRequest;
+use mortar_proto::control::pool_client::PoolClient;
+use mortar_proto::registry::{Peer, View};
+
+use super::transport::MESSAGE_BYTES_MAX;
+use super::{Inner, Registry};
+
+/// The others are asked at most this often, and have this long to answer.
+const ASK_EVERY: Duration = Duration::from_secs(2);
+
+/// The newest view that another peer has sent.
+#[derive(Default)]
+pub struct CatchUp(Mutex<(Option<Instant>, Option<Arc<View>>)>);
+
+impl Registry {
+    /// A later view of this pool than the applied one, if a peer has sent one. Asks
+    /// them in the background, so a later call may succeed.
+    pub fn newer_view(&self) -> Option<Arc<View>> {
+        let own = self.view();
+        let catch_up = self.inner.catch_up.0.lock();
+        let (asked, newest) = &mut *catch_up.unwrap_or_else(PoisonError::into_inner);
+        if asked.is_none_or(|asked| asked.elapsed() >= ASK_EVERY) {
+            *asked = Some(Instant::now());
+            let handle = self.handle().ok()?;
+            for peer in own.peers.values() {
+                let (inner, peer) = (Arc::clone(&self.inner), peer.clone());
+                handle.spawn(async move {
+                    tokio::time::timeout(ASK_EVERY, inner.fetch_view(&peer)).await
+                });
+            }
+        }
+        newest.clone().filter(|newest| is_later(newest, &own))
+    }
+}
+
+impl Inner {
+    async fn fetch_view(&self, peer: &Peer) -> Option<()> {
+        let channel = self.connections.channel(peer).ok()?;
+        let mut client = PoolClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let views = client.watch_view(WatchViewRequest::default()).await.ok()?;
+        let view = views.into_inner().message().await.ok()??;
+        let own = self.life().applied.view();
+        let catch_up = self.catch_up.0.lock();
+        let (_, newest) = &mut *catch_up.unwrap_or_else(PoisonError::into_inner);
+        let known = newest.as_deref().filter(|known| is_later(known, &own));
+        if is_later(&view, known.unwrap_or(&own)) {
+            *newest = Some(Arc::new(view));
+        }
+        Some(())
+    }
+}
+
+fn is_later(view: &View, than: &View) -> bool {
+    view.pool == than.pool && (view.generation, view.index) > (than.generation, than.index)
+}

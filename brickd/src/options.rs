@@ -332,7 +332,7 @@ impl Spec {
                 at.map(|at| at as u64)
             }
             Kind::Hosts => {
-                text.parse::<HostList>()?;
+                HostList::typed(text)?;
                 Some(0)
             }
         };

@@ -153,24 +153,33 @@ fn cure_of(volume: &str, brick: &BrickState, trouble: &str) -> String {
     }
 }
 
-/// Names in `auth.allow` that have no address: whoever was meant is shut out.
+/// Entries of `auth.allow` and `auth.reject` that match no host.
 async fn unknown_clients(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     for volume in view.volumes.values() {
         let Some(clients) = Clients::of(volume) else {
             continue;
         };
-        for name in clients.allow.names() {
-            let found = tokio::net::lookup_host((name, 0));
-            let found = tokio::time::timeout(LOOKUP_MAX, found).await;
-            if found.is_ok_and(|it| it.is_ok_and(|mut all| all.next().is_some())) {
-                continue;
+        for (key, list) in [
+            ("auth.allow", clients.allow),
+            ("auth.reject", clients.reject),
+        ] {
+            let patterns = list.patterns_without_match();
+            let mut unknown: Vec<String> = patterns.map(|it| format!("{it}*")).collect();
+            for name in list.names() {
+                let found = tokio::net::lookup_host((name, 0));
+                let found = tokio::time::timeout(LOOKUP_MAX, found).await;
+                if !found.is_ok_and(|it| it.is_ok_and(|mut all| all.next().is_some())) {
+                    unknown.push(name.to_owned());
+                }
             }
             let volume = &volume.name;
-            findings.push(fault(
-                &format!("auth.allow of {volume} has {name}, which has no address here"),
-                &format!("correct it with 'mortar volume set {volume} auth.allow HOST,...'"),
-            ));
+            findings.extend(unknown.iter().map(|entry| {
+                fault(
+                    &format!("{key} of {volume} has {entry}, which has no address here"),
+                    &format!("correct it with 'mortar volume set {volume} {key} HOST,...'"),
+                )
+            }));
         }
     }
     findings

@@ -56,7 +56,7 @@ impl AdminService {
             _ => hosts,
         };
         for host in hosts.iter().filter(|host| *host != PEERS) {
-            host.parse::<HostList>()?;
+            HostList::typed(host)?;
         }
         let command = SetAdminAllow {
             hosts: hosts.clone(),

@@ -194,10 +194,12 @@ impl AdminService {
         for (key, text) in request.options {
             let spec = options::find(&key)?;
             spec.parse(&text)?;
-            if set
-                .insert(spec.key.to_owned(), text.trim().to_owned())
-                .is_some()
-            {
+            let text = match text.trim() {
+                // Older releases take `all` for a host name.
+                all if spec.kind == options::Kind::Hosts && all.eq_ignore_ascii_case("all") => "*",
+                text => text,
+            };
+            if set.insert(spec.key.to_owned(), text.to_owned()).is_some() {
                 return Err(Refusal(format!("{} is given twice", spec.key)));
             }
         }

@@ -13,6 +13,8 @@ pub const WORDS: &str = "*, none, or addresses (10.0.0.7), networks (10.0.0.0/24
 /// Entries of a list.
 const ENTRIES_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 253;
+/// The prefix of an IPv4-mapped IPv6 address.
+const MAPPED_BITS: u32 = 96;
 
 /// Hosts, by their addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -36,6 +38,38 @@ impl HostList {
     /// Every host.
     pub fn all() -> Self {
         HostList(vec![Entry::All])
+    }
+
+    /// Reads a list that an administrator has typed. Unlike a stored one, it must not have a pattern
+    /// that no address can match.
+    ///
+    /// # Errors
+    /// A sentence that names the entry.
+    pub fn typed(text: &str) -> Result<Self, InvalidOption> {
+        let list: HostList = text.parse()?;
+        let never_matches = list.patterns_without_match().next().map(str::to_owned);
+        match never_matches {
+            None => Ok(list),
+            Some(beginning) => Err(InvalidOption(format!(
+                "'{beginning}*' matches no address: write the network as in 10.0.0.0/24 or fd00::/64"
+            ))),
+        }
+    }
+
+    /// The beginnings with which no canonical address is printed.
+    pub fn patterns_without_match(&self) -> impl Iterator<Item = &str> {
+        let can_match = |beginning: &str| {
+            let endings = ["1", "1.1", "1.1.1", ":1", "1::1"].into_iter();
+            let mut texts = endings.map(|ending| format!("{beginning}{ending}"));
+            texts.any(|text| {
+                let address = text.parse::<IpAddr>();
+                address.is_ok_and(|address| address.to_canonical().to_string() == text)
+            })
+        };
+        self.0.iter().filter_map(move |entry| match entry {
+            Entry::Beginning(beginning) if !can_match(beginning) => Some(beginning.as_str()),
+            Entry::All | Entry::Network { .. } | Entry::Beginning(_) | Entry::Name(_) => None,
+        })
     }
 
     /// The names in it, whose addresses have to be looked up.
@@ -89,13 +123,13 @@ impl FromStr for HostList {
 
 impl Entry {
     fn read(text: &str) -> Option<Entry> {
-        if text == "*" {
+        if text == "*" || text.eq_ignore_ascii_case("all") {
             return Some(Entry::All);
         }
         if let Some(beginning) = text.strip_suffix('*') {
             let is_part = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
             let is_whole = beginning.ends_with(['.', ':']) && beginning.chars().all(is_part);
-            return is_whole.then(|| Entry::Beginning(beginning.to_owned()));
+            return is_whole.then(|| Entry::Beginning(beginning.to_ascii_lowercase()));
         }
         let (address, prefix) = match text.split_once('/') {
             Some((address, prefix)) => (address, Some(prefix)),
@@ -104,9 +138,17 @@ impl Entry {
         if let Ok(address) = address.parse::<IpAddr>() {
             let bits_max = if address.is_ipv4() { 32 } else { 128 };
             let prefix_bits = prefix.map_or(Some(bits_max), |prefix| prefix.parse().ok())?;
-            return (prefix_bits <= bits_max).then_some(Entry::Network {
-                address,
-                prefix_bits,
+            // Clients are compared by their canonical address, so `::ffff:A.B.C.D` means IPv4.
+            let is_mapped = address != address.to_canonical() && prefix_bits >= MAPPED_BITS;
+            return (prefix_bits <= bits_max).then(|| match is_mapped {
+                true => Entry::Network {
+                    address: address.to_canonical(),
+                    prefix_bits: prefix_bits - MAPPED_BITS,
+                },
+                false => Entry::Network {
+                    address,
+                    prefix_bits,
+                },
             });
         }
         // An address that was cut short is no name.
@@ -246,6 +288,25 @@ mod tests {
                 let again: HostList = list.to_string().parse().unwrap();
                 prop_assert_eq!(list, again);
             }
+        }
+    }
+
+    #[test]
+    fn an_entry_matches_the_hosts_that_it_means() {
+        for (text, address) in [
+            ("all", "10.0.0.7"),
+            ("::ffff:10.0.0.7", "10.0.0.7"),
+            ("::ffff:10.0.0.0/120", "::ffff:10.0.0.7"),
+            ("FD00:*", "fd00::7"),
+            ("10.*", "10.0.0.7"),
+        ] {
+            let list = HostList::typed(text).unwrap();
+            let matches = list.contains(address.parse().unwrap(), &|_| Vec::new());
+            assert!(matches, "{text}");
+        }
+        for text in ["10.0.0.7.*", "010.*", "300.*", "fd00:0001:*", "::ffff:10.*"] {
+            assert!(HostList::typed(text).is_err(), "{text}");
+            assert!(text.parse::<HostList>().is_ok(), "{text} may be stored");
         }
     }
 }

@@ -334,3 +334,19 @@ fn only_administrators_and_peers_change_the_registry() {
     let refused = client.propose_at(away, allow_all).unwrap_err();
     assert!(refused.contains("may not administer"), "{refused}");
 }
+
+#[test]
+fn root_is_squashed_on_a_client_that_can_bind_any_address() {
+    let cluster = Cluster::one_host();
+    let nonlocal_bind = "/proc/sys/net/ipv4/ip_nonlocal_bind";
+    let client = cluster.host("client");
+    client.in_network(|| fs::write(nonlocal_bind, "1")).unwrap();
+    for option in ["server.root-squash on", "auth.allow all"] {
+        cluster
+            .mortar("gfs01", &format!("volume set {VOLUME} {option}"))
+            .ok();
+    }
+    let refused = fs::write(client.mount("gfs01:/v01", "").join("file"), "");
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    fs::write(cluster.mount("gfs01", "gfs01:/v01", "").join("file"), "").unwrap();
+}

@@ -111,6 +111,8 @@ impl Drop for Threads {
 pub(crate) struct Inner {
     config: RegistryConfig,
     identity: Mutex<Identity>,
+    /// Random. Hosts that were cloned from one image share the identity, but not this.
+    process: u64,
     life: RwLock<Life>,
     connections: Connections,
     /// Raft has connections of its own, so that nothing queues before a heartbeat.
@@ -318,6 +320,7 @@ impl Inner {
         let inner = Arc::new(Inner {
             config,
             identity: Mutex::new(identity),
+            process: mortar_common::ids::random_id(),
             life: RwLock::new(Life {
                 disk,
                 applied: Applied::default(),

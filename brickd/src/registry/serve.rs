@@ -344,6 +344,7 @@ impl Pool for RegistryService {
             peers: state.view.peers.len() as u32,
             generation: pool.map_or(0, |pool| pool.generation),
             generation_id: pool.map_or(0, |pool| pool.generation_id),
+            process: inner.process,
             goes_on: life.node.as_ref().is_some_and(|node| node.goes_on()),
         }))
     }

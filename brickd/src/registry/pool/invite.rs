@@ -156,7 +156,10 @@ impl Inner {
             return refused(sentence);
         }
         if greeting.peer == self.identity().peer {
-            return Ok(Invited::Localhost);
+            return match greeting.process == self.process {
+                true => Ok(Invited::Localhost),
+                false => refuse_clone(host, &us.0),
+            };
         }
         let Ok(_one_at_a_time) = self.pool_lock.try_lock() else {
             return refused(
@@ -176,7 +179,7 @@ impl Inner {
             .node()
             .ok_or_else(|| RegistryError::stopped("this peer left its pool"))?;
         if self.life().applied.state().members.contains(&greeting.peer) {
-            self.add_name(greeting.peer, host, port).await?;
+            self.add_name(&greeting, host, port).await?;
             return Ok(Invited::Already {
                 host: host.to_owned(),
                 port,
@@ -307,18 +310,22 @@ impl Inner {
     /// for it, its host has another address now, and the pool uses this one.
     async fn add_name(
         self: &Arc<Self>,
-        id: u64,
+        probed: &Greeting,
         host: &str,
         port: u16,
     ) -> Result<(), RegistryError> {
-        let Some(mut peer) = self.peer(id) else {
+        let Some(mut peer) = self.peer(probed.peer) else {
             return Ok(());
         };
         if same_host(&peer.host, host) {
             return Ok(());
         }
         let answers = self.greet(&peer.host, port).await;
-        if answers.is_ok_and(|(_, greeting)| greeting.peer == id) {
+        let member = answers.ok().map(|(_, greeting)| greeting);
+        if let Some(member) = member.filter(|member| member.peer == probed.peer) {
+            if member.process != probed.process {
+                return refuse_clone(host, &peer.host);
+            }
             if is_called(&peer, host) {
                 return Ok(());
             }
@@ -487,6 +494,13 @@ impl Inner {
             tracing::info!("{} could not be told that it was detached", peer.host);
         }
     }
+}
+
+fn refuse_clone<T>(host: &str, original: &str) -> Result<T, RegistryError> {
+    refused(format!(
+        "{host} is a clone of {original}, with the same identity: stop brickd on {host}, remove its \
+         data directory (/var/lib/mortar by default), start it, and probe again"
+    ))
 }
 
 /// Refuses when the peer would not join a newer generation of its pool. One of an older release is not asked.

@@ -176,3 +176,34 @@ fn a_witness_that_is_left_alone_says_so() {
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
+
+#[test]
+fn a_cloned_host_is_refused_until_it_has_an_identity_of_its_own() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "clone"]);
+    let [first, second, clone] = ["gfs01", "gfs02", "clone"].map(|it| cluster.host(it));
+    for host in [first, second] {
+        host.start_brickd();
+        host.stop_brickd();
+        let image = host.data_dir().with_extension("image");
+        let copy = format!("cp -a {} {}", host.data_dir().display(), image.display());
+        host.run(&copy, CLI_WITHIN).ok();
+        host.start_brickd();
+    }
+    first.mortar("peer probe gfs02").ok();
+    for original in [first, second] {
+        let image = original.data_dir().with_extension("image");
+        fs::rename(image, clone.data_dir()).unwrap();
+        clone.start_brickd();
+        let refused = first.mortar("peer probe clone").refused();
+        let cause = format!("clone of {}", original.name);
+        assert!(
+            refused.contains(&cause) && refused.contains("data directory"),
+            "{refused}"
+        );
+        clone.stop_brickd();
+        fs::remove_dir_all(clone.data_dir()).unwrap();
+    }
+    clone.start_brickd();
+    first.mortar("peer probe clone").ok();
+    assert_eq!(first.view().unwrap().peers.len(), 3);
+}

@@ -1,5 +1,6 @@
 //! Raft's membership follows the pool: the leader adds each new peer as a learner and makes it a
-//! voter when it has caught up, one change at a time, always by joint consensus.
+//! voter when it has caught up, one change at a time, always by joint consensus. A learner
+//! also takes the place of a dead voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -25,6 +26,8 @@ const LOOK_MS: u64 = 100;
 const LAG_MAX: u64 = 50;
 /// A learner that was silent for longer is not made a voter, in milliseconds.
 const SILENCE_MS: u64 = 1000;
+/// A voter that was silent for this long is replaced by a learner, in milliseconds.
+const DEAD_MS: u64 = 10_000;
 /// Longest wait for one change of the membership, in milliseconds; it is looked at again then.
 const CHANGE_MS: u64 = 5000;
 
@@ -107,6 +110,20 @@ fn next_step(
     (!gone.is_empty()).then_some(Step::RemoveLearners(gone))
 }
 
+/// Swaps dead voters for learners that are ready, so that the next failure leaves a majority too.
+fn replace_dead(now: &Membership, ready: &BTreeSet<u64>, dead: &BTreeSet<u64>) -> Option<Step> {
+    // Without a majority the change cannot commit, and would stay in the way.
+    if who_lacks(&now.voters, dead).is_some() {
+        return None;
+    }
+    let mut voters = now.voters.clone();
+    for (dead, learner) in dead.iter().zip(ready) {
+        voters.remove(dead);
+        voters.insert(*learner);
+    }
+    (voters != now.voters).then_some(Step::SetVoters(voters))
+}
+
 /// Runs until the registry ends.
 pub async fn run(inner: Weak<Inner>) {
     let mut leader = None;
@@ -135,7 +152,12 @@ pub async fn run(inner: Weak<Inner>) {
             let members = inner.life().applied.state().members.clone();
             let metrics = node.metrics();
             let (now, ready) = (membership(&metrics), ready(&metrics));
-            next_step(node.pool.peer, &members, &now, &ready, silent)
+            next_step(node.pool.peer, &members, &now, &ready, silent).or_else(|| {
+                // A new leader has heard of nobody yet.
+                let dead = Duration::from_millis(DEAD_MS);
+                let can_tell = leads_since.elapsed() >= dead && silent.len() * 2 < now.voters.len();
+                can_tell.then(|| replace_dead(&now, &ready, &silent_for(&metrics, dead)))?
+            })
         };
         if step(&BTreeSet::new()).is_none() {
             continue;
@@ -214,7 +236,7 @@ fn ready(metrics: &Metrics) -> BTreeSet<u64> {
 async fn who_is_silent(node: &Node, leads_since: tokio::time::Instant) -> BTreeSet<u64> {
     let deadline = leads_since + Duration::from_millis(SILENCE_MS);
     loop {
-        let silent = silent(&node.metrics());
+        let silent = silent_for(&node.metrics(), Duration::from_millis(SILENCE_MS));
         if silent.is_empty() || tokio::time::Instant::now() >= deadline {
             return silent;
         }
@@ -222,8 +244,8 @@ async fn who_is_silent(node: &Node, leads_since: tokio::time::Instant) -> BTreeS
     }
 }
 
-/// The others that were not heard of for some time.
-fn silent(metrics: &Metrics) -> BTreeSet<u64> {
+/// The other voters that were not heard of for this long.
+fn silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet<u64> {
     let Some(heartbeat) = &metrics.heartbeat else {
         return BTreeSet::new();
     };
@@ -232,7 +254,7 @@ fn silent(metrics: &Metrics) -> BTreeSet<u64> {
             return false;
         }
         let heard = heartbeat.get(id).cloned().flatten();
-        heard.is_none_or(|heard| heard.elapsed() >= Duration::from_millis(SILENCE_MS))
+        heard.is_none_or(|heard| heard.elapsed() >= silence)
     };
     let voters = metrics.membership_config.membership().voter_ids();
     voters.filter(is_silent).collect()
@@ -445,5 +467,19 @@ mod tests {
             Some(Step::RemoveLearners(set(&[9])))
         );
         assert_eq!(step(&[], &[1], &[1], &[]), None);
+    }
+
+    #[test]
+    fn a_learner_replaces_a_dead_voter_while_a_majority_lives() {
+        let now = Membership {
+            voters: set(&[1, 2, 3]),
+            nodes: set(&[1, 2, 3, 4, 5]),
+            joint: false,
+        };
+        let step = |ready: &[u64], dead: &[u64]| replace_dead(&now, &set(ready), &set(dead));
+        assert_eq!(step(&[4, 5], &[2]), Some(Step::SetVoters(set(&[1, 3, 4]))));
+        assert_eq!(step(&[], &[2]), None);
+        assert_eq!(step(&[4], &[]), None);
+        assert_eq!(step(&[4, 5], &[2, 3]), None);
     }
 }

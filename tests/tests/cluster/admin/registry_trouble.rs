@@ -207,3 +207,31 @@ fn a_cloned_host_is_refused_until_it_has_an_identity_of_its_own() {
     first.mortar("peer probe clone").ok();
     assert_eq!(first.view().unwrap().peers.len(), 3);
 }
+
+#[test]
+fn a_pool_of_four_survives_the_loss_of_two_voters_one_after_the_other() {
+    let peers = ["gfs01", "gfs02", "gfs03", "gfs04"];
+    let cluster = Cluster::new(&peers);
+    cluster.found(&peers, 2);
+    let voters = || -> Vec<String> {
+        let members = cluster
+            .any_peer()
+            .registry_status()
+            .unwrap()
+            .members
+            .into_iter();
+        members.filter(|it| it.voter).map(|it| it.host).collect()
+    };
+    let first_voters = voters();
+    assert_eq!(first_voters.len(), 3);
+    cluster.host(&first_voters[0]).kill_brickd();
+    wait_until(WITHIN, "the learner votes", || {
+        !voters().contains(&first_voters[0])
+    });
+    cluster.host(&first_voters[1]).kill_brickd();
+    assert_managed(cluster.any_peer(), 7);
+    // The former voter takes part again.
+    let returned = cluster.host(&first_voters[0]);
+    returned.start_brickd();
+    assert_managed(returned, 8);
+}

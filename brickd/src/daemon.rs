@@ -1,5 +1,6 @@
 //! One brickd process: its configuration, its start and its orderly stop.
 
+mod connections;
 mod guard;
 mod listen;
 mod lock;
@@ -193,7 +194,7 @@ fn serve_control(
     config: &Config,
     registry: &Registry,
     host: &Arc<BrickHost>,
-    connections: tokio::sync::mpsc::Receiver<tokio::net::TcpStream>,
+    connections: tokio::sync::mpsc::Receiver<connections::ControlConnection>,
     stopped: tokio::sync::watch::Receiver<bool>,
 ) {
     let local: Arc<dyn LocalBricks> = Arc::clone(host) as Arc<dyn LocalBricks>;

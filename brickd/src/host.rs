@@ -5,6 +5,7 @@ mod disks;
 mod endings;
 mod events;
 mod others;
+mod overload;
 mod peer_addresses;
 mod ports;
 mod prepare;
@@ -46,6 +47,7 @@ use crate::replica::primary::relocations::Rebalance;
 use crate::replica::{Moves, Replica, Setting};
 
 pub use self::admission::{NotAdmitted, Wants};
+pub use self::overload::Overload;
 pub use self::root_names::FOLDER as ROOT_NAMES;
 
 /// A brick that could not be started is tried again after this.
@@ -74,6 +76,7 @@ pub struct BrickHost {
     processes: Mutex<HashMap<PeerId, Incarnation>>,
     /// Connections that were refused lately.
     refused: Refused,
+    overload: Overload,
     peer_addresses: PeerAddresses,
     /// A thread looks for clients that may not mount their volume any more.
     parts: AtomicBool,
@@ -124,6 +127,7 @@ impl BrickHost {
             starts: AtomicU32::new(1),
             processes: Mutex::default(),
             refused: Refused::default(),
+            overload: Overload::default(),
             peer_addresses: PeerAddresses::default(),
             parts: AtomicBool::new(false),
             merging: Mutex::default(),
@@ -162,6 +166,11 @@ impl BrickHost {
     /// This host, as the pool knows it.
     pub fn name(&self) -> String {
         self.registry.local().host
+    }
+
+    /// The connections that were refused for lack of resources.
+    pub fn overload(&self) -> &Overload {
+        &self.overload
     }
 
     /// The links to other peers.

@@ -174,6 +174,12 @@ impl Inner {
                 source: error.into(),
             };
         }
+        if is_exhausted(error) {
+            return BrickError::Exhausted {
+                what: what.to_string(),
+                source: error.into(),
+            };
+        }
         BrickError::Refused {
             what,
             error: FsError::from_errno(error.raw_os_error()),
@@ -333,7 +339,7 @@ impl Inner {
         match self.write_back_state(hot, state) {
             // Freed between the look at memory and the write.
             Ok(()) | Err(Errno::NOENT) => Ok(()),
-            Err(error) if is_full(error) => {
+            Err(error) if is_full(error) || is_exhausted(error) => {
                 self.hot.list_dirty(hot.gfid, state);
                 Err(error)
             }
@@ -526,6 +532,11 @@ fn make_empty(dir: &OwnedFd, name: &CStr) -> Result<(), Errno> {
 /// Whether the disk, or a quota on it, has no room left.
 pub(super) fn is_full(error: Errno) -> bool {
     matches!(error, Errno::NOSPC | Errno::DQUOT)
+}
+
+/// Whether the process or the host is out of descriptors or memory.
+fn is_exhausted(error: Errno) -> bool {
+    matches!(error, Errno::MFILE | Errno::NFILE | Errno::NOMEM)
 }
 
 /// What cannot be blamed on the change: the copy is out.

@@ -40,6 +40,14 @@ pub enum BrickError {
         /// The system's error.
         source: std::io::Error,
     },
+    /// The process or the host is out of descriptors or memory. Like a full disk, this passes.
+    #[error("{what}: {source}")]
+    Exhausted {
+        /// What was tried.
+        what: String,
+        /// The system's error.
+        source: std::io::Error,
+    },
     /// The folder is not (or no longer) the brick it should be, in words for an administrator.
     #[error("{0}")]
     NotThisBrick(String),
@@ -91,14 +99,15 @@ impl From<String> for Tried {
 }
 
 impl BrickError {
-    /// Whether the disk has no room for what was tried, or a quota on it has none.
+    /// Whether the disk has no room for what was tried, or a quota on it has none, or the
+    /// process lacks a resource for it.
     pub fn is_for_room(&self) -> bool {
         matches!(
             self,
             BrickError::Refused {
                 error: FsError::NoSpace | FsError::Quota,
                 ..
-            }
+            } | BrickError::Exhausted { .. }
         )
     }
 
@@ -106,9 +115,10 @@ impl BrickError {
     pub fn fs_error(&self) -> FsError {
         match self {
             BrickError::Refused { error, .. } => *error,
-            BrickError::Disk { .. } | BrickError::NotThisBrick(_) | BrickError::Emptied(_) => {
-                FsError::Io
-            }
+            BrickError::Disk { .. }
+            | BrickError::Exhausted { .. }
+            | BrickError::NotThisBrick(_)
+            | BrickError::Emptied(_) => FsError::Io,
         }
     }
 }

@@ -4,20 +4,19 @@
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::frame::{self, FrameError, Kind, MAGIC};
 use mortar_proto::wire::{self, Speaks};
 use socket2::{SockRef, TcpKeepalive};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
+use super::connections::{ControlConnection, Open, Permit};
 use super::{HELLO_TIMEOUT, relay};
 use crate::host::{BrickHost, NotAdmitted};
 
-/// Connections served at once; more are closed as they come.
-const CONNECTIONS_MAX: usize = 4096;
 /// After a connection could not be accepted, most likely for want of descriptors: nothing tells when
 /// there are some again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -29,7 +28,8 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 /// gRPC connections waiting to be taken by the control plane.
 const GRPC_WAITING_MAX: usize = 64;
 /// How a connection may begin: one of data, of gRPC, of whoever reads a page.
-const BEGINNINGS: [&[u8; 4]; 4] = [&MAGIC, b"PRI ", b"GET ", b"HEAD"];
+const BEGINNINGS: [&[u8; 4]; 4] = [&MAGIC, GRPC, b"GET ", b"HEAD"];
+const GRPC: &[u8; 4] = b"PRI ";
 /// Stack of a thread that serves a data connection.
 const STACK_BYTES: usize = 512 << 10;
 
@@ -38,9 +38,9 @@ pub fn start(
     listener: TcpListener,
     host: Arc<BrickHost>,
     stopping: Arc<AtomicBool>,
-) -> io::Result<tokio::sync::mpsc::Receiver<tokio::net::TcpStream>> {
+) -> io::Result<tokio::sync::mpsc::Receiver<ControlConnection>> {
     let (grpc, connections) = tokio::sync::mpsc::channel(GRPC_WAITING_MAX);
-    let open = Arc::new(AtomicUsize::new(0));
+    let open = Arc::new(Open::default());
     std::thread::Builder::new()
         .name("listen".to_owned())
         .spawn(move || {
@@ -51,7 +51,7 @@ pub fn start(
                 match connection {
                     Ok(connection) => accept(connection, &host, &grpc, &open),
                     Err(error) => {
-                        warn!(%error, "a connection could not be accepted");
+                        host.overload().refused(&error.to_string());
                         std::thread::sleep(ACCEPT_PAUSE);
                     }
                 }
@@ -60,18 +60,13 @@ pub fn start(
     Ok(connections)
 }
 
-type Grpc = tokio::sync::mpsc::Sender<tokio::net::TcpStream>;
+type Grpc = tokio::sync::mpsc::Sender<ControlConnection>;
 
-fn accept(connection: TcpStream, host: &Arc<BrickHost>, grpc: &Grpc, open: &Arc<AtomicUsize>) {
-    if open.fetch_add(1, Ordering::Relaxed) >= CONNECTIONS_MAX {
-        open.fetch_sub(1, Ordering::Relaxed);
-        warn!(
-            most = CONNECTIONS_MAX,
-            "too many connections: one is closed"
-        );
-        return;
-    }
-    let (host, grpc, counted) = (Arc::clone(host), grpc.clone(), Arc::clone(open));
+fn accept(connection: TcpStream, host: &Arc<BrickHost>, grpc: &Grpc, open: &Arc<Open>) {
+    let Some((descriptor, thread)) = open.descriptor().zip(open.thread()) else {
+        return host.overload().refused("too many connections");
+    };
+    let (served_by, grpc, open) = (Arc::clone(host), grpc.clone(), Arc::clone(open));
     let spawned = std::thread::Builder::new()
         .name("data".to_owned())
         .stack_size(STACK_BYTES)
@@ -79,22 +74,27 @@ fn accept(connection: TcpStream, host: &Arc<BrickHost>, grpc: &Grpc, open: &Arc<
             let from = connection
                 .peer_addr()
                 .map_or_else(|_| "?".to_owned(), |a| a.to_string());
-            if let Err(error) = serve(connection, &host, &grpc) {
+            if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &open) {
                 match error {
                     FrameError::Closed => debug!(from, "a connection was closed"),
                     FrameError::Io(error) => debug!(from, %error, "a connection ended"),
                     malformed => info!(from, %malformed, "a connection is closed"),
                 }
             }
-            counted.fetch_sub(1, Ordering::Relaxed);
+            drop(thread);
         });
     if let Err(error) = spawned {
-        open.fetch_sub(1, Ordering::Relaxed);
-        warn!(%error, "no thread for a connection");
+        host.overload().refused(&format!("no thread: {error}"));
     }
 }
 
-fn serve(mut connection: TcpStream, host: &Arc<BrickHost>, grpc: &Grpc) -> Result<(), FrameError> {
+fn serve(
+    mut connection: TcpStream,
+    descriptor: Permit,
+    host: &Arc<BrickHost>,
+    grpc: &Grpc,
+    open: &Open,
+) -> Result<(), FrameError> {
     connection.set_nodelay(true)?;
     // A host that lost its power says nothing: without this its threads would stay for ever.
     let alive = TcpKeepalive::new()
@@ -107,7 +107,14 @@ fn serve(mut connection: TcpStream, host: &Arc<BrickHost>, grpc: &Grpc) -> Resul
     if first != MAGIC {
         connection.set_read_timeout(None)?;
         connection.set_nonblocking(true)?;
-        let handed = host.on_control(|| tokio::net::TcpStream::from_std(connection))?;
+        let page = match (&first != GRPC).then(|| open.page()) {
+            Some(None) => {
+                host.overload().refused("too many HTTP connections");
+                return Ok(());
+            }
+            page => page.flatten(),
+        };
+        let handed = host.on_control(|| ControlConnection::new(connection, descriptor, page))?;
         return grpc.blocking_send(handed).map_err(|_| FrameError::Closed);
     }
     let frame = frame::receive(&mut connection)?;

@@ -84,9 +84,10 @@ impl From<BrickError> for PlanError {
     fn from(error: BrickError) -> Self {
         match error {
             BrickError::Refused { error, .. } => PlanError::Refused(error),
-            BrickError::Disk { .. } | BrickError::NotThisBrick(_) | BrickError::Emptied(_) => {
-                PlanError::Brick(error)
-            }
+            BrickError::Disk { .. }
+            | BrickError::Exhausted { .. }
+            | BrickError::NotThisBrick(_)
+            | BrickError::Emptied(_) => PlanError::Brick(error),
         }
     }
 }

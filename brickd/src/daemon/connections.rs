@@ -1,0 +1,129 @@
+//! Bounds the connections on the port, so that they leave descriptors for the bricks.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep};
+use tonic::transport::server::{Connected, TcpConnectInfo};
+
+/// Connections with a thread of their own.
+const THREADS_MAX: usize = 4096;
+/// HTTP/1 connections, of browsers and of Prometheus.
+const PAGES_MAX: usize = 128;
+/// An HTTP/1 connection is closed when it has sent nothing for this long.
+const PAGE_IDLE_MAX: Duration = Duration::from_secs(90);
+
+/// The connections that are open, by what they use.
+#[derive(Default)]
+pub struct Open {
+    all: Arc<AtomicUsize>,
+    threads: Arc<AtomicUsize>,
+    pages: Arc<AtomicUsize>,
+}
+
+impl Open {
+    /// All connections together get three quarters of the process's descriptors.
+    pub fn descriptor(&self) -> Option<Permit> {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        Permit::take(&self.all, (limit / 4 * 3) as usize)
+    }
+
+    pub fn thread(&self) -> Option<Permit> {
+        Permit::take(&self.threads, THREADS_MAX)
+    }
+
+    pub fn page(&self) -> Option<Permit> {
+        Permit::take(&self.pages, PAGES_MAX)
+    }
+}
+
+/// Counts a connection until it is dropped.
+pub struct Permit(Arc<AtomicUsize>);
+
+impl Permit {
+    fn take(count: &Arc<AtomicUsize>, max: usize) -> Option<Self> {
+        let is_free = count.fetch_add(1, Ordering::Relaxed) < max;
+        is_free.then_some(Permit(Arc::clone(count)))
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A gRPC or HTTP/1 connection, with its permits.
+pub struct ControlConnection {
+    stream: TcpStream,
+    _descriptor: Permit,
+    /// Of HTTP/1: its permit, and its idle timer.
+    page: Option<(Permit, Pin<Box<Sleep>>)>,
+}
+
+impl ControlConnection {
+    /// Needs the context of a runtime.
+    pub fn new(
+        stream: std::net::TcpStream,
+        descriptor: Permit,
+        page: Option<Permit>,
+    ) -> io::Result<Self> {
+        Ok(ControlConnection {
+            stream: TcpStream::from_std(stream)?,
+            _descriptor: descriptor,
+            page: page.map(|permit| (permit, Box::pin(tokio::time::sleep(PAGE_IDLE_MAX)))),
+        })
+    }
+}
+
+impl Connected for ControlConnection {
+    type ConnectInfo = TcpConnectInfo;
+
+    fn connect_info(&self) -> TcpConnectInfo {
+        self.stream.connect_info()
+    }
+}
+
+impl AsyncRead for ControlConnection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        let Some((_, idle)) = &mut self.page else {
+            return read;
+        };
+        if read.is_ready() {
+            idle.as_mut().reset(Instant::now() + PAGE_IDLE_MAX);
+            return read;
+        }
+        let timed_out = idle.as_mut().poll(context);
+        timed_out.map(|()| Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl AsyncWrite for ControlConnection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

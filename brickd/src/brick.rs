@@ -378,6 +378,10 @@ impl Store for Brick {
             .map_err(|error| self.refusal(error, "listxattr", gfid))
     }
 
+    fn supports_acls(&self) -> bool {
+        prepare::supports_acls(&self.inner.root)
+    }
+
     fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, BrickError> {
         self.inner
             .seek(gfid, offset, hole)

@@ -1,5 +1,6 @@
 //! Making a folder a brick, undoing that, and opening one: every refusal in one sentence.
 
+mod probe;
 mod undo;
 
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,6 +20,7 @@ use super::state::VolumeFile;
 use super::store::BrickError;
 use super::xattr::{self, Of};
 use super::{BrickIdentity, Reserve, touched};
+pub(super) use probe::supports_acls;
 use undo::empty;
 pub(super) use undo::{unmake, unused};
 
@@ -87,7 +89,7 @@ pub(super) fn check(path: &Path, force: bool) -> Result<Limits, Refusal> {
     }
     let dir = rustix::fs::open(home, OPEN_DIR, Mode::empty())
         .map_err(|error| failed(path, "the folder cannot be opened", error))?;
-    check_disk(path, &dir)?;
+    probe::check_disk(path, &dir)?;
     check_space(path, &dir)?;
     limits_of(path, &dir)
 }
@@ -182,51 +184,6 @@ pub(super) fn check_beside(path: &Path, beside: &Path) -> Result<(), Refusal> {
         true => Ok(()),
         false => refuse(format!("{} is a mount point", beside.display())),
     }
-}
-
-/// Writable, with trusted xattrs and file handles: tried on a folder made for it.
-fn check_disk(path: &Path, dir: &OwnedFd) -> Result<(), Refusal> {
-    let probe = format!(".mortar-probe-{:016x}", mortar_common::ids::random_id());
-    rustix::fs::mkdirat(dir, &*probe, Mode::from_raw_mode(0o700))
-        .map_err(|error| failed(path, "its disk cannot be written", error))?;
-    let tried = try_disk(path, dir, &probe);
-    rustix::fs::unlinkat(dir, &*probe, AtFlags::REMOVEDIR)
-        .map_err(|error| failed(path, "its disk cannot be written", error))?;
-    tried
-}
-
-fn try_disk(path: &Path, dir: &OwnedFd, probe: &str) -> Result<(), Refusal> {
-    let fd = rustix::fs::openat(dir, probe, OPEN_DIR, Mode::empty())
-        .map_err(|error| failed(path, "its disk cannot be read", error))?;
-    xattr::set(
-        Of::Fd(fd.as_fd()),
-        layout::XATTR,
-        &[0; layout::XATTR_BYTES_MAX],
-    )
-    .map_err(|error| {
-        failed(
-            path,
-            "its disk keeps no trusted.* xattrs (use ext4 or XFS, and run brickd as root)",
-            error,
-        )
-    })?;
-    KernelHandle::of(fd.as_fd())
-        .map_err(|error| {
-            failed(
-                path,
-                "its disk gives no file handles (use ext4 or XFS)",
-                error,
-            )
-        })?
-        .open_dir(dir.as_fd())
-        .map_err(|error| {
-            failed(
-                path,
-                "file handles cannot be opened (brickd needs CAP_DAC_READ_SEARCH)",
-                error,
-            )
-        })
-        .map(|_| ())
 }
 
 fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), Refusal> {

@@ -199,6 +199,10 @@ pub trait Store: Send + Sync {
     fn get_xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Bytes, BrickError>;
     /// Names of all xattrs, each ended by NUL; `trusted.mortar` left out.
     fn list_xattr(&self, gfid: Gfid) -> Result<Bytes, BrickError>;
+    /// Whether the disk stores POSIX ACLs. Releases up to 0.2.0 made bricks on disks that do not.
+    fn supports_acls(&self) -> bool {
+        true
+    }
     /// SEEK_DATA or (hole) SEEK_HOLE.
     fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, BrickError>;
     /// Sizes of the disk below, what is reserved taken off.

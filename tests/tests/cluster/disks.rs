@@ -3,3 +3,4 @@
 mod failing_disk;
 mod full_disk;
 mod power_cut;
+mod without_acls;

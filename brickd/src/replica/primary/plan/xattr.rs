@@ -160,7 +160,7 @@ fn set_acl(
     object: &Object,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
-    if is_symlink(object) {
+    if is_symlink(object) || !context.store.supports_acls() {
         return Err(FsError::NotSupported.into());
     }
     if family == Family::AclDefault {

@@ -219,6 +219,14 @@ impl Brick {
         self.inner.error(error, || Tried::Object(what, gfid))
     }
 
+    /// EIO on the data of a file that can be opened is a bad block, not a failed disk.
+    fn read_error(&self, error: Errno, gfid: Gfid) -> BrickError {
+        match error == Errno::IO && self.inner.file(gfid).is_ok() {
+            true => BrickError::Unreadable(gfid),
+            false => self.refusal(error, "read", gfid),
+        }
+    }
+
     fn in_private<T>(&self, what: &str, done: Result<T, Errno>) -> Result<T, BrickError> {
         done.map_err(|error| self.inner.error(error, || what.to_owned()))
     }
@@ -344,7 +352,7 @@ impl Store for Brick {
         into: &mut Vec<u8>,
     ) -> Result<(), BrickError> {
         let done = self.inner.read(gfid, offset, len, into);
-        done.map_err(|error| self.refusal(error, "read", gfid))
+        done.map_err(|error| self.read_error(error, gfid))
     }
 
     fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, BrickError> {
@@ -491,7 +499,12 @@ impl HealSource for Brick {
     fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError> {
         self.inner
             .sum(gfid, offset, len)
-            .map_err(|error| self.refusal(error, "sum of", gfid))
+            .map_err(|error| self.read_error(error, gfid))
+    }
+
+    fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {
+        let block = self.inner.read_block(gfid, offset);
+        block.map_err(|error| self.read_error(error, gfid))
     }
 
     fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64) {

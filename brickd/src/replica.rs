@@ -160,6 +160,7 @@ pub struct Replica {
     healing: Healing,
     /// The comparison of in-sync copies that runs, or ran last. Taken alone.
     scrub: Mutex<Option<Arc<crate::heal::scrub::Scrub>>>,
+    bad_blocks: primary::scrub::BadBlocks,
     conflicts: Conflicts,
     /// Taken alone.
     returning: Mutex<Returning>,
@@ -234,6 +235,7 @@ impl Replica {
             follower: Follower::default(),
             healing: Healing::default(),
             scrub: Mutex::default(),
+            bad_blocks: Default::default(),
             conflicts: Conflicts::default(),
             returning: Mutex::default(),
             read_epoch: AtomicU64::new(0),

@@ -54,7 +54,7 @@ pub fn of_brick(brick: &BrickState) -> Vec<String> {
     troubles
 }
 
-/// Files in conflict, and what `heal full` found.
+/// Files in conflict or with bad blocks, and what `heal full` found.
 pub fn of_heal(heal: &BrickHeal) -> Vec<String> {
     let name = brick_name(&heal.host, &heal.path);
     let conflicts = format!(
@@ -67,7 +67,15 @@ pub fn of_heal(heal: &BrickHeal) -> Vec<String> {
     );
     let conflicts = (heal.split_brain > 0).then_some(conflicts);
     let differing = (heal.differing > 0).then_some(differing);
-    conflicts.into_iter().chain(differing).collect()
+    let unreadable = format!(
+        "{name} lists {} files with unreadable blocks",
+        heal.unreadable
+    );
+    let unreadable = (heal.unreadable > 0).then_some(unreadable);
+    [conflicts, differing, unreadable]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 #[cfg(test)]

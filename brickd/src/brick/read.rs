@@ -10,15 +10,16 @@ use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::name::{POINTERS_DIR, PRIVATE_DIR};
 use mortar_proto::data::{HealObjectStep, Object, StatFs, Time, Xattr};
-use rustix::fs::{Advice, Mode, SeekFrom};
+use rustix::fs::{Advice, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::RoomFor;
-use super::durable::OPEN_DIR;
+use super::durable::{OPEN, OPEN_DIR};
 use super::handle::{Target, each_entry, gfid_of};
 use super::inner::Inner;
 use super::layout::{EntryName, HandleName};
+use super::store::BLOCK_BYTES;
 use super::xattr;
 
 /// A read of fewer bytes, or one that does not go on where the last one ended, is not read ahead.
@@ -112,6 +113,22 @@ impl Inner {
             let _ = rustix::fs::fadvise(&fd, next, NonZeroU64::new(len.into()), Advice::WillNeed);
         }
         Ok(())
+    }
+
+    /// See [`super::HealSource::read_block`].
+    pub fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
+        #[repr(align(4096))]
+        struct Aligned([u8; BLOCK_BYTES as usize]);
+        let (_, cached) = self.file(gfid)?;
+        let mut block = Aligned([0; BLOCK_BYTES as usize]);
+        let (name, flags) = (HandleName::of(gfid), OPEN | OFlags::DIRECT);
+        let direct = rustix::fs::openat(&self.handle, name.c_str(), flags, Mode::empty());
+        let count = match direct.and_then(|fd| rustix::io::pread(fd, &mut block.0[..], offset)) {
+            // The file system has no direct I/O, or needs larger blocks for it.
+            Err(Errno::INVAL) => rustix::io::pread(&cached, &mut block.0[..], offset)?,
+            other => other?,
+        };
+        Ok(block.0[..count].to_vec())
     }
 
     /// See [`super::Store::read_soon`].

@@ -40,6 +40,9 @@ pub enum BrickError {
         /// The system's error.
         source: std::io::Error,
     },
+    /// File data cannot be read. This concerns that range alone; the brick stays in service.
+    #[error("the data of {0} cannot be read: Input/output error")]
+    Unreadable(Gfid),
     /// The process or the host is out of descriptors or memory. Like a full disk, this passes.
     #[error("{what}: {source}")]
     Exhausted {
@@ -116,12 +119,16 @@ impl BrickError {
         match self {
             BrickError::Refused { error, .. } => *error,
             BrickError::Disk { .. }
+            | BrickError::Unreadable(_)
             | BrickError::Exhausted { .. }
             | BrickError::NotThisBrick(_)
             | BrickError::Emptied(_) => FsError::Io,
         }
     }
 }
+
+/// The unit in which unreadable data is found and rewritten.
+pub const BLOCK_BYTES: u64 = 4096;
 
 /// Entries that `.mortar/touched` has room for.
 pub const TOUCHED_MAX: u32 = 511;
@@ -259,6 +266,13 @@ pub trait HealSource: Store {
     fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError>;
     /// The next extent at or after `offset`: (offset, len, is a hole); `None` at the end.
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError>;
+    /// The [`BLOCK_BYTES`] at an aligned offset, or fewer at the end of the file. Bypasses the page
+    /// cache, where one bad block makes its whole folio unreadable.
+    fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {
+        let mut block = Vec::new();
+        self.read(gfid, offset, BLOCK_BYTES as u32, &mut block)?;
+        Ok(block)
+    }
     /// xxh3 of the bytes of a range.
     fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;
     /// The next read of this range comes from the disk, as far as it has been written there.

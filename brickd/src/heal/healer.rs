@@ -12,7 +12,7 @@ mod names;
 mod room;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
@@ -43,6 +43,9 @@ const SMALL_CHANGE: u64 = 512;
 /// How long to wait when there is nothing to do, or nothing could be done.
 const IDLE: Duration = Duration::from_millis(100);
 
+/// A file with a bad block is tried again after this. Each try can stall the disk for seconds.
+const UNREADABLE_PAUSE: Duration = Duration::from_secs(15);
+
 /// What the copy has of an object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Seen {
@@ -72,6 +75,8 @@ enum Carried {
     AsFarAsPossible,
     /// Some wait until the copy's disk has room.
     WaitsForRoom,
+    /// Some cannot be read on the source.
+    Unreadable,
 }
 
 /// Since when the copy has an object.
@@ -110,6 +115,8 @@ pub struct Healer<'a> {
     short: bool,
     /// Objects that the copy lacks and has no inode for; of the object that is healed.
     unmade: HashSet<Gfid>,
+    /// Files with a bad block on the source, and when they were tried.
+    unreadable: HashMap<Gfid, Instant>,
 }
 
 impl<'a> Healer<'a> {
@@ -129,6 +136,7 @@ impl<'a> Healer<'a> {
             comparisons_left: 1,
             short: false,
             unmade: HashSet::new(),
+            unreadable: HashMap::new(),
         }
     }
 
@@ -214,6 +222,12 @@ impl<'a> Healer<'a> {
         if found(self.port.source().object(gfid))?.is_none() {
             return self.heal_gone(gfid);
         }
+        self.unreadable
+            .retain(|_, tried| tried.elapsed() < UNREADABLE_PAUSE);
+        if self.unreadable.contains_key(&gfid) {
+            self.marks().carried(|marks| marks.put_off(gfid));
+            return Ok(());
+        }
         self.unmade.clear();
         self.ensure(&[gfid])?;
         if self.unmade.contains(&gfid) {
@@ -233,10 +247,15 @@ impl<'a> Healer<'a> {
                 self.heal_listing(gfid)?;
             }
             let named = self.heal_names(gfid)?;
-            if (named, self.heal_bytes(gfid)?)
-                != (Carried::AsFarAsPossible, Carried::AsFarAsPossible)
-            {
-                return self.put_off(gfid);
+            match (named, self.heal_bytes(gfid)?) {
+                (Carried::WaitsForRoom, _) | (_, Carried::WaitsForRoom) => {
+                    return self.put_off(gfid);
+                }
+                (Carried::Unreadable, _) | (_, Carried::Unreadable) => {
+                    self.unreadable.insert(gfid, Instant::now());
+                    return Ok(());
+                }
+                (Carried::AsFarAsPossible, Carried::AsFarAsPossible) => {}
             }
             self.marks().carried(|marks| {
                 if marks.names_pending(gfid) > 0 {

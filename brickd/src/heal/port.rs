@@ -93,6 +93,10 @@ pub trait HealPort: Send + Sync {
     /// [`Gone`], also when a heal change failed on the copy.
     fn confirmed_sync(&self, up_to: u64) -> Result<(), Gone>;
 
+    /// A range of the source cannot be read. The driver repairs it from a third copy, or reports it.
+    /// Called without any queue held.
+    fn unreadable(&self, _gfid: Gfid, _range: std::ops::Range<u64>) {}
+
     /// Whether healing is to end.
     fn stopped(&self) -> bool;
 

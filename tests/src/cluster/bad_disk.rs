@@ -47,6 +47,16 @@ impl Host {
         assert!(there.starts_with(mark), "the file begins with its mark");
     }
 
+    /// Makes the block of this file unreadable that begins with `mark`, until it is rewritten.
+    #[track_caller]
+    pub fn spoil_block(&self, file: &Path, mark: &[u8]) {
+        self.drop_caches_of(file);
+        let spoiled = self.with_power(|power| power.shelf.spoil_block(mark));
+        assert_eq!(spoiled, 1, "blocks that begin with the mark");
+        self.drop_caches_of(file);
+        assert!(fs::read(file).is_err(), "the file can still be read");
+    }
+
     /// The kernel finds the host's ext4 damaged, and makes it read-only, as it is mounted with
     /// `errors=remount-ro` for.
     #[track_caller]

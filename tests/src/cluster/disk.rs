@@ -7,7 +7,7 @@
 //! kernel's own ways to an image at an instant do not do: freezing a file system flushes it first,
 //! and a copy of a backing file takes time, in which the kernel goes on writing.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -61,6 +61,8 @@ struct State {
     frozen: bool,
     flushes: u64,
     trouble: DiskTrouble,
+    /// Blocks that cannot be read until they are rewritten, like a disk's pending sectors.
+    bad: HashSet<u64>,
     /// Reads, writes and flushes that failed.
     failures: u64,
 }
@@ -93,6 +95,10 @@ impl Disk {
         let mut state = self.lock();
         state.fails(DiskTrouble::ReadsFail)?;
         for (block, within, at) in pieces(offset, len) {
+            if state.bad.contains(&block) {
+                state.failures += 1;
+                return Err(Errno::EIO);
+            }
             if let Some(stored) = state.written.get(&block) {
                 let count = at.len();
                 bytes[at].copy_from_slice(&stored[within..within + count]);
@@ -108,6 +114,7 @@ impl Disk {
             let before = state.written.get(&block).cloned();
             let mut bytes = before.as_deref().copied().unwrap_or([0; BLOCK_BYTES]);
             bytes[within..within + at.len()].copy_from_slice(&data[at]);
+            state.bad.remove(&block);
             state.unflushed.entry(block).or_insert(before);
             state.written.insert(block, Arc::new(bytes));
         }
@@ -239,6 +246,19 @@ impl Shelf {
     /// many these are.
     pub fn flip_bit(&self, mark: &[u8]) -> usize {
         self.newest().flip_bit(mark)
+    }
+
+    /// Makes each block that begins with `mark` unreadable; returns how many these are.
+    pub fn spoil_block(&self, mark: &[u8]) -> usize {
+        let disk = self.newest();
+        let state = &mut *disk.lock();
+        let marked = state
+            .written
+            .iter()
+            .filter(|(_, bytes)| bytes.starts_with(mark));
+        marked
+            .filter(|(block, _)| state.bad.insert(**block))
+            .count()
     }
 
     /// The newest disk's path.

@@ -1,5 +1,6 @@
 //! Full disks, I/O errors and power loss.
 
+mod bad_blocks;
 mod failing_disk;
 mod full_disk;
 mod power_cut;

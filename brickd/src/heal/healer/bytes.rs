@@ -10,6 +10,7 @@ use super::super::marks::MarkState;
 use super::super::port::{HealError, HealPort, Key};
 use super::super::query::found;
 use super::{Carried, Healer, with_keys};
+use crate::brick::BrickError;
 
 /// Bytes of one heal change; the file's other changes wait while it is read.
 const BLOCK_BYTES: u64 = 256 * 1024;
@@ -22,6 +23,8 @@ enum Read {
     End,
     /// It has content, and was not read: the copy has no room for it.
     NoRoom,
+    /// The source's disk cannot read this block.
+    Unreadable(Range<u64>),
 }
 
 /// What one step through a file's pending ranges came to.
@@ -32,6 +35,8 @@ enum Block {
     End,
     /// The copy's disk has no room for it.
     NoRoom,
+    /// The source's disk cannot read this range.
+    Unreadable(Range<u64>),
 }
 
 impl Healer<'_> {
@@ -39,7 +44,7 @@ impl Healer<'_> {
     /// with the file's size.
     pub(super) fn heal_bytes(&mut self, gfid: Gfid) -> Result<Carried, HealError> {
         let solid = self.known.get(&gfid).map_or(0, |seen| seen.solid);
-        let mut from = 0;
+        let (mut from, mut carried) = (0, Carried::AsFarAsPossible);
         while self
             .marks()
             .look(|marks| marks.pending_range(gfid, from))
@@ -58,12 +63,17 @@ impl Healer<'_> {
                     self.count_sent(number, bytes);
                     from = range.end;
                 }
-                Block::End => return Ok(Carried::AsFarAsPossible),
+                // It stays marked: the copy must never serve other bytes in its place.
+                Block::Unreadable(range) => {
+                    (from, carried) = (range.end, Carried::Unreadable);
+                    self.port.unreadable(gfid, range);
+                }
+                Block::End => break,
                 Block::NoRoom => return Ok(Carried::WaitsForRoom),
             }
             self.sync_if_due()?;
         }
-        Ok(Carried::AsFarAsPossible)
+        Ok(carried)
     }
 
     fn send_block(&self, gfid: Gfid, from: u64, solid: u64) -> Result<Block, HealError> {
@@ -80,6 +90,7 @@ impl Healer<'_> {
                 Read::Content(range, payload) => (range, payload),
                 Read::End => return Ok(Block::End),
                 Read::NoRoom => return Ok(Block::NoRoom),
+                Read::Unreadable(range) => return Ok(Block::Unreadable(range)),
             };
             let step = HealDataStep {
                 gfid: Some(gfid),
@@ -126,7 +137,10 @@ fn read_block(
         return Ok(Read::NoRoom);
     }
     let mut bytes = Vec::with_capacity((end - range.start) as usize);
-    source.read(gfid, range.start, (end - range.start) as u32, &mut bytes)?;
+    match source.read(gfid, range.start, (end - range.start) as u32, &mut bytes) {
+        Err(BrickError::Unreadable(_)) => return Ok(Read::Unreadable(range.start..end)),
+        other => other?,
+    }
     if bytes.is_empty() {
         return Ok(Read::End);
     }

@@ -288,7 +288,8 @@ impl Healer<'_> {
                     _ => None,
                 });
                 let len = piece.end - piece.start;
-                if found(self.port.source().sum(gfid, piece.start, len))? != sum {
+                let own = self.port.source().sum(gfid, piece.start, len);
+                if matches!(own, Err(BrickError::Unreadable(_))) || found(own)? != sum {
                     differing.push(piece);
                 }
             }

@@ -264,6 +264,10 @@ impl Replica {
                 ..HealEntry::default()
             });
         }
+        let unreadable = self.files_with_bad_blocks();
+        whole.unreadable = unreadable.len() as u64;
+        whole.total += whole.unreadable;
+        whole.entries.splice(0..0, unreadable);
         let others = self.others();
         if let Some(scrub) = self.scrub().filter(|scrub| scrub.concerns(&others)) {
             let others = others.into_iter();
@@ -479,6 +483,13 @@ impl HealPort for Port {
         let number = self.send(Step::Sync(SyncStep {}), Vec::new())?;
         debug!(copy = %self.copy, up_to, number, "asks for a confirmed sync");
         self.wait_for(|synced, _| synced >= number)
+    }
+
+    fn unreadable(&self, gfid: mortar_common::Gfid, range: std::ops::Range<u64>) {
+        if let Ok(replica) = self.check() {
+            // The healer tries the range again later, whatever comes of this.
+            let _ = replica.read_and_repair(gfid, range);
+        }
     }
 
     fn stopped(&self) -> bool {

@@ -85,6 +85,7 @@ impl From<BrickError> for PlanError {
         match error {
             BrickError::Refused { error, .. } => PlanError::Refused(error),
             BrickError::Disk { .. }
+            | BrickError::Unreadable(_)
             | BrickError::Exhausted { .. }
             | BrickError::NotThisBrick(_)
             | BrickError::Emptied(_) => PlanError::Brick(error),

@@ -5,6 +5,8 @@
 //! again under the object's key, when every change ordered before is applied on all copies: what
 //! differs then, no change explains.
 
+mod bad_blocks;
+mod error;
 mod repair;
 #[cfg(test)]
 pub(crate) mod rig;
@@ -17,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::placement::name_hash;
-use mortar_common::{BrickId, FsError, Gfid};
+use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, Lookup, Op, ReadDir};
@@ -25,9 +27,6 @@ use tracing::{info, warn};
 
 use super::gate::Pass;
 use super::healing::Asker;
-use super::order::NotDone;
-use crate::brick::BrickError;
-use crate::heal::Gone;
 use crate::heal::query::{
     NO_DATA, ask_plain_stat, ask_read_dir, ask_sum_on_disk, data_of_any, file_type, found,
     plain_sum, told_data_from, with_labels,
@@ -36,7 +35,9 @@ use crate::heal::scrub::{Finding, Judgement, Scrub, What, judge};
 use crate::replica::core::Role;
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::{Replica, now_ms};
-use crate::split::merge::MergeError;
+pub use bad_blocks::BadBlocks;
+use bad_blocks::Search;
+pub use error::ScrubError;
 
 /// Bytes of the sums of the first look…
 const SUM_BYTES: u64 = 1 << 20;
@@ -57,42 +58,6 @@ const APPLIED_WITHIN_MS: u64 = 5_000;
 const REST_MAX: Duration = Duration::from_secs(1);
 /// How long an order of a repair may wait for its turn.
 const PATIENCE: Duration = Duration::from_secs(10);
-
-/// Why a comparison was cut off; it is asked for anew with `volume heal V full`.
-#[derive(Debug, thiserror::Error)]
-pub enum ScrubError {
-    /// The set changed, or a copy is gone.
-    #[error("the copies are not what they were")]
-    Changed,
-    /// A brick cannot be read.
-    #[error(transparent)]
-    Brick(#[from] BrickError),
-    /// The volume answers otherwise than it should.
-    #[error("the volume answers: {0}")]
-    Volume(#[from] FsError),
-}
-
-impl From<Gone> for ScrubError {
-    fn from(_: Gone) -> Self {
-        ScrubError::Changed
-    }
-}
-
-impl From<MergeError> for ScrubError {
-    fn from(error: MergeError) -> Self {
-        match error {
-            MergeError::Base(error) => ScrubError::Volume(error),
-            MergeError::Side(failure) => ScrubError::Brick(failure),
-            MergeError::Restless(_) => ScrubError::Changed,
-        }
-    }
-}
-
-impl From<NotDone> for ScrubError {
-    fn from(_: NotDone) -> Self {
-        ScrubError::Changed
-    }
-}
 
 /// A file of which two copies hold different bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -153,19 +118,21 @@ impl Replica {
         let others = self.others();
         let scrub = Arc::new(Scrub::with(others.clone()));
         *last = Some(Arc::clone(&scrub));
-        Some(Scrubber {
-            replica: self,
-            scrub,
-            epoch: epoch.id,
-            copies: others
-                .into_iter()
-                .map(|brick| Asker::new(self, brick))
-                .collect(),
-        })
+        Some(Scrubber::new(self, scrub, epoch.id, others))
     }
 }
 
-impl Scrubber<'_> {
+impl<'a> Scrubber<'a> {
+    fn new(replica: &'a Arc<Replica>, scrub: Arc<Scrub>, epoch: u64, others: Vec<BrickId>) -> Self {
+        let copies = others.into_iter().map(|brick| Asker::new(replica, brick));
+        Scrubber {
+            replica,
+            scrub,
+            epoch,
+            copies: copies.collect(),
+        }
+    }
+
     /// Compares everything.
     pub fn run(self, versions: &dyn KeepVersions) {
         let volume = &self.replica.setting().volume_name;
@@ -256,7 +223,10 @@ impl Scrubber<'_> {
             self.check()?;
             let range = start..(start + SUM_BYTES).min(size);
             at = range.end;
-            if judge(&self.sums(gfid, &range)?) != Judgement::Equal {
+            let sums = self.sums(gfid, &range);
+            if let Err(ScrubError::Unreadable) = sums {
+                self.repair_blocks(gfid, range, Search::All)?;
+            } else if judge(&sums?) != Judgement::Equal {
                 suspected.extend(pieces(range, FINE_SUM_BYTES).map(What::Bytes));
             }
             if suspected.len() >= PIECES_MAX {
@@ -451,8 +421,7 @@ impl Scrubber<'_> {
             let answer = answers.first().ok_or(ScrubError::Changed)?;
             let absent = [libc::ENOENT, libc::ESTALE, libc::ENOTDIR];
             if answer.errno != 0 && !absent.contains(&answer.errno) {
-                // Its disk failed: it puts itself out.
-                return Err(ScrubError::Changed);
+                return Err(ScrubError::of_errno(answer.errno));
             }
             all.push(if answer.errno == 0 {
                 told(answer)

@@ -6,6 +6,7 @@ mod holders;
 mod links;
 mod lost_names;
 mod moves;
+mod read;
 mod relocate;
 mod turns;
 mod unanswered;
@@ -27,7 +28,6 @@ use mortar_proto::wire::LEVEL_SETS;
 use tracing::debug;
 
 use super::foresight::Foresight;
-use super::order::Origin;
 use super::plan::{self, Context, OtherSets, PlanError, Planned};
 use crate::replica::clients::memory::{Recall, Standing};
 use crate::replica::core::NotNow;
@@ -405,36 +405,6 @@ impl Replica {
                 }
                 Err(not_now) => return Err(not_now.into()),
             }
-        }
-    }
-
-    fn read(
-        &self,
-        op: &Op,
-        previous: Option<Gfid>,
-        asked: &Asked<'_>,
-        output: &mut Vec<u8>,
-    ) -> Result<data::Result, Unanswered> {
-        let before = output.len();
-        let conflict = self.is_in_conflict(op, previous, asked.request.split_work());
-        if conflict.map_err(|failure| brick_failed(&failure))? {
-            return Ok(plan::refused(FsError::Io));
-        }
-        if self.is_misled(op, asked) {
-            return Ok(plan::refused(FsError::Stale));
-        }
-        let layout = self.layout();
-        let (others, keys) = (
-            self.other_sets(layout.as_deref(), Origin::default(), &[]),
-            Keys::none(),
-        );
-        match plan::read(op, &self.context(asked, previous, &keys, others), output) {
-            Ok(result) => {
-                let bytes = (output.len() - before) as u64;
-                self.usage.read(bytes);
-                Ok(result)
-            }
-            Err(error) => change::refusal(error),
         }
     }
 

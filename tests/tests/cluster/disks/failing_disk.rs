@@ -129,10 +129,16 @@ fn a_disk_that_cannot_be_read_is_out_and_the_other_copy_answers() {
     pool.end(
         &[
             &FAILED[..],
-            &[Allowed {
-                text: "a read failed",
-                why: "it did",
-            }],
+            &[
+                Allowed {
+                    text: "a read failed",
+                    why: "it did",
+                },
+                Allowed {
+                    text: "unreadable blocks were repaired",
+                    why: "the first errors are taken for bad blocks",
+                },
+            ],
         ]
         .concat(),
     );

@@ -73,7 +73,8 @@ impl Scrubber<'_> {
         let (answers, payload) = self.copies[other].ask(vec![op])?;
         match answers.into_iter().next() {
             Some(answer) if answer.errno == 0 => Ok((answer, payload)),
-            _ => Err(ScrubError::Changed),
+            Some(answer) => Err(ScrubError::of_errno(answer.errno)),
+            None => Err(ScrubError::Changed),
         }
     }
 

@@ -1,0 +1,73 @@
+//! One operation that changes nothing.
+
+use std::sync::Arc;
+
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Op, Read, ReplyStatus, result};
+
+use super::{Asked, Unanswered, brick_failed, change};
+use crate::brick::BrickError;
+use crate::replica::Replica;
+use crate::replica::keys::Keys;
+use crate::replica::primary::order::Origin;
+use crate::replica::primary::plan::{self, PlanError, READ_BYTES_MAX};
+
+impl Replica {
+    pub(super) fn read(
+        self: &Arc<Self>,
+        op: &Op,
+        previous: Option<Gfid>,
+        asked: &Asked<'_>,
+        output: &mut Vec<u8>,
+    ) -> Result<data::Result, Unanswered> {
+        let before = output.len();
+        let conflict = self.is_in_conflict(op, previous, asked.request.split_work());
+        if conflict.map_err(|failure| brick_failed(&failure))? {
+            return Ok(plan::refused(FsError::Io));
+        }
+        if self.is_misled(op, asked) {
+            return Ok(plan::refused(FsError::Stale));
+        }
+        let layout = self.layout();
+        let others = self.other_sets(layout.as_deref(), Origin::default(), &[]);
+        let keys = Keys::none();
+        let context = self.context(asked, previous, &keys, others);
+        let result = match (plan::read(op, &context, output), &op.op) {
+            (Ok(result), _) => result,
+            (Err(PlanError::Brick(BrickError::Unreadable(gfid))), Some(OpKind::Read(read))) => {
+                output.truncate(before);
+                self.read_bad_range(gfid, read, output)?
+            }
+            (Err(error), _) => return change::refusal(error),
+        };
+        self.usage.read((output.len() - before) as u64);
+        Ok(result)
+    }
+
+    /// Answers from the other replicas, or with EIO if they cannot read the range either.
+    fn read_bad_range(
+        self: &Arc<Self>,
+        gfid: Gfid,
+        read: &Read,
+        output: &mut Vec<u8>,
+    ) -> Result<data::Result, Unanswered> {
+        let not_ready = |why: String| Unanswered::new(ReplyStatus::ReplyNotReady, why);
+        // As for every read, the attributes must not be newer than the bytes.
+        let object = self.store.object(gfid);
+        let object = object.map_err(|error| not_ready(error.to_string()))?;
+        let end = read
+            .offset
+            .saturating_add(read.len.min(READ_BYTES_MAX).into());
+        let bytes = self.read_and_repair(gfid, read.offset..end);
+        let Some(bytes) = bytes.map_err(|error| not_ready(error.to_string()))? else {
+            return Ok(plan::refused(FsError::Io));
+        };
+        output.extend_from_slice(&bytes);
+        Ok(data::Result {
+            objects: vec![object],
+            ok: Some(result::Ok::PayloadLen(bytes.len() as u32)),
+            ..Default::default()
+        })
+    }
+}

@@ -1,0 +1,134 @@
+//! Single blocks that a disk cannot read: they are repaired from another replica, and stop nothing.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tests::cluster::{Cluster, FileSystem, Host, Mount, VOLUME, wait_until};
+
+const WITHIN: Duration = Duration::from_secs(90);
+const BLOCK: usize = 4096;
+const BLOCKS: usize = 200;
+/// The block that goes bad.
+const BAD: usize = 70;
+
+fn mark(file: &str, block: usize) -> String {
+    format!("{file} block {block};")
+}
+
+/// Whole blocks and a partial one, each beginning with its mark.
+fn content(file: &str) -> Vec<u8> {
+    let blocks = (0..=BLOCKS).map(|block| format!("{:BLOCK$}", mark(file, block)));
+    let mut content = blocks.collect::<String>().into_bytes();
+    content.truncate(BLOCKS * BLOCK + 100);
+    content
+}
+
+fn mount_of(cluster: &Cluster) -> Mount {
+    cluster.mount(
+        "client",
+        "gfs01,gfs02:/v01",
+        "direct-io-mode=enable,io-timeout=30",
+    )
+}
+
+fn stored(host: &Host, file: &str) -> PathBuf {
+    host.brick("disk/brick").join(file)
+}
+
+fn spoil(host: &Host, file: &str, block: usize) {
+    host.spoil_block(&stored(host, file), mark(file, block).as_bytes());
+}
+
+fn is_whole_on(host: &Host, file: &str) -> bool {
+    host.drop_caches_of(&stored(host, file));
+    fs::read(stored(host, file)).is_ok_and(|bytes| bytes == content(file))
+}
+
+fn heal_info(cluster: &Cluster) -> String {
+    cluster.mortar("gfs03", "volume heal v01 info").ok()
+}
+
+#[test]
+fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
+    let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
+    let mount = mount_of(&cluster);
+    for file in ["read", "scrubbed", "tail", "lost"] {
+        fs::write(mount.join(file), content(file)).unwrap();
+    }
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    let epoch = cluster.volume(VOLUME).sets[0].epoch.clone();
+    let modified = || {
+        fs::metadata(mount.join("read"))
+            .unwrap()
+            .modified()
+            .unwrap()
+    };
+    let written = modified();
+    spoil(primary, "read", BAD);
+    spoil(backup, "scrubbed", BAD);
+    spoil(primary, "tail", BLOCKS);
+    spoil(primary, "lost", BAD);
+    spoil(backup, "lost", BAD);
+
+    for file in ["read", "tail"] {
+        assert!(
+            fs::read(mount.join(file)).unwrap() == content(file),
+            "{file}"
+        );
+    }
+    assert!(is_whole_on(primary, "read"));
+    assert_eq!(modified(), written);
+    let (lost, mut block) = (File::open(mount.join("lost")).unwrap(), [0; BLOCK]);
+    let failed = lost.read_at(&mut block, (BAD * BLOCK) as u64).unwrap_err();
+    assert_eq!(failed.raw_os_error(), Some(libc::EIO));
+    for neighbour in [BAD - 1, BAD + 1] {
+        lost.read_exact_at(&mut block, (neighbour * BLOCK) as u64)
+            .unwrap();
+        assert!(block.starts_with(mark("lost", neighbour).as_bytes()));
+    }
+    drop(lost);
+    let check = cluster.mortar("gfs03", "volume status --check").refused();
+    assert!(check.contains("2 files with unreadable blocks"), "{check}");
+
+    // The cure that is named.
+    for file in ["tail", "lost"] {
+        assert!(heal_info(&cluster).contains(file));
+        fs::write(mount.join("copy"), content(file)).unwrap();
+        fs::rename(mount.join("copy"), mount.join(file)).unwrap();
+    }
+    cluster.mortar("gfs03", "volume heal v01 full").ok();
+    wait_until(WITHIN, "the scrub repairs the backup", || {
+        is_whole_on(backup, "scrubbed")
+    });
+    cluster.wait_healed(VOLUME);
+    assert_eq!(cluster.volume(VOLUME).sets[0].epoch, epoch);
+}
+
+#[test]
+fn a_heal_goes_on_past_a_bad_block_of_its_only_source() {
+    let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
+    let mount = mount_of(&cluster);
+    let (source, target) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    target.stop_brickd();
+    for file in ["first", "bad", "last"] {
+        fs::write(mount.join(file), content(file)).unwrap();
+    }
+    spoil(source, "bad", BAD);
+    target.start_brickd();
+    for file in ["first", "last"] {
+        let is_healed = || fs::read(stored(target, file)).is_ok_and(|it| it == content(file));
+        wait_until(WITHIN, &format!("{file} is healed"), is_healed);
+    }
+    wait_until(WITHIN, "it is listed", || {
+        heal_info(&cluster).contains("unreadable block")
+    });
+    assert!(
+        source.in_sync(VOLUME).is_err(),
+        "the target lacks the block"
+    );
+    fs::write(mount.join("bad"), content("bad")).unwrap();
+    cluster.wait_in_sync(VOLUME);
+    assert!(is_whole_on(target, "bad"));
+}

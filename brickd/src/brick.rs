@@ -23,6 +23,7 @@ mod records;
 mod recover;
 mod renew;
 mod reserve;
+mod reserved;
 mod slot_bytes;
 mod spare;
 mod state;
@@ -45,7 +46,7 @@ use bytes::Bytes;
 use mortar_common::placement::Slot;
 use mortar_common::{BrickId, Gfid, VolumeId};
 use mortar_proto::data::{
-    Change, DiskSpace, HealObjectStep, Object, ReadDir, ReadDirPage, StatFs, Xattr,
+    Change, DiskSpace, Extent, HealObjectStep, Object, ReadDir, ReadDirPage, StatFs, Xattr,
 };
 use mortar_proto::registry::Limits;
 use rustix::io::Errno;
@@ -500,6 +501,14 @@ impl HealSource for Brick {
         self.inner
             .sum(gfid, offset, len)
             .map_err(|error| self.read_error(error, gfid))
+    }
+
+    fn reserved(&self, gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
+        let ranges = match self.inner.file(gfid) {
+            Err(Errno::ISDIR | Errno::INVAL) => Ok(Vec::new()),
+            file => file.and_then(|(_, fd)| reserved::ranges(&fd)),
+        };
+        ranges.map_err(|error| self.refusal(error, "extents of", gfid))
     }
 
     fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {

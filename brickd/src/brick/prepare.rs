@@ -237,6 +237,10 @@ pub(super) fn has_ordered_journal(dir: &OwnedFd) -> Result<bool, Errno> {
     Ok(matches!(file_system(dir)?, EXT4_MAGIC | XFS_MAGIC))
 }
 
+pub(super) fn is_xfs(fd: &OwnedFd) -> Result<bool, Errno> {
+    Ok(file_system(fd)? == XFS_MAGIC)
+}
+
 fn file_system(dir: &OwnedFd) -> Result<i64, Errno> {
     #[allow(clippy::unnecessary_cast)] // Its width differs between architectures.
     rustix::fs::fstatfs(dir).map(|stat| stat.f_type as i64)

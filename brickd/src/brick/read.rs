@@ -218,6 +218,7 @@ impl Inner {
             target,
             xattrs,
             replace: false,
+            reserved: Vec::new(),
         })
     }
 

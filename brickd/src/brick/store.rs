@@ -8,8 +8,8 @@ use mortar_common::placement::Slot;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::CheckOrder;
 use mortar_proto::data::{
-    Change, CopySynced, DiskSpace, EpochRef, HealObjectStep, Object, ReadDir, ReadDirPage, StatFs,
-    Xattr,
+    Change, CopySynced, DiskSpace, EpochRef, Extent, HealObjectStep, Object, ReadDir, ReadDirPage,
+    StatFs, Xattr,
 };
 use mortar_proto::registry::Epoch;
 
@@ -266,6 +266,10 @@ pub trait HealSource: Store {
     fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError>;
     /// The next extent at or after `offset`: (offset, len, is a hole); `None` at the end.
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError>;
+    /// The ranges of a file that fallocate(2) has reserved.
+    fn reserved(&self, _gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
+        Ok(Vec::new())
+    }
     /// The [`BLOCK_BYTES`] at an aligned offset, or fewer at the end of the file. Bypasses the page
     /// cache, where one bad block makes its whole folio unreadable.
     fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {

@@ -263,6 +263,9 @@ impl<'a> Healer<'a> {
                 }
             });
         }
+        if !self.has_room_to_reserve(gfid)? {
+            return self.put_off(gfid);
+        }
         if self.send_object(gfid, MarkState::Carried(0))?.is_none() {
             // It was freed here meanwhile, and nothing else would look at what is owed of it.
             return self.heal_gone(gfid);
@@ -332,6 +335,10 @@ impl<'a> Healer<'a> {
             step = with_labels(port.source(), step)?;
             let object = step.object.unwrap_or_default();
             step.replace = seen.is_some_and(|seen| seen.file_type != file_type(&object));
+            // Only after the bytes: the holes among them are punched.
+            if after != MarkState::Owed && seen.is_some() && !step.replace {
+                step.reserved = found(port.source().reserved(gfid))?.unwrap_or_default();
+            }
             let number = port.send(Step::HealObject(step), Vec::new())?;
             let state = if after == MarkState::Owed {
                 after

@@ -4,4 +4,5 @@ mod bad_blocks;
 mod failing_disk;
 mod full_disk;
 mod power_cut;
+mod reserved_space;
 mod without_acls;

@@ -17,7 +17,7 @@ use crate::brick::handle::Target;
 use crate::brick::hot::{Dirty, Hot, State};
 use crate::brick::inner::Inner;
 use crate::brick::layout::{self, HandleName, clamp_time};
-use crate::brick::xattr;
+use crate::brick::{reserved, xattr};
 
 impl Inner {
     pub(super) fn heal_object(&self, stamp: Stamp, step: &HealObjectStep) -> Result<(), Errno> {
@@ -36,6 +36,7 @@ impl Inner {
         if hot.is_file() {
             let fd = self.descriptor(&hot)?;
             rustix::fs::ftruncate(&fd, object.size)?;
+            reserved::reserve(&fd, &step.reserved)?;
         }
         if hot.file_type == libc::S_IFLNK {
             self.heal_link_text(&hot, &step.target)?;

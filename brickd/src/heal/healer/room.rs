@@ -6,7 +6,7 @@
 use mortar_common::Gfid;
 
 use super::super::port::HealError;
-use super::super::query::file_type;
+use super::super::query::{file_type, found};
 use super::gone::has_name;
 use super::{Healer, STATS_PER_ASK};
 use crate::steps::NEW_OBJECT;
@@ -22,6 +22,18 @@ impl Healer<'_> {
     /// Whether the copy can make another object. It refuses one for which it has less than [`NEW_OBJECT`].
     pub(super) fn has_inode(&self) -> bool {
         self.port.take_room(0, NEW_OBJECT)
+    }
+
+    /// Whether the copy has room for the space that is reserved in a file.
+    pub(super) fn has_room_to_reserve(&self, gfid: Gfid) -> Result<bool, HealError> {
+        let source = self.port.source();
+        if found(source.reserved(gfid))?.is_none_or(|ranges| ranges.is_empty()) {
+            return Ok(true);
+        }
+        let wanted = found(source.object(gfid))?.map_or(0, |object| object.blocks);
+        let there = self.stat(&[gfid])?.pop().flatten();
+        let lacking = wanted.saturating_sub(there.map_or(0, |told| told.object.blocks));
+        Ok(self.port.take_room(lacking * 512, 0))
     }
 
     /// Frees what the source has no more and what has no name left on the copy, before all else is

@@ -267,6 +267,7 @@ impl HealSource for Double {
                 target: node.target.clone(),
                 xattrs: node.xattrs.iter().map(xattr).collect(),
                 replace: false,
+                reserved: Vec::new(),
             })
         })
     }

@@ -93,7 +93,15 @@ pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned,
     let step = op.object.as_ref().ok_or(FsError::Invalid)?;
     let wanted = step.object.ok_or(FsError::Invalid)?;
     let gfid = context.named(wanted.gfid)?;
-    context.file(gfid)?;
+    let copy = context.file(gfid)?;
+    let to_reserve = match step.reserved.is_empty() {
+        true => 0,
+        false => wanted
+            .blocks
+            .saturating_sub(copy.blocks)
+            .saturating_mul(512),
+    };
+    context.check_space(to_reserve, 0)?;
     if wanted.mode & S_IFMT != S_IFREG {
         return Err(FsError::Invalid.into());
     }
@@ -126,7 +134,7 @@ pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned,
         .chain(opens)
         .chain(locks)
         .collect();
-    Ok(planned)
+    Ok(planned.taking(to_reserve))
 }
 
 fn release(session: SessionId, gfid: Gfid) -> Step {

@@ -271,8 +271,10 @@ impl Replica {
             return Err(Stays::Now(FsError::Busy));
         }
         brought?;
+        let mut whole = self.store.heal_object(file.gfid)?;
+        whole.reserved = self.store.reserved(file.gfid)?;
         let take_over = OpKind::TakeOver(TakeOver {
-            object: Some(self.store.heal_object(file.gfid)?),
+            object: Some(whole),
             sessions,
             locks,
         });

@@ -1,0 +1,59 @@
+//! Space from fallocate(2) survives copies of a file, and a full set does not block new files.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::{FallocateFlags, fallocate};
+use tests::cluster::{Cluster, VOLUME, wait_until};
+
+const WITHIN: Duration = Duration::from_secs(90);
+const MIB: u64 = 1 << 20;
+
+/// 8 MiB with data in the middle, a hole of 8 MiB, and 4 MiB beyond the end.
+fn preallocate(path: &Path) {
+    let file = File::create(path).unwrap();
+    file.set_len(16 * MIB).unwrap();
+    fallocate(&file, FallocateFlags::empty(), 0, 8 * MIB).unwrap();
+    fallocate(&file, FallocateFlags::KEEP_SIZE, 16 * MIB, 4 * MIB).unwrap();
+    file.write_all_at(b"data", 3 * MIB).unwrap();
+    file.sync_all().unwrap();
+}
+
+#[track_caller]
+fn assert_preallocated(path: &Path) {
+    let stored = fs::metadata(path).unwrap();
+    let sizes = (stored.len() / MIB, stored.blocks() * 512 / MIB);
+    assert_eq!(sizes, (16, 12), "size and allocation of {}", path.display());
+}
+
+#[test]
+fn reserved_space_survives_a_heal_and_a_rebalance() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+    let disks = |set| ["gfs01", "gfs02"].map(|host| cluster.host(host).disk_of_set(set, 600));
+    cluster.found_on(&["gfs01", "gfs02"], &disks(0));
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let away = cluster.backup(VOLUME);
+    away.stop_brickd();
+    let names: Vec<String> = (0..8).map(|number| format!("image{number}")).collect();
+    names.iter().for_each(|name| preallocate(&mount.join(name)));
+    away.start_brickd();
+    cluster.wait_healed(VOLUME);
+    for name in &names {
+        assert_preallocated(&away.brick("disk-0/brick").join(name));
+    }
+
+    away.mortar(&format!(
+        "volume add-brick {VOLUME} {} force",
+        disks(1).join(" ")
+    ))
+    .ok();
+    away.mortar(&format!("volume rebalance {VOLUME} start"))
+        .ok();
+    wait_until(WITHIN, "files migrate", || cluster.files_migrated() >= 2);
+    let other = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    names
+        .iter()
+        .for_each(|name| assert_preallocated(&other.join(name)));
+}

@@ -58,7 +58,7 @@ pub use elsewhere::{
 pub use given::Given;
 pub use read::{READ_BYTES_MAX, read};
 pub use reply::{refused, reply_of, reply_of_recorded, returned};
-pub use space::{Space, part_of, smaller};
+pub use space::{Space, part_of, smaller, takes_pointers};
 
 /// Why an operation is not done.
 #[derive(Debug, thiserror::Error)]

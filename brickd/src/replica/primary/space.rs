@@ -18,7 +18,7 @@ use mortar_common::BrickId;
 use mortar_common::placement::begin::is_nearly_full;
 use mortar_proto::data::{BeaconAnswer, DiskSpace, StatFs};
 
-use super::plan::{Space, part_of, smaller};
+use super::plan::{Space, part_of, smaller, takes_pointers};
 use crate::brick::room_on;
 use crate::replica::{Replica, now_ms};
 
@@ -117,6 +117,8 @@ impl Disks {
         Space {
             bytes_left: left.bytes,
             objects_left: left.objects,
+            others_take_pointers: (others.clone())
+                .all(|said| said.for_heal.is_some_and(takes_pointers)),
             others: others.map(|said| part_of(said.disk)).reduce(smaller),
         }
     }

@@ -123,6 +123,7 @@ impl Side {
             memory: &inner.memory,
             limits: UNLIMITED,
             space: Space {
+                others_take_pointers: false,
                 bytes_left: 1 << 40,
                 objects_left: 1 << 20,
                 others: None,

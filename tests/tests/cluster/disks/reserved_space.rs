@@ -57,3 +57,33 @@ fn reserved_space_survives_a_heal_and_a_rebalance() {
         .iter()
         .for_each(|name| assert_preallocated(&other.join(name)));
 }
+
+#[test]
+fn directories_of_a_full_set_get_new_files_in_another_one() {
+    let cluster = Cluster::new(&["gfs01", "client"]);
+    let host = cluster.host("gfs01");
+    cluster.found_on(&["gfs01"], &[host.disk_of_set(0, 420)]);
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    fs::create_dir(mount.join("data")).unwrap();
+    let log = File::create(mount.join("data/log")).unwrap();
+    host.mortar(&format!(
+        "volume add-brick {VOLUME} {} force",
+        host.disk_of_set(1, 900)
+    ))
+    .ok();
+    cluster.wait_in_sync(VOLUME);
+    let mut size = 0;
+    for step in [MIB, 4096] {
+        while fallocate(&log, FallocateFlags::empty(), size, step).is_ok() {
+            size += step;
+        }
+    }
+    assert!(
+        log.write_all_at(&[0; 1 << 16], size).is_err(),
+        "the set is full"
+    );
+    for name in ["new", "data/new"] {
+        fs::write(mount.join(name), "new").unwrap();
+        fs::create_dir(mount.join(name).with_extension("d")).unwrap();
+    }
+}

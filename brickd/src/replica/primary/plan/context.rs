@@ -6,7 +6,8 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Presence, SplitWork};
 
 use super::elsewhere::Held;
-use super::{Context, PlanError};
+use super::{Context, PlanError, takes_pointers};
+use crate::brick::RoomFor;
 use crate::brick::store::{BrickError, Store};
 use crate::replica::clients::memory::{Memory, Standing};
 
@@ -222,6 +223,17 @@ impl Context<'_> {
             return Err(FsError::NoSpace.into());
         }
         Ok(())
+    }
+
+    /// The same for a pointer. It may use the reserve, so that a full set does not keep its
+    /// directories from getting files in other sets.
+    pub(super) fn check_space_for_pointer(&self) -> Result<(), PlanError> {
+        self.check_space(METADATA_BYTES, 1).or_else(|full| {
+            let fits = takes_pointers(self.store.room(RoomFor::Heal)?);
+            (fits && self.space.others_take_pointers)
+                .then_some(())
+                .ok_or(full)
+        })
     }
 
     /// Asks the memory something.

@@ -63,7 +63,10 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         S_IFDIR => DIRECTORY_OBJECTS,
         _ => 1,
     };
-    context.check_space(bytes, objects)?;
+    match context.is_here(gfid) {
+        true => context.check_space(bytes, objects)?,
+        false => context.check_space_for_pointer()?,
+    }
     let is_device = matches!(mode & S_IFMT, libc::S_IFCHR | libc::S_IFBLK);
     let step = CreateStep {
         parent: Some(parent_gfid),

@@ -1,6 +1,12 @@
 //! Room on the disks of all copies, as one operation sees it.
 
-use mortar_proto::data::StatFs;
+use mortar_proto::data::{DiskSpace, StatFs};
+
+/// Pointers may use the first quarter of the reserve, but leave this much of it for heals.
+const LEFT_BY_POINTERS: DiskSpace = DiskSpace {
+    bytes: 32 << 20,
+    objects: 128,
+};
 
 /// What the fullest in-sync copy can still take above its reserve, changes under way taken off.
 #[derive(Clone, Copy, Debug)]
@@ -11,6 +17,13 @@ pub struct Space {
     pub objects_left: u64,
     /// Sizes of the smallest of the other copies' disks, as far as one is known.
     pub others: Option<StatFs>,
+    /// Whether the reserve of each other copy has room for a pointer.
+    pub others_take_pointers: bool,
+}
+
+/// Whether a copy with this much room for heals can put a pointer into its reserve.
+pub fn takes_pointers(for_heal: DiskSpace) -> bool {
+    for_heal.bytes > LEFT_BY_POINTERS.bytes && for_heal.objects > LEFT_BY_POINTERS.objects
 }
 
 /// What one replica set has of a disk on which several lie: all have the same part. So the sizes of a volume's

@@ -56,6 +56,7 @@ impl Set {
                 file_bytes: 1 << 20,
             },
             space: Space {
+                others_take_pointers: false,
                 bytes_left: 1 << 30,
                 objects_left: 1000,
                 others: None,

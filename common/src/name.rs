@@ -20,6 +20,18 @@ pub const AWAY_DIR: &str = ".mortar-set-";
 /// it.
 pub const POINTERS_DIR: &str = ".mortar-pointers";
 
+/// The directory in a volume's root that holds the objects of one replica set that have lost their
+/// names. The set's number follows.
+pub const QUARANTINE_DIR: &str = ".mortar-quarantine-";
+
+/// Whether a name in the root of a volume of several sets is reserved for Mortar.
+pub fn is_reserved(name: &[u8]) -> bool {
+    let prefixes = [AWAY_DIR, POINTERS_DIR, QUARANTINE_DIR];
+    prefixes
+        .iter()
+        .any(|prefix| name.starts_with(prefix.as_bytes()))
+}
+
 /// Checks the last component of a path: 1 to 255 bytes, no `/`, no NUL, neither `.` nor `..`.
 /// Newlines and bytes that are not UTF-8 are names like any other.
 pub fn check_entry_name(name: &[u8]) -> Result<(), FsError> {

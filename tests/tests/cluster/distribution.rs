@@ -2,6 +2,7 @@
 
 mod bricks;
 mod habits;
+mod hidden_names;
 mod placement;
 mod set_down;
 mod sets_cost;

@@ -16,12 +16,13 @@ use mortar_common::{Gfid, Pointer, SessionId, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    self, DirEntry, FreeStep, Fsync, FsyncStep, GetAttr, Op, ReadDir, RmDirStep, Unlink, UnlinkStep,
+    self, DirEntry, FreeStep, Fsync, FsyncStep, GetAttr, Op, ReadDir, RmDirStep, SetAttrStep,
+    Unlink, UnlinkStep,
 };
 use tracing::{debug, warn};
 
 use super::order::{NotDone, Origin};
-use super::plan::{Context, Target, hidden_pointer, read_pointer};
+use super::plan::{Context, HIDDEN_MODE, Target, hidden_pointer, read_pointer};
 use crate::brick::BrickError;
 use crate::replica::core::Role;
 use crate::replica::keys::{Keys, keys_of};
@@ -340,6 +341,7 @@ impl Replica {
         }
         self.debts.has_moves.store(true, Ordering::Release);
         self.settle_given_soon();
+        self.close_hidden_folders();
         match self.hidden_pointers() {
             Ok(hidden) => {
                 for (directory, name) in hidden {
@@ -347,6 +349,26 @@ impl Replica {
                 }
             }
             Err(failure) => debug!(%failure, "hidden pointers are not looked for"),
+        }
+    }
+
+    /// Releases up to 0.2.0 made the hidden folders readable for every user of the host.
+    fn close_hidden_folders(self: &Arc<Self>) {
+        for gfid in [Gfid::AWAY, Gfid::POINTERS] {
+            let found = self.store.object(gfid);
+            if found.is_ok_and(|folder| folder.mode & 0o777 != HIDDEN_MODE) {
+                let chmod = SetAttrStep {
+                    gfid: Some(gfid),
+                    mode: Some(HIDDEN_MODE),
+                    ..SetAttrStep::default()
+                };
+                if let Err(reason) = self.housekeeping(&Step::Setattr(chmod)) {
+                    debug!(
+                        ?reason,
+                        "the next primary corrects the mode of a hidden folder"
+                    );
+                }
+            }
         }
     }
 

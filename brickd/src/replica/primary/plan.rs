@@ -53,7 +53,7 @@ use crate::replica::primary::order::Origin;
 pub use ask::{Ask, Target, Told};
 pub use copy::COPY_RANGE_BYTES_MAX;
 pub use elsewhere::{
-    First, OtherSets, folder_of, hidden_pointer, is_hidden, is_private, read_pointer,
+    First, HIDDEN_MODE, OtherSets, folder_of, hidden_pointer, is_hidden, is_private, read_pointer,
 };
 pub use given::Given;
 pub use read::{READ_BYTES_MAX, read};

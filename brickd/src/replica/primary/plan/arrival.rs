@@ -12,7 +12,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Arrive, CreateStep, Rename, RenameMode, UnlinkStep};
 
 use super::ask::{Ask, Target};
-use super::context::{METADATA_BYTES, S_IFLNK, check_new_name, lookup};
+use super::context::{METADATA_BYTES, S_IFLNK, lookup};
 use super::elsewhere::{At, First, Held, is_folder, is_hidden};
 use super::pointers::move_pointer;
 use super::{Answer, Context, Plan, PlanError, Planned, Work};
@@ -104,7 +104,7 @@ fn point_here(
         return Ok(Planned::nothing(Vec::new()).created().into());
     }
     let parent = context.named(op.parent)?;
-    check_new_name(parent, &op.name)?;
+    context.check_new_name(parent, &op.name)?;
     context.directory(parent)?;
     let there = context.held(parent, &op.name)?;
     let holds = there.object();

@@ -1,6 +1,6 @@
 //! Questions every kind of operation asks of the present state.
 
-use mortar_common::name::{PRIVATE_DIR, check_entry_name};
+use mortar_common::name::{PRIVATE_DIR, check_entry_name, is_reserved};
 use mortar_common::placement::name_slot;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Presence, SplitWork};
@@ -66,16 +66,6 @@ pub(super) fn check_name(parent: Gfid, name: &[u8]) -> Result<(), FsError> {
     }
 }
 
-/// Checks a name that is made.
-pub(super) fn check_new_name(parent: Gfid, name: &[u8]) -> Result<(), FsError> {
-    check_entry_name(name)?;
-    if is_private(parent, name) {
-        Err(FsError::NotPermitted)
-    } else {
-        Ok(())
-    }
-}
-
 fn is_private(parent: Gfid, name: &[u8]) -> bool {
     parent == Gfid::ROOT && name == PRIVATE_DIR.as_bytes()
 }
@@ -123,6 +113,17 @@ pub(super) fn killed(object: &Object, mode: u32) -> (Option<u32>, bool) {
 }
 
 impl Context<'_> {
+    /// Checks a name that is made. A reserved one that a user made while the volume had one set
+    /// stays usable.
+    pub(super) fn check_new_name(&self, parent: Gfid, name: &[u8]) -> Result<(), PlanError> {
+        check_entry_name(name)?;
+        let is_reserved = parent == Gfid::ROOT && self.others.is_some() && is_reserved(name);
+        if is_private(parent, name) || is_reserved && self.held(parent, name)?.object().is_none() {
+            return Err(FsError::NotPermitted.into());
+        }
+        Ok(())
+    }
+
     /// The gfid named, or the previous operation's.
     pub(super) fn named(&self, gfid: Option<Gfid>) -> Result<Gfid, PlanError> {
         gfid.or(self.previous)

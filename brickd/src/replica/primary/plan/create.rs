@@ -10,7 +10,7 @@ use mortar_proto::wire::LEVEL_PLACEMENT;
 use super::acl::{self, Acl, Inherited};
 use super::context::{
     DIRECTORY_OBJECTS, METADATA_BYTES, PERMISSIONS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, S_ISGID,
-    check_new_name, group_of_new, has, is_dir, is_file,
+    group_of_new, has, is_dir, is_file,
 };
 use super::elsewhere::{At, Held, OtherSets};
 use super::xattr::value_of;
@@ -24,7 +24,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     let gfid = op.gfid.ok_or(FsError::Invalid)?;
     let has_name = !op.name.is_empty();
     if has_name {
-        check_new_name(parent_gfid, &op.name)?;
+        context.check_new_name(parent_gfid, &op.name)?;
     } else if !op.open || with_type(op.mode)? & S_IFMT != S_IFREG {
         return Err(FsError::Invalid.into());
     }

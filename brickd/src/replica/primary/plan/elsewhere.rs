@@ -29,7 +29,7 @@
 //!   move with it.
 
 use bytes::Bytes;
-use mortar_common::name::{AWAY_DIR, POINTERS_DIR};
+use mortar_common::name::{AWAY_DIR, POINTERS_DIR, check_entry_name};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
@@ -43,6 +43,10 @@ use super::context::{DIRECTORY_OBJECTS, METADATA_BYTES, S_IFDIR, S_IFLNK, gfid_o
 use super::{Context, PlanError, Planned};
 use crate::brick::store::Store;
 use crate::replica::primary::order::Origin;
+
+/// The mode of the hidden folders. Their content has left the directories that protected it from
+/// the users of the brick's host.
+pub const HIDDEN_MODE: u32 = 0o700;
 
 /// What is to be done before an operation can be planned to its end.
 #[derive(Clone, Debug, PartialEq)]
@@ -304,11 +308,18 @@ impl Context<'_> {
             Err(PlanError::Refused(FsError::Stale)) => {}
             Err(error) => return Err(error),
         }
+        // A user may have taken the name while the volume had one set. The folder is found by its
+        // gfid, so any name will do.
+        let mut name = name;
+        while parent == Gfid::ROOT && self.held(parent, &name)?.object().is_some() {
+            name = [&name[..], b"~"].concat().into();
+            check_entry_name(&name)?;
+        }
         let folder = CreateStep {
             parent: Some(parent),
             name,
             gfid: Some(gfid),
-            mode: S_IFDIR | 0o755,
+            mode: S_IFDIR | HIDDEN_MODE,
             ..CreateStep::default()
         };
         Err(First::Here(Box::new(Step::Create(folder))).into())

@@ -6,14 +6,14 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Link, LinkStep};
 
 use super::ask::{Ask, Target};
-use super::context::{METADATA_BYTES, check_new_name, is_dir};
+use super::context::{METADATA_BYTES, is_dir};
 use super::elsewhere::{Held, folder_of};
 use super::{Context, PlanError, Planned};
 
 pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.named(op.gfid)?;
     let parent = op.parent.or(context.previous).ok_or(FsError::Invalid)?;
-    check_new_name(parent, &op.name)?;
+    context.check_new_name(parent, &op.name)?;
     if parent == Gfid::AWAY {
         context.away_folder()?;
     }

@@ -1,12 +1,11 @@
 //! Names move: replacing, not replacing, exchanging, leaving a whiteout.
 
+use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, Rename, RenameMode, RenameStep, SplitWork};
 
-use super::context::{
-    METADATA_BYTES, WHITEOUT_OBJECTS, check_name, check_new_name, group_of_new, is_dir,
-};
+use super::context::{METADATA_BYTES, WHITEOUT_OBJECTS, check_name, group_of_new, is_dir};
 use super::departure::depart;
 use super::elsewhere::{At, Held};
 use super::pointers::{check_how, check_replaced, move_pointer};
@@ -78,11 +77,12 @@ fn across_sets(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanE
     let from_parent = context.named(op.from_parent)?;
     let to_parent = context.named(op.to_parent)?;
     check_name(from_parent, &op.from_name)?;
-    check_new_name(to_parent, &op.to_name)?;
+    check_entry_name(&op.to_name)?;
     context.directory(from_parent)?;
     if !context.is_here(to_parent) {
         return depart(op, context).map(Some);
     }
+    context.check_new_name(to_parent, &op.to_name)?;
     context.directory(to_parent)?;
     let held = context.held(from_parent, &op.from_name)?;
     for held in [&held, &context.held(to_parent, &op.to_name)?] {
@@ -112,7 +112,7 @@ fn look<'a>(op: &'a Rename, context: &Context<'_>) -> Result<Looked<'a>, PlanErr
     let from_parent = context.named(op.from_parent)?;
     let to_parent = context.named(op.to_parent)?;
     check_name(from_parent, &op.from_name)?;
-    check_new_name(to_parent, &op.to_name)?;
+    context.check_new_name(to_parent, &op.to_name)?;
     let from_directory = context.directory(from_parent)?;
     let to_directory = context.directory(to_parent)?;
     let (gfid, source) = context.entry(from_parent, &op.from_name, op.gfid)?;

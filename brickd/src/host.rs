@@ -324,6 +324,8 @@ impl BrickHost {
                     replica.set_limits(volume.limits.unwrap_or_default());
                     self.set_options(volume, &replica);
                     replica.set_layout(layout_of(volume), volume.layout_version);
+                    let epochs = volume.sets.iter().flat_map(|set| &set.epoch);
+                    replica.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
                     replica.set_rebalance(rebalance_of(volume));
                     replica.set_moves(moves_of(volume, replica.setting().set));
                     let setting = replica.setting();

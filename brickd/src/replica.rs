@@ -179,6 +179,7 @@ pub struct Replica {
     limits: Mutex<Limits>,
     begins: Begins,
     debts: Debts,
+    quarantine: primary::quarantine::Quarantine,
     /// Where objects live; `None` in a volume of one replica set. Taken alone.
     layout: Mutex<Option<Arc<Layout>>>,
     layout_version: AtomicU64,
@@ -248,6 +249,7 @@ impl Replica {
             limits: Mutex::new(limits),
             begins: Begins::default(),
             debts: Debts::default(),
+            quarantine: Default::default(),
             layout: Mutex::default(),
             layout_version: AtomicU64::new(0),
             usage: Usage::default(),

@@ -4,12 +4,18 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::placement::Slot;
+use crate::placement::{Layout, Slot};
 
 /// Bits of a [`Gfid`] that hold its maker's clock.
 const CLOCK_BITS: u32 = 50;
 /// The bits of a [`Gfid::clock_us`].
 pub(crate) const CLOCK_MASK: u64 = (1 << CLOCK_BITS) - 1;
+
+/// Compares two clocks of gfids, which wrap around after 35 years.
+pub fn is_before(one_us: u64, other_us: u64) -> bool {
+    let ahead_us = other_us.wrapping_sub(one_us) & CLOCK_MASK;
+    ahead_us != 0 && ahead_us <= CLOCK_MASK / 2
+}
 
 /// Bits of the random half that tell what an id is of.
 const KIND_MASK: u64 = 3;
@@ -150,6 +156,8 @@ pub struct ParseIdError(String);
 #[derive(Debug, Default)]
 pub struct GfidMaker {
     last_clock_us: AtomicU64,
+    /// Added to the wall clock, so that it is not before the newest layout.
+    offset_us: AtomicU64,
 }
 
 impl GfidMaker {
@@ -161,7 +169,7 @@ impl GfidMaker {
 
     /// A new id in `slot`.
     pub fn make(&self, slot: Slot) -> Gfid {
-        let now_us = Self::clock_us();
+        let now_us = Self::clock_us() + self.offset_us.load(Ordering::Relaxed);
         let clock_us = self
             .last_clock_us
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
@@ -169,6 +177,19 @@ impl GfidMaker {
             })
             .map_or(now_us, |last| now_us.max(last + 1));
         Gfid::new(slot, clock_us, random_id() | KIND_UNPLACED)
+    }
+
+    /// A new id of an object that lives where the newest layout has `slot`, however far behind this
+    /// host's clock is.
+    pub fn make_in(&self, layout: &Layout, slot: Slot) -> Gfid {
+        if let Some(cut_over_us) = layout.cut_over_us() {
+            let now_us = Self::clock_us();
+            if is_before(now_us, cut_over_us) {
+                let behind_us = cut_over_us.wrapping_sub(now_us) & CLOCK_MASK;
+                self.offset_us.fetch_max(behind_us, Ordering::Relaxed);
+            }
+        }
+        self.make_placed(slot)
     }
 
     /// A new id of an object that lives in the replica set of `slot`.

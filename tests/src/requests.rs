@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::Gfid;
+use mortar_common::name::QUARANTINE_DIR;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{self, Request};
 use mortar_proto::frame::{Frame, Kind, MAGIC, PREAMBLE_BYTES};
@@ -211,14 +212,15 @@ fn request_of(header: &[u8]) -> Request {
 }
 
 /// Whether a request comes by itself again and again: a keep-alive, a host's look at the root, or a replica
-/// set's at the pointers to what has its name elsewhere. A set whose disk is nearly full also asks the others
-/// for their room, so what the tests count would depend on the machine's disk.
+/// set's at its quarantine and at the pointers to what has its name elsewhere. A set whose disk is nearly full
+/// also asks the others for their room, so what the tests count would depend on the machine's disk.
 fn goes_on(request: &Request) -> bool {
     let is_looked_at = |gfid: Gfid| gfid == Gfid::ROOT || gfid.is_pointer();
     let does = |op: &data::Op| match &op.op {
         Some(Op::Keepalive(_)) => true,
         Some(Op::Getattr(op)) => request.for_set && op.gfid.is_some_and(is_looked_at),
         Some(Op::Readdir(op)) => request.for_set && op.gfid == Some(Gfid::ROOT),
+        Some(Op::Lookup(op)) => request.for_set && op.name.starts_with(QUARANTINE_DIR.as_bytes()),
         Some(Op::Statfs(_)) => request.for_set,
         _ => false,
     };

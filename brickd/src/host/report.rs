@@ -86,6 +86,7 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
     state.online = true;
     if role == Role::Primary {
         state.relocations = Some(replica.relocations());
+        state.quarantined = replica.quarantined();
     }
     let (shown, detail) = match role {
         Role::Starting => (

@@ -29,6 +29,7 @@ pub mod order;
 pub mod partners;
 pub mod pending;
 pub mod plan;
+pub mod quarantine;
 pub mod recover;
 pub mod relocations;
 pub mod scrub;

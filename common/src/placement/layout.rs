@@ -6,7 +6,7 @@
 
 use super::{SLOTS, Slot};
 use crate::Gfid;
-use crate::ids::CLOCK_MASK;
+use crate::ids::is_before;
 
 /// A replica set's number in its volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -135,6 +135,11 @@ impl Layout {
         !self.former.is_empty()
     }
 
+    /// The clock in gfids from which on this layout holds; `None` if it is the first.
+    pub fn cut_over_us(&self) -> Option<u64> {
+        self.former.last().map(|former| former.until_us)
+    }
+
     /// Equal shares for `sets` replica sets, at least one and at most one for each slot.
     pub fn even(sets: u32) -> Self {
         let slots = u32::from(SLOTS);
@@ -253,15 +258,10 @@ fn set_in(ranges: &[SlotRange], slot: Slot) -> SetIndex {
     ranges[at].set
 }
 
-/// Of two clocks in gfids, which begin anew after 35 years.
-fn is_before(one_us: u64, other_us: u64) -> bool {
-    let ahead_us = other_us.wrapping_sub(one_us) & CLOCK_MASK;
-    ahead_us != 0 && ahead_us <= CLOCK_MASK / 2
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::CLOCK_MASK;
 
     fn range(first: u32, last: u32, set: u32) -> SlotRange {
         let set = SetIndex(set);

@@ -4,6 +4,8 @@ mod bricks;
 mod habits;
 mod hidden_names;
 mod placement;
+mod quarantine;
 mod set_down;
 mod sets_cost;
 mod several_sets;
+mod two_sets;

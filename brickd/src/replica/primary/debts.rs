@@ -5,39 +5,33 @@
 //! is asked for only when the removal is durable on all copies: a power cut must not bring back a name whose
 //! object is gone.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
-use mortar_common::{Gfid, Pointer, SessionId, pointer};
+use mortar_common::{Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    self, DirEntry, FreeStep, Fsync, FsyncStep, GetAttr, Op, ReadDir, RmDirStep, SetAttrStep,
-    Unlink, UnlinkStep,
+    self, DirEntry, FreeStep, Fsync, FsyncStep, Op, ReadDir, SetAttrStep, Unlink,
 };
 use tracing::{debug, warn};
 
 use super::order::{NotDone, Origin};
 use super::plan::{Context, HIDDEN_MODE, Target, hidden_pointer, read_pointer};
 use crate::brick::BrickError;
+use crate::replica::Replica;
 use crate::replica::core::Role;
 use crate::replica::keys::{Keys, keys_of};
-use crate::replica::{Replica, lock, now_ms};
 
 /// Another set has so long to let go of something.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Names of a folder of pointers that are looked at in one go.
 const PAGE_BYTES: u32 = 64 << 10;
 
-/// What has its name in other sets is compared with their pointers this often. No request takes nearly as
-/// long: a pointer that is missing twice is not on its way.
-const COMPARED_EVERY_MS: u64 = 600_000;
-/// Pointers that another set is asked for in one request.
-const ASKED_AT_ONCE: usize = 32;
 /// Objects that another set lets go before it makes that durable.
 const LET_GO_AT_ONCE: usize = 64;
 
@@ -45,11 +39,8 @@ const LET_GO_AT_ONCE: usize = 64;
 #[derive(Default)]
 pub struct Debts {
     is_busy: AtomicBool,
-    compared_ms: AtomicU64,
     /// Names may be on their way to other sets, and nobody sees to them.
     pub(super) has_moves: AtomicBool,
-    /// Objects whose pointers were missing the last time.
-    missing: Mutex<HashSet<Gfid>>,
 }
 
 /// How much of what another set was asked for it has answered.
@@ -59,139 +50,23 @@ enum Answered {
     Some,
 }
 
-/// Something that has its name in another set.
-struct Away {
-    name: Bytes,
-    object: Gfid,
-    is_folder: bool,
-    pointer: Gfid,
-}
-
 impl Replica {
     /// Has what removed pointers led to let go, on a thread of its own.
     pub(in crate::replica) fn look_after_debts(self: &Arc<Self>) {
         if self.layout().is_none() {
             return;
         }
-        let compared_ms = self.debts.compared_ms.load(Ordering::Relaxed);
-        let compares = now_ms() >= compared_ms + COMPARED_EVERY_MS;
         let has_debts = !self.lock_memory().debts().is_empty();
         let has_moves = self.debts.has_moves.load(Ordering::Acquire) || self.has_given();
-        if !(has_debts || has_moves || compares) || self.debts.is_busy.swap(true, Ordering::AcqRel)
-        {
+        if !(has_debts || has_moves) || self.debts.is_busy.swap(true, Ordering::AcqRel) {
             return;
         }
         self.in_background("debts", move |replica| {
             replica.end_moves();
             replica.settle_given();
             replica.let_go();
-            if compares {
-                replica.debts.compared_ms.store(now_ms(), Ordering::Relaxed);
-                if let Err(failure) = replica.let_go_of_unnamed() {
-                    debug!(%failure, "what other replica sets name is not looked at");
-                }
-            }
             replica.debts.is_busy.store(false, Ordering::Release);
         });
-    }
-
-    /// Objects whose pointer was never made, or was lost before it was durable: nobody can reach them.
-    fn let_go_of_unnamed(self: &Arc<Self>) -> Result<(), BrickError> {
-        let mut missing = HashSet::new();
-        let before = std::mem::take(&mut *lock(&self.debts.missing));
-        for (set, away) in self.away()? {
-            for part in away.chunks(ASKED_AT_ONCE) {
-                for lost in self.without_pointer(set, part) {
-                    if lost.is_folder && self.has_moved(lost) {
-                        continue;
-                    }
-                    if before.contains(&lost.object) {
-                        self.free_unnamed(lost);
-                    } else {
-                        missing.insert(lost.object);
-                    }
-                }
-            }
-        }
-        *lock(&self.debts.missing) = missing;
-        Ok(())
-    }
-
-    fn free_unnamed(self: &Arc<Self>, lost: &Away) {
-        let (parent, name, gfid) = (Some(Gfid::AWAY), lost.name.clone(), Some(lost.object));
-        let is_open = self.is_open(lost.object);
-        let step = match lost.is_folder {
-            // What somebody has put there is not thrown away.
-            true if !self.store.is_empty_dir(lost.object).unwrap_or(false) => {
-                let name = String::from_utf8_lossy(&lost.name);
-                return warn!(%name, "a folder has lost its name, and there is something in it");
-            }
-            true => Step::Rmdir(RmDirStep { parent, name, gfid }),
-            false => Step::Unlink(UnlinkStep {
-                parent,
-                name,
-                gfid,
-                orphan: is_open,
-                ..Default::default()
-            }),
-        };
-        if let Err(reason) = self.housekeeping(&step) {
-            debug!(?reason, "an object without a name stays");
-        }
-    }
-
-    /// Those that the other set has no pointer to.
-    fn without_pointer<'a>(&self, set: SetIndex, away: &'a [Away]) -> Vec<&'a Away> {
-        let mut lost = Vec::new();
-        let mut left = away;
-        while !left.is_empty() {
-            let ask = |away: &Away| Op {
-                op: Some(OpKind::Getattr(GetAttr {
-                    gfid: Some(away.pointer),
-                    ..GetAttr::default()
-                })),
-            };
-            let ops = left.iter().map(ask).collect();
-            let Some(results) = self.ports.ask(set, ops, PATIENCE) else {
-                break;
-            };
-            // The first that is missing ends the request.
-            let judged = results.len().clamp(1, left.len());
-            let is_missing = results.last().is_none_or(|last| last.errno == libc::ESTALE);
-            lost.extend(left[..judged].last().filter(|_| is_missing));
-            left = &left[judged..];
-        }
-        lost
-    }
-
-    /// Whether the pointer to a folder may be in any other set: it moves as it is.
-    fn has_moved(&self, away: &Away) -> bool {
-        let Some(layout) = self.layout() else {
-            return true;
-        };
-        let this = SetIndex(self.setting().set);
-        let mut asked = layout
-            .sets()
-            .filter(|set| *set != this)
-            .map(|set| self.without_pointer(set, std::slice::from_ref(away)));
-        asked.any(|missing| missing.is_empty())
-    }
-
-    /// All that has its name in other sets, by these.
-    fn away(&self) -> Result<HashMap<SetIndex, Vec<Away>>, BrickError> {
-        let mut away: HashMap<SetIndex, Vec<Away>> = HashMap::new();
-        for entry in self.entries_of(Gfid::AWAY)? {
-            let object = entry.gfid.unwrap_or_default();
-            if let Some((pointer, set)) = pointer::pointer_to(object, &entry.name) {
-                away.entry(SetIndex(set)).or_default().push(Away {
-                    name: entry.name,
-                    object,
-                    is_folder: entry.r#type << 12 == libc::S_IFDIR,
-                    pointer,
-                });
-            }
-        }
-        Ok(away)
     }
 
     fn let_go(self: &Arc<Self>) {

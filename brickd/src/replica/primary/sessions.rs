@@ -78,6 +78,7 @@ impl Replica {
             memory.freeable()
         };
         self.look_after_debts();
+        self.look_after_quarantine();
         for gfid in freeable {
             let step = Step::Free(FreeStep { gfid: Some(gfid) });
             if let Err(reason) = self.housekeeping(&step) {

@@ -1,6 +1,6 @@
 use mortar_common::name::POINTERS_DIR;
 use mortar_common::placement::Layout;
-use mortar_proto::data::CreateStep;
+use mortar_proto::data::{CreateStep, UnlinkStep};
 
 use super::*;
 use crate::brick::Reserve;

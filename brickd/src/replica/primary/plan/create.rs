@@ -1,6 +1,7 @@
 //! Files, directories, symlinks and special files come to be.
 
 use bytes::Bytes;
+use mortar_common::name::{QUARANTINE_DIR, check_entry_name};
 use mortar_common::placement::begin::Wish;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
@@ -24,7 +25,12 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     let gfid = op.gfid.ok_or(FsError::Invalid)?;
     let has_name = !op.name.is_empty();
     if has_name {
-        context.check_new_name(parent_gfid, &op.name)?;
+        let is_quarantine = op.name.starts_with(QUARANTINE_DIR.as_bytes())
+            && context.ask(|memory| memory.is_of_a_set(context.session));
+        match is_quarantine {
+            true => check_entry_name(&op.name)?,
+            false => context.check_new_name(parent_gfid, &op.name)?,
+        }
     } else if !op.open || with_type(op.mode)? & S_IFMT != S_IFREG {
         return Err(FsError::Invalid.into());
     }

@@ -1,0 +1,352 @@
+//! Quarantines objects whose pointer in another replica set is missing.
+//!
+//! A missing pointer is no evidence of a removal: the other set may have been lost, or restored
+//! from a backup. So nothing is freed here. The object is renamed into a directory of this set that
+//! root sees as `/.mortar-quarantine-SET`. It keeps its name, which contains its pointer's number,
+//! and is renamed back if that pointer appears.
+
+mod schedule;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::ids::GfidMaker;
+use mortar_common::name::QUARANTINE_DIR;
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{Gfid, pointer};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Create, DirEntry, GetAttr, Lookup, Op, Rename, RenameMode};
+use tracing::{debug, info, warn};
+
+use super::plan::{HIDDEN_MODE, folder_of};
+use crate::brick::BrickError;
+use crate::replica::core::Role;
+use crate::replica::{Replica, lock, now_ms};
+use schedule::{Coverage, Pass, Schedule};
+
+/// Another set has this long to answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Pointers that one request asks for.
+const ASKED_AT_ONCE: usize = 32;
+/// Names that are tried for the directory. Users of older releases may have taken some.
+const DIRECTORY_NAMES: usize = 8;
+
+/// The quarantine of one replica set, as its primary knows it.
+#[derive(Default)]
+pub struct Quarantine {
+    schedule: Mutex<Schedule>,
+    is_busy: AtomicBool,
+    directory: Mutex<Option<Gfid>>,
+    /// Entries of the directory.
+    shown: AtomicU64,
+    /// Objects without a pointer that stay in [`Gfid::AWAY`], by their names there.
+    stranded: Mutex<BTreeSet<Bytes>>,
+}
+
+/// What the other sets say of an object's pointer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Evidence {
+    Exists,
+    Missing,
+    /// A set does not answer.
+    Unknown,
+}
+
+/// An object that has its name in another set.
+struct Remote {
+    name: Bytes,
+    object: Gfid,
+    is_directory: bool,
+    pointer: Gfid,
+    pointer_set: SetIndex,
+}
+
+impl Remote {
+    fn of(entry: DirEntry) -> Option<Self> {
+        let object = entry.gfid?;
+        let (pointer, set) = pointer::pointer_to(object, &entry.name)?;
+        Some(Remote {
+            is_directory: entry.r#type << 12 == libc::S_IFDIR,
+            name: entry.name,
+            object,
+            pointer,
+            pointer_set: SetIndex(set),
+        })
+    }
+}
+
+impl Replica {
+    /// The sum of the epoch numbers of the volume's sets.
+    pub fn set_epochs_of_volume(&self, sum: u64) {
+        lock(&self.quarantine.schedule).epochs(sum);
+    }
+
+    /// Objects of this set that have lost their names.
+    pub fn quarantined(&self) -> u64 {
+        let stranded = lock(&self.quarantine.stranded).len() as u64;
+        self.quarantine.shown.load(Ordering::Relaxed) + stranded
+    }
+
+    /// Starts the pass that is due, on a thread of its own.
+    pub(in crate::replica) fn look_after_quarantine(self: &Arc<Self>) {
+        let (state, began_ms) = (&self.quarantine, now_ms());
+        let Some(layout) = self
+            .layout()
+            .filter(|_| !state.is_busy.load(Ordering::Acquire))
+        else {
+            return;
+        };
+        let quarantined = self.quarantined();
+        let Some(pass) = lock(&state.schedule).next(began_ms, quarantined) else {
+            return;
+        };
+        state.is_busy.store(true, Ordering::Release);
+        self.in_background("quarantine", move |replica| {
+            let state = &replica.quarantine;
+            let done = match pass {
+                Pass::Scan => {
+                    let scanned = replica.scan(&layout);
+                    let (suspects, coverage) = scanned.unwrap_or_else(|failure| {
+                        debug!(%failure, "remote objects cannot be listed");
+                        (BTreeSet::new(), Coverage::Partial)
+                    });
+                    lock(&state.schedule).scanned((began_ms, now_ms()), suspects, coverage);
+                    Ok(())
+                }
+                Pass::Confirm(names) => replica.confirm(&layout, &names),
+                Pass::Count => Ok(()),
+            };
+            let counting_ms = now_ms();
+            if let Err(failure) = done.and_then(|()| replica.count_quarantined()) {
+                debug!(%failure, "the quarantine cannot be listed");
+            }
+            lock(&state.schedule).counted((counting_ms, now_ms()));
+            state.is_busy.store(false, Ordering::Release);
+        });
+    }
+
+    /// Releases what has a pointer again. Returns the names that have none.
+    fn scan(&self, layout: &Layout) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
+        let mut coverage = Coverage::Complete;
+        match self.find_directory() {
+            Some(Ok(directory)) => {
+                for (remote, evidence) in self.judge(layout, self.remotes_in(directory)?) {
+                    if evidence == Evidence::Exists && self.rename(&remote, directory, Gfid::AWAY) {
+                        info!(gfid = %remote.object, "a quarantined object has its name again");
+                    }
+                }
+            }
+            Some(Err(_free_name)) => {}
+            None => coverage = Coverage::Partial,
+        }
+        let mut suspects = BTreeSet::new();
+        for (remote, evidence) in self.judge(layout, self.remotes_in(Gfid::AWAY)?) {
+            match evidence {
+                Evidence::Missing if self.has_content(&remote) => {
+                    suspects.insert(remote.name);
+                }
+                Evidence::Missing | Evidence::Exists => {}
+                Evidence::Unknown => coverage = Coverage::Partial,
+            }
+        }
+        if coverage == Coverage::Complete {
+            lock(&self.quarantine.stranded).retain(|name| suspects.contains(name));
+        }
+        // These are reported already.
+        let stranded = lock(&self.quarantine.stranded);
+        suspects.retain(|name| !stranded.contains(name));
+        Ok((suspects, coverage))
+    }
+
+    /// An interrupted create leaves an empty object. It stays where it is, and raises no alarm.
+    fn has_content(&self, remote: &Remote) -> bool {
+        let is_empty = |directory| match self.store.is_empty_dir(directory) {
+            Ok(is_empty) => is_empty,
+            Err(error) => matches!(error, BrickError::Refused { .. }),
+        };
+        match remote.is_directory {
+            true => !is_empty(remote.object) || !is_empty(folder_of(remote.object)),
+            false => self.store.object(remote.object).is_ok_and(|it| it.size > 0),
+        }
+    }
+
+    fn confirm(&self, layout: &Layout, names: &BTreeSet<Bytes>) -> Result<(), BrickError> {
+        let mut remotes = self.remotes_in(Gfid::AWAY)?;
+        remotes.retain(|remote| names.contains(&remote.name));
+        let mut directory = None;
+        for (remote, evidence) in self.judge(layout, remotes) {
+            if evidence != Evidence::Missing {
+                continue;
+            }
+            let (name, gfid) = (String::from_utf8_lossy(&remote.name), remote.object);
+            match self.can_be_shown(layout, &remote) {
+                Some(true) => {
+                    directory = directory.or_else(|| self.make_directory(layout));
+                    let Some(directory) = directory else {
+                        return Ok(());
+                    };
+                    if self.rename(&remote, Gfid::AWAY, directory) {
+                        warn!(%name, %gfid, "an object has lost its name, and is quarantined");
+                    }
+                }
+                Some(false) => {
+                    let path = self.store.path_of(gfid).unwrap_or_default();
+                    warn!(path, %gfid, "an object has lost its name, and is kept in the brick");
+                    lock(&self.quarantine.stranded).insert(remote.name);
+                }
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Clients find an object by its gfid. They would confuse it with its twin in a restored set,
+    /// and would look for a misplaced one in the wrong set. `None`: a set does not answer.
+    fn can_be_shown(&self, layout: &Layout, remote: &Remote) -> Option<bool> {
+        let this = SetIndex(self.setting().set);
+        if remote.is_directory || !layout.has_relocated() {
+            return Some(layout.home_of(remote.object) == this);
+        }
+        let others: BTreeSet<SetIndex> = layout.sets().filter(|set| *set != this).collect();
+        for set in others {
+            match self.exist(set, &[remote.object])[0] {
+                Evidence::Exists => return Some(false),
+                Evidence::Missing => {}
+                Evidence::Unknown => return None,
+            }
+        }
+        Some(true)
+    }
+
+    fn count_quarantined(&self) -> Result<(), BrickError> {
+        let directory = *lock(&self.quarantine.directory);
+        let entries = directory.map(|it| self.entries_of(it)).transpose()?;
+        let count = entries.map_or(0, |entries| entries.len() as u64);
+        self.quarantine.shown.store(count, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn remotes_in(&self, directory: Gfid) -> Result<Vec<Remote>, BrickError> {
+        let entries = self.entries_of(directory)?.into_iter();
+        Ok(entries.filter_map(Remote::of).collect())
+    }
+
+    /// Asks for the pointer of each. That of a directory keeps its number when it moves to another
+    /// set, so all sets are asked before it counts as missing.
+    fn judge(&self, layout: &Layout, remotes: Vec<Remote>) -> Vec<(Remote, Evidence)> {
+        let mut by_set: BTreeMap<SetIndex, Vec<Remote>> = BTreeMap::new();
+        for remote in remotes {
+            by_set.entry(remote.pointer_set).or_default().push(remote);
+        }
+        let mut judged = Vec::new();
+        for (set, remotes) in by_set {
+            let pointers: Vec<Gfid> = remotes.iter().map(|remote| remote.pointer).collect();
+            judged.extend(remotes.into_iter().zip(self.exist(set, &pointers)));
+        }
+        for set in layout.sets().collect::<BTreeSet<_>>() {
+            let may_be_there = |(remote, evidence): &&mut (Remote, Evidence)| {
+                remote.is_directory && remote.pointer_set != set && *evidence == Evidence::Missing
+            };
+            let moved: Vec<_> = judged.iter_mut().filter(may_be_there).collect();
+            let pointers: Vec<Gfid> = moved.iter().map(|(remote, _)| remote.pointer).collect();
+            for ((_, evidence), there) in moved.into_iter().zip(self.exist(set, &pointers)) {
+                *evidence = there;
+            }
+        }
+        judged
+    }
+
+    /// Whether a set has each of these objects.
+    fn exist(&self, set: SetIndex, gfids: &[Gfid]) -> Vec<Evidence> {
+        let mut found = Vec::new();
+        while found.len() < gfids.len() && !self.is_stopped() && self.role().0 == Role::Primary {
+            let getattr = |gfid: &Gfid| Op {
+                op: Some(OpKind::Getattr(GetAttr {
+                    gfid: Some(*gfid),
+                    ..GetAttr::default()
+                })),
+            };
+            let ops = gfids[found.len()..].iter().take(ASKED_AT_ONCE).map(getattr);
+            // The first error ends a request.
+            let results = self.ports.ask(set, ops.collect(), PATIENCE);
+            let Some(results) = results.filter(|results| !results.is_empty()) else {
+                break;
+            };
+            found.extend(results.iter().map(|result| match result.errno {
+                0 => Evidence::Exists,
+                libc::ESTALE => Evidence::Missing,
+                _ => Evidence::Unknown,
+            }));
+        }
+        found.resize(gfids.len(), Evidence::Unknown);
+        found
+    }
+
+    /// The directory, or else the name that it is to get. `None`: the root's set does not answer.
+    fn find_directory(&self) -> Option<Result<Gfid, Bytes>> {
+        let mut name = format!("{QUARANTINE_DIR}{}", self.setting().set);
+        for _ in 0..DIRECTORY_NAMES {
+            let lookup = Lookup {
+                parent: Some(Gfid::ROOT),
+                name: name.clone().into(),
+            };
+            let result = self.ask_one(SetIndex(0), OpKind::Lookup(lookup))?;
+            let gfid = result.objects.first().and_then(|object| object.gfid);
+            let is_ours = |gfid: &Gfid| {
+                let found = self.store.object(*gfid);
+                found.is_ok_and(|it| it.uid == 0 && it.mode & libc::S_IFMT == libc::S_IFDIR)
+            };
+            let directory = gfid.filter(is_ours);
+            if directory.is_some() || result.errno == libc::ENOENT {
+                *lock(&self.quarantine.directory) = directory;
+                return Some(directory.ok_or(name.into()));
+            }
+            name.push('~');
+        }
+        None
+    }
+
+    fn make_directory(&self, layout: &Layout) -> Option<Gfid> {
+        let name = match self.find_directory()? {
+            Ok(directory) => return Some(directory),
+            Err(name) => name,
+        };
+        let slot = layout.slot_in(SetIndex(self.setting().set), 0)?;
+        let create = Create {
+            parent: Some(Gfid::ROOT),
+            name,
+            gfid: Some(GfidMaker::default().make_in(layout, slot)),
+            mode: libc::S_IFDIR | HIDDEN_MODE,
+            exclusive: true,
+            ..Create::default()
+        };
+        let errno = self.ask_one(SetIndex(0), OpKind::Create(create))?.errno;
+        if errno != 0 {
+            warn!(errno, "the quarantine directory cannot be created");
+        }
+        self.find_directory()?.ok()
+    }
+
+    /// An ordinary rename in this set, which keeps the name.
+    fn rename(&self, remote: &Remote, from: Gfid, to: Gfid) -> bool {
+        let rename = Rename {
+            from_parent: Some(from),
+            from_name: remote.name.clone(),
+            gfid: Some(remote.object),
+            to_parent: Some(to),
+            to_name: remote.name.clone(),
+            how: RenameMode::RenameNoreplace.into(),
+            ..Rename::default()
+        };
+        let result = self.ask_one(SetIndex(self.setting().set), OpKind::Rename(rename));
+        result.is_some_and(|result| result.errno == 0)
+    }
+
+    fn ask_one(&self, set: SetIndex, op: OpKind) -> Option<data::Result> {
+        let results = self.ports.ask(set, vec![Op { op: Some(op) }], PATIENCE)?;
+        results.into_iter().next()
+    }
+}

@@ -1,0 +1,61 @@
+//! A replica set comes back from a backup. The other sets keep the files whose names it has lost.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use tests::cluster::{CLI_WITHIN, run, wait_until};
+
+use super::two_sets::{SOURCE, cluster, contents, directory_in, write_synced};
+
+const WITHIN: Duration = Duration::from_secs(120);
+
+#[test(long)]
+fn files_without_a_name_are_quarantined_and_reported() {
+    let cluster = cluster();
+    let root_host = cluster.host("gfs01");
+    let with_brick_stopped = |script: &str| {
+        root_host.stop_brickd();
+        run(root_host.script(&root_host.brick(""), script), CLI_WITHIN).ok();
+        root_host.start_brickd();
+    };
+    let mount = cluster.mount("client", SOURCE, "");
+    let (done, inbox) = (
+        directory_in(&cluster, &mount, 0, "done"),
+        directory_in(&cluster, &mount, 1, "inbox"),
+    );
+    write_synced(&inbox.join("file"), "moved");
+    with_brick_stopped("cp -a brick old");
+    fs::rename(inbox.join("file"), done.join("file")).unwrap();
+    write_synced(
+        &directory_in(&cluster, &mount, 1, "tree").join("file"),
+        "in a tree",
+    );
+    mount.unmount();
+
+    with_brick_stopped("mv brick new; mv old brick");
+    let mount = cluster.mount("client", SOURCE, "");
+    let quarantine = mount.join(".mortar-quarantine-1");
+    wait_until(WITHIN, "both are quarantined", || {
+        contents(&quarantine) == ["in a tree", "moved"]
+    });
+    assert_eq!(
+        fs::metadata(&quarantine).unwrap().permissions().mode() & 0o777,
+        0o700
+    );
+    let is_reported = |command, words| cluster.mortar("gfs03", command).said().contains(words);
+    for command in ["volume status --check", "doctor"] {
+        let words = "replica set 1 has quarantined 2 files";
+        wait_until(WITHIN, words, || is_reported(command, words));
+    }
+
+    // The cure that doctor names.
+    for entry in fs::read_dir(&quarantine).unwrap() {
+        let entry = entry.unwrap();
+        fs::rename(entry.path(), mount.join("done").join(entry.file_name())).unwrap();
+    }
+    assert_eq!(contents(&mount.join("done")), ["in a tree", "moved"]);
+    wait_until(WITHIN, "the report ends", || {
+        !is_reported("doctor", "quarantined")
+    });
+}

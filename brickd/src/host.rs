@@ -41,7 +41,7 @@ use self::peer_addresses::PeerAddresses;
 use crate::brick::{Brick, BrickIdentity, HealSource, Reserve};
 use crate::link::{Hail, Links};
 use crate::options::Options;
-use crate::registry::{LocalBricks, Registry, Standing};
+use crate::registry::{LocalBricks, RefusedConnections, Registry, Standing};
 use crate::replica::core::Timing;
 use crate::replica::primary::relocations::Rebalance;
 use crate::replica::{Moves, Replica, Setting};
@@ -476,6 +476,10 @@ impl BrickHost {
 impl LocalBricks for BrickHost {
     fn states(&self, volume: &str) -> Vec<BrickState> {
         report::states(self, volume)
+    }
+
+    fn refused_connections(&self) -> RefusedConnections {
+        self.overload.report()
     }
 
     fn prepare(&self, request: &PrepareBrickRequest) -> PrepareBrickReply {

@@ -52,7 +52,7 @@ pub use claims::ClaimsService;
 pub use connect::{CONNECT_TIMEOUT_MS, Connections};
 pub use error::RegistryError;
 pub use examine::{ANOTHER_PEER, NEW_PEER};
-pub use local_bricks::LocalBricks;
+pub use local_bricks::{LocalBricks, RefusedConnections};
 pub use names::is_called;
 pub use newer::{Newer, Standing};
 pub use node::Timing;

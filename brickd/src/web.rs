@@ -14,7 +14,8 @@ use axum::http::{HeaderValue, StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use mortar_proto::control::{HealAction, VolumeHealRequest};
+use mortar_proto::control::{HealAction, RegistryMember, VolumeHealRequest};
+use mortar_proto::registry::VolumeStatus;
 use tokio::sync::Mutex;
 
 use crate::admin::AdminService;
@@ -103,8 +104,9 @@ async fn tell_pool(State(pictures): State<Pictures>) -> Response {
 }
 
 async fn tell_metrics(State(source): State<Source>) -> Response {
+    let members = source.registry.status().await.unwrap_or_default().members;
     // Disks are asked for their room, which may take a while.
-    let text = tokio::task::spawn_blocking(move || metrics::text(&source.look())).await;
+    let text = tokio::task::spawn_blocking(move || metrics::text(&source.look(&members))).await;
     match text {
         Ok(Ok(text)) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
         Ok(Err(_)) | Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
@@ -113,7 +115,7 @@ async fn tell_metrics(State(source): State<Source>) -> Response {
 
 impl Source {
     /// This host as it is now.
-    fn look(&self) -> Host {
+    fn look(&self, members: &[RegistryMember]) -> Host {
         let view = self.registry.view();
         let mut copies = Vec::new();
         for volume in view.volumes.values() {
@@ -127,13 +129,18 @@ impl Source {
                 let heal = heals.iter().find(|heal| heal.path == state.path);
                 copies.push(Copy {
                     volume: volume.name.clone(),
+                    is_started: volume.status() == VolumeStatus::VolumeStarted,
                     set: volume.set_of(state.id),
                     heal: heal.cloned(),
                     state,
                 });
             }
         }
+        let voters = || members.iter().filter(|member| member.voter);
         Host {
+            peers_up: members.iter().filter(|member| member.reachable).count(),
+            has_quorum: 2 * voters().filter(|voter| voter.reachable).count() > voters().count(),
+            refused_connections: self.local.refused_connections().total,
             name: self.registry.local().host,
             peers: view.peers.len(),
             copies,

@@ -9,8 +9,47 @@ groups:
         annotations:
           summary: "brickd on {{ $labels.instance }} does not answer"
           description: "Look at 'systemctl status brickd' there. Programs go on with the other copies."
+      - alert: MortarPeerDown
+        expr: mortar_peers_up < mortar_peers
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach all peers"
+          description: "'mortar peer status' names them. Without a witness, the next failure stops the registry."
+      - alert: MortarNoQuorum
+        expr: mortar_registry_quorum == 0 and mortar_peers > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} reaches no majority of the registry"
+          description: "No replica can fail over. 'mortar registry status' shows the voters."
+      - alert: MortarSetWithoutPrimary
+        expr: max by (volume, set) (mortar_brick_primary and mortar_brick_started == 1) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Replica set {{ $labels.set }} of volume {{ $labels.volume }} has no primary"
+          description: "Its files are unavailable. 'mortar volume status {{ $labels.volume }}' says why."
+      - alert: MortarConnectionsRefused
+        expr: increase(mortar_connections_refused_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "brickd on {{ $labels.instance }} refuses connections"
+          description: "Its log says which limit was reached."
+      - alert: MortarQuarantine
+        expr: mortar_brick_quarantined_entries > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Volume {{ $labels.volume }} has files that lost their names"
+          description: "Root finds them in /.mortar-quarantine-{{ $labels.set }} of the mount."
+      - alert: MortarBadBlocks
+        expr: mortar_brick_unreadable_files > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Volume {{ $labels.volume }} has files with unreadable blocks"
+          description: "'mortar volume heal {{ $labels.volume }} info' lists them."
       - alert: MortarCopyNotInSync
-        expr: mortar_brick_in_sync == 0
+        expr: mortar_brick_in_sync == 0 and mortar_brick_started == 1
         for: 15m
         labels: { severity: warning }
         annotations:

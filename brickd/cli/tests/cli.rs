@@ -50,6 +50,7 @@ fn peers_reply() -> PeerStatusReply {
         connected,
         local,
         state: "Peer in Cluster".to_owned(),
+        overloaded: false,
     };
     let named = Peer {
         other_names: vec!["10.0.0.2".to_owned()],

@@ -37,6 +37,7 @@ impl AdminService {
         let (dead, misled) = network::findings(&hosts);
         let is_network = !misled.is_empty();
         let mut findings = [dead, misled, network::clocks(&hosts)].concat();
+        findings.extend(of_pool(&picture));
         findings.extend(unknown_clients(&view).await);
         let silent: Vec<&str> = silent(&picture);
         for volume in &picture.volumes {
@@ -81,6 +82,21 @@ fn off(examined: &Examined, now: Duration, took: Duration) -> i64 {
     }
 }
 
+/// A lost quorum, and hosts that refuse connections.
+fn of_pool(picture: &Picture) -> Vec<Finding> {
+    let no_quorum = picture.no_quorum.iter().map(|why| {
+        let cure = "bring the peers back; 'mortar registry status' shows which ones vote";
+        fault(&format!("the registry has no quorum ({why})"), cure)
+    });
+    let overloaded = picture.peers.iter().filter(|peer| peer.connected);
+    let overloaded = overloaded.filter_map(troubles::of_peer).map(|words| {
+        let cure = "its log says which limit was reached; 'ss -tn sport = :24017' there shows who \
+                    holds the connections";
+        fault(&words, cure)
+    });
+    no_quorum.chain(overloaded).collect()
+}
+
 fn silent(picture: &Picture) -> Vec<&str> {
     let silent = picture.peers.iter().filter(|peer| !peer.connected);
     let host = |state: &'_ PeerState| state.peer.is_some();
@@ -113,6 +129,15 @@ fn of_volume(volume: &PicturedVolume, silent: &[&str], is_network: bool) -> Vec<
             };
             findings.push(fault(&format!("{name}: {trouble}"), &cure));
         }
+    }
+    for trouble in troubles::unserved_sets(&volume.status) {
+        let cure = format!(
+            "bring one of its bricks back; 'mortar volume status {name}' says why they do not serve"
+        );
+        findings.push(fault(&format!("{name}: {trouble}"), &cure));
+    }
+    for (trouble, cure) in troubles::quarantines(&volume.status) {
+        findings.push(fault(&format!("{name}: {trouble}"), &cure));
     }
     for trouble in volume.heals.iter().flat_map(troubles::of_heal) {
         let which = match trouble.ends_with("in conflict") {

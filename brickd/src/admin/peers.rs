@@ -116,9 +116,14 @@ impl AdminService {
                 true => apart_words(&peer.host),
                 false => "Peer in Cluster".to_owned(),
             };
+            let overloaded = match self.is_local(peer) {
+                true => Some(self.local.refused_connections().is_recent),
+                false => self.identify(peer).await.map(|who| who.overloaded),
+            };
             PeerState {
                 peer: Some(peer.clone()),
-                connected: self.is_connected(peer).await,
+                connected: overloaded.is_some(),
+                overloaded: overloaded == Some(true),
                 local: self.is_local(peer),
                 state,
             }

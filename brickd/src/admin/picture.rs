@@ -16,6 +16,8 @@ pub struct Picture {
     pub peers: Vec<PeerState>,
     /// By their names.
     pub volumes: Vec<PicturedVolume>,
+    /// Why the registry has no majority, if it has none.
+    pub no_quorum: Option<String>,
     /// Sentences; none = all is well.
     pub troubles: Vec<String>,
 }
@@ -39,16 +41,15 @@ impl AdminService {
         });
         let volumes = join_all(volumes).await;
         let mut troubles: Vec<String> = Vec::new();
-        troubles.extend((!status.note.is_empty()).then_some(status.note));
-        for peer in peers.peers.iter().filter(|peer| !peer.connected) {
-            let host = peer.peer.as_ref().map_or("?", |peer| peer.host.as_str());
-            troubles.push(format!("{host} does not answer"));
-        }
+        let no_quorum = (!status.note.is_empty()).then_some(status.note);
+        troubles.extend(no_quorum.clone());
+        troubles.extend(peers.peers.iter().filter_map(troubles::of_peer));
         troubles.extend(volumes.iter().flat_map(PicturedVolume::troubles));
         Picture {
             host: self.registry.local().host,
             peers: peers.peers,
             volumes,
+            no_quorum,
             troubles,
         }
     }
@@ -70,14 +71,9 @@ impl AdminService {
 impl PicturedVolume {
     /// One that was stopped on purpose is as it should be.
     fn troubles(&self) -> Vec<String> {
-        let volume = self.status.volume.as_ref();
-        let Some(volume) = volume.filter(|_| self.status.problem.is_none()) else {
-            return Vec::new();
-        };
-        let found = self.status.bricks.iter().flat_map(troubles::of_brick);
-        let found = found.chain(self.heals.iter().flat_map(troubles::of_heal));
-        found
-            .map(|trouble| format!("{}: {trouble}", volume.name))
-            .collect()
+        match self.status.problem {
+            None => troubles::of_volume(&self.status, &self.heals),
+            Some(_) => Vec::new(),
+        }
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{
-    BrickState, CheckPage, CheckRequest, Empty, Examined, PrepareBrickReply, PrepareBrickRequest,
-    VolumeHealReply, VolumeHealRequest, VolumeName,
+    BrickState, CheckPage, CheckRequest, Empty, Examined, Identity, PrepareBrickReply,
+    PrepareBrickRequest, VolumeHealReply, VolumeHealRequest, VolumeName,
 };
 use mortar_proto::registry::{Peer, View};
 use tonic::transport::{Channel, Endpoint};
@@ -210,15 +210,14 @@ impl AdminService {
 
     /// Whether a peer answers, and is who it should be.
     pub(super) async fn is_connected(&self, peer: &Peer) -> bool {
-        if self.is_local(peer) {
-            return true;
-        }
-        let Ok(mut client) = self.pool_client(peer) else {
-            return false;
-        };
-        bounded(peer, client.identify(Empty {}))
-            .await
-            .is_ok_and(|who| who.peer == peer.id)
+        self.is_local(peer) || self.identify(peer).await.is_some()
+    }
+
+    /// The greeting of another peer, if it answers.
+    pub(super) async fn identify(&self, peer: &Peer) -> Option<Identity> {
+        let mut client = self.pool_client(peer).ok()?;
+        let who = bounded(peer, client.identify(Empty {})).await.ok();
+        who.filter(|who| who.peer == peer.id)
     }
 
     pub(super) fn is_local(&self, peer: &Peer) -> bool {

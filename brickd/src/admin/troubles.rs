@@ -1,6 +1,7 @@
 //! What is not as it should be, in the words of `volume status --check`, the page and `doctor`.
 
-use mortar_proto::control::{BrickHeal, BrickState, CopyRole};
+use mortar_common::name::{AWAY_DIR, QUARANTINE_DIR};
+use mortar_proto::control::{BrickHeal, BrickState, CopyRole, PeerState, VolumeStatusReply};
 
 /// A disk with less than this part of its room is told of.
 const LEFT_PERCENT_MIN: u64 = 10;
@@ -26,6 +27,62 @@ pub fn role_word(role: CopyRole) -> &'static str {
 /// What users can still write to the brick's disk.
 pub fn bytes_usable(brick: &BrickState) -> u64 {
     brick.bytes_free.saturating_sub(brick.bytes_reserved)
+}
+
+/// A peer that does not answer, or refuses connections. A witness counts too: without it the next
+/// failure stops the registry.
+pub fn of_peer(peer: &PeerState) -> Option<String> {
+    let host = peer.peer.as_ref().map_or("?", |peer| peer.host.as_str());
+    match (peer.connected, peer.overloaded) {
+        (false, _) => Some(format!("{host} does not answer")),
+        (true, true) => Some(format!("{host} has refused connections in the last minute")),
+        (true, false) => None,
+    }
+}
+
+/// Replica sets of a started volume that have no primary.
+pub fn unserved_sets(status: &VolumeStatusReply) -> Vec<String> {
+    let is_primary = |id: &u64| {
+        let mut bricks = status.bricks.iter();
+        bricks.any(|brick| brick.id == *id && brick.online && brick.role() == CopyRole::CopyPrimary)
+    };
+    let sets = status.volume.iter().flat_map(|volume| &volume.sets);
+    let unserved = sets.filter(|set| !set.bricks.iter().any(is_primary));
+    unserved
+        .map(|set| {
+            format!(
+                "replica set {} has no primary, so its files are unavailable",
+                set.index
+            )
+        })
+        .collect()
+}
+
+/// Replica sets with objects that have lost their names, each with the cure.
+pub fn quarantines(status: &VolumeStatusReply) -> Vec<(String, String)> {
+    let bricks = status.bricks.iter().filter(|brick| brick.quarantined > 0);
+    let of_brick = |brick: &BrickState| {
+        let set = status.volume.as_ref().map_or(0, |it| it.set_of(brick.id));
+        let (count, name) = (brick.quarantined, brick_name(&brick.host, &brick.path));
+        (
+            format!("replica set {set} has quarantined {count} files or directories"),
+            format!(
+                "as root, move them out of /{QUARANTINE_DIR}{set} in the mount, or remove them; any \
+                 that are not there are in {name}/{AWAY_DIR}{set}, and the log names them"
+            ),
+        )
+    };
+    bricks.map(of_brick).collect()
+}
+
+/// All that is wrong with a started volume.
+pub fn of_volume(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
+    let name = status.volume.as_ref().map_or("?", |it| it.name.as_str());
+    let found = status.bricks.iter().flat_map(of_brick);
+    let found = found.chain(unserved_sets(status));
+    let found = found.chain(quarantines(status).into_iter().map(|(words, _)| words));
+    let found = found.chain(heals.iter().flat_map(of_heal));
+    found.map(|trouble| format!("{name}: {trouble}")).collect()
 }
 
 /// Why a brick of a started volume does not serve, and whether its disk is nearly full.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use tracing::warn;
 
 use super::lock;
+use crate::registry::RefusedConnections;
 
 /// Health checks report a refusal for this long. The log has one line in this time.
 const RECENT: Duration = Duration::from_secs(60);
@@ -34,13 +35,11 @@ impl Overload {
         }
     }
 
-    /// Since the start of the process.
-    pub fn total(&self) -> u64 {
-        lock(&self.0).total
-    }
-
-    /// Whether there was one in the last minute.
-    pub fn is_recent(&self) -> bool {
-        lock(&self.0).last.is_some_and(|at| at.elapsed() < RECENT)
+    pub(super) fn report(&self) -> RefusedConnections {
+        let refusals = lock(&self.0);
+        RefusedConnections {
+            total: refusals.total,
+            is_recent: refusals.last.is_some_and(|at| at.elapsed() < RECENT),
+        }
     }
 }

@@ -345,6 +345,7 @@ impl Pool for RegistryService {
             generation: pool.map_or(0, |pool| pool.generation),
             generation_id: pool.map_or(0, |pool| pool.generation_id),
             process: inner.process,
+            overloaded: self.bricks.refused_connections().is_recent,
             goes_on: life.node.as_ref().is_some_and(|node| node.goes_on()),
         }))
     }

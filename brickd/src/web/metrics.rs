@@ -20,6 +20,12 @@ pub struct Host {
     pub name: String,
     /// In the pool, with this one.
     pub peers: usize,
+    /// Members of the registry that answer, with this one.
+    pub peers_up: usize,
+    /// Whether a majority of the voters answers.
+    pub has_quorum: bool,
+    /// For lack of descriptors or threads.
+    pub refused_connections: u64,
     /// The bricks of this host.
     pub copies: Vec<Copy>,
 }
@@ -28,6 +34,8 @@ pub struct Host {
 pub struct Copy {
     /// Its volume's name.
     pub volume: String,
+    /// Whether that volume is started.
+    pub is_started: bool,
     /// Index of its replica set.
     pub set: u32,
     /// What `volume status` says.
@@ -67,7 +75,25 @@ fn serves(copy: &Copy) -> bool {
 }
 
 /// What is so now.
-const NUMBERS: [Figure; 12] = [
+const NUMBERS: [Figure; 15] = [
+    Figure {
+        name: "brick_started",
+        help: "Whether the brick's volume is started, 0 or 1",
+        unit: None,
+        of: |copy| Some(copy.is_started.into()),
+    },
+    Figure {
+        name: "brick_quarantined_entries",
+        help: "Files and directories of the replica set that have lost their names",
+        unit: None,
+        of: |copy| Some(copy.state.quarantined),
+    },
+    Figure {
+        name: "brick_unreadable_files",
+        help: "Files with a bad block that could not be repaired",
+        unit: None,
+        of: |copy| copy.heal.as_ref().map(|heal| heal.unreadable),
+    },
     Figure {
         name: "brick_in_sync",
         help: "Whether the brick has every change, 0 or 1",
@@ -185,9 +211,23 @@ pub fn text(host: &Host) -> Result<String, fmt::Error> {
         "The release that runs, and where",
         Info::new(release.to_vec()),
     );
-    let peers = Gauge::<i64>::default();
-    peers.set(host.peers as i64);
-    registry.register("peers", "Hosts of the pool", peers);
+    for (name, help, value) in [
+        ("peers", "Hosts of the pool", host.peers),
+        ("peers_up", "Hosts of the pool that answer", host.peers_up),
+        (
+            "registry_quorum",
+            "Whether a majority of the voters answers, 0 or 1",
+            host.has_quorum.into(),
+        ),
+    ] {
+        let gauge = Gauge::<i64>::default();
+        gauge.set(value as i64);
+        registry.register(name, help, gauge);
+    }
+    let refused = Counter::<u64>::default();
+    refused.inc_by(host.refused_connections);
+    let help = "Connections that were refused for lack of descriptors or threads";
+    registry.register("connections_refused", help, refused);
     for figure in &NUMBERS {
         let family = Number::default();
         for (labels, value) in host.values(figure) {
@@ -260,8 +300,12 @@ mod tests {
         let host = Host {
             name: "gfs01".to_owned(),
             peers: 2,
+            peers_up: 1,
+            has_quorum: false,
+            refused_connections: 4,
             copies: vec![Copy {
                 volume: "v01".to_owned(),
+                is_started: true,
                 set: 3,
                 state,
                 heal: None,
@@ -274,6 +318,9 @@ mod tests {
             .replace(r#"c,operation="read"}""#, "c}\"");
         for line in [
             "mortar_peers 2".to_owned(),
+            "mortar_peers_up 1".to_owned(),
+            "mortar_registry_quorum 0".to_owned(),
+            "mortar_connections_refused_total 4".to_owned(),
             format!("mortar_brick_in_sync{labels} 1"),
             format!("mortar_brick_primary{labels} 0"),
             format!("mortar_brick_disk_free_bytes{labels} 5"),

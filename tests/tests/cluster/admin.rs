@@ -4,6 +4,7 @@ mod access;
 mod bad_input;
 mod brickd;
 mod doctor;
+mod health;
 mod metrics;
 mod moving_in;
 mod page;

@@ -26,6 +26,7 @@ pub async fn check(words: &[String], session: &Session<'_>) -> Result<Report, Fa
             "this host is in no pool, and knows of no volume: 'mortar doctor' says what to do";
         found.push(why.to_owned());
     }
+    found.extend(peers.iter().filter_map(troubles::of_peer));
     // One that was stopped on purpose is as it should be.
     for reply in replies.iter() {
         let Some(volume) = started(reply) else {
@@ -37,9 +38,7 @@ pub async fn check(words: &[String], session: &Session<'_>) -> Result<Report, Fa
             ..VolumeHealRequest::default()
         };
         let heals = session.call(client.volume_heal(request)).await?.bricks;
-        let of_bricks = reply.bricks.iter().flat_map(troubles::of_brick);
-        let all = of_bricks.chain(heals.iter().flat_map(troubles::of_heal));
-        found.extend(all.map(|trouble| format!("{}: {trouble}", volume.name)));
+        found.extend(troubles::of_volume(reply, &heals));
     }
     let lines: String = found.iter().map(|line| format!("{line}\n")).collect();
     let text = match found.is_empty() {

@@ -9,6 +9,7 @@
 pub mod bricks;
 mod check;
 mod copies;
+mod cut_over;
 mod doctor;
 mod exposure;
 mod heal;

@@ -16,6 +16,7 @@ mod hot;
 mod inner;
 mod layout;
 mod missing;
+mod newest;
 mod prepare;
 mod read;
 mod readdir;
@@ -105,6 +106,13 @@ impl Brick {
         let home = [Some(path), path.parent()].into_iter().flatten();
         let disk = home.map(rustix::fs::statvfs).find_map(Result::ok)?;
         Some(reserve.room(&disk, RoomFor::Users))
+    }
+
+    /// The latest clock in the gfids of the brick in this folder. It need not be open.
+    pub fn newest_clock_us(path: &Path) -> Result<Option<u64>, BrickError> {
+        newest::clock_us(path).map_err(|error| {
+            BrickError::NotThisBrick(format!("brick {} cannot be read: {error}", path.display()))
+        })
     }
 
     /// Makes the folder a brick: itself if it is missing, `.mortar`, and the root's gfid.

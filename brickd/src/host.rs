@@ -4,6 +4,7 @@ mod admission;
 mod disks;
 mod endings;
 mod events;
+mod fence;
 mod others;
 mod overload;
 mod peer_addresses;
@@ -77,6 +78,7 @@ pub struct BrickHost {
     /// Connections that were refused lately.
     refused: Refused,
     overload: Overload,
+    fences: fence::Fences,
     peer_addresses: PeerAddresses,
     /// A thread looks for clients that may not mount their volume any more.
     parts: AtomicBool,
@@ -128,6 +130,7 @@ impl BrickHost {
             processes: Mutex::default(),
             refused: Refused::default(),
             overload: Overload::default(),
+            fences: fence::Fences::default(),
             peer_addresses: PeerAddresses::default(),
             parts: AtomicBool::new(false),
             merging: Mutex::default(),
@@ -297,6 +300,7 @@ impl BrickHost {
             .set_peers(self.me(), view.peers.values().cloned());
         self.routers.keep(view);
         self.part_with_clients(view);
+        self.lift_abandoned_fences(view);
         let wanted = match self.registry.standing() {
             // A brick that runs beside a newer history of its volume would answer with the old one.
             Standing::Unknown => return Adopted::SomeWait,

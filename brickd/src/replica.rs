@@ -183,6 +183,8 @@ pub struct Replica {
     /// Where objects live; `None` in a volume of one replica set. Taken alone.
     layout: Mutex<Option<Arc<Layout>>>,
     layout_version: AtomicU64,
+    /// Taken before `layout`.
+    newest_create: primary::serve::NewestCreate,
     usage: Usage,
     relocations: Relocations,
     stop: Arc<Stop>,
@@ -252,6 +254,7 @@ impl Replica {
             quarantine: Default::default(),
             layout: Mutex::default(),
             layout_version: AtomicU64::new(0),
+            newest_create: Default::default(),
             usage: Usage::default(),
             relocations: Relocations::default(),
             stop: Arc::new(Stop::default()),

@@ -17,6 +17,15 @@ pub fn is_before(one_us: u64, other_us: u64) -> bool {
     ahead_us != 0 && ahead_us <= CLOCK_MASK / 2
 }
 
+/// The later of two such clocks.
+pub fn later(one_us: u64, other_us: u64) -> u64 {
+    if is_before(one_us, other_us) {
+        other_us
+    } else {
+        one_us
+    }
+}
+
 /// Bits of the random half that tell what an id is of.
 const KIND_MASK: u64 = 3;
 /// Of a pointer.

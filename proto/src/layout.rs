@@ -32,6 +32,7 @@ impl Volume {
         });
         let layout = Layout::new(self.layout.iter().map(read_range))?;
         let layout = layout.with_relocated(self.rebalance.is_some());
+        let layout = layout.with_fence(self.layout_fenced);
         layout.after(former.collect())
     }
 }

@@ -23,8 +23,9 @@ pub const NEWEST: u32 = 1;
 /// The oldest that it still understands; what `wire_version` says in every greeting.
 pub const OLDEST: u32 = 1;
 /// What this release can do. 0: the first release, 0.1.0. 1: it says what it can do. [`LEVEL_PLACEMENT`],
-/// [`LEVEL_COPIES`], [`LEVEL_SETS`], [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`].
-pub const LEVEL: u32 = LEVEL_SERVICES;
+/// [`LEVEL_COPIES`], [`LEVEL_SETS`], [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`],
+/// [`LEVEL_RECOVERY`].
+pub const LEVEL: u32 = LEVEL_RECOVERY;
 /// A new folder takes over where its parent's files begin: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// The number of copies of a volume changes: the command `ChangeCopies` of the registry.
@@ -43,6 +44,8 @@ pub const LEVEL_ACCESS: u32 = 7;
 /// Locks and groups of services: the commands `TakeClaim` and `EndClaim` of the registry. Clients heed
 /// `server.root-squash`.
 pub const LEVEL_SERVICES: u32 = 8;
+/// The commands `FenceLayout` and `GiveUpSet` of the registry.
+pub const LEVEL_RECOVERY: u32 = 9;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

@@ -57,9 +57,23 @@ impl AdminService {
     /// Makes the folders and has the registry take the bricks in with this command. If that fails, the folders
     /// are given back.
     pub(super) async fn take_in(&self, making: &Making, command: What) -> Result<(), Refusal> {
-        if let Err(refusal) = self.step(making, PrepareStep::PrepareMake).await {
-            return Err(self.undo(making, refusal).await);
-        }
+        self.take_in_with(making, async { Ok(command) }).await
+    }
+
+    /// The same with a command that is put together once the folders exist.
+    pub(super) async fn take_in_with(
+        &self,
+        making: &Making,
+        command: impl Future<Output = Result<What, Refusal>>,
+    ) -> Result<(), Refusal> {
+        let made = async {
+            self.step(making, PrepareStep::PrepareMake).await?;
+            command.await
+        };
+        let command = match made.await {
+            Ok(command) => command,
+            Err(refusal) => return Err(self.undo(making, refusal).await),
+        };
         match self.propose(command).await {
             Ok(()) => Ok(()),
             Err(ProposeError::NotMade(why)) => Err(self.undo(making, Refusal(why)).await),
@@ -147,7 +161,7 @@ impl Making {
             force: self.force,
             step: step.into(),
             set: planned.set,
-            beside: String::new(),
+            ..PrepareBrickRequest::default()
         }
     }
 
@@ -174,6 +188,7 @@ impl Making {
             layout_version: 0,
             former_layouts: Vec::new(),
             rebalance: None,
+            layout_fenced: false,
         }
     }
 }

@@ -3,7 +3,6 @@
 //! New files and folders begin in the new sets at once. What is there already stays where it is.
 
 use mortar_common::BrickId;
-use mortar_common::ids::GfidMaker;
 use mortar_common::placement::Layout;
 use mortar_proto::OF_REPLICA_SETS;
 use mortar_proto::control::{
@@ -20,10 +19,6 @@ use super::making::{Making, Planned, new_sets};
 use super::reason::reason_of;
 use super::volumes::{place, shares_a_host_in_its_set};
 use super::{AdminService, Refusal, START_WAIT_MAX};
-
-/// The new layout is for objects that are made so much later: by then all hosts and clients know it. Clocks may
-/// differ, which is seen when an object is made.
-const KNOWN_WITHIN_US: u64 = 2_000_000;
 
 impl AdminService {
     pub(super) async fn add_sets(&self, request: VolumeAddBrickRequest) -> Result<String, Refusal> {
@@ -79,16 +74,19 @@ impl AdminService {
         let layout: Layout = volume
             .layout()
             .map_err(|error| Refusal(format!("volume {}: {error}", volume.name)))?;
-        let command = AddSets {
-            volume: volume.name.clone(),
-            expect_layout_version: volume.layout_version,
-            bricks: making.planned.iter().map(Planned::brick).collect(),
-            sets,
-            layout: to_ranges(&layout.with_more_sets(old, more)),
-            limits: Some(limits),
-            from_us: GfidMaker::clock_us() + KNOWN_WITHIN_US,
+        let command = async {
+            let cut_over = self.cut_over(volume).await?;
+            Ok(What::AddSets(AddSets {
+                volume: volume.name.clone(),
+                expect_layout_version: cut_over.layout_version,
+                bricks: making.planned.iter().map(Planned::brick).collect(),
+                sets,
+                layout: to_ranges(&layout.with_more_sets(old, more)),
+                limits: Some(limits),
+                from_us: cut_over.from_us,
+            }))
         };
-        self.take_in(&making, What::AddSets(command)).await?;
+        self.take_in_with(&making, command).await?;
         tracing::info!(
             volume = volume.name,
             sets = old + more,

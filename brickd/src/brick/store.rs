@@ -133,7 +133,7 @@ pub const BLOCK_BYTES: u64 = 4096;
 /// Entries that `.mortar/touched` has room for.
 pub const TOUCHED_MAX: u32 = 511;
 /// Bits of a gfid's clock that its folder of handles does not tell.
-const CLOCK_BITS_IN_BUCKET: u32 = 28;
+pub(super) const CLOCK_BITS_IN_BUCKET: u32 = 28;
 /// Bits of [`handle_bucket`].
 pub const HANDLE_BUCKET_BITS: u32 = 50 - CLOCK_BITS_IN_BUCKET;
 

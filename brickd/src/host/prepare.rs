@@ -40,6 +40,14 @@ impl BrickHost {
                 Ok(Some(limits))
             }),
             PrepareStep::PrepareMake => Brick::make(path, &identity, request.force).map(|()| None),
+            PrepareStep::PrepareNewest => {
+                let newest_us = self.newest_gfid_us(request);
+                return PrepareBrickReply {
+                    newest_us: newest_us.clone().ok().flatten(),
+                    refusal: newest_us.err().unwrap_or_default(),
+                    ..PrepareBrickReply::default()
+                };
+            }
             PrepareStep::PrepareUndo => {
                 self.wait_for_end_of(identity.brick);
                 Brick::unmake(path, &identity, request.force).map(|()| None)
@@ -47,7 +55,9 @@ impl BrickHost {
         };
         let room = match request.step() {
             PrepareStep::PrepareCheck => Brick::room(path, self.reserve_of(&request.volume)),
-            PrepareStep::PrepareMake | PrepareStep::PrepareUndo => None,
+            PrepareStep::PrepareMake | PrepareStep::PrepareUndo | PrepareStep::PrepareNewest => {
+                None
+            }
         };
         let (refusal, limits) = match done {
             Ok(limits) => (String::new(), limits),
@@ -57,6 +67,7 @@ impl BrickHost {
             refusal,
             limits,
             room,
+            newest_us: None,
         }
     }
 

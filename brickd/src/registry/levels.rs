@@ -67,6 +67,7 @@ pub fn level_of(command: &Command) -> u32 {
         Some(What::MoveSet(_)) => wire::LEVEL_MOVES,
         Some(What::SetAdminAllow(_)) => wire::LEVEL_ACCESS,
         Some(What::TakeClaim(_) | What::EndClaim(_)) => wire::LEVEL_SERVICES,
+        Some(What::FenceLayout(_)) => wire::LEVEL_RECOVERY,
     }
 }
 

@@ -201,6 +201,7 @@ fn change(view: &mut View, command: &Command) -> Result<(), String> {
         What::ChangeCopies(command) => copies::change_copies(view, command),
         What::MoveSet(command) => copies::move_set(view, command),
         What::AddSets(command) => sets::add_sets(view, command),
+        What::FenceLayout(command) => sets::fence_layout(view, command),
         What::SetRebalance(command) => sets::set_rebalance(view, command),
         What::SetAdminAllow(command) => {
             view.admin_allow.clone_from(&command.hosts);

@@ -53,6 +53,8 @@ pub struct Layout {
     former: Vec<Former>,
     /// Files may live in other sets.
     relocated: bool,
+    /// It is about to change.
+    fenced: bool,
 }
 
 /// A layout that held until some time.
@@ -106,6 +108,7 @@ impl Layout {
             ranges,
             former: Vec::new(),
             relocated: false,
+            fenced: false,
         })
     }
 
@@ -123,6 +126,17 @@ impl Layout {
     /// The same layout, of a volume whose files may have moved to other sets. Whoever names one says where it is.
     pub fn with_relocated(self, relocated: bool) -> Self {
         Layout { relocated, ..self }
+    }
+
+    /// The same layout, fenced or not.
+    pub fn with_fence(self, fenced: bool) -> Self {
+        Layout { fenced, ..self }
+    }
+
+    /// Whether the next layout is being prepared. No object is created meanwhile, so that its
+    /// cut-over can be put behind every gfid that exists.
+    pub fn is_fenced(&self) -> bool {
+        self.fenced
     }
 
     /// Whether files may live elsewhere.
@@ -154,6 +168,7 @@ impl Layout {
             ranges: (0..sets).map(share).collect(),
             former: Vec::new(),
             relocated: false,
+            fenced: false,
         }
     }
 
@@ -175,6 +190,7 @@ impl Layout {
             ranges,
             former: Vec::new(),
             relocated: false,
+            fenced: false,
         }
     }
 

@@ -57,7 +57,7 @@ impl Fs {
                 drawn.unwrap_or(here)
             }
         };
-        self.gfids.make_placed(slot)
+        self.gfids.make_in(&layout, slot)
     }
 
     /// Where something new in a directory begins, as its home said last.
@@ -88,7 +88,7 @@ impl Fs {
     /// The gfid of a new object that must live with its directory.
     pub(super) fn gfid_beside(&self, parent: Gfid, name: &[u8]) -> Gfid {
         match self.router.layout() {
-            Some(layout) => self.gfids.make_placed(layout.slot_of(parent)),
+            Some(layout) => self.gfids.make_in(&layout, layout.slot_of(parent)),
             None => self.gfids.make(name_slot(parent, name)),
         }
     }

@@ -1,6 +1,7 @@
 //! Volumes of several replica sets: placement, cross-set operations, rebalance and brick changes.
 
 mod bricks;
+mod clocks;
 mod habits;
 mod hidden_names;
 mod placement;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use mortar_proto::registry::{AddSets, FormerLayout, SetRebalance, View, Volume};
+use mortar_proto::registry::{AddSets, FenceLayout, FormerLayout, SetRebalance, View, Volume};
 
 use super::replace::limits_of_both;
 use super::{BRICKS_MAX, check_new_brick, check_sets, volume_mut};
@@ -19,11 +19,7 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
     if is_done(&volume, command) {
         return Ok(());
     }
-    if volume.layout_version != command.expect_layout_version {
-        return Err(format!(
-            "the layout of volume {name} has changed meanwhile: try again"
-        ));
-    }
+    check_version(&volume, command.expect_layout_version)?;
     if volume.bricks.len() + command.bricks.len() > BRICKS_MAX {
         return Err(format!("a volume has 1 to {BRICKS_MAX} bricks"));
     }
@@ -58,10 +54,29 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
         ranges: std::mem::replace(&mut volume.layout, command.layout.clone()),
     });
     volume.layout_version += 1;
+    volume.layout_fenced = false;
     check_sets(&volume)?;
     volume.limits = limits_of_both(volume.limits, command.limits);
     view.volumes.insert(name, volume);
     Ok(())
+}
+
+pub(super) fn fence_layout(view: &mut View, command: &FenceLayout) -> Result<(), String> {
+    let volume = volume_mut(view, &command.volume)?;
+    check_version(volume, command.expect_layout_version)?;
+    volume.layout_version += 1;
+    volume.layout_fenced = command.fenced;
+    Ok(())
+}
+
+fn check_version(volume: &Volume, expected: u64) -> Result<(), String> {
+    match volume.layout_version == expected {
+        true => Ok(()),
+        false => Err(format!(
+            "the layout of volume {} has changed meanwhile: try again",
+            volume.name
+        )),
+    }
 }
 
 /// From the first time on files may live elsewhere than the layout says: that is a new version of it.

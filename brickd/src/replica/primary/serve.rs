@@ -2,6 +2,7 @@
 
 mod again;
 mod change;
+mod fence;
 mod holders;
 mod links;
 mod lost_names;
@@ -33,6 +34,7 @@ use crate::replica::clients::memory::{Recall, Standing};
 use crate::replica::core::NotNow;
 use crate::replica::keys::Keys;
 use crate::replica::{Replica, now_ms};
+pub use fence::NewestCreate;
 pub use holders::Holders;
 use turns::Turn;
 pub use turns::Turns;

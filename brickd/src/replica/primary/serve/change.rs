@@ -98,7 +98,7 @@ impl Replica {
         payload: &Bytes,
         asked: &Asked<'_>,
     ) -> Result<(data::Result, bool), Unanswered> {
-        let layout = self.layout();
+        let layout = self.layout_for(op)?;
         let mut told: Vec<(Ask, Told)> = Vec::new();
         let mut held = keys_of_op(op, asked.session, previous);
         let lock_until_ms = now_ms() + lock_wait_ms(op);

@@ -1,0 +1,126 @@
+//! Chooses the cut-over of a new layout: the gfid clock from which on it holds.
+//!
+//! An existing object with a later clock would be looked for in the wrong set. So creates are
+//! fenced, every brick in sync reports its newest gfid, and the cut-over is put behind them all.
+
+use futures::future::join_all;
+use mortar_common::ids::{GfidMaker, is_before, later};
+use mortar_proto::control::{PrepareBrickRequest, PrepareStep};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Brick, FenceLayout, Volume};
+use mortar_proto::wire::LEVEL_RECOVERY;
+
+use super::{AdminService, Refusal};
+
+/// Lead over this host's clock. In a pool with older peers it is the only protection.
+const LEAD_US: u64 = 2_000_000;
+/// Clocks in gfids compare only within 17 years, and old objects need their share of these.
+const AHEAD_MAX_US: u64 = 5 * 365 * 86_400 * 1_000_000;
+
+/// What `AddSets` is to say.
+pub(super) struct CutOver {
+    pub from_us: u64,
+    /// The version of the layout that it replaces.
+    pub layout_version: u64,
+}
+
+impl AdminService {
+    /// Leaves the layout fenced if it succeeds.
+    pub(super) async fn cut_over(&self, volume: &Volume) -> Result<CutOver, Refusal> {
+        let former = volume.former_layouts.iter().map(|former| former.until_us);
+        let now_us = GfidMaker::clock_us();
+        let from_us = former.fold(now_us + LEAD_US, later);
+        let mut layout_version = volume.layout_version;
+        // The objects of a volume of one set stay there whatever their clocks.
+        if volume.sets.len() < 2 || self.has_older_peer().await {
+            return Ok(CutOver {
+                from_us,
+                layout_version,
+            });
+        }
+        self.fence(volume, layout_version, true).await?;
+        layout_version += 1;
+        let newest = self.newest_gfids_us(volume, layout_version).await;
+        let from_us = newest.and_then(|newest| {
+            let from_us = newest.into_iter().map(|it| it + 1).fold(from_us, later);
+            match is_before(now_us + AHEAD_MAX_US, from_us) {
+                false => Ok(from_us),
+                true => Err(Refusal::new(
+                    "the clock of this host, or of a client that created files, is wrong by more \
+                     than five years: correct it, and replace such files with copies",
+                )),
+            }
+        });
+        if from_us.is_err() {
+            // If this fails too, the hosts lift it.
+            let _ = self.fence(volume, layout_version, false).await;
+        }
+        Ok(CutOver {
+            from_us: from_us?,
+            layout_version,
+        })
+    }
+
+    async fn has_older_peer(&self) -> bool {
+        let view = self.registry.view();
+        let others = view.peers.values().filter(|peer| !self.is_local(peer));
+        let greetings = join_all(others.map(|peer| self.identify(peer))).await;
+        let mut greetings = greetings.into_iter().flatten();
+        greetings.any(|greeting| greeting.speaks().level < LEVEL_RECOVERY)
+    }
+
+    async fn fence(&self, volume: &Volume, version: u64, fenced: bool) -> Result<(), Refusal> {
+        let command = FenceLayout {
+            volume: volume.name.clone(),
+            expect_layout_version: version,
+            fenced,
+        };
+        Ok(self.propose(What::FenceLayout(command)).await?)
+    }
+
+    /// Asks the bricks that are in sync now. A later primary knows of the fence.
+    async fn newest_gfids_us(&self, volume: &Volume, version: u64) -> Result<Vec<u64>, Refusal> {
+        let volume = &self.volume(&volume.name)?;
+        let is_in_sync = |brick: &&Brick| {
+            let set = volume.set_with(brick.id);
+            set.is_some_and(|set| set.is_in_sync(brick.id))
+        };
+        let asks = volume
+            .bricks
+            .iter()
+            .filter(is_in_sync)
+            .map(|brick| async move {
+                self.newest_gfid_us(volume, brick, version).await.map_err(|why| {
+                Refusal(format!(
+                    "replica set {} must answer before the volume can grow, but {why}: see 'mortar \
+                     volume status {}'",
+                    volume.set_of(brick.id),
+                    volume.name
+                ))
+            })
+            });
+        let answers: Result<Vec<_>, Refusal> = join_all(asks).await.into_iter().collect();
+        Ok(answers?.into_iter().flatten().collect())
+    }
+
+    /// Fails unless the brick's host answers and can read its folder.
+    pub(super) async fn newest_gfid_us(
+        &self,
+        volume: &Volume,
+        brick: &Brick,
+        layout_version: u64,
+    ) -> Result<Option<u64>, Refusal> {
+        let peer = self.registry.view().peers.get(&brick.peer).cloned();
+        let peer = peer.ok_or_else(|| Refusal::new("the brick's host is not in the pool"))?;
+        let request = PrepareBrickRequest {
+            volume: volume.name.clone(),
+            volume_id: volume.id.clone(),
+            brick: brick.id,
+            path: brick.path.clone(),
+            step: PrepareStep::PrepareNewest.into(),
+            layout_version,
+            ..PrepareBrickRequest::default()
+        };
+        Ok(self.prepare(&peer, request).await?.newest_us)
+    }
+}

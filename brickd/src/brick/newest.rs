@@ -1,0 +1,44 @@
+//! The latest clock in the gfids of a brick, which may be open or not.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use mortar_common::Gfid;
+use mortar_common::ids::{GfidMaker, is_before, later};
+use mortar_common::name::PRIVATE_DIR;
+
+use super::store::CLOCK_BITS_IN_BUCKET;
+
+/// Only objects whose home depends on their clock count. Lists the newest handle directories alone.
+pub(super) fn clock_us(brick: &Path) -> io::Result<Option<u64>> {
+    let mut buckets = Vec::new();
+    for entry in fs::read_dir(brick.join(PRIVATE_DIR).join("handle"))? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let number = name
+            .to_str()
+            .and_then(|name| u64::from_str_radix(name, 16).ok());
+        buckets.extend(number.map(|number| (number << CLOCK_BITS_IN_BUCKET, entry.path())));
+    }
+    // The clock wraps around. What is ahead of now and numerically lower is the latest.
+    let now_us = GfidMaker::clock_us();
+    let rank = |start_us: u64| (is_before(now_us, start_us), start_us < now_us, start_us);
+    buckets.sort_by_key(|(start_us, _)| rank(*start_us));
+    for (_, bucket) in buckets.into_iter().rev() {
+        let mut newest_us = None;
+        for entry in fs::read_dir(bucket)? {
+            let gfid = entry?
+                .file_name()
+                .to_str()
+                .and_then(|it| it.parse::<Gfid>().ok());
+            let counts = |it: &Gfid| it.is_placed() && !it.is_pointer() && !it.is_in_every_set();
+            let clock_us = gfid.filter(counts).map(Gfid::clock_us);
+            newest_us = newest_us.into_iter().chain(clock_us).reduce(later);
+        }
+        if newest_us.is_some() {
+            return Ok(newest_us);
+        }
+    }
+    Ok(None)
+}

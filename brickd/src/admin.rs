@@ -13,6 +13,7 @@ mod cut_over;
 mod doctor;
 mod exposure;
 mod heal;
+mod lost_set;
 mod making;
 pub mod peers;
 pub mod picture;

@@ -10,6 +10,7 @@ mod attr;
 mod background;
 mod blanks;
 mod closes;
+mod dangling;
 mod dir;
 mod failed_write;
 mod fence;
@@ -130,6 +131,7 @@ pub struct Fs {
     in_directories: Retries,
     path_retries: Arc<PathRetries>,
     places: Places,
+    dangling: dangling::Dangling,
     lock_waiters: lock::Waiters,
     closes: Arc<Closes>,
     above: placement::FoldersAbove,
@@ -186,6 +188,7 @@ impl Fs {
             in_directories: Retries::default(),
             path_retries: Arc::default(),
             places: Places::default(),
+            dangling: dangling::Dangling::default(),
             lock_waiters: lock::Waiters::default(),
             closes: Arc::default(),
             above: placement::FoldersAbove(subdir.len()),
@@ -298,7 +301,8 @@ impl Fs {
             ops.first(),
             Some(op::Op::Write(_) | op::Op::Fallocate(_) | op::Op::CopyRange(_))
         );
-        let ops = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
+        let ops: Vec<Op> = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
+        let is_stat = dangling::is_stat(&ops);
         let fence = Fence {
             fs: self,
             caller,
@@ -322,6 +326,7 @@ impl Fs {
             let ops = std::mem::take(&mut answer.asked);
             answer = self.session_of(home)?.call(call(ops))?;
         }
+        self.answer_for_dangling(home, is_stat, &mut answer);
         if takes_room && answer.results.iter().any(|it| it.errno == libc::ENOSPC) {
             self.found_full(home);
         }

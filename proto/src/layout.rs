@@ -33,6 +33,8 @@ impl Volume {
         let layout = Layout::new(self.layout.iter().map(read_range))?;
         let layout = layout.with_relocated(self.rebalance.is_some());
         let layout = layout.with_fence(self.layout_fenced);
+        let given_up = self.sets.iter().filter(|set| set.given_up);
+        let layout = layout.with_given_up(given_up.map(|set| SetIndex(set.index)).collect());
         layout.after(former.collect())
     }
 }

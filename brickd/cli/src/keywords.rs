@@ -276,7 +276,7 @@ pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
         return Err(Failure(
             "'force' would lose the files that only these bricks have: 'start' moves them to other disks first. To \
              keep fewer copies of all files add 'replica' and a number: 'volume remove-brick <NAME> replica <COUNT> \
-             <HOST:/PATH>... force'"
+             <HOST:/PATH>... force'. To give up bricks that are lost for good, use 'volume replace-brick'"
                 .to_owned(),
         ));
     }

@@ -10,7 +10,7 @@ use mortar_proto::registry::{Peer, View};
 
 use super::picture::{Picture, PicturedVolume};
 use super::troubles::{self, brick_name};
-use super::{AdminService, exposure};
+use super::{AdminService, exposure, lost_set};
 use crate::options::Clients;
 use network::Host;
 
@@ -131,9 +131,12 @@ fn of_volume(volume: &PicturedVolume, silent: &[&str], is_network: bool) -> Vec<
         }
     }
     for trouble in troubles::unserved_sets(&volume.status) {
-        let cure = format!(
-            "bring one of its bricks back; 'mortar volume status {name}' says why they do not serve"
+        let mut cure = format!(
+            "bring one of its bricks back ('mortar volume status {name}' says why they do not serve)"
         );
+        if known.sets.len() > 1 && !is_network {
+            cure += &format!("; {}", lost_set::cure(name));
+        }
         findings.push(fault(&format!("{name}: {trouble}"), &cure));
     }
     for (trouble, cure) in troubles::quarantines(&volume.status) {

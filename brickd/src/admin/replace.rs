@@ -19,6 +19,7 @@ use mortar_proto::registry::{
 };
 
 use super::bricks::{self, BrickSpec};
+use super::lost_set::given_up_words;
 use super::making::id_of;
 use super::reason::reason_of;
 use super::volumes::{START_POLL, find_brick, place};
@@ -93,6 +94,12 @@ impl AdminService {
         let view = self.registry.view();
         let new_place = [(coming.peer.clone(), coming.spec.clone())];
         bricks::check_places(&view, &new_place)?;
+        if self.is_set_down(&leaving).await {
+            let done = self.start_set_empty(&leaving, &coming).await?;
+            return Ok(format!(
+                "replace-brick commit force operation successful: {done}"
+            ));
+        }
         self.check_not_needed(&leaving, &[leaving.brick.id]).await?;
         let limits = self.check_folder(&leaving, &coming, true).await?;
         self.check_room_for(&leaving, &coming).await?;
@@ -100,7 +107,10 @@ impl AdminService {
         if let Err(refusal) = self.put_out(&leaving).await {
             return Err(self.take_back(&leaving, &coming, refusal).await);
         }
-        match self.commit(&leaving, &coming, limits).await {
+        match self
+            .commit(&leaving, &coming, limits, What::ReplaceBrick)
+            .await
+        {
             Ok(()) => {}
             Err(ProposeError::NotMade(why)) => {
                 self.let_run_again(&leaving).await;
@@ -129,6 +139,19 @@ impl AdminService {
     ) -> Result<String, Refusal> {
         let leaving = self.leaving(&request.volume, &request.brick)?;
         match request.step() {
+            ResetBrickStep::ResetBrickStart if self.is_set_down(&leaving).await => {
+                self.set_brick(
+                    &leaving.volume.name,
+                    leaving.brick.id,
+                    BrickStatus::BrickDown,
+                )
+                .await?;
+                Ok(format!(
+                    "reset-brick start operation successful. No brick of its replica set runs, so a \
+                     commit gives up the set's files; 'mortar brick start {}' takes this back",
+                    leaving.spec
+                ))
+            }
             ResetBrickStep::ResetBrickStart => {
                 self.check_not_needed(&leaving, &[leaving.brick.id]).await?;
                 self.put_out(&leaving).await?;
@@ -162,6 +185,12 @@ impl AdminService {
                 leaving.spec
             )));
         }
+        if force && self.is_set_down(leaving).await {
+            let done = self.start_set_empty(leaving, coming).await?;
+            return Ok(format!(
+                "reset-brick commit force operation successful: {done}"
+            ));
+        }
         self.check_not_needed(leaving, &[leaving.brick.id]).await?;
         self.check_room_for(leaving, coming).await?;
         self.put_out(leaving).await?;
@@ -171,7 +200,10 @@ impl AdminService {
         }
         let limits = self.check_folder(leaving, coming, force).await?;
         self.make_folder(leaving, coming, force).await?;
-        match self.commit(leaving, coming, limits).await {
+        match self
+            .commit(leaving, coming, limits, What::ReplaceBrick)
+            .await
+        {
             Ok(()) if force => Ok("reset-brick commit force operation successful".to_owned()),
             Ok(()) => Ok("reset-brick commit operation successful".to_owned()),
             Err(ProposeError::NotMade(why)) => {
@@ -179,6 +211,29 @@ impl AdminService {
             }
             Err(ProposeError::Unknown(why)) => Err(Refusal(why)),
         }
+    }
+
+    /// Gives up a lost set: an empty brick becomes its only copy in sync.
+    async fn start_set_empty(&self, leaving: &Leaving, coming: &Coming) -> Result<String, Refusal> {
+        self.check_lost(leaving).await?;
+        let limits = self.check_folder(leaving, coming, true).await?;
+        self.make_folder(leaving, coming, true).await?;
+        match self.commit(leaving, coming, limits, What::GiveUpSet).await {
+            Ok(()) => {}
+            Err(ProposeError::NotMade(why)) => {
+                return Err(self.take_back(leaving, coming, Refusal(why)).await);
+            }
+            Err(ProposeError::Unknown(why)) => return Err(Refusal(why)),
+        }
+        let volume = self.volume(&leaving.volume.name)?;
+        self.trust(&volume, coming.id.0).await.map_err(|why| {
+            Refusal(format!(
+                "the brick is replaced, but does not serve yet ({why}): run 'mortar volume start {} \
+                 force {}'",
+                volume.name, coming.spec
+            ))
+        })?;
+        Ok(given_up_words(&volume, coming.id.0))
     }
 
     async fn check_room_for(&self, leaving: &Leaving, coming: &Coming) -> Result<(), Refusal> {
@@ -381,6 +436,7 @@ impl AdminService {
         leaving: &Leaving,
         coming: &Coming,
         limits: Option<Limits>,
+        as_command: fn(ReplaceBrick) -> What,
     ) -> Result<(), ProposeError> {
         let name = &leaving.volume.name;
         let with = Brick {
@@ -395,7 +451,7 @@ impl AdminService {
             with: Some(with),
             limits,
         };
-        self.propose(What::ReplaceBrick(command)).await?;
+        self.propose(as_command(command)).await?;
         tracing::info!(volume = name, old = %leaving.spec, new = %coming.spec, "brick replaced");
         Ok(())
     }
@@ -430,7 +486,7 @@ impl AdminService {
             force,
             step: PrepareStep::PrepareUndo.into(),
             set: leaving.volume.set_of(leaving.brick.id),
-            beside: String::new(),
+            ..PrepareBrickRequest::default()
         };
         let began = tokio::time::Instant::now();
         loop {
@@ -474,7 +530,7 @@ impl Coming {
             force,
             step: step.into(),
             set: leaving.volume.set_of(leaving.brick.id),
-            beside: String::new(),
+            ..PrepareBrickRequest::default()
         }
     }
 

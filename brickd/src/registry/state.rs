@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::levels::level_of;
 use super::names::same_host;
 use super::types::Change;
+use replace::Data;
 
 /// Former epochs kept of a replica set, oldest dropped first.
 pub const HISTORY_MAX: usize = 64;
@@ -197,7 +198,8 @@ fn change(view: &mut View, command: &Command) -> Result<(), String> {
         }
         What::ChangeEpoch(command) => change_epoch(view, command),
         What::SetBrickStatus(command) => set_brick_status(view, command),
-        What::ReplaceBrick(command) => replace::replace_brick(view, command),
+        What::ReplaceBrick(command) => replace::replace_brick(view, command, Data::Kept),
+        What::GiveUpSet(command) => replace::replace_brick(view, command, Data::Lost),
         What::ChangeCopies(command) => copies::change_copies(view, command),
         What::MoveSet(command) => copies::move_set(view, command),
         What::AddSets(command) => sets::add_sets(view, command),

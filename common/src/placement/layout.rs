@@ -55,6 +55,8 @@ pub struct Layout {
     relocated: bool,
     /// It is about to change.
     fenced: bool,
+    /// Sets that have lost their objects once.
+    given_up: Vec<SetIndex>,
 }
 
 /// A layout that held until some time.
@@ -109,6 +111,7 @@ impl Layout {
             former: Vec::new(),
             relocated: false,
             fenced: false,
+            given_up: Vec::new(),
         })
     }
 
@@ -137,6 +140,16 @@ impl Layout {
     /// cut-over can be put behind every gfid that exists.
     pub fn is_fenced(&self) -> bool {
         self.fenced
+    }
+
+    /// The same layout, of a volume in which these sets were lost and started empty.
+    pub fn with_given_up(self, given_up: Vec<SetIndex>) -> Self {
+        Layout { given_up, ..self }
+    }
+
+    /// Whether a set was lost and started empty. Names of its former objects remain in other sets.
+    pub fn was_given_up(&self, set: SetIndex) -> bool {
+        self.given_up.contains(&set)
     }
 
     /// Whether files may live elsewhere.
@@ -169,6 +182,7 @@ impl Layout {
             former: Vec::new(),
             relocated: false,
             fenced: false,
+            given_up: Vec::new(),
         }
     }
 
@@ -191,6 +205,7 @@ impl Layout {
             former: Vec::new(),
             relocated: false,
             fenced: false,
+            given_up: Vec::new(),
         }
     }
 

@@ -81,6 +81,9 @@ impl Fs {
             // It may have moved to another replica set in between.
             let leads_to = Some((found.gfid, found.home));
             if std::mem::replace(&mut last, leads_to) == leads_to {
+                if let Some(object) = self.placeholder(found) {
+                    return Ok((object, sent_at));
+                }
                 break;
             }
         }
@@ -142,6 +145,7 @@ impl Fs {
     pub fn forget(&self, node: NodeId, lookups: u64) {
         if self.inodes.forget(node, lookups) == Left::Nothing {
             self.places.forget(node);
+            self.dangling.forget(node);
         }
     }
 }

@@ -195,6 +195,7 @@ impl Fake {
             bricks: BRICKS.to_vec(),
             epoch: Some(epoch),
             history: vec![],
+            given_up: false,
         };
         let volume = Volume {
             name: "v01".into(),

@@ -4,6 +4,7 @@ mod bricks;
 mod clocks;
 mod habits;
 mod hidden_names;
+mod lost_set;
 mod placement;
 mod quarantine;
 mod set_down;

@@ -20,7 +20,20 @@ pub(super) fn limits_of_both(one: Option<Limits>, other: Option<Limits>) -> Opti
     }
 }
 
-pub(super) fn replace_brick(view: &mut View, command: &ReplaceBrick) -> Result<(), String> {
+/// What becomes of the set's files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Data {
+    /// Another copy has them.
+    Kept,
+    /// The administrator has declared them lost.
+    Lost,
+}
+
+pub(super) fn replace_brick(
+    view: &mut View,
+    command: &ReplaceBrick,
+    data: Data,
+) -> Result<(), String> {
     let new = command
         .with
         .as_ref()
@@ -59,15 +72,19 @@ pub(super) fn replace_brick(view: &mut View, command: &ReplaceBrick) -> Result<(
         .find(|set| set.bricks.contains(&old))
         .ok_or_else(|| format!("brick {old:016x} is in no replica set of volume {name}"))?;
     let in_sync = set.epoch.as_ref().map_or(&[][..], |epoch| &epoch.in_sync);
-    if !in_sync.iter().any(|copy| copy.brick != old) {
+    if data == Data::Kept && !in_sync.iter().any(|copy| copy.brick != old) {
         return Err(format!(
             "brick {old:016x} of volume {name} cannot be replaced: {ONLY_COPY}"
         ));
     }
-    if in_sync.iter().any(|copy| copy.brick == old) {
+    if data == Data::Kept && in_sync.iter().any(|copy| copy.brick == old) {
         return Err(format!(
             "brick {old:016x} of volume {name} is still in sync: it is to be put out first"
         ));
+    }
+    if data == Data::Lost {
+        set.given_up = true;
+        volume.layout_version += 1;
     }
     for brick in set.bricks.iter_mut().filter(|brick| **brick == old) {
         *brick = new.id;

@@ -78,10 +78,11 @@ impl Fs {
     fn objects_in(&self, caller: Caller, set: SetIndex, gfids: &[Gfid]) -> FsResult<Vec<Found>> {
         let session = self.router.session_with(set)?;
         let layout = self.router.layout();
-        let missing = match layout.is_some_and(|layout| layout.has_relocated()) {
-            true => Found::Unknown,
-            false => Found::Gone,
-        };
+        let missing =
+            match layout.is_some_and(|layout| layout.has_relocated() || layout.was_given_up(set)) {
+                true => Found::Unknown,
+                false => Found::Gone,
+            };
         let mut found = Vec::new();
         while found.len() < gfids.len() {
             let ask = |gfid: &Gfid| Op {

@@ -1,0 +1,123 @@
+//! All bricks of a replica set are lost for good, and the administrator gives the set up.
+
+use std::fs;
+use std::time::Duration;
+
+use tests::cluster::{CLI_WITHIN, Cluster, VOLUME, run, wait_until};
+
+use super::two_sets::{SOURCE, cluster, contents, directory_in, write_synced};
+
+const WITHIN: Duration = Duration::from_secs(120);
+
+#[test]
+fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let (kept, lost) = (
+        directory_in(&cluster, &mount, 0, "kept"),
+        directory_in(&cluster, &mount, 1, "lost"),
+    );
+    write_synced(&kept.join("file"), "kept");
+    write_synced(&lost.join("file"), "lost");
+    fs::rename(lost.join("file"), kept.join("remote")).unwrap();
+    let host = cluster.host("gfs02");
+    let brick = host.brick_spec("brick");
+    let reset = |step: &str| host.mortar(&format!("volume reset-brick {VOLUME} {brick} {step}"));
+
+    // A brick that is only stopped is not given up.
+    host.mortar(&format!("brick stop {brick}")).ok();
+    wait_until(WITHIN, "it has stopped", || {
+        host.brick_states(VOLUME)
+            .unwrap()
+            .iter()
+            .any(|it| !it.online)
+    });
+    let refused = reset(&format!("{brick} commit force")).refused();
+    assert!(refused.contains("still holds files"), "{refused}");
+    host.mortar(&format!("brick start {brick}")).ok();
+
+    // Nor is one whose host may only be rebooting.
+    host.kill_brickd();
+    let new = cluster.host("gfs03").brick_spec("brick");
+    let replace = format!("volume replace-brick {VOLUME} {brick} {new} commit force");
+    wait_until(WITHIN, "the refusal names the cure", || {
+        let refused = cluster.mortar("gfs03", &replace).refused();
+        refused.contains("reset-brick v01 BRICK start")
+    });
+
+    fs::remove_dir_all(host.brick("brick")).unwrap();
+    host.start_brickd();
+    reset("start").ok();
+    let said = reset(&format!("{brick} commit force")).ok();
+    assert!(said.contains("replica set 1 starts empty"), "{said}");
+    let listed = host.mortar(&format!("volume check {VOLUME}")).refused();
+    assert!(
+        listed.contains("/lost") && listed.contains("/kept/remote"),
+        "{listed}"
+    );
+    let other = cluster.mount("client", SOURCE, "");
+    let error = fs::read(other.join("kept/remote")).unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(libc::EIO));
+    let script = "ls -l . kept; rm -rf lost; rm kept/remote; find .; touch $(seq 20)";
+    run(host.script(other.path(), script), CLI_WITHIN).ok();
+    assert_eq!(contents(&kept), ["kept"]);
+    write_synced(
+        &directory_in(&cluster, &mount, 1, "new").join("file"),
+        "new",
+    );
+    cluster.assert_check_finds_nothing(VOLUME);
+}
+
+#[test(long)]
+fn the_files_of_other_sets_are_found_after_the_set_of_the_root_is_lost() {
+    let peers = ["gfs01", "gfs02", "gfs03"];
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let spec = |host: &str, path: &str| cluster.host(host).brick_spec(path);
+    let bricks = [
+        spec("gfs01", "brick"),
+        spec("gfs02", "brick"),
+        spec("gfs02", "b1"),
+        spec("gfs03", "b1"),
+    ];
+    cluster.found_with(&peers, &bricks, 2);
+    let mount = cluster.mount("client", SOURCE, "");
+    write_synced(
+        &directory_in(&cluster, &mount, 1, "tree").join("file"),
+        "survivor",
+    );
+    mount.unmount();
+    let mortar = |words: String| cluster.mortar("gfs03", &words);
+    mortar(format!("volume stop {VOLUME}")).ok();
+    cluster.host("gfs01").kill_brickd();
+    cluster.host("gfs02").stop_brickd();
+    fs::remove_dir_all(cluster.host("gfs02").brick("brick")).unwrap();
+    cluster.host("gfs02").start_brickd();
+    wait_until(WITHIN, "the volume is started", || {
+        mortar(format!("volume start {VOLUME}"))
+            .said()
+            .contains("already started")
+    });
+
+    let new = [spec("gfs03", "new"), spec("gfs02", "new")];
+    let replace = |at: usize| {
+        mortar(format!(
+            "volume replace-brick {VOLUME} {} {} commit force",
+            bricks[at], new[at]
+        ))
+    };
+    // The other brick's host may only be rebooting.
+    let refused = replace(1).refused();
+    assert!(refused.contains("reset-brick v01 BRICK start"), "{refused}");
+    let doctor = mortar("doctor".to_owned()).refused();
+    assert!(doctor.contains("reset-brick v01 BRICK start"), "{doctor}");
+    for brick in &bricks[..2] {
+        mortar(format!("volume reset-brick {VOLUME} {brick} start")).ok();
+    }
+    replace(0).ok();
+    replace(1).ok();
+    let mount = cluster.mount("client", SOURCE, "");
+    wait_until(WITHIN, "root finds the file", || {
+        contents(mount.path()) == ["survivor"]
+    });
+    cluster.wait_healed(VOLUME);
+}

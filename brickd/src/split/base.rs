@@ -260,6 +260,7 @@ impl<'a> Hands<'a> {
             how: how.into(),
             whiteout: None,
             to_gfid: None,
+            replaces: None,
         };
         self.call(OpKind::Rename(rename)).map(drop)
     }

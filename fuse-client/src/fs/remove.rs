@@ -19,6 +19,9 @@ use mortar_client::session::Effect;
 /// How often a name may turn out to hold yet another object before the removal is given up.
 const TRIES: usize = 4;
 
+/// How often the target of a rename may change before the rename replaces whatever is there.
+const TARGETS_FOLLOWED_MAX: usize = 4;
+
 /// What RENAME does when the new name is taken, or to the old one.
 pub type RenameHow = RenameMode;
 
@@ -67,6 +70,7 @@ impl Fs {
             whiteout,
             // Of an exchange alone: the kernel looks up any other new name for the rename itself.
             to_gfid: replaced.filter(|_| how == RenameMode::RenameExchange),
+            replaces: None,
         };
         let is_sure = moved.is_some() || rename.to_gfid.is_some();
         let is_second_try = self.renames.was_refused(caller.pid);
@@ -82,9 +86,10 @@ impl Fs {
                 to: from.0,
             });
         }
+        let seen_there = replaced;
         let ask = |rename: &Rename| {
             let _lock = self.may_move(caller, &moves)?;
-            self.change_op(caller, op::Op::Rename(rename.clone()), Effect::Once)
+            self.send_rename(caller, rename.clone(), seen_there)
         };
         let outcome = match ask(&rename) {
             Err(FsError::Io) if self.leaves_set(&rename) => {
@@ -132,6 +137,37 @@ impl Fs {
             .iter()
             .for_each(|object| self.lost_name(object));
         Ok(())
+    }
+
+    /// A rename between sets names the target that it replaces, as it may complete after its caller
+    /// is gone. While the caller waits, it follows a target that others keep replacing.
+    fn send_rename(
+        &self,
+        caller: Caller,
+        mut rename: Rename,
+        mut target: Option<Gfid>,
+    ) -> FsResult<(Answered, Instant)> {
+        if !self.leaves_set(&rename) {
+            return self.change_op(caller, op::Op::Rename(rename), Effect::Once);
+        }
+        for _ in 0..TARGETS_FOLLOWED_MAX {
+            rename.replaces = Some(target.unwrap_or_default());
+            match self.change_op(caller, op::Op::Rename(rename.clone()), Effect::Once) {
+                Err(FsError::Stale) => {}
+                outcome => return outcome,
+            }
+            let parent = rename.to_parent.unwrap_or_default();
+            let now = match self.look_again(caller, parent, &rename.to_name) {
+                Err(FsError::NotFound) => None,
+                other => Some(other?),
+            };
+            // Then it was the source that is stale, or the target came and went.
+            if std::mem::replace(&mut target, now) == now {
+                break;
+            }
+        }
+        rename.replaces = None;
+        self.change_op(caller, op::Op::Rename(rename), Effect::Once)
     }
 
     /// Whether a name goes to a directory of another replica set.

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, Lock, LockKind, LockType, Lookup, SetLock, op};
+use mortar_proto::data::{Caller, Lock, LockKind, LockType, Rename, SetLock, op};
 
-use super::{Fs, FsResult, own_object, to_the_end};
+use super::{Fs, FsResult, to_the_end};
 use crate::cache::NodeId;
 use mortar_client::session::{Effect, signal_waits};
 
@@ -163,24 +163,28 @@ impl Fs {
     }
 
     /// Whether each of these, whose parents live in one replica set, still has its name.
+    ///
+    /// A lookup would not do. An interrupted rename of an ancestor to another set outlives its
+    /// caller's lock, and could close a cycle later. A rename to the same name settles it first.
     fn look_at(&self, caller: Caller, steps: &[Step]) -> FsResult<()> {
-        let lookup = |step: &Step| {
-            op::Op::Lookup(Lookup {
-                parent: Some(step.parent),
-                name: Bytes::copy_from_slice(&step.name),
+        let stay = |step: &Step| {
+            let name = Bytes::copy_from_slice(&step.name);
+            op::Op::Rename(Rename {
+                from_parent: Some(step.parent),
+                from_name: name.clone(),
+                gfid: Some(step.directory),
+                to_parent: Some(step.parent),
+                to_name: name,
+                ..Rename::default()
             })
         };
-        let lookups = steps.iter().map(lookup).collect();
-        let mut answer = self.ask(caller, lookups, &[], Effect::Read)?;
-        for (at, step) in steps.iter().enumerate() {
-            // The kernel looks the whole way up anew on ESTALE.
-            let there = match answer.take(at) {
-                Ok(found) => own_object(&found)?.gfid,
-                Err(FsError::NotFound) => None,
-                Err(error) => return Err(error),
-            };
-            if there != Some(step.directory) {
-                return Err(FsError::Stale);
+        let stays = steps.iter().map(stay).collect();
+        let mut answer = self.ask(caller, stays, &[], Effect::Repeatable)?;
+        for at in 0..steps.len() {
+            match answer.take(at) {
+                // The kernel looks the whole way up anew on ESTALE.
+                Err(FsError::NotFound) => return Err(FsError::Stale),
+                other => drop(other?),
             }
         }
         Ok(())

@@ -4,6 +4,7 @@ mod bricks;
 mod clocks;
 mod habits;
 mod hidden_names;
+mod late_renames;
 mod lost_set;
 mod placement;
 mod quarantine;

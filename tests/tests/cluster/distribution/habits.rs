@@ -103,7 +103,7 @@ fn expected_on_several(one: &Tally, five: &Tally, folders: Folders) -> Tally {
     expected.requests += rooms;
     if folders == Folders::Move {
         let more = |op: &str| five.of(op).saturating_sub(one.of(op));
-        let (locks, names) = (more("Setlock"), more("Lookup"));
+        let (locks, names) = (more("Setlock"), more("Rename"));
         let moves = locks / LOCKS_OF_MOVE;
         let looks = five.requests.saturating_sub(expected.requests + locks);
         let cost = format!("{looks} requests for {names} names in {moves} moves");
@@ -111,7 +111,7 @@ fn expected_on_several(one: &Tally, five: &Tally, folders: Folders) -> Tally {
         assert!(names <= moves * NAMES_OF_MOVE_MAX, "{cost}");
         assert!(looks <= moves * LOOKS_OF_MOVE_MAX, "{cost}");
         expected.add("Setlock", locks);
-        expected.add("Lookup", names);
+        expected.add("Rename", names);
         expected.requests += locks + looks;
         expected.changes += locks;
     }

@@ -39,6 +39,15 @@ pub(super) fn arrive(op: &Arrive, context: &Context<'_>) -> Result<Plan, PlanErr
     Ok(planned.into())
 }
 
+/// A rename that completes late replaces only the object that its caller saw.
+fn check_expected(op: &Arrive, holds: Option<Gfid>) -> Result<(), FsError> {
+    let is_other = holds.is_some() && holds != op.gfid && holds != op.replaces;
+    match is_other && op.replaces.is_some() && op.how() == RenameMode::RenameReplace {
+        true => Err(FsError::Stale),
+        false => Ok(()),
+    }
+}
+
 /// What was made ready is taken away again. First the object loses the name that it has for it: a pointer
 /// that is removed and not yet let go has arrived.
 fn refused(
@@ -77,6 +86,8 @@ fn take_back(op: &Arrive, object: Gfid, context: &Context<'_>) -> Result<Plan, P
         context.check_stays(object)?;
         return Ok(Planned::nothing(vec![object]).created().into());
     }
+    let there = context.held(context.named(op.parent)?, &op.name)?;
+    check_expected(op, there.object())?;
     let rename = Rename {
         from_parent: Some(Gfid::AWAY),
         from_name: op.away.clone(),
@@ -108,6 +119,13 @@ fn point_here(
     context.directory(parent)?;
     let there = context.held(parent, &op.name)?;
     let holds = there.object();
+    // A pointer that is behind its target already has begun to replace it.
+    let has_begun = context
+        .pointer_at(parent, &op.name)?
+        .is_some_and(|at| at.number == number);
+    if !has_begun {
+        check_expected(op, holds)?;
+    }
     if let Some(holds) = holds {
         context.check_stays(holds)?;
         if holds == object && waits.is_none() {

@@ -51,7 +51,9 @@ impl Departure {
         let [from, to, object] = [rename.from_parent, rename.to_parent, rename.gfid]
             .map(|gfid| gfid.unwrap_or_default());
         let how = rename.how;
-        let head = format!("{session} {slot} {seq} {index} {how} {object} {from} {to}/");
+        // Older releases ignore the last word.
+        let replaces = rename.replaces.map_or(String::new(), |it| format!(" {it}"));
+        let head = format!("{session} {slot} {seq} {index} {how} {object} {from} {to}{replaces}/");
         [head.as_bytes(), &rename.from_name, b"/", &rename.to_name].concat()
     }
 
@@ -74,6 +76,7 @@ impl Departure {
             from_name: Bytes::copy_from_slice(from_name),
             to_parent: Some(words.next()?.parse().ok()?),
             to_name: Bytes::copy_from_slice(to_name),
+            replaces: words.next().map(str::parse).transpose().ok()?,
             ..Rename::default()
         };
         Some(Departure { origin, rename })
@@ -159,6 +162,7 @@ pub(super) fn depart(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
             to_parent: Some(context.named(op.to_parent)?),
             to_name: op.to_name.clone(),
             how: op.how,
+            replaces: op.replaces,
             ..Rename::default()
         },
     };
@@ -259,6 +263,7 @@ fn arrive(departure: &Departure, held: &Held, context: &Context<'_>) -> Result<A
         pointer: Some(pointer),
         away,
         how: op.how,
+        replaces: op.replaces,
     })
 }
 
@@ -332,6 +337,7 @@ mod tests {
                 to_parent: ids[2],
                 to_name: Bytes::from_static(b"\xff 1"),
                 how: RenameMode::RenameNoreplace.into(),
+                replaces: Some(Gfid::default()),
                 ..Rename::default()
             },
         };

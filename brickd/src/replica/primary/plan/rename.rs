@@ -89,6 +89,13 @@ fn across_sets(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanE
         held.object().map_or(Ok(()), |it| context.check_stays(it))?;
     }
     match held {
+        // A client verifies a name. That must not wait for the object's set.
+        Held::There(at) if stays(op) && how == RenameMode::RenameReplace => {
+            match op.gfid.is_none_or(|meant| meant == at.pointer.object) {
+                true => Ok(Some(Planned::nothing(Vec::new()).into())),
+                false => Err(FsError::Stale.into()),
+            }
+        }
         Held::There(at) => {
             if at.is_dir() {
                 context.clear_if_gone(&at, &op.from_name)?;
@@ -105,6 +112,10 @@ fn across_sets(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanE
         }
         Held::Nothing => Ok(None),
     }
+}
+
+fn stays(op: &Rename) -> bool {
+    (op.from_parent, &op.from_name) == (op.to_parent, &op.to_name)
 }
 
 fn look<'a>(op: &'a Rename, context: &Context<'_>) -> Result<Looked<'a>, PlanError> {

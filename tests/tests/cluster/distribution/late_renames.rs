@@ -1,0 +1,83 @@
+//! A rename between two sets is interrupted while they cannot reach each other, and completes later.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::cluster::{Cluster, Running, run, signal_process, wait_until};
+
+use super::two_sets::{SOURCE, cluster, contents, directory_in, write_synced};
+
+const WITHIN: Duration = Duration::from_secs(60);
+
+fn intents(cluster: &Cluster) -> usize {
+    let leaving = cluster
+        .host("gfs01")
+        .brick("brick/.mortar-pointers/leaving");
+    fs::read_dir(leaving).map_or(0, Iterator::count)
+}
+
+/// Cuts the sets apart, and kills `mv` once set 0 has recorded its intent.
+fn interrupt_rename(cluster: &Cluster, from: &Path, to: &Path) {
+    cluster.host("gfs01").drop_between(cluster.host("gfs02"));
+    let mut mv = Command::new("mv");
+    mv.arg("-T").arg(from).arg(to);
+    let mv = Running::start(mv);
+    wait_until(WITHIN, "the rename has begun", || intents(cluster) == 1);
+    signal_process(mv.pid(), Signal::KILL);
+    mv.finish(WITHIN);
+}
+
+fn complete_rename(cluster: &Cluster) {
+    cluster.host("gfs01").drop_nothing();
+    // A new primary finishes the intents that it finds.
+    cluster.host("gfs01").stop_brickd();
+    cluster.host("gfs01").start_brickd();
+    wait_until(WITHIN, "the rename is settled", || intents(cluster) == 0);
+}
+
+#[test]
+fn a_late_rename_does_not_replace_a_file_that_was_made_since() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let (from, to) = (
+        directory_in(&cluster, &mount, 0, "from"),
+        directory_in(&cluster, &mount, 1, "to"),
+    );
+    write_synced(&from.join("file"), "old");
+    // Without a target, mv(1) asks for RENAME_NOREPLACE.
+    write_synced(&to.join("file"), "target");
+    interrupt_rename(&cluster, &from.join("file"), &to.join("file"));
+    let other = cluster.mount("client", SOURCE, "");
+    fs::remove_file(other.join("to/file")).unwrap();
+    write_synced(&other.join("to/file"), "new");
+    complete_rename(&cluster);
+    assert_eq!(
+        contents(cluster.mount("client", SOURCE, "").path()),
+        ["new", "old"]
+    );
+}
+
+#[test]
+fn a_late_rename_does_not_close_a_cycle() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let [a, b] = ["a", "b"].map(|name| directory_in(&cluster, &mount, 0, name));
+    fs::rename(directory_in(&cluster, &mount, 1, "in"), b.join("in")).unwrap();
+    write_synced(&a.join("file"), "a");
+    write_synced(&b.join("file"), "b");
+    interrupt_rename(&cluster, &a, &b.join("in/a"));
+    let other = cluster.mount("client", SOURCE, "");
+    let mut mv = Command::new("timeout");
+    mv.args(["-s", "KILL", "3", "mv"])
+        .arg(other.join("b"))
+        .arg(other.join("a/"));
+    run(mv, WITHIN);
+    complete_rename(&cluster);
+    assert_eq!(
+        contents(cluster.mount("client", SOURCE, "").path()),
+        ["a", "b"]
+    );
+}

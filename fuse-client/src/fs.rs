@@ -23,6 +23,7 @@ mod lookup;
 mod make;
 mod moved;
 pub mod notes;
+mod old_names;
 mod open;
 mod placement;
 mod range_changes;
@@ -130,6 +131,7 @@ pub struct Fs {
     /// What is done to a directory or in it.
     in_directories: Retries,
     path_retries: Arc<PathRetries>,
+    old_names: old_names::OldNames,
     places: Places,
     dangling: dangling::Dangling,
     lock_waiters: lock::Waiters,
@@ -175,6 +177,7 @@ impl Fs {
         }
         let fs = Arc::new(Fs {
             router,
+            old_names: old_names::OldNames::new(settings.entry_timeout),
             settings,
             inodes,
             names: Names::default(),
@@ -296,6 +299,9 @@ impl Fs {
         effect: Effect,
     ) -> FsResult<Answer> {
         needs.check_handles()?;
+        if let Some(file) = ops.first().and_then(mortar_client::reached_by_name) {
+            self.verify_old_names(caller, file)?;
+        }
         let home = ops.first().and_then(addressed_to).unwrap_or(Gfid::ROOT);
         let takes_room = matches!(
             ops.first(),
@@ -452,7 +458,9 @@ impl Fs {
         gfid: Gfid,
     ) -> Option<Place> {
         self.names.put(parent_gfid, name, gfid);
-        if entry.attrs.kind() != libc::S_IFDIR {
+        let file = (entry.attrs.kind() != libc::S_IFDIR).then_some(entry.node);
+        self.old_names.set(parent_gfid, name, file);
+        if file.is_some() {
             self.notes
                 .saw_name(parent, name, self.inodes.len() > self.settings.inode_limit);
             return None;

@@ -51,3 +51,17 @@ pub fn addressed_to(op: &Op) -> Option<Gfid> {
         Op::MakeAway(op) => op.step.as_ref().and_then(|step| step.gfid),
     }
 }
+
+/// The file that an operation opens or changes through a name from the kernel's cache. That name may
+/// be stale.
+pub fn reached_by_name(op: &Op) -> Option<Gfid> {
+    match op {
+        Op::Open(open) if !open.unnamed => open.gfid,
+        Op::Getattr(get) if get.by_name => get.gfid,
+        Op::Setattr(set) if set.by_name => set.gfid,
+        Op::Setxattr(set) if set.by_name => set.gfid,
+        Op::Removexattr(remove) if remove.by_name => remove.gfid,
+        Op::Link(link) if link.by_name => link.gfid,
+        _ => None,
+    }
+}

@@ -9,4 +9,4 @@ pub mod router;
 pub mod session;
 pub mod view;
 
-pub use home::addressed_to;
+pub use home::{addressed_to, reached_by_name};

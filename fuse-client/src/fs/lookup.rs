@@ -62,6 +62,7 @@ impl Fs {
                 self.retries.looked_up(caller.pid, (parent, name), None);
                 if error == FsError::NotFound {
                     self.names.remove(parent_gfid, name);
+                    self.old_names.set(parent_gfid, name, None);
                 }
                 Err(error)
             }
@@ -146,6 +147,7 @@ impl Fs {
         if self.inodes.forget(node, lookups) == Left::Nothing {
             self.places.forget(node);
             self.dangling.forget(node);
+            self.old_names.forget(node);
         }
     }
 }

@@ -233,6 +233,10 @@ impl Fs {
         moved: Option<Gfid>,
         replaced: Option<Gfid>,
     ) {
+        let [at_from, at_to] = [from, to].map(|(parent, name)| self.old_names.get(parent, name));
+        let at_to = at_to.filter(|_| how == RenameMode::RenameExchange);
+        self.old_names.set(from.0, from.1, at_to);
+        self.old_names.set(to.0, to.1, at_from);
         match moved {
             Some(moved) => self.names.put(to.0, to.1, moved),
             None => self.names.remove(to.0, to.1),
@@ -266,6 +270,7 @@ impl Fs {
                 outcome => {
                     if outcome.is_ok() {
                         self.names.remove(parent_gfid, name);
+                        self.old_names.set(parent_gfid, name, None);
                     }
                     return outcome;
                 }
@@ -274,7 +279,7 @@ impl Fs {
         Err(FsError::Stale)
     }
 
-    fn look_again(&self, caller: Caller, parent: Gfid, name: &[u8]) -> FsResult<Gfid> {
+    pub(super) fn look_again(&self, caller: Caller, parent: Gfid, name: &[u8]) -> FsResult<Gfid> {
         let lookup = Lookup {
             parent: Some(parent),
             name: Bytes::copy_from_slice(name),

@@ -6,14 +6,14 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
 
+use mortar_client::reached_by_name;
 use mortar_common::{Gfid, SessionId};
-use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Change, Op};
 
 use crate::replica::lock;
 use crate::steps::{Effect, facts};
 
-/// Kernels believe in a name for 1 s, counted from when its lookup was sent.
+/// Clients rely on a name for 1 s. With a longer entry timeout they verify an older name first.
 pub const BELIEVED_MS: u64 = 1_500;
 /// Files remembered; the oldest go first.
 const FILES_MAX: usize = 1 << 16;
@@ -73,15 +73,7 @@ impl LostNames {
 
     /// Whether an operation may come by a name that its file has lost.
     pub fn may_mislead(&self, op: &Op, session: SessionId, now_ms: u64) -> bool {
-        let file = match &op.op {
-            Some(OpKind::Open(open)) if !open.unnamed => open.gfid,
-            Some(OpKind::Getattr(get)) if get.by_name => get.gfid,
-            Some(OpKind::Setattr(set)) if set.by_name => set.gfid,
-            Some(OpKind::Setxattr(set)) if set.by_name => set.gfid,
-            Some(OpKind::Removexattr(remove)) if remove.by_name => remove.gfid,
-            Some(OpKind::Link(link)) if link.by_name => link.gfid,
-            _ => None,
-        };
+        let file = op.op.as_ref().and_then(reached_by_name);
         let Some(file) = file else { return false };
         let lost = lock(&self.lost);
         let loss = lost.files.get(&file);
@@ -109,6 +101,7 @@ impl Lost {
 #[cfg(test)]
 mod tests {
     use mortar_proto::data::change::Step;
+    use mortar_proto::data::op::Op as OpKind;
     use mortar_proto::data::{GetAttr, Open, UnlinkStep};
 
     use super::*;

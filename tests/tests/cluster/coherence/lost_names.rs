@@ -38,3 +38,31 @@ fn new_files_of_old_names_are_read_after_a_failover() {
     }
     cluster.assert_check_finds_nothing(VOLUME);
 }
+
+#[test]
+fn a_long_entry_timeout_does_not_lead_a_write_into_a_renamed_file() {
+    let cluster = Cluster::one_host();
+    let one = cluster.mount("client", "gfs01:/v01", "");
+    let two = cluster.mount(
+        "client",
+        "gfs01:/v01",
+        "entry-timeout=600,attribute-timeout=600",
+    );
+    for name in ["plain", "seen-again", "own"] {
+        fs::write(one.join(name), "precious").unwrap();
+        fs::read(two.join(name)).unwrap();
+    }
+    fs::rename(two.join("own"), two.join("renamed-here")).unwrap();
+    let names = ["plain", "seen-again", "renamed-here"];
+    for name in names {
+        fs::rename(one.join(name), one.join(name).with_extension("saved")).unwrap();
+    }
+    // Bricks refuse a lost name for 1.5 s by themselves.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    fs::read(two.join("seen-again.saved")).unwrap();
+    for name in names {
+        fs::write(two.join(name), "new").unwrap();
+        let saved = fs::read_to_string(one.join(name).with_extension("saved"));
+        assert_eq!(saved.unwrap(), "precious", "{name}");
+    }
+}

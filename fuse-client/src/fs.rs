@@ -444,9 +444,8 @@ impl Fs {
         })
     }
 
-    /// Remembers that a name holds an object, and asks the kernel to give some names back when it
-    /// knows too many inodes. Never that of a directory: with it the kernel lets go of all below,
-    /// also of what is mounted there, and a process that works in it has no path any more.
+    /// Remembers that a name holds an object, and asks the kernel to evict a file when it knows too
+    /// many inodes.
     ///
     /// Returns where the kernel still knows it, if it is a directory that another mount has moved.
     fn saw_name(
@@ -462,7 +461,7 @@ impl Fs {
         self.old_names.set(parent_gfid, name, file);
         if file.is_some() {
             self.notes
-                .saw_name(parent, name, self.inodes.len() > self.settings.inode_limit);
+                .saw_file(entry.node, self.inodes.len() > self.settings.inode_limit);
             return None;
         }
         let old = self.places.seen(entry.node, parent, name)?;

@@ -23,6 +23,7 @@ mod handler;
 mod mounting;
 mod own;
 mod page_writes;
+mod prune;
 mod reply;
 mod request;
 mod squash;
@@ -38,6 +39,7 @@ use crate::options::{FuseLoop, MountOptions};
 use fuser::FuserLoop;
 use handler::Handler;
 use own::OwnLoop;
+use prune::Pruner;
 
 pub use mounting::{LoopError, Mounted, Unmounter, mount};
 
@@ -113,6 +115,7 @@ impl Loop {
             fs,
             unmounter: _,
         } = self;
+        let pruner = Pruner::new(device.try_clone()?);
         // A request that waits for a brick would keep its thread, and with it the process, for as
         // long as no brick serves; nobody waits for its answer any more.
         let of_watch = fs.clone();
@@ -123,8 +126,8 @@ impl Loop {
                 of_watch.stop();
             })?;
         match engine {
-            Engine::Own(own) => run_with_notes(&fs, own.notifier(), || own.run()),
-            Engine::Fuser(fuser) => run_with_notes(&fs, fuser.notifier(), || fuser.run()),
+            Engine::Own(own) => run_with_notes(&fs, own.notifier(), pruner, || own.run()),
+            Engine::Fuser(fuser) => run_with_notes(&fs, fuser.notifier(), pruner, || fuser.run()),
         }
     }
 }
@@ -133,12 +136,13 @@ impl Loop {
 fn run_with_notes(
     fs: &Fs,
     kernel: impl Kernel + Send + 'static,
+    mut pruner: Pruner,
     run: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
     let notes = fs.notes().clone();
     let thread = std::thread::Builder::new()
         .name("notes".to_owned())
-        .spawn(move || notes.serve(&kernel))?;
+        .spawn(move || notes.serve(&kernel, |node| pruner.evict(node)))?;
     let outcome = run();
     fs.stop();
     let _ = thread.join();

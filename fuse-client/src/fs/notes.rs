@@ -10,7 +10,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use super::RangeChange;
 use crate::cache::NodeId;
 
-/// Names remembered so that they can be given back when the kernel knows too many inodes.
+/// Files remembered so that they can be evicted when the kernel knows too many inodes.
 const SEEN_MAX: usize = 65_536;
 /// Notes that wait; beyond this, those that nobody waits for are left out.
 const NOTES_MAX: usize = 4_096;
@@ -49,6 +49,11 @@ pub enum Note {
         node: NodeId,
         /// Excludes the bytes from writeback until the pages are dropped.
         change: RangeChange,
+    },
+    /// This inode is to be evicted, unless it is in use.
+    Evict {
+        /// Which.
+        node: NodeId,
     },
     /// This name is not to be kept in memory any longer.
     DropName {
@@ -95,7 +100,7 @@ pub struct Notes {
 #[derive(Default)]
 struct State {
     queue: VecDeque<Note>,
-    seen: VecDeque<(NodeId, Box<[u8]>)>,
+    seen: VecDeque<NodeId>,
     stopped: bool,
 }
 
@@ -127,27 +132,26 @@ impl Notes {
         }
     }
 
-    /// The kernel was given a name. When it knows `too_many` inodes, the oldest of the names seen
-    /// lately is given back.
-    pub fn saw_name(&self, parent: NodeId, name: &[u8], too_many: bool) {
+    /// The kernel was given a file. When it knows `too_many` inodes, the oldest of the files seen
+    /// lately is evicted.
+    pub fn saw_file(&self, node: NodeId, too_many: bool) {
         let mut state = self.lock();
-        state.seen.push_back((parent, name.into()));
+        state.seen.push_back(node);
         if !too_many && state.seen.len() <= SEEN_MAX {
             return;
         }
-        let Some((parent, name)) = state.seen.pop_front() else {
+        let Some(node) = state.seen.pop_front() else {
             return;
         };
         if too_many && state.queue.len() < NOTES_MAX {
-            let then = None;
-            state.queue.push_back(Note::DropName { parent, name, then });
+            state.queue.push_back(Note::Evict { node });
             drop(state);
             self.more.notify_one();
         }
     }
 
     /// Sends notes as they come, until [`Notes::stop`]. For a thread of its own.
-    pub fn serve(&self, kernel: &impl Kernel) {
+    pub fn serve(&self, kernel: &impl Kernel, mut evict: impl FnMut(NodeId)) {
         loop {
             let note = {
                 let mut state = self.lock();
@@ -170,6 +174,7 @@ impl Notes {
                 Note::DropRange { node, range, .. } => kernel.drop_pages(*node, *range),
                 Note::DropRefused { node, change } => kernel.drop_pages(*node, change.pages()),
                 Note::DropName { parent, name, .. } => kernel.drop_name(*parent, name),
+                Note::Evict { node } => evict(*node),
             }
             finish(note);
         }
@@ -202,7 +207,9 @@ fn finish(note: Note) {
             then: Some(then), ..
         } => then(),
         Note::DropRefused { change, .. } => drop(change),
-        Note::DropPages { then: None, .. } | Note::DropName { then: None, .. } => {}
+        Note::DropPages { then: None, .. }
+        | Note::DropName { then: None, .. }
+        | Note::Evict { .. } => {}
     }
 }
 
@@ -231,7 +238,12 @@ mod tests {
         let told = Arc::new(Count::default());
         let server = {
             let (notes, told) = (notes.clone(), told.clone());
-            std::thread::spawn(move || notes.serve(&*told))
+            std::thread::spawn(move || {
+                let evict = |node: NodeId| {
+                    told.0.fetch_add(node.0 as usize, Ordering::SeqCst);
+                };
+                notes.serve(&*told, evict)
+            })
         };
         let (send, receive) = std::sync::mpsc::channel();
         let push = |send: std::sync::mpsc::Sender<()>| {
@@ -244,8 +256,8 @@ mod tests {
         push(send.clone());
         receive.recv().unwrap();
         assert_eq!(told.0.load(Ordering::SeqCst), 1);
-        notes.saw_name(NodeId::ROOT, b"a", false);
-        notes.saw_name(NodeId::ROOT, b"b", true);
+        notes.saw_file(NodeId(100), false);
+        notes.saw_file(NodeId(200), true);
         push(send.clone());
         receive.recv().unwrap();
         assert_eq!(told.0.load(Ordering::SeqCst), 102);

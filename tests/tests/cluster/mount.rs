@@ -2,6 +2,7 @@
 
 mod cpu_latency;
 mod fstab;
+mod inode_limit;
 mod other_network;
 mod requests;
 mod signals;

@@ -1,0 +1,40 @@
+//! Evicts unused inodes from the kernel's cache, with either loop.
+//!
+//! Invalidating their names would work on older kernels too. But it detaches whatever is mounted on
+//! a file, and takes the name of a running program or a bind source. `FUSE_NOTIFY_PRUNE` skips
+//! everything that is in use.
+
+use std::os::fd::OwnedFd;
+
+use rustix::io::Errno;
+
+use crate::cache::NodeId;
+
+const NOTIFY_PRUNE: i32 = 9;
+/// The header, `fuse_notify_prune_out`, and one node id.
+const MESSAGE_BYTES: u32 = 16 + 16 + 8;
+
+/// Sends the notification until the kernel turns out not to know it.
+pub struct Pruner(Option<OwnedFd>);
+
+impl Pruner {
+    pub fn new(device: OwnedFd) -> Self {
+        Pruner(Some(device))
+    }
+
+    #[allow(clippy::host_endian_bytes)] // FUSE speaks the host's byte order.
+    pub fn evict(&mut self, node: NodeId) {
+        let Some(device) = &self.0 else { return };
+        let mut message = [0; MESSAGE_BYTES as usize];
+        message[..4].copy_from_slice(&MESSAGE_BYTES.to_ne_bytes());
+        message[4..8].copy_from_slice(&NOTIFY_PRUNE.to_ne_bytes());
+        message[16..20].copy_from_slice(&1u32.to_ne_bytes());
+        message[32..].copy_from_slice(&node.0.to_ne_bytes());
+        if rustix::io::write(device, &message) == Err(Errno::INVAL) {
+            tracing::info!(
+                "inode-limit needs Linux 6.18; this kernel evicts inodes only under memory pressure"
+            );
+            self.0 = None;
+        }
+    }
+}

@@ -14,7 +14,7 @@
 //! | after close(2) a lock is free on this mount | at once: the kernel's order is known | after 2 ms, as a rule |
 //! | asynchronous reads and writes past the page cache | run side by side (`ASYNC_DIO`) | run one by one |
 //!
-//! Two mounts of one volume with different loops do not see each other's flocks. The library does not tell in which
+//! The library does not tell in which
 //! order the pieces of an asynchronous append came: so with it they run one by one.
 
 mod convert;

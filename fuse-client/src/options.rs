@@ -27,8 +27,7 @@ Mount options (-o), besides those of every file system (ro, noatime, nosuid, …
   direct-io-mode=enable         bypass the kernel's page cache
   use-readdirp=no               list folders without attributes
   fuse-loop=own|fuser           who talks to the kernel: Mortar's own loop, or the
-                                library fuser; one and the same on all mounts of a
-                                volume, or flock locks do not hold between them [own]
+                                library fuser [own]
   cpu-latency=low|any           low: idle CPUs of this host do not sleep deeply while
                                 the mount is busy, which costs power [low]
   root-squash                   root of this host may do what nobody (65534) may

@@ -56,6 +56,8 @@ pub struct LockAsk {
     pub pid: u32,
     /// Of flock(2) or of fcntl(2); the two do not meet.
     pub kind: LockKind,
+    /// The loop cannot tell whether this POSIX lock is a flock.
+    pub may_be_flock: bool,
     /// Which bytes.
     pub range: LockRange,
     /// Shared, exclusive, or none.
@@ -362,5 +364,6 @@ fn lock_of(ask: &LockAsk) -> Lock {
         pid: ask.pid,
         handle: ask.handle,
         session: 0,
+        may_be_flock: ask.may_be_flock,
     }
 }

@@ -1,4 +1,5 @@
 //! Cache coherence and locks between mounts.
 
 mod lost_names;
+mod mixed_loops;
 mod two_mounts;

@@ -35,7 +35,8 @@ pub fn open_how(flags: i32) -> OpenHow {
 
 /// All locks are asked for as POSIX locks of the kernel's owner: a flock's owner is its open file,
 /// so it behaves as flock does, but the two kinds exclude each other. Guessing the kind would be
-/// worse: two mounts that guess differently would both hold the lock.
+/// worse: two mounts that guess differently would both hold the lock. A lock on the whole file is
+/// marked, so that it also excludes the flocks of the other loop.
 pub fn lock_ask(
     ino: INodeNo,
     fh: FileHandle,
@@ -50,6 +51,7 @@ pub fn lock_ask(
         owner: owner.0,
         pid,
         kind: LockKind::LockPosix,
+        may_be_flock: range == (0, i64::MAX as u64),
         range: LockRange {
             start: range.0,
             end: range.1,

@@ -1,6 +1,7 @@
 //! POSIX locks (byte ranges, by owner) and flock locks (whole files, by open file).
 //!
-//! The kinds do not meet each other. Open-file-description locks come as POSIX ones whose owner is
+//! The kinds do not meet each other, but a lock of unknown kind meets both.
+//! Open-file-description locks come as POSIX ones whose owner is
 //! the open file; they go with their handle. A range remembers the handle it was taken through, and
 //! ranges of different handles are not merged.
 
@@ -244,7 +245,7 @@ fn overlap(one: &Lock, other: &Lock) -> bool {
 }
 
 fn conflict(held: &Lock, wanted: &Lock) -> bool {
-    held.kind == wanted.kind
+    (held.kind == wanted.kind || held.may_be_flock || wanted.may_be_flock)
         && LockOwner::of(held) != LockOwner::of(wanted)
         && overlap(held, wanted)
         && wanted.r#type() != LockType::LockUnlock

@@ -164,6 +164,7 @@ fn lock(head: Head, fields: &mut Fields<'_>) -> Result<LockAsk, DecodeError> {
         _ => LockKind::LockFlock,
     };
     Ok(LockAsk {
+        may_be_flock: false,
         node: head.node,
         handle,
         owner,

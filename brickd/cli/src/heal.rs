@@ -5,6 +5,7 @@ use std::fmt::Write;
 use mortar_proto::control::{BrickHeal, HealAction, HealEntry, VolumeHealReply, VolumeHealRequest};
 use serde_json::{Value, json};
 
+use super::ask::Asker;
 use super::connect::Session;
 use super::sets::Headings;
 use super::volume::{brick_name, check_name};
@@ -18,6 +19,15 @@ pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Resul
     check_name("volume heal", &name)?;
     let asked = keywords::heal(words)?;
     let action = asked.action();
+    let is_for_all = action == HealAction::HealSplitSourceBrick && asked.argument.is_empty();
+    // Scripts have never been asked.
+    if is_for_all && !matches!(session.asker(), Asker::Nobody) {
+        let question = format!(
+            "This discards the other bricks' version of everything that 'mortar volume heal {name} \
+             info split-brain' lists, also of changes since the hosts met. Do you want to continue?"
+        );
+        session.asker().confirm("volume heal", &question)?;
+    }
     let mut client = session.client().await?;
     let request = VolumeHealRequest {
         volume: name.clone(),

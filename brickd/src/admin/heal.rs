@@ -225,8 +225,26 @@ fn merged(view: &View, volume: &Volume, answers: Answers<'_>) -> Vec<BrickHeal> 
     let mut reports: Vec<BrickHeal> = volume.bricks.iter().map(of_brick).collect();
     for of_set in reports.chunk_by_mut(|one, other| one.set == other.set) {
         say_who_is_not_in_sync(of_set);
+        if !merges_splits(volume) {
+            list_both_sides(of_set);
+        }
     }
     reports
+}
+
+/// Where a split-brain is not merged, choosing the closed brick discards every change of the serving
+/// one, also those since the hosts met. So these are in split-brain too.
+fn list_both_sides(reports: &mut [BrickHeal]) {
+    if !reports.iter().any(|report| report.closed) {
+        return;
+    }
+    for report in reports.iter_mut().filter(|report| !report.not_in_sync) {
+        let changed = |entry: &&mut HealEntry| !entry.gfid.is_empty() && !entry.split_brain;
+        for entry in report.entries.iter_mut().filter(changed) {
+            entry.split_brain = true;
+            report.split_brain += 1;
+        }
+    }
 }
 
 /// A copy that was started anew lacks what the others list. Until they know of it, it speaks for

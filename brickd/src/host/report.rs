@@ -303,6 +303,7 @@ fn report(host: &BrickHost, volume: &Volume, replica: &Arc<Replica>) -> BrickHea
     report.split_brain = split.len() as u64;
     report.entries.splice(0..0, split);
     report.status = "Connected".to_owned();
+    report.closed = replica.is_closed_by_a_split();
     report.not_in_sync = match replica.role().0 {
         Role::Primary | Role::Backup | Role::Recovering => false,
         Role::Starting

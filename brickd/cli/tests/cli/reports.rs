@@ -254,6 +254,7 @@ fn heal_reply() -> VolumeHealReply {
     let pending = BrickHeal {
         objects_healed: 0,
         unreadable: 0,
+        closed: false,
         host: "gfs01".to_owned(),
         path: "/data/gv0".to_owned(),
         status: "Connected".to_owned(),

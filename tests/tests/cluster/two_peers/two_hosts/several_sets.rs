@@ -165,6 +165,15 @@ fn after_a_cut_all_sets_go_on_with_the_bricks_of_one_host() {
             let what = "all that is there is of the host that goes on";
             wait_until(WITHIN, what, || has_work_of(mount.path(), base));
         }
+        // Choosing the closed host discards these too.
+        for number in 0..FOLDERS {
+            let later = format!("folder{number}/later");
+            fs::write(mounts[0].join(&later), "").unwrap();
+            let info = format!("volume heal {VOLUME} info split-brain");
+            let listed = cluster.host(base).mortar(&info).ok();
+            assert!(listed.contains("/later"), "{listed}");
+            fs::remove_file(mounts[0].join(&later)).unwrap();
+        }
         let chosen = if keeps_base { base } else { closed };
         let spec = cluster.host(chosen).brick_spec(BRICKS[1]);
         let choose = format!("volume heal {VOLUME} split-brain source-brick {spec}");

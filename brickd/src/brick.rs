@@ -8,6 +8,7 @@
 
 mod apply;
 mod check;
+mod definition;
 mod durable;
 mod emptied;
 mod freeing;

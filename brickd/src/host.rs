@@ -1,6 +1,7 @@
 //! All bricks of this host: starts and stops them as the registry says, and answers for them.
 
 mod admission;
+mod definitions;
 mod disks;
 mod endings;
 mod events;
@@ -14,6 +15,7 @@ mod report;
 mod root_names;
 mod scrub;
 mod set_view;
+mod settings;
 mod siblings;
 mod split;
 
@@ -24,28 +26,26 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use mortar_common::placement::Layout;
 use mortar_common::{BrickId, Incarnation, PeerId, VolumeId};
 use mortar_proto::control::{
     BrickState, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest, RootNames,
     RootNamesRequest, VolumeHealReply, VolumeHealRequest,
 };
 use mortar_proto::data::{Goodbye, Hello, Role};
-use mortar_proto::registry::{
-    self as reg, BrickStatus, RebalanceStatus, View, Volume, VolumeStatus,
-};
+use mortar_proto::registry::{self as reg, BrickStatus, View, Volume, VolumeStatus};
 use tracing::{error, info};
 
 use self::admission::Refused;
+use self::definitions::Definition;
 use self::disks::OpenBrick;
 use self::peer_addresses::PeerAddresses;
+use self::settings::{identity, layout_of, moves_of, rebalance_of, reserve_by};
 use crate::brick::{Brick, BrickIdentity, HealSource, Reserve};
 use crate::link::{Hail, Links};
 use crate::options::Options;
 use crate::registry::{LocalBricks, RefusedConnections, Registry, Standing};
 use crate::replica::core::Timing;
-use crate::replica::primary::relocations::Rebalance;
-use crate::replica::{Moves, Replica, Setting};
+use crate::replica::{Replica, Setting};
 
 pub use self::admission::{NotAdmitted, Wants};
 pub use self::overload::Overload;
@@ -151,12 +151,15 @@ impl BrickHost {
             Ok(thread) => *lock(&host.follower) = Some(thread),
             Err(error) => error!(%error, "no thread to follow the registry"),
         }
-        let follower = Arc::clone(&host);
-        let spawned = std::thread::Builder::new()
-            .name("roots".to_owned())
-            .spawn(move || follower.follow_roots());
-        if let Err(error) = spawned {
-            error!(%error, "no thread to look at the roots of volumes");
+        let tasks = [
+            ("roots", Self::follow_roots as fn(&Self)),
+            ("definitions", Self::store_definitions),
+        ];
+        for (name, task) in tasks {
+            let (host, thread) = (Arc::clone(&host), std::thread::Builder::new());
+            if let Err(error) = thread.name(name.to_owned()).spawn(move || task(&host)) {
+                error!(name, %error, "a thread cannot be started");
+            }
         }
         host
     }
@@ -386,6 +389,11 @@ impl BrickHost {
         else {
             return;
         };
+        match self.check_definition(volume, brick) {
+            Ok(Definition::Current) => {}
+            Ok(Definition::Replaced) => return,
+            Err(words) => return self.note_problem(volume, brick, &words),
+        }
         let options = Options::of(volume);
         let identity = identity(volume, brick, set.index);
         let reserve = reserve_by(&options);
@@ -451,12 +459,16 @@ impl BrickHost {
             }
             Err(failure) => failure,
         };
-        let words = failure.to_string();
+        self.note_problem(volume, brick, &failure.to_string());
+        None
+    }
+
+    fn note_problem(&self, volume: &Volume, brick: &reg::Brick, words: &str) {
         let problem = Problem {
-            words: words.clone(),
+            words: words.to_owned(),
             since: Instant::now(),
         };
-        let old = self.lock_problems().insert(id, problem);
+        let old = self.lock_problems().insert(BrickId(brick.id), problem);
         if old.is_none_or(|old| old.words != words) {
             error!(
                 volume = volume.name,
@@ -465,7 +477,6 @@ impl BrickHost {
                 "a brick does not start"
             );
         }
-        None
     }
 
     fn lock_running(&self) -> MutexGuard<'_, HashMap<BrickId, Arc<Replica>>> {
@@ -532,51 +543,4 @@ impl LocalBricks for BrickHost {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Where objects live in a volume of several replica sets.
-fn layout_of(volume: &Volume) -> Option<Layout> {
-    if volume.sets.len() < 2 {
-        return None;
-    }
-    volume
-        .layout()
-        .inspect_err(|error| error!(volume = volume.name, %error, "the layout is damaged"))
-        .ok()
-}
-
-/// How the volume is to be evened out; `None` = it is not.
-fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
-    let rebalance = volume.rebalance.as_ref()?;
-    let options = Options::of(volume);
-    (rebalance.status() == RebalanceStatus::RebalanceRuns).then_some(Rebalance {
-        pace: options.rebalance_pace,
-        file_bytes_min: options.rebalance_file_bytes_min,
-    })
-}
-
-/// The copies to which a replica set moves, and how fast.
-fn moves_of(volume: &Volume, set: u32) -> Option<Moves> {
-    let set = volume.sets.iter().find(|it| it.index == set)?;
-    let (_, new) = volume.old_and_new(set);
-    (!new.is_empty()).then(|| Moves {
-        to: new.iter().copied().map(BrickId).collect(),
-        pace: Options::of(volume).rebalance_pace,
-    })
-}
-
-fn reserve_by(options: &Options) -> Reserve {
-    Reserve {
-        percent: options.reserve_percent.min(100) as u8,
-        ..Reserve::default()
-    }
-}
-
-fn identity(volume: &Volume, brick: &reg::Brick, set: u32) -> BrickIdentity {
-    BrickIdentity {
-        volume: VolumeId::from_slice(&volume.id).unwrap_or(VolumeId([0; 16])),
-        volume_name: volume.name.clone(),
-        brick: BrickId(brick.id),
-        set,
-    }
 }

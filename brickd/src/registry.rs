@@ -58,7 +58,7 @@ pub use newer::{Newer, Standing};
 pub use node::Timing;
 pub use pool::Invited;
 pub use serve::{RaftService, RegistryService, services};
-pub use state::{BRICKS_MAX, HISTORY_MAX, PEERS_MAX, VOLUMES_MAX, apply};
+pub use state::{BRICKS_MAX, HISTORY_MAX, PEERS_MAX, VOLUMES_MAX, apply, definition};
 
 use cleared::{Cleared, Past};
 use disk::{Disk, Stored};

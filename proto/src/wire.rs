@@ -44,7 +44,7 @@ pub const LEVEL_ACCESS: u32 = 7;
 /// Locks and groups of services: the commands `TakeClaim` and `EndClaim` of the registry. Clients heed
 /// `server.root-squash`.
 pub const LEVEL_SERVICES: u32 = 8;
-/// The commands `FenceLayout` and `GiveUpSet` of the registry.
+/// The commands `FenceLayout`, `GiveUpSet` and `AdoptDefinition` of the registry.
 pub const LEVEL_RECOVERY: u32 = 9;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";

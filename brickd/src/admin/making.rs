@@ -189,6 +189,7 @@ impl Making {
             former_layouts: Vec::new(),
             rebalance: None,
             layout_fenced: false,
+            restored: None,
         }
     }
 }

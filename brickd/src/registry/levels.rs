@@ -67,7 +67,9 @@ pub fn level_of(command: &Command) -> u32 {
         Some(What::MoveSet(_)) => wire::LEVEL_MOVES,
         Some(What::SetAdminAllow(_)) => wire::LEVEL_ACCESS,
         Some(What::TakeClaim(_) | What::EndClaim(_)) => wire::LEVEL_SERVICES,
-        Some(What::FenceLayout(_) | What::GiveUpSet(_)) => wire::LEVEL_RECOVERY,
+        Some(What::FenceLayout(_) | What::GiveUpSet(_) | What::AdoptDefinition(_)) => {
+            wire::LEVEL_RECOVERY
+        }
     }
 }
 

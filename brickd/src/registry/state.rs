@@ -3,6 +3,7 @@
 
 mod claims;
 mod copies;
+pub mod definition;
 mod replace;
 mod sets;
 
@@ -200,6 +201,7 @@ fn change(view: &mut View, command: &Command) -> Result<(), String> {
         What::SetBrickStatus(command) => set_brick_status(view, command),
         What::ReplaceBrick(command) => replace::replace_brick(view, command, Data::Kept),
         What::GiveUpSet(command) => replace::replace_brick(view, command, Data::Lost),
+        What::AdoptDefinition(stored) => definition::adopt(view, stored),
         What::ChangeCopies(command) => copies::change_copies(view, command),
         What::MoveSet(command) => copies::move_set(view, command),
         What::AddSets(command) => sets::add_sets(view, command),

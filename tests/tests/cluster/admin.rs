@@ -7,6 +7,7 @@ mod doctor;
 mod health;
 mod metrics;
 mod moving_in;
+mod old_registry;
 mod page;
 mod registry_trouble;
 mod services;

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use mortar_common::ids::random_id;
 use mortar_proto::registry::{Peer, View};
 
 use super::super::error::RegistryError;
 use super::super::names::is_called;
+use super::super::state::definition;
 use super::super::{Inner, Registry};
 use super::refused;
 
@@ -22,7 +24,7 @@ impl Registry {
 }
 
 impl Inner {
-    async fn restore(self: &Arc<Self>, view: View) -> Result<(), RegistryError> {
+    async fn restore(self: &Arc<Self>, mut view: View) -> Result<(), RegistryError> {
         let _one_at_a_time = self.pool_lock.lock().await;
         self.check_running()?;
         if self.node().is_some() {
@@ -49,6 +51,7 @@ impl Inner {
             ..old.clone()
         };
         let (next, replaces) = ((view.pool, view.generation + 1), old.id);
+        definition::mark_restored(&mut view, random_id());
         self.found_generation(next, view, me, replaces).await
     }
 }

@@ -1,0 +1,58 @@
+//! What a volume's entry in the registry means for its bricks.
+
+use mortar_common::placement::Layout;
+use mortar_common::{BrickId, VolumeId};
+use mortar_proto::registry::{self as reg, RebalanceStatus, Volume};
+use tracing::error;
+
+use crate::brick::{BrickIdentity, Reserve};
+use crate::options::Options;
+use crate::replica::Moves;
+use crate::replica::primary::relocations::Rebalance;
+
+/// Where objects live in a volume of several replica sets.
+pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
+    if volume.sets.len() < 2 {
+        return None;
+    }
+    volume
+        .layout()
+        .inspect_err(|error| error!(volume = volume.name, %error, "the layout is damaged"))
+        .ok()
+}
+
+/// How the volume is to be evened out; `None` = it is not.
+pub(super) fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
+    let rebalance = volume.rebalance.as_ref()?;
+    let options = Options::of(volume);
+    (rebalance.status() == RebalanceStatus::RebalanceRuns).then_some(Rebalance {
+        pace: options.rebalance_pace,
+        file_bytes_min: options.rebalance_file_bytes_min,
+    })
+}
+
+/// The copies to which a replica set moves, and how fast.
+pub(super) fn moves_of(volume: &Volume, set: u32) -> Option<Moves> {
+    let set = volume.sets.iter().find(|it| it.index == set)?;
+    let (_, new) = volume.old_and_new(set);
+    (!new.is_empty()).then(|| Moves {
+        to: new.iter().copied().map(BrickId).collect(),
+        pace: Options::of(volume).rebalance_pace,
+    })
+}
+
+pub(super) fn reserve_by(options: &Options) -> Reserve {
+    Reserve {
+        percent: options.reserve_percent.min(100) as u8,
+        ..Reserve::default()
+    }
+}
+
+pub(super) fn identity(volume: &Volume, brick: &reg::Brick, set: u32) -> BrickIdentity {
+    BrickIdentity {
+        volume: VolumeId::from_slice(&volume.id).unwrap_or(VolumeId([0; 16])),
+        volume_name: volume.name.clone(),
+        brick: BrickId(brick.id),
+        set,
+    }
+}

@@ -1,0 +1,265 @@
+//! The definition of a volume as its bricks store it: a view with only that volume.
+//!
+//! A registry that is restored from an old backup may lack sets and bricks. The first brick that
+//! holds a later definition brings it forward.
+
+use std::collections::HashMap;
+
+use mortar_proto::registry::{Epoch, Peer, ReplicaSet, Restored, View, Volume};
+
+use super::super::names::is_called;
+
+/// What a brick of this volume stores. It is a valid backup of the registry too.
+pub fn of(view: &View, volume: &Volume) -> View {
+    View {
+        index: view.index,
+        pool: view.pool,
+        generation: view.generation,
+        peers: view.peers.clone(),
+        volumes: HashMap::from([(volume.name.clone(), volume.clone())]),
+        level: view.level,
+        admin_allow: view.admin_allow.clone(),
+        claims: Vec::new(),
+    }
+}
+
+/// Whether two definitions differ only in their epochs, which bricks store anyway.
+pub fn is_same(one: &View, other: &View) -> bool {
+    let lasting = |view: &View| {
+        let mut view = View {
+            index: 0,
+            level: 0,
+            ..view.clone()
+        };
+        for set in view.volumes.values_mut().flat_map(|it| &mut it.sets) {
+            (set.epoch, set.history) = (None, Vec::new());
+        }
+        view
+    };
+    lasting(one) == lasting(other)
+}
+
+/// Marks each volume of a backup as restored from it.
+pub fn mark_restored(backup: &mut View, id: u64) {
+    let mut volumes = std::mem::take(&mut backup.volumes);
+    for volume in volumes.values_mut() {
+        volume.restored = Some(origin(id, stamp_of(backup, volume), volume));
+    }
+    backup.volumes = volumes;
+}
+
+/// Whether a stored definition is from after the backup of a restored volume, and from before the
+/// restore.
+pub fn is_later(stored: &View, volume: &Volume) -> bool {
+    let (Some(restored), Some(theirs)) = (&volume.restored, stored.volumes.get(&volume.name))
+    else {
+        return false;
+    };
+    theirs.id == volume.id
+        && theirs.restored.as_ref().map(|it| it.id) != Some(restored.id)
+        && (stamp_of(stored, theirs) > (restored.generation, restored.index)
+            || theirs.rebalance.is_some() && volume.rebalance.is_none())
+}
+
+/// How new a definition is. A restore alone does not make it newer: a host that it has never reached
+/// may hold a later one.
+fn stamp_of(stored: &View, volume: &Volume) -> (u64, u64) {
+    match &volume.restored {
+        Some(from) if from.bricks == brick_ids(volume) => (from.generation, from.index),
+        Some(_) | None => (stored.generation, stored.index),
+    }
+}
+
+/// Brings a restored volume forward. Options that were set since the restore stay.
+pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
+    let mut volumes = stored.volumes.values();
+    let (Some(theirs), None) = (volumes.next(), volumes.next()) else {
+        return Err("a definition has exactly one volume".to_owned());
+    };
+    let mut volume = super::volume_mut(view, &theirs.name)?.clone();
+    let Some(restored) = volume
+        .restored
+        .clone()
+        .filter(|_| is_later(stored, &volume))
+    else {
+        return Ok(());
+    };
+    let stamp = stamp_of(stored, theirs);
+    let is_newer = stamp > (restored.generation, restored.index);
+    if is_newer && brick_ids(theirs) != restored.bricks {
+        if brick_ids(&volume) != restored.bricks {
+            return Err(format!(
+                "the bricks of volume {} changed after the backup, and again after the restore: \
+                 restore again, and probe all hosts before you change the volume",
+                volume.name
+            ));
+        }
+        super::check_sets(theirs)?;
+        let peers = peers_of(view, stored, theirs)?;
+        take_bricks(&mut volume, theirs, &peers);
+        view.peers.extend(peers.into_values().map(|it| (it.id, it)));
+    }
+    if is_newer && volume.options == restored.options {
+        volume.options.clone_from(&theirs.options);
+    }
+    volume.rebalance = volume.rebalance.or(theirs.rebalance);
+    volume.layout_version = volume.layout_version.max(theirs.layout_version);
+    if is_newer {
+        volume.restored = Some(origin(restored.id, stamp, theirs));
+    }
+    view.level = view.level.max(stored.level);
+    view.volumes.insert(volume.name.clone(), volume);
+    Ok(())
+}
+
+/// The peer of each brick, by its stored id. Hosts have new ids after a restore. One that the pool
+/// does not know comes as it was stored, and becomes a member when it is probed.
+fn peers_of(view: &View, stored: &View, volume: &Volume) -> Result<HashMap<u64, Peer>, String> {
+    let mut peers = HashMap::new();
+    for brick in &volume.bricks {
+        let old = stored.peers.get(&brick.peer);
+        let old = old.ok_or("a brick of the definition has no host")?;
+        let is_it = |peer: &&Peer| {
+            peer.id == old.id || (peer.port == old.port && is_called(peer, &old.host))
+        };
+        let known = view.peers.values().filter(is_it).min_by_key(|peer| peer.id);
+        peers.insert(old.id, known.unwrap_or(old).clone());
+    }
+    Ok(peers)
+}
+
+fn take_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>) {
+    let mut next = Volume {
+        status: volume.status,
+        options: std::mem::take(&mut volume.options),
+        rebalance: volume.rebalance,
+        ..theirs.clone()
+    };
+    for brick in &mut next.bricks {
+        brick.peer = peers.get(&brick.peer).map_or(brick.peer, |peer| peer.id);
+    }
+    // A set may have served since the restore.
+    let number = |set: &ReplicaSet| set.epoch.as_ref().map(|epoch| epoch.number);
+    for (set, ours) in next.sets.iter_mut().zip(&volume.sets) {
+        let fits = |epoch: &Epoch| {
+            epoch
+                .in_sync
+                .iter()
+                .all(|it| set.bricks.contains(&it.brick))
+        };
+        if number(ours) > number(set) && ours.epoch.as_ref().is_some_and(fits) {
+            (set.epoch, set.history) = (ours.epoch.clone(), ours.history.clone());
+        }
+    }
+    *volume = next;
+}
+
+fn origin(id: u64, (generation, index): (u64, u64), volume: &Volume) -> Restored {
+    Restored {
+        id,
+        generation,
+        index,
+        bricks: brick_ids(volume),
+        options: volume.options.clone(),
+    }
+}
+
+fn brick_ids(volume: &Volume) -> Vec<u64> {
+    volume.bricks.iter().map(|brick| brick.id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_common::placement::Layout;
+    use mortar_proto::layout::to_ranges;
+    use mortar_proto::registry::Brick;
+
+    use super::*;
+
+    /// At this index, a volume with one set for each brick. Brick N is on the host `hN`.
+    fn view(index: u64, bricks: &[u64]) -> View {
+        let peer = |id: u64| Peer {
+            id,
+            host: format!("h{id}"),
+            ..Peer::default()
+        };
+        let brick = |id: u64| Brick {
+            id,
+            peer: id,
+            ..Brick::default()
+        };
+        let set = |(index, id): (u32, &u64)| ReplicaSet {
+            index,
+            bricks: vec![*id],
+            ..ReplicaSet::default()
+        };
+        let volume = Volume {
+            name: "v".to_owned(),
+            bricks: bricks.iter().copied().map(brick).collect(),
+            sets: (0..).zip(bricks).map(set).collect(),
+            layout: to_ranges(&Layout::even(bricks.len() as u32)),
+            options: HashMap::from([("index".to_owned(), index.to_string())]),
+            ..Volume::default()
+        };
+        View {
+            index,
+            peers: bricks.iter().map(|id| (*id, peer(*id))).collect(),
+            volumes: HashMap::from([("v".to_owned(), volume)]),
+            ..View::default()
+        }
+    }
+
+    fn restored(index: u64, bricks: &[u64]) -> View {
+        let mut backup = view(index, bricks);
+        mark_restored(&mut backup, 7);
+        backup
+    }
+
+    fn volume(view: &mut View) -> &mut Volume {
+        view.volumes.get_mut("v").unwrap()
+    }
+
+    #[test]
+    fn the_latest_definition_wins_in_any_order() {
+        let stored = [view(5, &[1]), view(20, &[1, 2]), view(30, &[1, 2, 3])];
+        for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
+            let mut now = restored(10, &[1]);
+            for at in order {
+                adopt(&mut now, &stored[at]).unwrap();
+            }
+            assert_eq!(brick_ids(volume(&mut now)), [1, 2, 3]);
+            assert_eq!(volume(&mut now).options["index"], "30");
+            assert_eq!(now.peers.len(), 3);
+        }
+    }
+
+    #[test]
+    fn an_abandoned_restore_does_not_hide_a_later_definition() {
+        let mut abandoned = view(10, &[1]);
+        mark_restored(&mut abandoned, 6);
+        abandoned.generation += 1;
+        let mut now = restored(10, &[1]);
+        for stored in [abandoned, view(20, &[1, 2])] {
+            adopt(&mut now, &stored).unwrap();
+        }
+        assert_eq!(brick_ids(volume(&mut now)), [1, 2]);
+    }
+
+    #[test]
+    fn changes_since_the_restore_are_never_undone() {
+        let mut now = restored(10, &[1]);
+        volume(&mut now).options.clear();
+        volume(&mut now).bricks[0].id = 9;
+        let written_since = View {
+            index: 99,
+            ..now.clone()
+        };
+        assert!(!is_later(&written_since, volume(&mut now)));
+        adopt(&mut now, &view(20, &[1])).unwrap();
+        assert_eq!(brick_ids(volume(&mut now)), [9]);
+        assert!(volume(&mut now).options.is_empty());
+        let before = now.clone();
+        assert!(adopt(&mut now, &view(30, &[1, 2])).is_err());
+        assert_eq!(now, before);
+    }
+}

@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{AdminService, Refusal};
-use crate::check::{Counted, LinkSums, Merge, PointerSums, Row};
+use crate::check::{Counted, LinkSums, Merge, Nesting, PointerSums, Row};
 use sets::BetweenSets;
 
 mod sets;
@@ -155,6 +155,7 @@ struct Side {
     counted: CheckedBrick,
     links: LinkSums,
     pointers: PointerSums,
+    nesting: Nesting,
 }
 
 /// The brick as a side of the check; a finding when it is not in sync.
@@ -189,6 +190,7 @@ fn side_of(
             },
             links: LinkSums::default(),
             pointers: PointerSums::default(),
+            nesting: Nesting::default(),
         });
     }
     let why = state.map_or("it does not answer", |state| state.detail.as_str());
@@ -262,6 +264,7 @@ impl Check<'_> {
                 side_of_set.links.add(&page);
                 let set = SetIndex(side_of_set.counted.set);
                 side_of_set.pointers.add(&page, set, self.layout);
+                side_of_set.nesting.add(&page, set);
                 let counted = &mut side_of_set.counted;
                 counted.objects += page.objects.len() as u64;
                 counted.bytes += page.bytes;

@@ -3,15 +3,15 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use mortar_common::{FsError, Gfid};
+use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::control::{
     CheckAsk, CheckCursor, CheckOrder, CheckPage, CheckPart, CheckRequest, CheckedName,
-    CheckedObject, CheckedOrphan, CheckedPointer,
+    CheckedNesting, CheckedObject, CheckedOrphan, CheckedPointer,
 };
 use mortar_proto::data::{DiskSpace, HealObjectStep, ReadDir, Xattr};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::pointers;
+use super::{pointers, remote_above};
 use crate::brick::{Brick, BrickError, HealSource, Store, store::handle_bucket};
 use crate::heal::query::with_labels;
 
@@ -334,6 +334,11 @@ impl Pager<'_> {
         Ok(true)
     }
 
+    fn leads_to_directory(&self, pointer: Gfid) -> bool {
+        let text = self.brick.read_link(pointer).unwrap_or_default();
+        Pointer::from_text(&text).is_some_and(|it| it.file_type == libc::S_IFDIR)
+    }
+
     /// Adds up a directory's names and what they lead to; whether it came to the end.
     fn names(
         &mut self,
@@ -341,6 +346,9 @@ impl Pager<'_> {
         part: &mut CheckPart,
         checked: &mut CheckedObject,
     ) -> Result<bool, BrickError> {
+        // A folder of pointers has the path of its directory.
+        let path = gfid.is_pointer().then(|| self.brick.path_of(gfid));
+        let remote = path.flatten().and_then(|path| remote_above(&path));
         loop {
             let page = self.brick.read_dir(&ReadDir {
                 gfid: Some(gfid),
@@ -364,6 +372,10 @@ impl Pager<'_> {
                         away: entry.name.to_vec(),
                         ..CheckedPointer::default()
                     });
+                }
+                if let Some(below) = remote.filter(|_| self.leads_to_directory(leads_to)) {
+                    let pointer = entry.gfid;
+                    self.page.nested.push(CheckedNesting { pointer, below });
                 }
                 let explains = self.ask == CheckAsk::CheckExplain;
                 if explains && checked.names.len() < EXPLAINED_NAMES_MAX {

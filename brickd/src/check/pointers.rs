@@ -151,13 +151,20 @@ impl Unmatched {
         (wanted && room).then(|| self.ends.entry(name).or_default())
     }
 
-    /// Pointers without their objects are to be matched once more; `None`: there are none.
+    /// Ends without their other end are to be matched once more; `None`: there are none.
     pub fn again(&self) -> Option<Unmatched> {
-        let names: HashSet<Name> = self.pointers().map(|(name, ..)| name.clone()).collect();
+        let names = self.pointers().map(|(name, ..)| name).chain(self.objects());
+        let names: HashSet<Name> = names.cloned().collect();
         (!names.is_empty()).then(|| Unmatched {
             only: Only::Names(names),
             ends: BTreeMap::new(),
         })
+    }
+
+    /// Objects without their pointers.
+    pub fn objects(&self) -> impl Iterator<Item = &Name> {
+        let alone = self.ends.iter().filter(|(_, ends)| ends.pointer.is_none());
+        alone.map(|(name, _)| name)
     }
 
     /// Pointers without their objects, the set of each, and its id.
@@ -293,6 +300,7 @@ mod tests {
         let mut again = unmatched.again().expect("some are alone");
         add(&mut again, &pages(&[7], &[4000, 5000]));
         assert_eq!(alone(&again), [4000]);
+        assert!(again.objects().map(|name| name.object.lo).eq([7]));
         let mut again = again.again().expect("some are alone");
         add(&mut again, &pages(&[], &[]));
         assert!(again.again().is_none());

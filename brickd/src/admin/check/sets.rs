@@ -1,10 +1,10 @@
-//! What replica sets have of each other: every name that leads to another set has its object there.
-//!
-//! An object without its name is not told of: the set that has it frees it (`replica/primary/debts.rs`).
+//! What replica sets have of each other: every pointer has its object, and every remote object can be
+//! reached from the root.
 
 use std::collections::BTreeMap;
 
 use mortar_common::Gfid;
+use mortar_common::name::{AWAY_DIR, QUARANTINE_DIR};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::control::{
     CheckAsk, CheckCursor, CheckFinding, CheckOrder, CheckPage, CheckRequest, VolumeCheckReply,
@@ -12,7 +12,7 @@ use mortar_proto::control::{
 use mortar_proto::registry::Peer;
 
 use super::{AdminService, Findings, LOOK_EVERY, LOOK_OBJECTS, Refusal, Side};
-use crate::check::{Name, PointerSums, Unmatched};
+use crate::check::{Name, Nested, Nesting, PointerSums, Unmatched, remote_above};
 
 /// How often names are matched one by one: what is alone each time and at the end is wrong.
 const MATCHES: usize = 2;
@@ -24,6 +24,7 @@ pub(super) struct BetweenSets<'a> {
     layout: &'a Layout,
     sets: Vec<Member>,
     sums: PointerSums,
+    nesting: Nesting,
 }
 
 struct Member {
@@ -42,12 +43,14 @@ impl<'a> BetweenSets<'a> {
             layout,
             sets: Vec::new(),
             sums: PointerSums::default(),
+            nesting: Nesting::default(),
         }
     }
 
     /// Takes in a replica set that was walked.
     pub fn add(&mut self, side: &Side) {
         self.sums.join(&side.pointers);
+        self.nesting.join(&side.nesting);
         self.sets.push(Member {
             set: SetIndex(side.counted.set),
             brick: side.brick,
@@ -64,6 +67,7 @@ impl<'a> BetweenSets<'a> {
     /// Looks for what is wrong once all sets are there.
     pub async fn run(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
         self.top_folders(report).await?;
+        self.cycles(report).await?;
         let Some(mut unmatched) = self.sums.suspects() else {
             return Ok(());
         };
@@ -77,7 +81,83 @@ impl<'a> BetweenSets<'a> {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
         }
+        self.nameless_objects(&unmatched, report).await?;
         self.lost_objects(&unmatched, report).await
+    }
+
+    fn member(&self, set: SetIndex) -> Result<&Member, Refusal> {
+        let found = self.sets.iter().find(|it| it.set == set);
+        found.ok_or_else(|| Refusal(format!("the volume has no replica set {}", set.0)))
+    }
+
+    async fn cycles(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
+        if self.nesting.is_partial {
+            report.add([CheckFinding {
+                what: "the volume has too many remote directories to rule out a cycle".to_owned(),
+                ..CheckFinding::default()
+            }]);
+        }
+        for cycle in self.nesting.cycles() {
+            report.add(self.confirm(&cycle).await?);
+        }
+        Ok(())
+    }
+
+    /// The findings of a cycle; none if a directory has only moved during the walk.
+    async fn confirm(&self, cycle: &[Nested]) -> Result<Vec<CheckFinding>, Refusal> {
+        let mut findings = Vec::new();
+        for nested in cycle {
+            let member = self.member(nested.set)?;
+            let pointer = [nested.pointer];
+            let page = self.some(member, CheckAsk::CheckExplain, &pointer).await?;
+            let Some(told) = page.objects.into_iter().find(|it| it.object.is_some()) else {
+                return Ok(Vec::new());
+            };
+            // In a large brick the path may not be found.
+            if !told.path.is_empty() && remote_above(&told.path) != Some(nested.below) {
+                return Ok(Vec::new());
+            }
+            findings.push(CheckFinding {
+                gfid: nested.pointer.to_string(),
+                what: format!(
+                    "this directory is its own ancestor, so no mount reaches it: copy its files \
+                     from {AWAY_DIR}N of the bricks into the volume"
+                ),
+                path: told.path,
+                brick: member.name.clone(),
+            });
+        }
+        Ok(findings)
+    }
+
+    /// Objects that no pointer leads to. An interrupted create leaves an empty one, which is no fault.
+    async fn nameless_objects(
+        &self,
+        unmatched: &Unmatched,
+        report: &mut VolumeCheckReply,
+    ) -> Result<(), Refusal> {
+        for name in unmatched.objects() {
+            let member = self.member(name.home)?;
+            let both = [name.object, name.object.pointer(0)];
+            let page = self.some(member, CheckAsk::CheckExplain, &both).await?;
+            let has_content = page.objects.iter().any(|told| {
+                let has_bytes = told.object.is_some_and(|it| it.size > 0 && it.nlink > 0);
+                has_bytes || !told.names.is_empty()
+            });
+            if has_content {
+                let (set, away) = (name.home.0, String::from_utf8_lossy(&name.away));
+                report.add([CheckFinding {
+                    path: format!("/{AWAY_DIR}{set}/{away}"),
+                    gfid: name.object.to_string(),
+                    what: format!(
+                        "no name leads to this: copy it from the brick, or wait until it appears \
+                         in /{QUARANTINE_DIR}{set} of the mount"
+                    ),
+                    brick: member.name.clone(),
+                }]);
+            }
+        }
+        Ok(())
     }
 
     async fn walk(&self, unmatched: &mut Unmatched) -> Result<(), Refusal> {

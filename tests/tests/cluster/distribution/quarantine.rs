@@ -36,6 +36,11 @@ fn files_without_a_name_are_quarantined_and_reported() {
     with_brick_stopped("mv brick new; mv old brick");
     let mount = cluster.mount("client", SOURCE, "");
     let quarantine = mount.join(".mortar-quarantine-1");
+    // Until they are moved there, only `volume check` knows of them.
+    wait_until(WITHIN, "volume check reports them", || {
+        let said = cluster.mortar("gfs03", "volume check v01").said();
+        said.contains("no name leads to this")
+    });
     wait_until(WITHIN, "both are quarantined", || {
         contents(&quarantine) == ["in a tree", "moved"]
     });

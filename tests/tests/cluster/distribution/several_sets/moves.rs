@@ -1,5 +1,7 @@
 //! Names that move to directories of other replica sets.
 
+use std::sync::atomic::AtomicUsize;
+
 use super::*;
 
 /// Folders of the root, which lie in different sets.
@@ -70,7 +72,7 @@ fn moves_are_done_once_while_primaries_are_killed() {
     }
     fs::write(folder(0).join("file"), "content").unwrap();
     fs::create_dir(folder(0).join("tree")).unwrap();
-    let is_over = AtomicBool::new(false);
+    let (is_over, done) = (AtomicBool::new(false), AtomicUsize::new(0));
     let moves = std::thread::scope(|scope| {
         let mover = scope.spawn(|| {
             let mut moves = 0;
@@ -88,6 +90,7 @@ fn moves_are_done_once_while_primaries_are_killed() {
                 fs::write(to.join("new"), "new").unwrap();
                 fs::remove_file(to.join("new")).unwrap();
                 moves += 1;
+                done.store(moves, Ordering::Relaxed);
             }
             moves
         });
@@ -96,11 +99,15 @@ fn moves_are_done_once_while_primaries_are_killed() {
             victim.kill_brickd();
             victim.start_brickd();
             cluster.wait_healed(VOLUME);
+            // Or all later kills could hit one move that waits for a timeout.
+            let before = done.load(Ordering::Relaxed);
+            wait_until(SOON, "the moves go on", || {
+                done.load(Ordering::Relaxed) > before || mover.is_finished()
+            });
         }
         is_over.store(true, Ordering::Relaxed);
         mover.join().unwrap()
     });
-    assert!(moves > KILLS, "{moves} moves");
     let last = folder(moves);
     assert_eq!(fs::read_to_string(last.join("file")).unwrap(), "content");
     assert!(names(&last.join("tree")).is_empty());

@@ -258,7 +258,7 @@ impl Core {
         if current.number > self.epoch.number {
             self.heard_of(reference(&current), now_ms, out);
         } else {
-            if !is_mine && self.knows(reference(&current)) {
+            if !is_mine && self.descends_from(reference(&current)) {
                 self.unseen = true;
             } else if !is_mine {
                 self.split(out);

@@ -240,6 +240,7 @@ impl Core {
             id: epoch.id,
             ..Epoch::default()
         }));
+        lone.extend(self.ancestors_after(expect));
         lone.sort_by_key(|epoch| (epoch.number, epoch.id));
         lone.dedup_by_key(|epoch| reference(epoch));
         let newest = lone.iter().map(|epoch| epoch.number).max().unwrap_or(0);

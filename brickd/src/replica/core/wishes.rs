@@ -347,16 +347,31 @@ impl Core {
     /// What the registry holds, when that is an ancestor of this copy's epoch.
     pub(super) fn unseen_expect(&self) -> Option<EpochRef> {
         let theirs = self.view.as_ref().map(|view| reference(&view.epoch))?;
-        let older = theirs != self.epoch_ref() && self.knows(theirs);
+        let older = theirs != self.epoch_ref() && self.descends_from(theirs);
         (self.unseen && older).then_some(theirs)
     }
 
+    /// Epoch 0 is in no history. A registry that was restored may still have it.
+    pub(super) fn descends_from(&self, epoch: EpochRef) -> bool {
+        epoch.number == 0 || self.knows(epoch)
+    }
+
     fn lone_after(&self, expect: EpochRef) -> Vec<Epoch> {
-        self.lone
-            .iter()
-            .filter(|epoch| epoch.number >= expect.number && reference(epoch) != expect)
-            .cloned()
-            .collect()
+        let lone = self.lone.iter();
+        let lone = lone.filter(|epoch| epoch.number >= expect.number && reference(epoch) != expect);
+        self.ancestors_after(expect).chain(lone.cloned()).collect()
+    }
+
+    /// Ancestors that a restored registry lacks. A copy that is still in one of them would take
+    /// itself for one side of a split-brain.
+    pub(super) fn ancestors_after(&self, expect: EpochRef) -> impl Iterator<Item = Epoch> + '_ {
+        let is_lone = |past: &EpochRef| self.lone.iter().any(|it| reference(it) == *past);
+        let lacking = move |past: &&EpochRef| past.number > expect.number && !is_lone(past);
+        self.history.iter().filter(lacking).map(|past| Epoch {
+            number: past.number,
+            id: past.id,
+            ..Epoch::default()
+        })
     }
 
     /// Proposes the next epoch with these copies.

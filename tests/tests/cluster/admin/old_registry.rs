@@ -77,3 +77,50 @@ fn bricks_bring_an_old_backup_of_the_registry_forward() {
         &cluster.host("gfs04").brick("b/.mortar/definition.json"),
     );
 }
+
+/// The backup is from before the first epoch, or after it. Either lacks the epoch of the stale replica.
+#[test]
+fn a_replica_that_was_down_is_healed_after_a_restore_and_not_merged() {
+    for is_started in [false, true] {
+        let cluster = Cluster::three_peers();
+        let [stale, current] = ["gfs01", "gfs02"].map(|host| cluster.host(host));
+        let backup = cluster.folder("backup").join("pool.json");
+        let mut view = stale.view().unwrap();
+        if !is_started {
+            let set = &mut view.volumes.get_mut(VOLUME).unwrap().sets[0];
+            (set.epoch, set.history) = (Some(Default::default()), Vec::new());
+        }
+        fs::write(&backup, serde_json::to_vec(&view).unwrap()).unwrap();
+        current.stop_brickd();
+        current.start_brickd();
+        cluster.wait_in_sync(VOLUME);
+        let mount = cluster.mount("client", SOURCE, "");
+        for name in ["changed", "removed"] {
+            fs::write(mount.join(name), "old").unwrap();
+        }
+        stale.stop_brickd();
+        fs::write(mount.join("changed"), "new").unwrap();
+        fs::remove_file(mount.join("removed")).unwrap();
+        mount.unmount();
+
+        let peers = PEERS[..3].iter().map(|host| cluster.host(host));
+        for host in peers.clone().skip(1) {
+            host.stop_brickd();
+        }
+        for host in peers {
+            fs::remove_dir_all(host.data_dir()).unwrap();
+            host.start_brickd();
+        }
+        current
+            .mortar(&format!("registry restore {}", backup.display()))
+            .ok();
+        current.mortar("peer probe gfs03").ok();
+        current.mortar("peer probe gfs01").ok();
+        cluster.wait_in_sync(VOLUME);
+        let mount = cluster.mount("client", SOURCE, "");
+        assert_eq!(fs::read_to_string(mount.join("changed")).unwrap(), "new");
+        assert!(!mount.join("removed").exists());
+        mount.unmount();
+        cluster.assert_healed_and_equal();
+    }
+}

@@ -41,6 +41,10 @@ const NAMES_OF_MOVE_MAX: u64 = 8;
 /// What is removed in the moment in which it is closed is freed by a change of its own: at most this part of all.
 const FREED_SHARE: u64 = 20;
 
+/// A name that is older than a second is looked up again before it is used, so the number of lookups depends on
+/// the speed of the machine. It may differ by this part of all.
+const VERIFIED_SHARE: u64 = 10;
+
 /// Does the same in a folder of a volume with one set and of one with five.
 #[track_caller]
 fn costs_the_same(habit: &str, folders: Folders, work: impl Fn(&Counted, &Path)) {
@@ -69,6 +73,7 @@ fn costs_the_same(habit: &str, folders: Folders, work: impl Fn(&Counted, &Path))
 
 /// Says what costs more or less on five sets than on one.
 fn compare(one: &Tally, five: &Tally, folders: Folders) -> Result<(), String> {
+    let one = &with_lookups_of(five, one);
     let expected = expected_on_several(one, five, folders);
     let same = |what: &str, [expected, five]: [String; 2]| {
         (expected == five)
@@ -92,6 +97,16 @@ fn compare(one: &Tally, five: &Tally, folders: Folders) -> Result<(), String> {
         return Err(format!("{changes:?} changes"));
     }
     Ok(())
+}
+
+/// `one`, with the lookups of `five` if old names explain the difference.
+fn with_lookups_of(five: &Tally, one: &Tally) -> Tally {
+    let (mut one, lookups, wanted) = (one.clone(), one.of("Lookup"), five.of("Lookup"));
+    if lookups != wanted && lookups.abs_diff(wanted) <= lookups / VERIFIED_SHARE {
+        one.ops.insert("Lookup".to_owned(), wanted);
+        one.requests = one.requests + wanted - lookups;
+    }
+    one
 }
 
 /// What a habit may cost on several sets that costs `one` on a single one.

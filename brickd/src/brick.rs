@@ -6,6 +6,7 @@
 //! to it, named by its gfid, and for a directory the kernel's file handle, so that a gfid leads to
 //! its object without a walk. Times and counters are ahead of the disk in memory (`hot`).
 
+mod applied;
 mod apply;
 mod check;
 mod definition;
@@ -285,6 +286,7 @@ fn inner_of(opened: prepare::Opened, reserve: Reserve) -> Result<Inner, Errno> {
     file.recover(disk_clock_ms());
     let [handle, heal, txn, orphan, stray] = opened.folders;
     Ok(Inner {
+        applied: applied::Applied::open(opened.private.as_fd()),
         slot_bytes: SlotBytes::read(opened.private.as_fd()),
         path: opened.path,
         root: opened.root,
@@ -441,7 +443,10 @@ impl Store for Brick {
     }
 
     fn stored_state(&self) -> StoredState {
-        lock(&self.inner.state).stored(self.inner.last_applied.load(Ordering::Relaxed))
+        StoredState {
+            applied: self.inner.applied.number(),
+            ..lock(&self.inner.state).stored(self.inner.last_applied.load(Ordering::Relaxed))
+        }
     }
 
     fn store_state(&self, state: &StoredState) -> Result<(), BrickError> {

@@ -27,7 +27,7 @@ use super::inner::Inner;
 use super::layout::EntryName;
 use super::spare::SpareFor;
 use super::store::BrickError;
-use crate::steps::{Effect, facts, is_memory_only};
+use crate::steps::{Effect, facts, is_heal, is_memory_only};
 
 /// When and as what number a change was ordered.
 #[derive(Clone, Copy)]
@@ -64,7 +64,11 @@ impl Inner {
             None => apply(),
             Some(what_for) => self.with_spare(what_for, apply),
         };
-        applied.map_err(|error| self.error(error, || describe(change.number, step)))
+        applied.map_err(|error| self.error(error, || describe(change.number, step)))?;
+        if !is_heal(change) {
+            self.applied.advance(change.number);
+        }
+        Ok(())
     }
 
     fn apply_step(&self, stamp: Stamp, step: &Step, payload: &[u8]) -> Result<(), Errno> {

@@ -58,6 +58,7 @@ pub(super) struct Inner {
     pub listings: Listings,
     pub records: Records,
     pub touched: Mutex<TouchedFile>,
+    pub applied: super::applied::Applied,
     pub slot_bytes: SlotBytes,
     pub state: Mutex<StateFile>,
     pub reserve: super::Reserve,

@@ -222,6 +222,7 @@ impl StateFile {
             last_number: self.file.last_number.max(last_applied),
             recorded: self.file.recorded.clone(),
             emptied: self.file.emptied,
+            ..StoredState::default()
         }
     }
 

@@ -172,6 +172,8 @@ pub struct StoredState {
     /// Somebody removed files from the folder, and the copy was not healed since: everything is to be compared. It is
     /// forgotten when a sync is recorded, which no copy does before it is in sync.
     pub emptied: bool,
+    /// The newest change applied here, heals aside. The brick maintains it; storing it has no effect.
+    pub applied: u64,
 }
 
 /// One copy of a replica set on a local disk. All calls block; all may be made from any thread.

@@ -79,6 +79,8 @@ pub struct Core {
     /// What this copy had recorded as durable when it started; `None` once it has taken changes in
     /// this life.
     synced_at_start: Option<u64>,
+    /// The newest change that its disk held when it started.
+    applied_at_start: u64,
     /// Its disk holds an older state than it once told another copy.
     rolled_back: bool,
     /// A linearizable read has been answered since the start.

@@ -55,6 +55,19 @@ impl Replica {
         Ok(())
     }
 
+    /// Stores how far the other replicas have synced, if that has changed. A later rollback of one of
+    /// them is detected by it.
+    pub(super) fn store_recorded_syncs(self: &Arc<Self>) {
+        if self.store.stored_state().recorded == self.absent.recorded_syncs() {
+            return;
+        }
+        if let Err(failure) = self.store_synced(0)
+            && !failure.is_for_room()
+        {
+            self.disk_failed(&failure);
+        }
+    }
+
     /// Proposes an epoch. A copy that is closed meanwhile, because another one went on alone too,
     /// does not have its own way of it made the registry's.
     pub(super) fn propose(

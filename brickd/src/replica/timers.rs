@@ -37,6 +37,7 @@ pub(super) fn start(replica: &Arc<Replica>) {
         }
         replica.forget_replaced();
         replica.look_after_relocations();
+        replica.store_recorded_syncs();
         replica.settle_touched();
     });
 }

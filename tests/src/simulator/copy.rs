@@ -515,6 +515,9 @@ impl World {
         }
         if !job.change.step.is_memory_only() {
             self.note_for_absent(host, &job.change);
+            // It outlives a power cut too: the page may be written before the data.
+            let applied = &mut self.copies[host].stored.applied;
+            *applied = number.max(*applied);
         }
         self.apply(host, &job.change);
         self.copies[host].memory.unapplied.remove(&number);

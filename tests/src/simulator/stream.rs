@@ -115,6 +115,7 @@ impl World {
             alone: core.alone(),
             serving: *core.role() == Role::Primary,
             last_number: core.last_number(),
+            applied_at_start: core.candidacy(),
             ..CopyState::default()
         }
     }

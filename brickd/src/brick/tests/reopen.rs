@@ -49,6 +49,7 @@ fn the_stored_state_is_replaced_whole() {
         alone: Some(epoch(4)),
         synced: 12,
         last_number: 15,
+        applied: 0,
         recorded: vec![CopySynced {
             brick: 78,
             number: 11,

@@ -32,7 +32,7 @@ impl Absent {
         }
     }
 
-    /// A copy that is to be healed says that files were removed from its folder.
+    /// A copy that is to be healed says that it was emptied or rolled back.
     pub fn lost_files(&self, copy: BrickId) -> Result<(), BrickError> {
         let marks = self.marks(copy);
         marks.map_or(Ok(()), |marks| marks.mark_everything(Scope::All))
@@ -109,7 +109,9 @@ impl Absent {
             brick: brick.0,
             number: partner.recorded,
         });
-        recorded.filter(|synced| synced.number > 0).collect()
+        let mut recorded: Vec<_> = recorded.filter(|synced| synced.number > 0).collect();
+        recorded.sort_unstable_by_key(|synced| synced.brick);
+        recorded
     }
 
     /// Whether the list of recent changes is so long that all copies should sync.

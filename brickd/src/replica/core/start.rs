@@ -7,6 +7,7 @@
 //!
 //! A copy that was put back to an older state does not take over. Each copy keeps how far the *others* had
 //! synced, in `.mortar/volume`. So its partner finds it out, also when both were restarted since.
+//! A rollback by less than one sync is not detected, so the replica with the newest change takes over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +58,7 @@ impl Core {
             view: None,
             siblings: Siblings::None,
             synced_at_start: Some(stored.synced),
+            applied_at_start: stored.applied,
             // Where there is no other copy, what is left is all there is.
             rolled_back: stored.emptied && epoch.in_sync.len() > 1,
             epoch,
@@ -297,7 +299,36 @@ impl Core {
             }
             return self.say_waiting(now_ms, Awaited::OtherVoter, out);
         }
+        if let Some(brick) = self.better_candidate(now_ms) {
+            return self.say_waiting(now_ms, Awaited::Newer(brick), out);
+        }
         self.take_over(now_ms, out);
+    }
+
+    /// Whether this replica's disk is known to have lost changes that it had synced.
+    pub fn is_rolled_back(&self) -> bool {
+        self.rolled_back
+    }
+
+    /// The value of `CopyState.applied_at_start`.
+    pub fn candidacy(&self) -> u64 {
+        match self.role {
+            Role::Starting | Role::Waiting(_) | Role::Out if !self.rolled_back => {
+                self.applied_at_start
+            }
+            _ => 0,
+        }
+    }
+
+    /// A listed replica that has restarted too, can take over, and holds newer changes than this one.
+    fn better_candidate(&self, now_ms: u64) -> Option<BrickId> {
+        let is_better = |(brick, seen): &(&BrickId, &Seen)| {
+            history::listed(&self.epoch, **brick).is_some()
+                && seen.state.applied_at_start > self.applied_at_start
+                && now_ms < seen.at_ms + self.timing.ping_timeout_ms
+                && !self.is_dead(**brick, Incarnation(seen.state.incarnation))
+        };
+        self.states.iter().find(is_better).map(|(brick, _)| *brick)
     }
 
     /// Not a copy of the newest epoch: whoever is primary heals it.

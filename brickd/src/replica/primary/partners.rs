@@ -85,10 +85,10 @@ impl Replica {
         };
         let (connection, answer) = self.ports.connect(to, hello)?;
         if !joined && answer.refusal.is_empty() {
-            let noted = match answer.lost_files {
-                true => self.absent.lost_files(to),
-                false => self.absent.returned(to, answer.synced),
-            };
+            let mut noted = self.absent.returned(to, answer.synced);
+            if answer.lost_files {
+                noted = noted.and_then(|()| self.absent.lost_files(to));
+            }
             if let Err(failure) = noted {
                 self.disk_failed(&failure);
             }

@@ -67,6 +67,33 @@ fn a_brick_restored_while_all_were_down_does_not_take_over() {
     pool.assert_new_everywhere(&pool.mount());
 }
 
+#[test]
+fn a_primary_restored_to_a_state_of_seconds_ago_does_not_take_over() {
+    let pool = Pool::new();
+    let mount = pool.mount();
+    write(&mount, "changed", "old");
+    let restored = pool.cluster.primary(NAME);
+    // A snapshot of a running brick. No replica records a sync between it and the kills.
+    restored.freeze_brickd();
+    on_disk(restored, "cp -a DIR/disk/brick DIR/snapshot");
+    restored.thaw_brickd();
+    write(&mount, "changed", "new");
+    write(&mount, "added", "new");
+    mount.unmount();
+    pool.hosts().iter().for_each(|host| host.freeze_brickd());
+    pool.hosts().iter().for_each(|host| host.kill_brickd());
+    on_disk(restored, "rm -r DIR/disk/brick");
+    on_disk(restored, "cp -a DIR/snapshot DIR/disk/brick");
+    pool.hosts().iter().for_each(|host| host.start_brickd());
+    pool.cluster.wait_healed(NAME);
+    let mount = pool.mount();
+    for name in ["changed", "added"] {
+        assert_eq!(fs::read_to_string(mount.join(name)).unwrap(), "new");
+    }
+    let [one, other] = pool.bricks();
+    assert_bricks_equal(&one, &other);
+}
+
 /// A volume of two copies, each brick on a disk of its own.
 struct Pool {
     cluster: Cluster,

@@ -221,6 +221,28 @@ fn a_copy_that_was_rolled_back_leaves_the_place_to_who_remembers() {
 }
 
 #[test]
+fn the_old_primary_yields_to_a_replica_with_newer_changes_while_that_answers() {
+    let first = epoch(1, 1, &[1, 2], 1);
+    for (theirs, yields) in [(0, false), (70, false), (71, true)] {
+        let mut a = Bench::restarted(1, 2, Votes::Quorum, &first, false);
+        a.core.applied_at_start = 70;
+        a.view(&first, &[], true);
+        let state = CopyState {
+            brick: 2,
+            incarnation: 902,
+            epoch: Some(named(&first)),
+            applied_at_start: theirs,
+            ..CopyState::default()
+        };
+        let mut commands = a.core.copy_state(state, a.now);
+        commands.extend(a.pass(4_000));
+        assert_eq!(proposal(&commands).is_none(), yields, "{theirs}");
+        commands.extend(a.pass(2_000));
+        assert!(proposal(&commands).is_some(), "{theirs}");
+    }
+}
+
+#[test]
 fn a_copy_whose_folder_was_emptied_takes_over_if_there_is_no_other() {
     for (in_sync, takes_over) in [(&[1, 2][..], false), (&[1], true)] {
         let first = epoch(1, 1, in_sync, 1);

@@ -17,6 +17,7 @@ mod handle;
 mod hot;
 mod inner;
 mod layout;
+mod lost;
 mod missing;
 mod newest;
 mod prepare;
@@ -528,6 +529,12 @@ impl HealSource for Brick {
     fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {
         let block = self.inner.read_block(gfid, offset);
         block.map_err(|error| self.read_error(error, gfid))
+    }
+
+    fn has_lost_ranges(&self, gfid: Gfid) -> bool {
+        let file = self.inner.file(gfid);
+        let ranges = file.and_then(|(hot, fd)| lost::Losses::of(&hot, &fd).ranges());
+        ranges.is_ok_and(|ranges| ranges.first_in(&(0..u64::MAX)).is_some())
     }
 
     fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64) {

@@ -463,6 +463,55 @@ pub fn is_heal(change: &Change) -> bool {
     }
 }
 
+/// The unit in which unreadable data is found and rewritten.
+pub const BLOCK_BYTES: u64 = 4096;
+
+/// The blocks of a file that a disk must read to apply the step, because it changes only part of
+/// them. They end at the end of the file at the latest. `size_of` is the size before the step.
+pub fn partial_blocks(
+    step: &Step,
+    size_of: impl FnOnce(Gfid) -> Option<u64>,
+) -> Option<(Gfid, Vec<Range<u64>>)> {
+    let range = |offset: u64, len: u64| offset..offset.saturating_add(len);
+    let (gfid, range) = match step {
+        Step::Write(step) => (step.gfid, range(step.offset, step.len.into())),
+        Step::Fallocate(step) => (step.gfid, range(step.offset, step.len)),
+        Step::CopyRange(step) => (step.to, range(step.to_offset, step.len)),
+        Step::HealData(step) => (step.gfid, range(step.offset, step.len)),
+        Step::Setattr(step) => (step.gfid, range(step.size?, 0)),
+        Step::HealObject(step) | Step::TakeOver(step) => {
+            (step.object?.gfid, range(step.object?.size, 0))
+        }
+        Step::Create(_)
+        | Step::Link(_)
+        | Step::Unlink(_)
+        | Step::Rmdir(_)
+        | Step::Rename(_)
+        | Step::Setxattr(_)
+        | Step::Removexattr(_)
+        | Step::Fsync(_)
+        | Step::Free(_)
+        | Step::HealName(_)
+        | Step::Sync(_)
+        | Step::SessionOpen(_)
+        | Step::SessionEnd(_)
+        | Step::Open(_)
+        | Step::Release(_)
+        | Step::Lock(_)
+        | Step::Settled(_) => return None,
+    };
+    let size = size_of(gfid?)?;
+    // A step beyond the end of the file zeroes the rest of its last block.
+    let edges = [range.start.min(size), range.end].into_iter();
+    let starts = edges.filter(|at| at % BLOCK_BYTES != 0);
+    let starts = starts
+        .map(|at| at - at % BLOCK_BYTES)
+        .filter(|at| *at < size);
+    let mut blocks: Vec<_> = starts.map(|at| at..size.min(at + BLOCK_BYTES)).collect();
+    blocks.dedup();
+    Some((gfid?, blocks))
+}
+
 /// Whether acknowledging the change promises that something is durable on every copy in sync.
 pub fn is_durable(change: &Change) -> bool {
     match change.step.as_ref().map(kind_of) {

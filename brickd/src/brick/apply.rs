@@ -1,6 +1,7 @@
 //! Ordered changes: one file per family. Errors are plain errnos until [`Inner::apply`] says what
 //! was tried.
 
+mod bad_blocks;
 mod create;
 mod heal;
 mod heal_name;
@@ -59,7 +60,12 @@ impl Inner {
             time: change.time.unwrap_or_default(),
             number: change.number,
         };
-        let apply = || self.apply_step(stamp, step, payload);
+        let apply = || match self.apply_step(stamp, step, payload) {
+            Err(Errno::IO) if self.discard_bad_blocks(step)? => {
+                self.apply_step(stamp, step, payload)
+            }
+            applied => applied,
+        };
         let applied = match spare_for(step) {
             None => apply(),
             Some(what_for) => self.with_spare(what_for, apply),

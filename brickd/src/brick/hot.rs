@@ -49,6 +49,7 @@ pub(super) struct Hot {
     /// Where the last read ended.
     read_end: AtomicU64,
     pub stream: Stream,
+    pub losses: super::lost::LossCounter,
 }
 
 /// What is ahead of the disk.
@@ -169,6 +170,7 @@ impl Hot {
             descriptor_recent: AtomicBool::new(true),
             read_end: AtomicU64::new(0),
             stream: Stream::default(),
+            losses: Default::default(),
         }
     }
 

@@ -19,8 +19,9 @@ use super::durable::{OPEN, OPEN_DIR};
 use super::handle::{Target, each_entry, gfid_of};
 use super::inner::Inner;
 use super::layout::{EntryName, HandleName};
-use super::store::BLOCK_BYTES;
+use super::lost::Losses;
 use super::xattr;
+use crate::steps::BLOCK_BYTES;
 
 /// A read of fewer bytes, or one that does not go on where the last one ended, is not read ahead.
 const READ_AHEAD_BYTES_MIN: u32 = 256 << 10;
@@ -106,7 +107,8 @@ impl Inner {
 
     pub fn read(&self, gfid: Gfid, offset: u64, len: u32, into: &mut Vec<u8>) -> Result<(), Errno> {
         let (hot, fd) = self.file(gfid)?;
-        read_into(&fd, offset, len as usize, into)?;
+        let read = || read_into(&fd, offset, len as usize, into);
+        Losses::of(&hot, &fd).guard(offset..offset.saturating_add(len.into()), read)?;
         if len >= READ_AHEAD_BYTES_MIN && hot.reads_on(offset, len.into()) {
             // The disk fetches the next piece while this one travels. Only a hint.
             let next = offset.saturating_add(len.into());
@@ -117,6 +119,13 @@ impl Inner {
 
     /// See [`super::HealSource::read_block`].
     pub fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
+        let (hot, fd) = self.file(gfid)?;
+        let block = offset..offset.saturating_add(BLOCK_BYTES);
+        Losses::of(&hot, &fd).guard(block, || self.read_direct(gfid, offset))
+    }
+
+    /// The block as the disk has it, even if it is recorded as lost.
+    pub fn read_direct(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
         #[repr(align(4096))]
         struct Aligned([u8; BLOCK_BYTES as usize]);
         let (_, cached) = self.file(gfid)?;
@@ -154,8 +163,25 @@ impl Inner {
     }
 
     pub fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, Errno> {
-        let (_, fd) = self.file(gfid)?;
-        seek(&fd, offset, hole)
+        let (hot, fd) = self.file(gfid)?;
+        // A lost range counts as data, or it would be copied as zeros.
+        let lost = Losses::of(&hot, &fd).ranges()?;
+        if hole {
+            let mut at = seek(&fd, offset, true)?;
+            while let Some(range) = lost.first_in(&(at..at + 1)) {
+                at = match seek(&fd, range.end, true) {
+                    Err(Errno::NXIO) => return Ok(range.end),
+                    other => other?,
+                };
+            }
+            return Ok(at);
+        }
+        let first_lost = lost.first_in(&(offset..u64::MAX));
+        match (seek(&fd, offset, false), first_lost) {
+            (Ok(data), Some(range)) => Ok(data.min(range.start.max(offset))),
+            (Err(Errno::NXIO), Some(range)) => Ok(range.start.max(offset)),
+            (data, _) => data,
+        }
     }
 
     pub fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, Errno> {
@@ -233,7 +259,7 @@ impl Inner {
         if offset >= size {
             return Ok(None);
         }
-        let data = match seek(&fd, offset, false) {
+        let data = match self.seek(gfid, offset, false) {
             Ok(data) => data.min(size),
             Err(Errno::NXIO) => size,
             Err(error) => return Err(error),
@@ -241,7 +267,7 @@ impl Inner {
         if data > offset {
             return Ok(Some((offset, data - offset, true)));
         }
-        let hole = match seek(&fd, offset, true) {
+        let hole = match self.seek(gfid, offset, true) {
             Ok(hole) => hole.min(size),
             Err(Errno::NXIO) => size,
             Err(error) => return Err(error),
@@ -251,14 +277,16 @@ impl Inner {
 
     /// Of the bytes there are: a range beyond the end is shorter.
     pub fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, Errno> {
-        let (_, fd) = self.file(gfid)?;
+        let (hot, fd) = self.file(gfid)?;
         let mut sum = Xxh3::new();
         let mut buffer = Vec::with_capacity(SUM_BYTES);
         let mut done = 0;
         while done < len {
             buffer.clear();
             let part = (len - done).min(SUM_BYTES as u64) as usize;
-            read_into(&fd, offset + done, part, &mut buffer)?;
+            let at = offset + done;
+            let read = || read_into(&fd, at, part, &mut buffer);
+            Losses::of(&hot, &fd).guard(at..at.saturating_add(part as u64), read)?;
             sum.update(&buffer);
             done += buffer.len() as u64;
             if buffer.len() < part {

@@ -14,6 +14,7 @@ use mortar_proto::data::{
 use mortar_proto::registry::Epoch;
 
 use super::reserve::{RoomFor, room_on};
+use crate::steps::BLOCK_BYTES;
 
 /// Entries looked at for the path of one object, which may be written down.
 const ENTRIES_FOR_ONE_MAX: usize = 1_000_000;
@@ -126,9 +127,6 @@ impl BrickError {
         }
     }
 }
-
-/// The unit in which unreadable data is found and rewritten.
-pub const BLOCK_BYTES: u64 = 4096;
 
 /// Entries that `.mortar/touched` has room for.
 pub const TOUCHED_MAX: u32 = 511;
@@ -278,6 +276,10 @@ pub trait HealSource: Store {
         let mut block = Vec::new();
         self.read(gfid, offset, BLOCK_BYTES as u32, &mut block)?;
         Ok(block)
+    }
+    /// Whether this replica has recorded part of a file as lost.
+    fn has_lost_ranges(&self, _gfid: Gfid) -> bool {
+        false
     }
     /// xxh3 of the bytes of a range.
     fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;

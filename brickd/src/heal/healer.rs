@@ -117,6 +117,8 @@ pub struct Healer<'a> {
     unmade: HashSet<Gfid>,
     /// Files with a bad block on the source, and when they were tried.
     unreadable: HashMap<Gfid, Instant>,
+    /// Blocks that this heal has recorded as lost on the target.
+    lost_blocks: u32,
 }
 
 impl<'a> Healer<'a> {
@@ -137,6 +139,7 @@ impl<'a> Healer<'a> {
             short: false,
             unmade: HashSet::new(),
             unreadable: HashMap::new(),
+            lost_blocks: 0,
         }
     }
 

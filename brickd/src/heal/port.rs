@@ -97,6 +97,11 @@ pub trait HealPort: Send + Sync {
     /// Called without any queue held.
     fn unreadable(&self, _gfid: Gfid, _range: std::ops::Range<u64>) {}
 
+    /// Whether the target can record a range as lost.
+    fn records_losses(&self) -> bool {
+        false
+    }
+
     /// Whether healing is to end.
     fn stopped(&self) -> bool;
 

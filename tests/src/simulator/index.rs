@@ -108,7 +108,7 @@ pub fn product_change(change: &Change) -> data::Change {
             gfid: Some(object_of(change.key)),
             offset: bytes_of(change.key).start,
             len: BLOCK,
-            hole: false,
+            ..HealDataStep::default()
         }),
         Step::Heal(Some(cell)) => Does::HealName(HealNameStep {
             parent: Some(Gfid::ROOT),

@@ -17,6 +17,7 @@ use crate::brick::handle::Target;
 use crate::brick::hot::{Dirty, Hot, State};
 use crate::brick::inner::Inner;
 use crate::brick::layout::{self, HandleName, clamp_time};
+use crate::brick::lost::Losses;
 use crate::brick::{reserved, xattr};
 
 impl Inner {
@@ -36,6 +37,7 @@ impl Inner {
         if hot.is_file() {
             let fd = self.descriptor(&hot)?;
             rustix::fs::ftruncate(&fd, object.size)?;
+            Losses::of(&hot, &fd).clear(object.size..u64::MAX)?;
             reserved::reserve(&fd, &step.reserved)?;
         }
         if hot.file_type == libc::S_IFLNK {
@@ -78,9 +80,13 @@ impl Inner {
 
     pub(super) fn heal_data(&self, step: &HealDataStep, payload: &[u8]) -> Result<(), Errno> {
         let (hot, fd) = self.file(some(step.gfid)?)?;
+        let end = step.offset.checked_add(step.len).ok_or(Errno::FBIG)?;
+        let losses = Losses::of(&hot, &fd);
+        if step.lost {
+            return losses.record(step.offset..end);
+        }
         if step.hole {
             let size = rustix::fs::fstat(&fd)?.st_size.max(0).cast_unsigned();
-            let end = step.offset.checked_add(step.len).ok_or(Errno::FBIG)?;
             if step.offset < size {
                 punch(&fd, step.offset, step.len)?;
             }
@@ -92,6 +98,7 @@ impl Inner {
         } else {
             return Err(Errno::INVAL);
         }
+        losses.clear(step.offset..end)?;
         // The disk's times are of now; memory's are the source's.
         self.update(&hot, |state| state.soil(Dirty::Times));
         Ok(())

@@ -11,6 +11,7 @@ use crate::brick::handle::Target;
 use crate::brick::hot::{Hot, Touch};
 use crate::brick::inner::Inner;
 use crate::brick::layout::clamp_time;
+use crate::brick::lost::Losses;
 use crate::brick::xattr;
 
 impl Inner {
@@ -20,6 +21,7 @@ impl Inner {
         if let Some(size) = step.size {
             let (hot, fd) = self.file(gfid)?;
             rustix::fs::ftruncate(&fd, size)?;
+            Losses::of(&hot, &fd).clear(size..u64::MAX)?;
             self.capability_is_gone(&hot);
         }
         let target = self.target(&hot)?;

@@ -10,6 +10,7 @@ use super::{Stamp, some};
 use crate::brick::durable;
 use crate::brick::hot::Touch;
 use crate::brick::inner::{Inner, is_full};
+use crate::brick::lost::Losses;
 
 /// Written at a time where the disk cannot make zeros, or copy, by itself.
 const COPY_BYTES: usize = 256 * 1024;
@@ -27,6 +28,7 @@ impl Inner {
         let gfid = some(step.gfid)?;
         let (hot, fd) = self.file(gfid)?;
         durable::write_all(&fd, step.offset, payload)?;
+        Losses::of(&hot, &fd).clear(step.offset..step.offset + u64::from(step.len))?;
         self.streamed(&hot.stream, &fd, step.offset, payload.len() as u64);
         self.clear_privileges(&hot, &fd, step.new_mode, step.drop_capability)?;
         if !payload.is_empty() {
@@ -52,6 +54,9 @@ impl Inner {
             Err(Errno::OPNOTSUPP) => fallocate_by_hand(&fd, mode, step.offset, step.len)?,
             Err(error) => return Err(error),
         }
+        if mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
+            Losses::of(&hot, &fd).clear(step.offset..step.offset.saturating_add(step.len))?;
+        }
         self.clear_privileges(&hot, &fd, step.new_mode, step.drop_capability)?;
         let what = if mode == FallocateFlags::KEEP_SIZE {
             Touch::Room
@@ -63,38 +68,48 @@ impl Inner {
     }
 
     pub(super) fn copy_range(&self, stamp: Stamp, step: &CopyRangeStep) -> Result<(), Errno> {
-        let (_, from) = self.file(some(step.from)?)?;
+        let (source, from) = self.file(some(step.from)?)?;
         let (hot, to) = self.file(some(step.to)?)?;
-        let (mut from_offset, mut to_offset) = (step.from_offset, step.to_offset);
-        let mut left = step.len;
-        while left > 0 {
-            let len = usize::try_from(left).unwrap_or(usize::MAX);
-            let count = match rustix::fs::copy_file_range(
-                &from,
-                Some(&mut from_offset),
-                &to,
-                Some(&mut to_offset),
-                len,
-            ) {
-                Ok(count) => count as u64,
-                Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::XDEV) => {
-                    copy_by_hand(&from, from_offset, &to, to_offset, left)?;
-                    break;
-                }
-                Err(Errno::INTR) => continue,
-                Err(error) if left == step.len || is_full(error) => return Err(error),
-                Err(_) => return Err(Errno::IO),
-            };
-            if count == 0 {
-                // The source is shorter than where the change was ordered.
-                return Err(Errno::RANGE);
-            }
-            left -= count;
+        let read = step.from_offset..step.from_offset.saturating_add(step.len);
+        match Losses::of(&source, &from).guard(read, || copy(&from, &to, step)) {
+            Ok(()) => Losses::of(&hot, &to).clear(step.to_offset..step.to_offset + step.len)?,
+            Err(Errno::IO) => self.copy_readable(step)?,
+            Err(error) => return Err(error),
         }
         self.clear_privileges(&hot, &to, step.new_mode, step.drop_capability)?;
         self.touch(&hot, Touch::Content, stamp.time, stamp.number);
         Ok(())
     }
+}
+
+fn copy(from: &OwnedFd, to: &OwnedFd, step: &CopyRangeStep) -> Result<(), Errno> {
+    let (mut from_offset, mut to_offset) = (step.from_offset, step.to_offset);
+    let mut left = step.len;
+    while left > 0 {
+        let len = usize::try_from(left).unwrap_or(usize::MAX);
+        let count = match rustix::fs::copy_file_range(
+            from,
+            Some(&mut from_offset),
+            to,
+            Some(&mut to_offset),
+            len,
+        ) {
+            Ok(count) => count as u64,
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::XDEV) => {
+                copy_by_hand(from, from_offset, to, to_offset, left)?;
+                break;
+            }
+            Err(Errno::INTR) => continue,
+            Err(error) if left == step.len || is_full(error) => return Err(error),
+            Err(_) => return Err(Errno::IO),
+        };
+        if count == 0 {
+            // The source is shorter than where the change was ordered.
+            return Err(Errno::RANGE);
+        }
+        left -= count;
+    }
+    Ok(())
 }
 
 /// Makes a hole, or writes zeros where the disk has no holes. The size stays.

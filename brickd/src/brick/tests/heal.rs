@@ -22,6 +22,7 @@ fn heal_object(from: &Fixture, to: &Fixture, gfid: Gfid) {
             from.brick().read(gfid, at, len as u32, &mut bytes).unwrap();
         }
         let step = HealDataStep {
+            lost: false,
             gfid: Some(gfid),
             offset: at,
             len,

@@ -11,9 +11,13 @@ use super::super::port::{HealError, HealPort, Key};
 use super::super::query::found;
 use super::{Carried, Healer, with_keys};
 use crate::brick::BrickError;
+use crate::steps;
 
 /// Bytes of one heal change; the file's other changes wait while it is read.
 const BLOCK_BYTES: u64 = 256 * 1024;
+/// A source with more bad blocks may have failed as a whole. Its target then stays out of sync, so
+/// that nobody removes the source before the data is recovered from it.
+const LOST_BLOCKS_MAX: u32 = 128;
 
 /// The first block of a range.
 enum Read {
@@ -63,10 +67,12 @@ impl Healer<'_> {
                     self.count_sent(number, bytes);
                     from = range.end;
                 }
-                // It stays marked: the copy must never serve other bytes in its place.
                 Block::Unreadable(range) => {
-                    (from, carried) = (range.end, Carried::Unreadable);
-                    self.port.unreadable(gfid, range);
+                    from = range.end;
+                    self.port.unreadable(gfid, range.clone());
+                    if self.send_damaged(gfid, range)? == Carried::Unreadable {
+                        carried = Carried::Unreadable;
+                    }
                 }
                 Block::End => break,
                 Block::NoRoom => return Ok(Carried::WaitsForRoom),
@@ -74,6 +80,47 @@ impl Healer<'_> {
             self.sync_if_due()?;
         }
         Ok(carried)
+    }
+
+    /// Sends a range that has bad blocks one disk block at a time, and has those recorded as lost.
+    /// What is not sent stays marked: the target must never serve other bytes in its place.
+    fn send_damaged(&mut self, gfid: Gfid, range: Range<u64>) -> Result<Carried, HealError> {
+        let (port, marks) = (self.port, self.marks());
+        let mut at = range.start;
+        while at < range.end {
+            let may_lose = port.records_losses() && self.lost_blocks < LOST_BLOCKS_MAX;
+            let start = at - at % steps::BLOCK_BYTES;
+            port.make_room(steps::BLOCK_BYTES)?;
+            let sent = with_keys(port, &[Key::Object(gfid)], || {
+                let size = found(port.source().object(gfid))?.map_or(0, |object| object.size);
+                let block = start..size.min(start + steps::BLOCK_BYTES);
+                if block.is_empty() || marks.look(|marks| marks.is_blocked(gfid)) {
+                    return Ok(None);
+                }
+                let payload = match port.source().read_block(gfid, start) {
+                    Err(BrickError::Unreadable(_)) if may_lose => None,
+                    Err(BrickError::Unreadable(_)) => return Ok(None),
+                    read => Some(read?),
+                };
+                let step = HealDataStep {
+                    gfid: Some(gfid),
+                    offset: start,
+                    len: block.end - start,
+                    hole: false,
+                    lost: payload.is_none(),
+                };
+                let number = port.send(Step::HealData(step), payload.unwrap_or_default())?;
+                marks.carried(|marks| marks.carried_bytes(gfid, block, number));
+                Ok(Some((number, step)))
+            })?;
+            let Some((number, step)) = sent else {
+                return Ok(Carried::Unreadable);
+            };
+            self.lost_blocks += u32::from(step.lost);
+            self.count_sent(number, step.len);
+            at = start + steps::BLOCK_BYTES;
+        }
+        Ok(Carried::AsFarAsPossible)
     }
 
     fn send_block(&self, gfid: Gfid, from: u64, solid: u64) -> Result<Block, HealError> {
@@ -97,6 +144,7 @@ impl Healer<'_> {
                 offset: range.start,
                 len: range.end - range.start,
                 hole: payload.is_none(),
+                lost: false,
             };
             let payload = payload.unwrap_or_default();
             let bytes = payload.len() as u64;

@@ -492,6 +492,11 @@ impl HealPort for Port {
         }
     }
 
+    fn records_losses(&self) -> bool {
+        let level = self.check().map(|replica| replica.ports.level_of_others());
+        level.is_ok_and(|level| level >= mortar_proto::wire::LEVEL_INTEGRITY)
+    }
+
     fn stopped(&self) -> bool {
         self.run.stopped.load(Ordering::Relaxed)
     }

@@ -1,6 +1,7 @@
 //! Client connections: one request after the other, executed on the thread that read it.
 
 mod again;
+mod bad_blocks;
 mod change;
 mod fence;
 mod holders;

@@ -1,10 +1,12 @@
 //! Single blocks that a disk cannot read: they are repaired from another replica, and stop nothing.
 
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use rustix::fs::{SeekFrom, copy_file_range, seek};
 use tests::cluster::{Cluster, FileSystem, Host, Mount, VOLUME, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(90);
@@ -46,6 +48,29 @@ fn is_whole_on(host: &Host, file: &str) -> bool {
     fs::read(stored(host, file)).is_ok_and(|bytes| bytes == content(file))
 }
 
+fn open(mount: &Mount, file: &str) -> File {
+    File::options()
+        .read(true)
+        .write(true)
+        .open(mount.join(file))
+        .unwrap()
+}
+
+fn copy_all(from: &File, to: &File) -> io::Result<usize> {
+    Ok(copy_file_range(
+        from,
+        Some(&mut 0),
+        to,
+        Some(&mut 0),
+        2 * BLOCKS * BLOCK,
+    )?)
+}
+
+#[track_caller]
+fn assert_eio(result: io::Result<usize>) {
+    assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::EIO));
+}
+
 fn heal_info(cluster: &Cluster) -> String {
     cluster.mortar("gfs03", "volume heal v01 info").ok()
 }
@@ -78,7 +103,7 @@ fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
             "{file}"
         );
     }
-    assert!(is_whole_on(primary, "read"));
+    assert!(is_whole_on(primary, "read") && is_whole_on(primary, "tail"));
     assert_eq!(modified(), written);
     let (lost, mut block) = (File::open(mount.join("lost")).unwrap(), [0; BLOCK]);
     let failed = lost.read_at(&mut block, (BAD * BLOCK) as u64).unwrap_err();
@@ -90,14 +115,12 @@ fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
     }
     drop(lost);
     let check = cluster.mortar("gfs03", "volume status --check").refused();
-    assert!(check.contains("2 files with unreadable blocks"), "{check}");
+    assert!(check.contains("1 files with unreadable blocks"), "{check}");
 
     // The cure that is named.
-    for file in ["tail", "lost"] {
-        assert!(heal_info(&cluster).contains(file));
-        fs::write(mount.join("copy"), content(file)).unwrap();
-        fs::rename(mount.join("copy"), mount.join(file)).unwrap();
-    }
+    assert!(heal_info(&cluster).contains("/lost"));
+    fs::write(mount.join("copy"), content("lost")).unwrap();
+    fs::rename(mount.join("copy"), mount.join("lost")).unwrap();
     cluster.mortar("gfs03", "volume heal v01 full").ok();
     wait_until(WITHIN, "the scrub repairs the backup", || {
         is_whole_on(backup, "scrubbed")
@@ -124,11 +147,71 @@ fn a_heal_goes_on_past_a_bad_block_of_its_only_source() {
     wait_until(WITHIN, "it is listed", || {
         heal_info(&cluster).contains("unreadable block")
     });
-    assert!(
-        source.in_sync(VOLUME).is_err(),
-        "the target lacks the block"
-    );
-    fs::write(mount.join("bad"), content("bad")).unwrap();
     cluster.wait_in_sync(VOLUME);
-    assert!(is_whole_on(target, "bad"));
+
+    // The target serves the file now. It knows which block it lacks.
+    source.stop_brickd();
+    let bad = open(&mount, "bad");
+    let (mut block, at) = ([0; BLOCK], (BAD * BLOCK) as u64);
+    assert_eio(bad.read_at(&mut block, at));
+    assert_eio(bad.write_at(b"part", at + 10));
+    assert_eio(copy_all(&bad, &File::create(mount.join("copy")).unwrap()));
+    assert_eq!(
+        seek(&bad, SeekFrom::Hole(0)),
+        Ok(content("bad").len() as u64)
+    );
+    for neighbour in [BAD - 1, BAD + 1] {
+        bad.read_exact_at(&mut block, (neighbour * BLOCK) as u64)
+            .unwrap();
+        assert!(block.starts_with(mark("bad", neighbour).as_bytes()));
+    }
+    bad.write_all_at(&content("bad")[BAD * BLOCK..][..BLOCK], at)
+        .unwrap();
+    assert!(fs::read(mount.join("bad")).unwrap() == content("bad"));
+    source.start_brickd();
+    cluster.wait_healed(VOLUME);
+    assert!(is_whole_on(source, "bad") && is_whole_on(target, "bad"));
+}
+
+#[test]
+fn changes_that_need_a_bad_block_take_no_brick_out() {
+    let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
+    let mount = mount_of(&cluster);
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    let epoch = cluster.volume(VOLUME).sets[0].epoch.clone();
+    let at = BAD * BLOCK + 10;
+    let mut expected = Vec::new();
+    for host in [primary, backup] {
+        let [written, cut, source, copy] =
+            ["written", "cut", "source", "copy"].map(|file| format!("{file}-{}", host.name));
+        for file in [&written, &cut, &source] {
+            fs::write(mount.join(file), content(file)).unwrap();
+            spoil(host, file, BAD);
+        }
+        open(&mount, &written)
+            .write_all_at(b"part", at as u64)
+            .unwrap();
+        let mut patched = content(&written);
+        patched[at..at + 4].copy_from_slice(b"part");
+        open(&mount, &cut).set_len(at as u64).unwrap();
+        copy_all(
+            &open(&mount, &source),
+            &File::create(mount.join(&copy)).unwrap(),
+        )
+        .unwrap();
+        let kept = content(&cut)[..at].to_vec();
+        expected.extend([(written, patched), (cut, kept), (copy, content(&source))]);
+    }
+    cluster.mortar("gfs03", "volume heal v01 full").ok();
+    for (file, bytes) in expected {
+        assert!(fs::read(mount.join(&file)).unwrap() == bytes, "{file}");
+        for host in [primary, backup] {
+            wait_until(WITHIN, &format!("{file} is whole on {}", host.name), || {
+                host.drop_caches_of(&stored(host, &file));
+                fs::read(stored(host, &file)).is_ok_and(|stored| stored == bytes)
+            });
+        }
+    }
+    cluster.wait_healed(VOLUME);
+    assert_eq!(cluster.volume(VOLUME).sets[0].epoch, epoch);
 }

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::control::HealEntry;
+use mortar_proto::wire::LEVEL_INTEGRITY;
 use tracing::warn;
 
 use super::{ScrubError, Scrubber, What, pieces};
 use crate::brick::BrickError;
-use crate::brick::store::BLOCK_BYTES;
 use crate::heal::scrub::Scrub;
 use crate::replica::{Replica, lock};
+use crate::steps::BLOCK_BYTES;
 
 /// Files that are listed; more are only logged.
 const LISTED_MAX: usize = 1000;
@@ -107,14 +108,17 @@ impl Scrubber<'_> {
         let start = range.start / BLOCK_BYTES * BLOCK_BYTES;
         let (mut bytes, mut rewritten) = (Vec::new(), Vec::new());
         let (mut is_whole, mut is_repaired) = (true, true);
+        // A write of a partial block reads it first, and an older brick takes that EIO for fatal.
+        let takes_partial = self.replica.ports.level_of_others() >= LEVEL_INTEGRITY;
         for block in pieces(
             start..range.end.next_multiple_of(BLOCK_BYTES).min(size),
             BLOCK_BYTES,
         ) {
             let (good, has_bad_copy) = self.find_good_block(gfid, &block, search)?;
             match &good {
-                // A write of a partial block reads it first, and its failure would be fatal.
-                Some(good) if has_bad_copy && good.len() as u64 == BLOCK_BYTES => {
+                Some(good)
+                    if has_bad_copy && (takes_partial || good.len() as u64 == BLOCK_BYTES) =>
+                {
                     self.repair(gfid, &block, good.clone())?;
                     rewritten.push(block.start);
                 }

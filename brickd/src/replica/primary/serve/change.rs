@@ -27,6 +27,8 @@ use crate::steps::{StepKind, facts};
 
 /// Another replica set is waited for so long; then the client is told to ask again.
 pub(super) const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
+/// Repairs before one change. A bad block can make its readable neighbours fail again and again.
+const BAD_RANGES_MAX: u32 = 4;
 
 impl Replica {
     /// One changing operation: its result, and whether it says something of the present state
@@ -105,7 +107,7 @@ impl Replica {
         let mut heard_of_space = false;
         // Who waits anyway asks nobody.
         let mut holder_was_asked = lock_wait_ms(op) > 0;
-        let (mut is_noted, mut moves_ended) = (false, 0);
+        let (mut is_noted, mut moves_ended, mut bad_ranges) = (false, 0, 0);
         let mut turns: Vec<Turn<'_, Gfid>> = Vec::new();
         loop {
             let pass = self.gate.enter(held.clone());
@@ -174,6 +176,21 @@ impl Replica {
                     let refused = self.split_refuses(asked.request.split_work(), &planned);
                     if let Some(error) = refused.map_err(|failure| brick_failed(&failure))? {
                         return Ok((plan::refused(error), true));
+                    }
+                    if bad_ranges < BAD_RANGES_MAX
+                        && let Some((gfid, range)) =
+                            planned.step().and_then(|step| self.unreadable_input(step))
+                    {
+                        drop(pass);
+                        bad_ranges += 1;
+                        match self.read_and_repair(gfid, range) {
+                            Ok(Some(_)) => continue,
+                            Ok(None) => return Ok((plan::refused(FsError::Io), true)),
+                            Err(error) => {
+                                let status = ReplyStatus::ReplyNotReady;
+                                return Err(Unanswered::new(status, error.to_string()));
+                            }
+                        }
                     }
                     if waits_for_move(op) && planned.answer == Answer::Refused(FsError::Again) {
                         self.end_moves_soon();

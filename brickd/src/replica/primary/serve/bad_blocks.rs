@@ -1,0 +1,52 @@
+//! A change that needs an unreadable block: it is repaired first, or the change fails with EIO.
+
+use std::ops::Range;
+
+use mortar_common::Gfid;
+use mortar_proto::data::change::Step;
+
+use crate::brick::BrickError;
+use crate::replica::Replica;
+use crate::steps::{BLOCK_BYTES, partial_blocks};
+
+/// The source of a copy is checked in pieces of this size.
+const PIECE_BYTES: u64 = 1 << 20;
+
+impl Replica {
+    /// A range that this brick must read to apply the step, and cannot.
+    pub(super) fn unreadable_input(&self, step: &Step) -> Option<(Gfid, Range<u64>)> {
+        let store = &*self.store;
+        let is_bad = |gfid, range: &Range<u64>| {
+            let len = (range.end - range.start) as u32;
+            let read = store.read(gfid, range.start, len, &mut Vec::new());
+            matches!(read, Err(BrickError::Unreadable(_)))
+        };
+        // Reading the source would make every reflink slow. With a second replica, a scrub repairs
+        // what one of them could not copy.
+        if let Step::CopyRange(copy) = step
+            && let Some(from) = copy.from
+            && (self.role().1.in_sync.len() == 1 || store.has_lost_ranges(from))
+        {
+            let end = copy.from_offset + copy.len;
+            let starts = (copy.from_offset..end).step_by(PIECE_BYTES as usize);
+            let mut pieces = starts.map(|start| start..end.min(start + PIECE_BYTES));
+            if let Some(piece) = pieces.find(|piece| is_bad(from, piece)) {
+                return Some((from, piece));
+            }
+        }
+        if let Step::Write(write) = step
+            && write.offset % BLOCK_BYTES == 0
+            && u64::from(write.len) % BLOCK_BYTES == 0
+        {
+            return None;
+        }
+        let size_of = |gfid| store.object(gfid).ok().map(|object| object.size);
+        let (gfid, blocks) = partial_blocks(step, size_of)?;
+        let is_overwritten = |block: &Range<u64>| {
+            matches!(step, Step::Write(write)
+                if write.offset <= block.start && block.end <= write.offset + u64::from(write.len))
+        };
+        let mut needed = blocks.into_iter().filter(|block| !is_overwritten(block));
+        Some((gfid, needed.find(|block| is_bad(gfid, block))?))
+    }
+}

@@ -33,6 +33,7 @@ mod spare;
 mod state;
 pub mod store;
 mod streamed;
+mod sums;
 mod touched;
 mod xattr;
 
@@ -50,7 +51,8 @@ use bytes::Bytes;
 use mortar_common::placement::Slot;
 use mortar_common::{BrickId, Gfid, VolumeId};
 use mortar_proto::data::{
-    Change, DiskSpace, Extent, HealObjectStep, Object, ReadDir, ReadDirPage, StatFs, Xattr,
+    Change, DiskSpace, Extent, FileSums, HealObjectStep, Object, ReadDir, ReadDirPage, StatFs,
+    StoreSums, Xattr,
 };
 use mortar_proto::registry::Limits;
 use rustix::io::Errno;
@@ -288,6 +290,7 @@ fn inner_of(opened: prepare::Opened, reserve: Reserve) -> Result<Inner, Errno> {
     let [handle, heal, txn, orphan, stray] = opened.folders;
     Ok(Inner {
         applied: applied::Applied::open(opened.private.as_fd()),
+        sums: sums::Sums::default(),
         slot_bytes: SlotBytes::read(opened.private.as_fd()),
         path: opened.path,
         root: opened.root,
@@ -535,6 +538,24 @@ impl HealSource for Brick {
         let file = self.inner.file(gfid);
         let ranges = file.and_then(|(hot, fd)| lost::Losses::of(&hot, &fd).ranges());
         ranges.is_ok_and(|ranges| ranges.first_in(&(0..u64::MAX)).is_some())
+    }
+
+    fn sum_buckets(&self) -> Vec<u32> {
+        let buckets = self.inner.sums.buckets(self.inner.private.as_fd());
+        buckets.unwrap_or_default()
+    }
+
+    fn load_sums(&self, bucket: u32) -> Vec<FileSums> {
+        let sums = self.inner.sums.load(self.inner.private.as_fd(), bucket);
+        sums.unwrap_or_default()
+    }
+
+    fn store_sums(&self, sums: &StoreSums) {
+        if self.room(RoomFor::Users).is_ok_and(|room| room.bytes > 0)
+            && let Err(error) = self.inner.sums.store(self.inner.private.as_fd(), sums)
+        {
+            tracing::warn!(brick = %self.path().display(), %error, "checksums could not be stored");
+        }
     }
 
     fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64) {

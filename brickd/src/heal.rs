@@ -7,6 +7,7 @@
 //! stream as all others, and [`PartnerMarks::judge`] says which of the others the copy can apply.
 //! When nothing is marked the driver makes the switch.
 
+pub mod checksums;
 pub mod healer;
 pub mod journal;
 pub mod links;

@@ -79,6 +79,7 @@ pub struct BrickHost {
     refused: Refused,
     overload: Overload,
     fences: fence::Fences,
+    scrubs: Mutex<scrub::Schedule>,
     peer_addresses: PeerAddresses,
     /// A thread looks for clients that may not mount their volume any more.
     parts: AtomicBool,
@@ -131,6 +132,7 @@ impl BrickHost {
             refused: Refused::default(),
             overload: Overload::default(),
             fences: fence::Fences::default(),
+            scrubs: Mutex::default(),
             peer_addresses: PeerAddresses::default(),
             parts: AtomicBool::new(false),
             merging: Mutex::default(),
@@ -428,9 +430,10 @@ impl BrickHost {
     }
 
     /// What holds for a running brick too.
-    fn set_options(&self, volume: &Volume, replica: &Replica) {
+    fn set_options(&self, volume: &Volume, replica: &Arc<Replica>) {
         let options = Options::of(volume);
         replica.enable_heal(options.self_heal);
+        self.scrub_if_due(replica, crate::options::scrub_interval(volume));
         let open = lock(&self.bricks)
             .get(&replica.setting().me)
             .and_then(|open| open.brick.upgrade());

@@ -4,6 +4,8 @@
 mod hosts;
 mod pace;
 
+use std::time::Duration;
+
 use mortar_proto::registry::Volume;
 
 use crate::split::decide::{Favorite, Unit};
@@ -126,6 +128,19 @@ const SPLIT_UNIT: Spec = Spec {
     sentence: "What is decided at once after a split; with volume nothing is merged (databases).",
 };
 
+const SCRUB_FREQUENCY: Spec = Spec {
+    key: "features.scrub-freq",
+    kind: Kind::Word(&[
+        "monthly", "biweekly", "weekly", "daily", "hourly", "minute", "never",
+    ]),
+    min: 0,
+    max: 6,
+    default: "monthly",
+    sentence: "How often the replicas of every file are compared and checksummed. New files are within a day.",
+};
+/// The seconds that the words of [`SCRUB_FREQUENCY`] stand for.
+const SCRUB_INTERVAL_SECS: [u64; 6] = [30 * 86_400, 14 * 86_400, 7 * 86_400, 86_400, 3_600, 60];
+
 const REBAL_THROTTLE: Spec = Spec {
     key: "cluster.rebal-throttle",
     kind: Kind::Word(&["lazy", "normal", "aggressive"]),
@@ -178,6 +193,7 @@ pub const TABLE: &[Spec] = &[
     SELF_HEAL,
     FAVORITE_CHILD,
     SPLIT_UNIT,
+    SCRUB_FREQUENCY,
     REBAL_THROTTLE,
     REBAL_MIN_FILE_SIZE,
     IO_TIMEOUT,
@@ -275,6 +291,12 @@ impl Options {
             readdir_memory_bytes: value(&READDIR_MEMORY),
         }
     }
+}
+
+/// How often every file is scrubbed; `None` = never.
+pub fn scrub_interval(volume: &Volume) -> Option<Duration> {
+    let secs = SCRUB_INTERVAL_SECS.get(value(volume, &SCRUB_FREQUENCY) as usize);
+    secs.copied().map(Duration::from_secs)
 }
 
 /// Whether two hosts that both went on alone merge what they changed. Of three copies only two can be

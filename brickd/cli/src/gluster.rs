@@ -45,8 +45,8 @@ const COMMANDS: [Missing; 15] = [
     ),
     volume(
         "bitrot",
-        "'mortar volume heal NAME full' compares the content of all copies, 'mortar volume check \
-         NAME' reports what differs",
+        "scrubs run by themselves, as often as the option features.scrub-freq says; 'mortar volume \
+         heal NAME full' starts one now",
     ),
     volume(
         "clear-locks",

@@ -59,6 +59,7 @@ pub(super) struct Inner {
     pub records: Records,
     pub touched: Mutex<TouchedFile>,
     pub applied: super::applied::Applied,
+    pub sums: super::sums::Sums,
     pub slot_bytes: SlotBytes,
     pub state: Mutex<StateFile>,
     pub reserve: super::Reserve,

@@ -1,4 +1,4 @@
-//! Record files in `.mortar/heal`: notes of what absent copies lack.
+//! A directory of record files: the marks in `.mortar/heal`, or the checksums in `.mortar/sums`.
 //!
 //! A record is its length, the low 32 bits of its xxh3_64 (4 bytes each, little-endian), and its
 //! bytes. What a crash tore off at the end is cut when the file is next read or appended to.

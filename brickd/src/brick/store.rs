@@ -8,8 +8,8 @@ use mortar_common::placement::Slot;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::CheckOrder;
 use mortar_proto::data::{
-    Change, CopySynced, DiskSpace, EpochRef, Extent, HealObjectStep, Object, ReadDir, ReadDirPage,
-    StatFs, Xattr,
+    Change, CopySynced, DiskSpace, EpochRef, Extent, FileSums, HealObjectStep, Object, ReadDir,
+    ReadDirPage, StatFs, StoreSums, Xattr,
 };
 use mortar_proto::registry::Epoch;
 
@@ -283,6 +283,16 @@ pub trait HealSource: Store {
     }
     /// xxh3 of the bytes of a range.
     fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;
+    /// The directories of handles ([`handle_bucket`]) for which checksums are stored.
+    fn sum_buckets(&self) -> Vec<u32> {
+        Vec::new()
+    }
+    /// The checksums of one of them, oldest first; none if they cannot be read.
+    fn load_sums(&self, _bucket: u32) -> Vec<FileSums> {
+        Vec::new()
+    }
+    /// Stores checksums if the disk has room. A failure is only logged.
+    fn store_sums(&self, _sums: &StoreSums) {}
     /// The next read of this range comes from the disk, as far as it has been written there.
     fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64);
     /// The paths from the root at which these objects are found, for people to read. At most

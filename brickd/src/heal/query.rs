@@ -35,6 +35,10 @@ pub fn answer(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
         }),
         Ask::Orphans(ask) => orphans(brick, ask),
         Ask::Touched(_) => touched(brick),
+        Ask::StoreSums(sums) => {
+            brick.store_sums(sums);
+            Ok(data::Result::default())
+        }
         _ => return None,
     };
     Some(answered.unwrap_or_else(|error| data::Result {

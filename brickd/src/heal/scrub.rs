@@ -1,13 +1,13 @@
 //! Comparing copies that are in sync: what is different there, no change explains.
 //!
-//! Without checksums two copies cannot tell which of them is right: that is for people to say. Of
-//! three, two whose bytes agree are right about a file's content. Attributes and names are told, and
-//! never settled by a majority.
+//! A copy that matches the stored checksum is right about a file's content. Without one, two of three
+//! that agree are right; between two, people decide. Attributes and names are only reported.
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::control::HealEntry;
@@ -36,6 +36,16 @@ pub fn judge<T: PartialEq>(held: &[T]) -> Judgement {
     }
 }
 
+/// Which objects a scrub compares.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Extent {
+    /// All: `volume heal V full`.
+    #[default]
+    All,
+    /// New ones, and those that were last scrubbed this long ago. It runs in the background.
+    Due(Duration),
+}
+
 /// What is different of an object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum What {
@@ -61,6 +71,7 @@ pub struct Finding {
 pub struct Scrub {
     /// The copies that are compared with this one.
     others: Vec<BrickId>,
+    extent: Extent,
     compared: AtomicU64,
     repaired: AtomicU64,
     ended: AtomicBool,
@@ -75,11 +86,17 @@ struct Findings {
 
 impl Scrub {
     /// One with these copies.
-    pub fn with(others: Vec<BrickId>) -> Self {
+    pub fn with(others: Vec<BrickId>, extent: Extent) -> Self {
         Scrub {
             others,
+            extent,
             ..Scrub::default()
         }
+    }
+
+    /// Which objects it compares.
+    pub fn extent(&self) -> Extent {
+        self.extent
     }
 
     /// Whether one of the compared copies is among `bricks`. What was found of others has gone with
@@ -93,7 +110,7 @@ impl Scrub {
         self.compared.fetch_add(objects, Ordering::Relaxed);
     }
 
-    /// A majority was right about bytes of a file, and all have them so now.
+    /// A file was repaired.
     pub fn add_repaired(&self) {
         self.repaired.fetch_add(1, Ordering::Relaxed);
     }
@@ -104,7 +121,7 @@ impl Scrub {
         (compared, self.repaired.load(Ordering::Relaxed))
     }
 
-    /// It has come to its end.
+    /// It has ended, or is to end.
     pub fn end(&self) {
         self.ended.store(true, Ordering::Release);
     }
@@ -153,7 +170,7 @@ impl Scrub {
         };
         let mut entries: Vec<HealEntry> = findings.listed.iter().map(entry).collect();
         let mut total = findings.total;
-        if !self.has_ended() {
+        if !self.has_ended() && self.extent == Extent::All {
             let compared = self.compared.load(Ordering::Relaxed);
             let running = HealEntry {
                 path: "/".to_owned(),

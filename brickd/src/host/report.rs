@@ -221,7 +221,7 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
             HealAction::HealLaunch => replica.launch_heal(false),
             HealAction::HealFull => {
                 replica.launch_heal(true);
-                host.scrub(&replica);
+                host.scrub(&replica, crate::heal::scrub::Extent::All);
             }
             // An option of the volume, which its bricks follow.
             HealAction::HealEnable | HealAction::HealDisable => {}

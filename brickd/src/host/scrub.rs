@@ -1,10 +1,12 @@
-//! This host's part in `volume heal V full` of copies that are in sync: its primaries compare, and
-//! what only people can decide about becomes a conflict, with both versions.
+//! Starts the scrubs of this host's primaries, on schedule and for `volume heal V full`. What only
+//! people can decide about becomes a conflict, with both versions.
 
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::ids::GfidMaker;
@@ -14,7 +16,9 @@ use mortar_proto::data::{Object, RenameMode, SplitWork};
 use tracing::{info, warn};
 
 use super::BrickHost;
+use crate::heal::scrub::Extent;
 use crate::replica::Replica;
+use crate::replica::core::Role;
 use crate::replica::primary::scrub::{Differing, KeepVersions, ScrubError, Scrubber};
 use crate::split::base::{Hands, Place, SessionBase};
 use crate::split::stage::set_all;
@@ -27,9 +31,41 @@ const PIECE_BYTES: u64 = 512 << 10;
 /// How often a file that changes while its version is brought is begun anew.
 const ATTEMPTS_MAX: u32 = 5;
 
+/// A scheduled scrub starts this often, and compares what is new or due.
+const PASS_EVERY: Duration = Duration::from_secs(86_400);
+/// The first one waits this long after the start of brickd or a failover, when heals need the disks.
+const FIRST_PASS_AFTER: Duration = Duration::from_secs(3_600);
+/// With a short interval, passes are this many times as frequent.
+const PASSES_PER_INTERVAL: u32 = 6;
+
+/// For each primary of this host: when its wait for the next scheduled scrub began, and how long
+/// that is at most.
+#[derive(Default)]
+pub(super) struct Schedule(HashMap<BrickId, (Instant, Duration)>);
+
 impl BrickHost {
+    /// Starts the scrub of a brick if it is due. `interval` is that of `features.scrub-freq`.
+    pub(super) fn scrub_if_due(&self, replica: &Arc<Replica>, interval: Option<Duration>) {
+        let (me, (role, epoch)) = (replica.setting().me, replica.role());
+        let serves = role == Role::Primary && epoch.in_sync.len() > 1;
+        let mut schedule = super::lock(&self.scrubs);
+        let Some(interval) = interval.filter(|_| serves) else {
+            schedule.0.remove(&me);
+            return;
+        };
+        let (since, wait) = *schedule
+            .0
+            .entry(me)
+            .or_insert((Instant::now(), FIRST_PASS_AFTER));
+        if since.elapsed() >= wait.min(interval / PASSES_PER_INTERVAL) {
+            schedule.0.insert(me, (Instant::now(), PASS_EVERY));
+            drop(schedule);
+            self.scrub(replica, Extent::Due(interval));
+        }
+    }
+
     /// Compares the copies of a set that this host has the primary of, in a thread of its own.
-    pub(super) fn scrub(&self, replica: &Arc<Replica>) {
+    pub(super) fn scrub(&self, replica: &Arc<Replica>, extent: Extent) {
         let Some(host) = self.this.upgrade() else {
             return;
         };
@@ -37,7 +73,7 @@ impl BrickHost {
         let spawned = std::thread::Builder::new()
             .name("scrub".to_owned())
             .spawn(move || {
-                if let Some(scrubber) = replica.begin_scrub() {
+                if let Some(scrubber) = replica.begin_scrub(extent) {
                     scrubber.run(&*host);
                 }
             });
@@ -49,6 +85,10 @@ impl BrickHost {
 
 impl KeepVersions for BrickHost {
     fn keep(&self, scrubber: &Scrubber<'_>, differing: &Differing) -> Result<(), ScrubError> {
+        // Conflicts are known only to the set that has the directory of versions.
+        if scrubber.replica().setting().set != 0 {
+            return Err(ScrubError::NoVersions);
+        }
         let volume = &scrubber.replica().setting().volume_name;
         let session = self.session(volume).map_err(|error| {
             warn!(volume, error, "the volume cannot be reached");

@@ -287,6 +287,7 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
         | OpKind::HealStat(_)
         | OpKind::Orphans(_)
         | OpKind::Touched(_)
+        | OpKind::StoreSums(_)
         | OpKind::AloneMarks(_)
         | OpKind::LeaveAway(_)
         | OpKind::MergeEnd(_) => {}

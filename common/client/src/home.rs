@@ -39,6 +39,7 @@ pub fn addressed_to(op: &Op) -> Option<Gfid> {
         | Op::Orphans(_)
         | Op::AloneMarks(_)
         | Op::Touched(_)
+        | Op::StoreSums(_)
         | Op::SessionOpen(_)
         | Op::SessionClose(_)
         | Op::Keepalive(_)

@@ -218,6 +218,7 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         | OpKind::LeaveAway(_)
         | OpKind::AloneMarks(_)
         | OpKind::Touched(_)
+        | OpKind::StoreSums(_)
         | OpKind::Keepalive(_)
         | OpKind::MergeEnd(_)
         | OpKind::MakeAway(_)

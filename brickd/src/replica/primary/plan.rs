@@ -371,6 +371,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         | OpKind::HealStat(_)
         | OpKind::Orphans(_)
         | OpKind::Touched(_)
+        | OpKind::StoreSums(_)
         | OpKind::AloneMarks(_)
         | OpKind::LeaveAway(_)
         | OpKind::MergeEnd(_) => Err(FsError::Invalid.into()),

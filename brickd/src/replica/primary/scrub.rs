@@ -1,4 +1,4 @@
-//! `volume heal V full` on copies that are in sync: a primary compares all of them, under live
+//! A scrub, on schedule or by `volume heal V full`, of copies that are in sync: a primary compares all of them, under live
 //! changes, and reads from the disks what these have written.
 //!
 //! An object is first compared without holding anything up. Only what seems to differ is looked at
@@ -7,12 +7,16 @@
 
 mod bad_blocks;
 mod error;
+mod names;
 mod repair;
 #[cfg(test)]
 pub(crate) mod rig;
 #[cfg(test)]
 mod tests;
+mod walk;
 
+use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,16 +26,18 @@ use mortar_common::placement::name_hash;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
-use mortar_proto::data::{self, Lookup, Op, ReadDir};
+use mortar_proto::data::{self, Lookup, Op};
 use tracing::{info, warn};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::gate::Pass;
 use super::healing::Asker;
+use crate::heal::checksums::{Checksums, Version};
 use crate::heal::query::{
-    NO_DATA, ask_plain_stat, ask_read_dir, ask_sum_on_disk, data_of_any, file_type, found,
-    plain_sum, told_data_from, with_labels,
+    NO_DATA, ask_plain_stat, ask_sum_on_disk, data_of_any, file_type, found, plain_sum,
+    told_data_from, with_labels,
 };
-use crate::heal::scrub::{Finding, Judgement, Scrub, What, judge};
+use crate::heal::scrub::{Extent, Finding, Judgement, Scrub, What, judge};
 use crate::replica::core::Role;
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::{Replica, now_ms};
@@ -43,19 +49,12 @@ pub use error::ScrubError;
 const SUM_BYTES: u64 = 1 << 20;
 /// … and of those under the key: the file's changes wait while so much is read on each copy.
 const FINE_SUM_BYTES: u64 = 64 * 1024;
-/// Bytes of names asked for at a time.
-const PAGE_BYTES: u32 = 64 << 10;
-/// Differing names of a directory that are looked at again; of more the rest is found next time.
-const NAMES_MAX: usize = 1_024;
 /// Pieces of a file that are looked at again at a time: a file may differ throughout.
 const PIECES_MAX: usize = 1_024;
 /// Ranges of a file that are named in the log; of more only their number.
 const RANGES_SAID: usize = 4;
 /// Every change ordered before is applied everywhere within this, or the object is left for later.
 const APPLIED_WITHIN_MS: u64 = 5_000;
-/// A comparison rests for as long as it has worked, so it takes half of a disk's time at most; but
-/// never longer than this at once.
-const REST_MAX: Duration = Duration::from_secs(1);
 /// How long an order of a repair may wait for its turn.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -71,7 +70,13 @@ pub struct Differing {
 /// What was found of one object so far.
 #[derive(Default)]
 struct Seen {
-    /// Bytes of one copy were replaced by those of a majority.
+    /// The checksums of its last scrub.
+    stored: Checksums,
+    /// The sums of the pieces that were equal.
+    sums: BTreeMap<u64, u64>,
+    /// A piece differed or was unreadable at the first look.
+    was_suspect: bool,
+    /// Bytes of one copy were replaced by those of another.
     repaired: bool,
     /// Bytes of which nobody can tell which copy has the right ones.
     differing_bytes: u64,
@@ -94,6 +99,7 @@ pub struct Scrubber<'a> {
     scrub: Arc<Scrub>,
     epoch: u64,
     copies: Vec<Asker>,
+    rested: Cell<Instant>,
 }
 
 impl Replica {
@@ -103,8 +109,8 @@ impl Replica {
     }
 
     /// Begins one, if this copy is the primary of a set that has all its copies in sync, and none
-    /// runs.
-    pub fn begin_scrub(self: &Arc<Self>) -> Option<Scrubber<'_>> {
+    /// runs. A scrub of everything takes the place of a scheduled one.
+    pub fn begin_scrub(self: &Arc<Self>, extent: Extent) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();
         let whole = bricks.len() > 1 && epoch.in_sync.len() == bricks.len();
@@ -112,11 +118,14 @@ impl Replica {
             return None;
         }
         let mut last = crate::replica::lock(&self.scrub);
-        if last.as_ref().is_some_and(|last| !last.has_ended()) {
-            return None;
+        if let Some(running) = last.as_ref().filter(|last| !last.has_ended()) {
+            if running.extent() == Extent::All || extent != Extent::All {
+                return None;
+            }
+            running.end();
         }
         let others = self.others();
-        let scrub = Arc::new(Scrub::with(others.clone()));
+        let scrub = Arc::new(Scrub::with(others.clone(), extent));
         *last = Some(Arc::clone(&scrub));
         Some(Scrubber::new(self, scrub, epoch.id, others))
     }
@@ -130,6 +139,7 @@ impl<'a> Scrubber<'a> {
             scrub,
             epoch,
             copies: copies.collect(),
+            rested: Cell::new(Instant::now()),
         }
     }
 
@@ -157,45 +167,31 @@ impl<'a> Scrubber<'a> {
         self.copies.iter().map(Asker::copy).collect()
     }
 
-    fn compare_all(&self, versions: &dyn KeepVersions) -> Result<(), ScrubError> {
-        let mut after = None;
-        loop {
-            let chunk = crate::heal::healer::next_chunk(
-                &**self.replica.store(),
-                after,
-                &|_| true,
-                &|| self.check().is_err(),
-            )?;
-            self.check()?;
-            let Some(last) = chunk.back() else {
-                return Ok(());
-            };
-            after = Some(*last);
-            for gfid in chunk {
-                let began = Instant::now();
-                self.check()?;
-                self.compare(gfid, versions)?;
-                self.scrub.add_compared(1);
-                std::thread::sleep(began.elapsed().min(REST_MAX));
-            }
-        }
-    }
-
     fn check(&self) -> Result<(), ScrubError> {
         let (role, epoch) = self.replica.role();
         let same = role == Role::Primary && epoch.id == self.epoch && !self.replica.is_stopped();
-        if same {
+        if same && !self.scrub.has_ended() {
             Ok(())
         } else {
             Err(ScrubError::Changed)
         }
     }
 
-    fn compare(&self, gfid: Gfid, versions: &dyn KeepVersions) -> Result<(), ScrubError> {
+    /// Returns the object's checksums, which are empty unless it is a file that has not changed
+    /// meanwhile. `None`: its content was faulty.
+    fn compare(
+        &self,
+        gfid: Gfid,
+        stored: Checksums,
+        versions: &dyn KeepVersions,
+    ) -> Result<Option<Checksums>, ScrubError> {
         let Some(object) = found(self.replica.store().object(gfid))? else {
-            return Ok(());
+            return Ok(Some(Checksums::default()));
         };
-        let mut seen = Seen::default();
+        let mut seen = Seen {
+            stored,
+            ..Seen::default()
+        };
         if judge(&self.plain_sums(gfid)?) != Judgement::Equal {
             self.look_again(gfid, vec![What::Attributes], &mut seen, versions)?;
         }
@@ -207,7 +203,39 @@ impl<'a> Scrubber<'a> {
             }
             _ => {}
         }
-        self.conclude(gfid, &seen)
+        self.conclude(gfid, &seen)?;
+        if seen.repaired || seen.differing_bytes > 0 || self.replica.has_bad_block(gfid) {
+            return Ok(None);
+        }
+        let version = Version::of(&object);
+        if seen.was_suspect || seen.sums.is_empty() || !self.all_have(gfid, version)? {
+            return Ok(Some(Checksums::default()));
+        }
+        if seen.stored.version == version
+            && seen
+                .stored
+                .sums
+                .iter()
+                .any(|(piece, sum)| seen.sums.get(piece) != Some(sum))
+        {
+            warn!(%gfid, "all replicas of a file agree, but not with its stored checksum");
+        }
+        Ok(Some(Checksums {
+            version,
+            sums: seen.sums,
+            ..Checksums::default()
+        }))
+    }
+
+    /// Whether every copy has this version of the file.
+    fn all_have(&self, gfid: Gfid, version: Version) -> Result<bool, ScrubError> {
+        let mine = found(self.replica.store().object(gfid))?;
+        let all = self.with_others(
+            mine.as_ref().map(Version::of),
+            ask_plain_stat(gfid),
+            |answer| answer.objects.first().map(Version::of),
+        )?;
+        Ok(all.iter().all(|held| *held == Some(version)))
     }
 
     fn compare_content(
@@ -220,20 +248,59 @@ impl<'a> Scrubber<'a> {
         let mut suspected = Vec::new();
         let mut at = 0;
         while let Some(start) = self.data_of_any(gfid, at..size)? {
-            self.check()?;
+            self.rest()?;
             let range = start..(start + SUM_BYTES).min(size);
             at = range.end;
-            let sums = self.sums(gfid, &range);
-            if let Err(ScrubError::Unreadable) = sums {
-                self.repair_blocks(gfid, range, Search::All)?;
-            } else if judge(&sums?) != Judgement::Equal {
-                suspected.extend(pieces(range, FINE_SUM_BYTES).map(What::Bytes));
+            match self.sums(gfid, &range) {
+                Ok(sums) if judge(&sums) == Judgement::Equal => {
+                    seen.sums
+                        .extend(sums[0].map(|sum| (start / SUM_BYTES, sum)));
+                    continue;
+                }
+                Ok(_) if self.repair_by_checksum(gfid, &range, seen)? => {}
+                Ok(_) => suspected.extend(pieces(range, FINE_SUM_BYTES).map(What::Bytes)),
+                Err(ScrubError::Unreadable) => {
+                    drop(self.repair_blocks(gfid, range, Search::All)?)
+                }
+                Err(error) => return Err(error),
             }
+            seen.was_suspect = true;
             if suspected.len() >= PIECES_MAX {
                 self.look_again(gfid, std::mem::take(&mut suspected), seen, versions)?;
             }
         }
         self.look_again(gfid, suspected, seen, versions)
+    }
+
+    /// Repairs a piece from a copy that matches its stored checksum. Returns whether there was one.
+    fn repair_by_checksum(
+        &self,
+        gfid: Gfid,
+        piece: &Range<u64>,
+        seen: &mut Seen,
+    ) -> Result<bool, ScrubError> {
+        let Some(&sum) = seen.stored.sums.get(&(piece.start / SUM_BYTES)) else {
+            return Ok(false);
+        };
+        let Some(_pass) = self.enter(gfid, &What::Bytes(piece.clone()))? else {
+            return Ok(false);
+        };
+        self.check()?;
+        // Otherwise a copy that has lost a write would win.
+        if !self.all_have(gfid, seen.stored.version)? {
+            return Ok(false);
+        }
+        for copy in 0..=self.copies.len() {
+            let bytes = self.read(copy, gfid, piece)?;
+            if xxh3_64(&bytes) == sum {
+                self.repair(gfid, piece, bytes)?;
+                seen.repaired = true;
+                // The repair has advanced the counter; the sums of the other pieces still hold.
+                seen.stored.version = Version::of(&self.replica.store().object(gfid)?);
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Under the key of each: what still differs is settled, or told.
@@ -323,7 +390,7 @@ impl<'a> Scrubber<'a> {
             self.sync(gfid)?;
             self.check()?; // What a copy that went out lacks is marked, and is not repaired yet.
             let path = self.replica.store().path_of(gfid).unwrap_or_default();
-            warn!(path, %gfid, "one of three copies had other bytes than the others: repaired");
+            warn!(path, %gfid, "a replica had corrupt data, and was repaired from another");
             self.scrub.add_repaired();
         }
         Ok(())
@@ -430,79 +497,6 @@ impl<'a> Scrubber<'a> {
             });
         }
         Ok(all)
-    }
-
-    /// Names of a directory that are not the same on all copies, as far as a look without a key tells.
-    fn differing_names(
-        &self,
-        gfid: Gfid,
-    ) -> Result<impl Iterator<Item = Vec<u8>> + use<>, ScrubError> {
-        let mut seen: std::collections::BTreeMap<Vec<u8>, Vec<Option<Gfid>>> = Default::default();
-        let mut differing = Vec::new();
-        let mut page = ReadDir {
-            gfid: Some(gfid),
-            max_bytes: PAGE_BYTES,
-            ..Default::default()
-        };
-        // Page by page along this copy's listing, so that a big directory is never whole in memory.
-        loop {
-            self.check()?;
-            let mine = found(self.replica.store().read_dir(&page))?.unwrap_or_default();
-            let copies = self.copies.len() + 1;
-            let (entries, end) = (mine.entries, mine.end);
-            let bound = entries.last().map(|last| (last.hash, last.name.clone()));
-            let bound = bound.filter(|_| !end);
-            for entry in &entries {
-                let held = seen
-                    .entry(entry.name.to_vec())
-                    .or_insert_with(|| vec![None; copies]);
-                held[0] = entry.gfid;
-            }
-            for (at, copy) in self.copies.iter().enumerate() {
-                self.list_up_to(copy, &page, bound.as_ref(), |name, gfid| {
-                    let held = seen.entry(name).or_insert_with(|| vec![None; copies]);
-                    held[at + 1] = gfid;
-                })?;
-            }
-            let odd = std::mem::take(&mut seen)
-                .into_iter()
-                .filter(|(_, held)| judge(held) != Judgement::Equal)
-                .map(|(name, _)| name);
-            differing.extend(odd);
-            differing.truncate(NAMES_MAX);
-            match bound {
-                Some((hash, name)) => (page.after_hash, page.after_name) = (hash, name),
-                None => return Ok(differing.into_iter()),
-            }
-        }
-    }
-
-    fn list_up_to(
-        &self,
-        copy: &Asker,
-        from: &ReadDir,
-        bound: Option<&(u64, Bytes)>,
-        mut each: impl FnMut(Vec<u8>, Option<Gfid>),
-    ) -> Result<(), ScrubError> {
-        let mut page = from.clone();
-        loop {
-            let (answers, _) = copy.ask(vec![ask_read_dir(&page)])?;
-            let listed = match answers.into_iter().next().and_then(|answer| answer.ok) {
-                Some(Answer::Readdir(listed)) => listed,
-                _ => return Ok(()), // The directory is gone there: its own name tells.
-            };
-            for entry in &listed.entries {
-                let place = (entry.hash, entry.name.clone());
-                if bound.is_some_and(|bound| place > *bound) {
-                    return Ok(());
-                }
-                each(entry.name.to_vec(), entry.gfid);
-            }
-            let Some(last) = listed.entries.last().filter(|_| !listed.end) else {
-                return Ok(());
-            };
-            (page.after_hash, page.after_name) = (last.hash, last.name.clone());
-        }
     }
 }
 

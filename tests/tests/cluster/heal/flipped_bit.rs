@@ -1,6 +1,5 @@
-//! A bit that a disk gives back otherwise than it was written: `volume heal V full` compares the
-//! copies, under live I/O. Of two nobody knows which is right, so both are kept and people decide;
-//! of three two are right.
+//! A bit that a disk gives back otherwise than it was written: a scrub compares the copies, under
+//! live I/O. A stored checksum or a majority decides. Otherwise both are kept, and people decide.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -20,6 +19,8 @@ const DIFFER: Allowed<'static> = Allowed {
     text: "the copies of a file differ, and no change explains it",
     why: "a bit was flipped",
 };
+
+const REPAIRED: &str = "a replica had corrupt data";
 
 fn brick(host: &Host) -> PathBuf {
     host.brick("disk/brick")
@@ -146,6 +147,50 @@ fn of_two_copies_that_differ_both_are_kept_and_people_decide() {
 }
 
 #[test]
+fn a_scheduled_scrub_stores_checksums_that_decide_after_a_failover() {
+    let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let (old, new) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    write_file(&mount, "one");
+    write_file(&mount, "two");
+    cluster
+        .mortar("gfs01", "volume set v01 features.scrub-freq minute")
+        .ok();
+    wait_until(WITHIN, "a scrub has run by itself", || {
+        fs::read_to_string(old.log())
+            .unwrap()
+            .contains("the copies are compared")
+    });
+    cluster
+        .mortar("gfs01", "volume set v01 features.scrub-freq never")
+        .ok();
+    old.stop_brickd();
+    old.start_brickd();
+    cluster.wait_healed(VOLUME);
+    assert_eq!(cluster.primary(VOLUME).name, new.name);
+    for (name, flipped) in [("one", old), ("two", new)] {
+        flipped.flip_bit(
+            &brick(flipped).join(name),
+            format!("mark of {name}").as_bytes(),
+        );
+    }
+    compare(&cluster);
+    cluster.wait_healed(VOLUME);
+    for name in ["one", "two"] {
+        assert!(
+            fs::read(mount.join(name)).unwrap() == content(&format!("mark of {name}")),
+            "{name}"
+        );
+    }
+    assert_bricks_equal(&brick(old), &brick(new));
+    mount.unmount();
+    cluster.assert_logs_clean(&[Allowed {
+        text: REPAIRED,
+        why: "a bit was flipped",
+    }]);
+}
+
+#[test]
 fn of_three_copies_two_are_right() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     let names = ["gfs01", "gfs02", "gfs03"];
@@ -172,7 +217,7 @@ fn of_three_copies_two_are_right() {
     }
     mount.unmount();
     cluster.assert_logs_clean(&[Allowed {
-        text: "one of three copies had other bytes than the others",
+        text: REPAIRED,
         why: "a bit was flipped",
     }]);
 }

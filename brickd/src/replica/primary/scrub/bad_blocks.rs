@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::{ScrubError, Scrubber, What, pieces};
 use crate::brick::BrickError;
-use crate::heal::scrub::Scrub;
+use crate::heal::scrub::{Extent, Scrub};
 use crate::replica::{Replica, lock};
 use crate::steps::BLOCK_BYTES;
 
@@ -45,7 +45,7 @@ impl Replica {
         let (_, epoch) = self.role();
         let mut others = self.others();
         others.retain(|brick| epoch.lists(brick.0));
-        let scrub = Arc::new(Scrub::with(others.clone()));
+        let scrub = Arc::new(Scrub::with(others.clone(), Extent::All));
         let scrubber = Scrubber::new(self, scrub, epoch.id, others);
         let read = scrubber.repair_blocks(gfid, range, Search::Own);
         if let Err(ScrubError::Brick(failure @ BrickError::Disk { .. })) = &read {
@@ -77,6 +77,10 @@ impl Replica {
             ..HealEntry::default()
         };
         files.iter().map(entry).collect()
+    }
+
+    pub(super) fn has_bad_block(&self, gfid: Gfid) -> bool {
+        lock(&self.bad_blocks.0).contains_key(&gfid)
     }
 
     fn list_bad_block(&self, gfid: Gfid) -> Result<(), BrickError> {

@@ -22,7 +22,6 @@ use super::Scrubber;
 use crate::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
 use crate::heal::scrub::Scrub;
 use crate::replica::core::{Proposed, RegistryView, Role, Siblings, Timing, Votes};
-use crate::replica::primary::healing::Asker;
 use crate::replica::{Ports, Replica, Setting};
 use mortar_common::StillWanted;
 
@@ -193,15 +192,12 @@ impl Copy {
     pub fn scrubber(&self) -> Scrubber<'_> {
         let mut others: Vec<BrickId> = self.ports.others.lock().unwrap().keys().copied().collect();
         others.sort_unstable();
-        Scrubber {
-            replica: &self.replica,
-            scrub: Arc::new(Scrub::default()),
-            epoch: self.replica.role().1.id,
-            copies: others
-                .into_iter()
-                .map(|id| Asker::new(&self.replica, id))
-                .collect(),
-        }
+        Scrubber::new(
+            &self.replica,
+            Arc::<Scrub>::default(),
+            self.replica.role().1.id,
+            others,
+        )
     }
 
     /// Has a file with these bytes at these places, without that anybody ordered it.

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use mortar_common::SessionId;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{EpochRef, SetXattrStep, WriteStep};
+use mortar_proto::data::{Change, EpochRef, HealDataStep, SetXattrStep, WriteStep};
 
 use super::rig::{Copy, OTHER, THIRD, file, wait_until};
 use super::*;
@@ -144,7 +144,9 @@ fn a_file_that_differs_throughout_is_settled_in_bounded_parts() {
     copy.has_file(gfid, SIZE, &[(0, &mine)]);
     other.has_file(gfid, SIZE, &[(0, &theirs)]);
     let (scrubber, asked) = (copy.scrubber(), Asked::default());
-    scrubber.compare(gfid, &asked).unwrap();
+    scrubber
+        .compare(gfid, Checksums::default(), &asked)
+        .unwrap();
     let asked = asked.0.into_inner().unwrap();
     assert_eq!(asked.len(), 2);
     assert_eq!(asked.concat(), [0..PART, PART..SIZE]);
@@ -168,9 +170,77 @@ fn a_comparison_of_a_set_that_changed_repairs_nothing_more() {
     assert_eq!(copy.read(gfid, 0, 5), b"wrong");
     // The same copies while they are all there.
     scrubber.epoch -= 1;
-    scrubber.compare(gfid, &Asked::default()).unwrap();
+    scrubber
+        .compare(gfid, Checksums::default(), &Asked::default())
+        .unwrap();
     assert_eq!(copy.read(gfid, 0, 5), b"right");
     assert_eq!(scrubber.scrub.counts(), (0, 1));
+}
+
+/// Changes bytes as a disk does: no counter moves.
+fn rot(copy: &Copy, gfid: Gfid, offset: u64) {
+    let step = HealDataStep {
+        gfid: Some(gfid),
+        offset,
+        len: 1,
+        ..Default::default()
+    };
+    copy.apply(Step::HealData(step), b"x");
+}
+
+#[test_macros::needs_root]
+#[test]
+fn a_checksum_decides_between_two_copies_only_for_the_version_that_it_is_of() {
+    const SIZE: u64 = 3 * SUM_BYTES;
+    for other_has_changed in [false, true] {
+        let other = Copy::new(OTHER, Reserve::default());
+        let copy = Copy::with_others(&[&other]);
+        let (gfid, content) = (file(), vec![b'c'; SIZE as usize]);
+        for copy in [&copy, &other] {
+            copy.has_file(gfid, SIZE, &[(0, &content)]);
+        }
+        let asked = Asked::default();
+        copy.scrubber().compare_all(&asked).unwrap();
+        let bucket = crate::brick::store::handle_bucket(gfid);
+        let stored = [&copy, &other].map(|copy| copy.replica.store().load_sums(bucket));
+        assert_eq!(stored[0], stored[1]);
+        assert_eq!(stored[0][0].sums.len(), 3);
+        rot(&copy, gfid, 7);
+        if other_has_changed {
+            let change = Change {
+                number: 2,
+                step: Some(write(gfid, b"c")),
+                ..Default::default()
+            };
+            other.replica.store().apply(&change, b"c").unwrap();
+        }
+        copy.scrubber().compare_all(&asked).unwrap();
+        let (byte, conflicts) = (copy.read(gfid, 7, 1), asked.0.into_inner().unwrap().len());
+        match other_has_changed {
+            false => assert_eq!((&byte[..], conflicts), (&b"c"[..], 0)),
+            true => assert_eq!((&byte[..], conflicts), (&b"x"[..], 1)),
+        }
+    }
+}
+
+#[test_macros::needs_root]
+#[test]
+fn a_scheduled_scrub_compares_only_what_is_new_or_due() {
+    let other = Copy::new(OTHER, Reserve::default());
+    let copy = Copy::with_others(&[&other]);
+    let compared = |interval| {
+        let mut scrubber = copy.scrubber();
+        scrubber.scrub = Arc::new(Scrub::with(vec![OTHER], Extent::Due(interval)));
+        scrubber.compare_all(&Asked::default()).unwrap();
+        scrubber.scrub.counts().0
+    };
+    let day = Duration::from_secs(86_400);
+    assert_eq!([day, day].map(compared), [1, 0], "the root");
+    let gfid = file();
+    for copy in [&copy, &other] {
+        copy.has_file(gfid, 5, &[(0, b"right")]);
+    }
+    assert_eq!([day, day, Duration::ZERO].map(compared), [1, 0, 2]);
 }
 
 #[test]

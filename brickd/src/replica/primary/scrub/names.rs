@@ -1,0 +1,91 @@
+//! Compares the listings of a directory.
+
+use bytes::Bytes;
+use mortar_common::Gfid;
+use mortar_proto::data::ReadDir;
+use mortar_proto::data::result::Ok as Answer;
+
+use super::{ScrubError, Scrubber};
+use crate::heal::query::{ask_read_dir, found};
+use crate::heal::scrub::{Judgement, judge};
+use crate::replica::primary::healing::Asker;
+
+/// Bytes of names asked for at a time.
+const PAGE_BYTES: u32 = 64 << 10;
+/// Differing names of a directory that are looked at again; of more the rest is found next time.
+const NAMES_MAX: usize = 1_024;
+
+impl Scrubber<'_> {
+    /// Names of a directory that are not the same on all copies, as far as a look without a key tells.
+    pub(super) fn differing_names(
+        &self,
+        gfid: Gfid,
+    ) -> Result<impl Iterator<Item = Vec<u8>> + use<>, ScrubError> {
+        let mut seen: std::collections::BTreeMap<Vec<u8>, Vec<Option<Gfid>>> = Default::default();
+        let mut differing = Vec::new();
+        let mut page = ReadDir {
+            gfid: Some(gfid),
+            max_bytes: PAGE_BYTES,
+            ..Default::default()
+        };
+        // Page by page along this copy's listing, so that a big directory is never whole in memory.
+        loop {
+            self.check()?;
+            let mine = found(self.replica.store().read_dir(&page))?.unwrap_or_default();
+            let copies = self.copies.len() + 1;
+            let (entries, end) = (mine.entries, mine.end);
+            let bound = entries.last().map(|last| (last.hash, last.name.clone()));
+            let bound = bound.filter(|_| !end);
+            for entry in &entries {
+                let held = seen
+                    .entry(entry.name.to_vec())
+                    .or_insert_with(|| vec![None; copies]);
+                held[0] = entry.gfid;
+            }
+            for (at, copy) in self.copies.iter().enumerate() {
+                self.list_up_to(copy, &page, bound.as_ref(), |name, gfid| {
+                    let held = seen.entry(name).or_insert_with(|| vec![None; copies]);
+                    held[at + 1] = gfid;
+                })?;
+            }
+            let odd = std::mem::take(&mut seen)
+                .into_iter()
+                .filter(|(_, held)| judge(held) != Judgement::Equal)
+                .map(|(name, _)| name);
+            differing.extend(odd);
+            differing.truncate(NAMES_MAX);
+            match bound {
+                Some((hash, name)) => (page.after_hash, page.after_name) = (hash, name),
+                None => return Ok(differing.into_iter()),
+            }
+        }
+    }
+
+    fn list_up_to(
+        &self,
+        copy: &Asker,
+        from: &ReadDir,
+        bound: Option<&(u64, Bytes)>,
+        mut each: impl FnMut(Vec<u8>, Option<Gfid>),
+    ) -> Result<(), ScrubError> {
+        let mut page = from.clone();
+        loop {
+            let (answers, _) = copy.ask(vec![ask_read_dir(&page)])?;
+            let listed = match answers.into_iter().next().and_then(|answer| answer.ok) {
+                Some(Answer::Readdir(listed)) => listed,
+                _ => return Ok(()), // The directory is gone there: its own name tells.
+            };
+            for entry in &listed.entries {
+                let place = (entry.hash, entry.name.clone());
+                if bound.is_some_and(|bound| place > *bound) {
+                    return Ok(());
+                }
+                each(entry.name.to_vec(), entry.gfid);
+            }
+            let Some(last) = listed.entries.last().filter(|_| !listed.end) else {
+                return Ok(());
+            };
+            (page.after_hash, page.after_name) = (last.hash, last.name.clone());
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The walk of a scrub over all objects: which are compared, at what pace, and their checksums.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::{Duration, Instant, SystemTime};
+
+use mortar_common::Gfid;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{FileSums, Op, StoreSums};
+use mortar_proto::wire::LEVEL_INTEGRITY;
+
+use super::{KeepVersions, ScrubError, Scrubber};
+use crate::brick::store::handle_bucket;
+use crate::heal::checksums::{self, Checksums};
+use crate::heal::healer::next_chunk;
+use crate::heal::scrub::Extent;
+
+/// A scrub rests for as long as it has worked, so it takes half of a disk's time at most; but never
+/// longer than this at once.
+const REST_MAX: Duration = Duration::from_secs(1);
+/// New checksums are stored at least this often. A scrub that is interrupted resumes behind them.
+const STORE_EVERY: Duration = Duration::from_secs(10);
+
+/// The directory of handles that is being walked.
+struct Bucket {
+    number: u32,
+    /// The stored checksums of objects that the walk has not reached, or that are gone.
+    ahead: HashMap<Gfid, Checksums>,
+    behind: Vec<(Gfid, Checksums)>,
+    /// Records of objects that were compared since `stored_at`.
+    unstored: Vec<FileSums>,
+    stored_at: Instant,
+    has_changed: bool,
+}
+
+impl Scrubber<'_> {
+    pub(super) fn compare_all(&self, versions: &dyn KeepVersions) -> Result<(), ScrubError> {
+        let store = &**self.replica.store();
+        let mut unused: BTreeSet<u32> = store.sum_buckets().into_iter().collect();
+        // The walk goes from the newest object to the oldest.
+        let mut bucket = self.open_bucket(u32::MAX);
+        let mut after = None;
+        loop {
+            let first = bucket.number;
+            let chunk = next_chunk(store, after, &|at| at <= first, &|| self.check().is_err())?;
+            self.check()?;
+            let Some(last) = chunk.back() else {
+                self.close_bucket(bucket)?;
+                let remove = |number| self.store_sums(number, Vec::new(), Write::Replace);
+                return unused.into_iter().try_for_each(remove);
+            };
+            after = Some(*last);
+            for gfid in chunk {
+                let number = handle_bucket(gfid);
+                unused.remove(&number);
+                if number != bucket.number {
+                    self.close_bucket(bucket)?;
+                    bucket = self.open_bucket(number);
+                }
+                self.visit(gfid, &mut bucket, versions)?;
+            }
+        }
+    }
+
+    fn visit(
+        &self,
+        gfid: Gfid,
+        bucket: &mut Bucket,
+        versions: &dyn KeepVersions,
+    ) -> Result<(), ScrubError> {
+        let stored = bucket.ahead.remove(&gfid).unwrap_or_default();
+        let now_secs = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .map_or(0, |since| since.as_secs());
+        if let Extent::Due(interval) = self.scrub.extent()
+            && !stored.is_due(now_secs, interval)
+        {
+            bucket.behind.push((gfid, stored));
+            return Ok(());
+        }
+        self.rest()?;
+        let findings = self.scrub.differing();
+        let found = self.compare(gfid, stored, versions)?;
+        self.scrub.add_compared(1);
+        // An object with a fault stays due, so that the next scrub reports it again. One that was
+        // repaired gets its checksums then.
+        let is_sound = self.scrub.differing() == findings && found.is_some();
+        let mut found = found.unwrap_or_default();
+        found.scrubbed_secs = if is_sound { now_secs } else { 0 };
+        bucket.unstored.extend(found.records(gfid));
+        bucket.behind.push((gfid, found));
+        bucket.has_changed = true;
+        if bucket.stored_at.elapsed() >= STORE_EVERY {
+            let records = std::mem::take(&mut bucket.unstored);
+            self.store_sums(bucket.number, records, Write::Append)?;
+            bucket.stored_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    fn open_bucket(&self, number: u32) -> Bucket {
+        Bucket {
+            number,
+            ahead: checksums::by_object(self.replica.store().load_sums(number)),
+            behind: Vec::new(),
+            unstored: Vec::new(),
+            stored_at: Instant::now(),
+            has_changed: false,
+        }
+    }
+
+    /// Rewrites its file without outdated records.
+    fn close_bucket(&self, bucket: Bucket) -> Result<(), ScrubError> {
+        if !bucket.has_changed && bucket.ahead.is_empty() {
+            return Ok(());
+        }
+        let objects = bucket.behind.iter();
+        let records = objects.flat_map(|(gfid, sums)| sums.records(*gfid));
+        self.store_sums(bucket.number, records.collect(), Write::Replace)
+    }
+
+    /// On every replica, so that they outlive a failover.
+    fn store_sums(
+        &self,
+        bucket: u32,
+        records: Vec<FileSums>,
+        how: Write,
+    ) -> Result<(), ScrubError> {
+        let others_store = self.replica.ports.level_of_others() >= LEVEL_INTEGRITY;
+        for (at, files) in checksums::batches(records.into_iter())
+            .into_iter()
+            .enumerate()
+        {
+            let sums = StoreSums {
+                bucket,
+                files,
+                replace: how == Write::Replace && at == 0,
+            };
+            self.replica.store().store_sums(&sums);
+            for copy in self.copies.iter().filter(|_| others_store) {
+                let op = Some(OpKind::StoreSums(sums.clone()));
+                copy.ask(vec![Op { op }])?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn rest(&self) -> Result<(), ScrubError> {
+        std::thread::sleep(self.rested.get().elapsed().min(REST_MAX));
+        self.rested.set(Instant::now());
+        self.check()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Write {
+    Append,
+    Replace,
+}

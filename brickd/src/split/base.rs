@@ -9,9 +9,9 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{
-    self, Caller, CopyRange, Create, Fsync, GetAttr, GetXattr, Link, Lookup, Object, Op, Read,
-    ReadDir, ReadDirPage, ReadLink, RemoveXattr, Rename, RenameMode, RmDir, SetAttr, SetXattr,
-    SplitWork, StatFsOp, Unlink, Write,
+    self, Caller, CopyRange, Create, Extent, Fallocate, Fsync, GetAttr, GetXattr, Link, Lookup,
+    Object, Op, Read, ReadDir, ReadDirPage, ReadLink, RemoveXattr, Rename, RenameMode, RmDir,
+    SetAttr, SetXattr, SplitWork, StatFsOp, Unlink, Write,
 };
 
 /// The answer to one operation.
@@ -189,6 +189,20 @@ impl<'a> Hands<'a> {
         self.base
             .call(self.work, OpKind::Write(write), data)
             .map(drop)
+    }
+
+    /// Reserves space for these ranges. The size stays, and mtime changes.
+    pub fn reserve(&self, gfid: Gfid, extents: &[Extent]) -> Done {
+        extents.iter().try_for_each(|extent| {
+            let reserve = Fallocate {
+                gfid: Some(gfid),
+                mode: libc::FALLOC_FL_KEEP_SIZE.cast_unsigned(),
+                offset: extent.offset,
+                len: extent.len,
+                ..Default::default()
+            };
+            self.call(OpKind::Fallocate(reserve)).map(drop)
+        })
     }
 
     /// Copies the first `len` bytes of one file over those of another, all in one change.

@@ -18,7 +18,7 @@ use moves::{Unmoved, Way};
 
 use super::base::{Base, Hands, Place};
 use super::decide::{self, Change, Favorite, Held, Mine, Step};
-use super::stage::{is_same, set_directory};
+use super::stage::{is_same, reserve_alike, set_directory};
 use super::version::PAGE_BYTES;
 use crate::brick::{BrickError, HealSource};
 use crate::heal::Marks;
@@ -428,9 +428,10 @@ impl<'a> Merger<'a> {
         let Some(there) = there else {
             return Ok(false);
         };
-        if mine.object == Change::Common
-            || is_same(self.source, self.base.deciding(), mine.gfid, &there)?
-        {
+        if mine.object == Change::Common {
+            self.brought.insert(mine.gfid, mine.gfid);
+        } else if is_same(self.source, self.base.deciding(), mine.gfid, &there)? {
+            reserve_alike(self.source, self.base, mine.gfid, &there)?;
             self.brought.insert(mine.gfid, mine.gfid);
         } else {
             self.unlike.insert(mine.gfid);

@@ -28,7 +28,7 @@ pub(super) fn stage(
     gfid: Gfid,
     place: &Place,
 ) -> Result<(), MergeError> {
-    let whole = side.heal_object(of)?;
+    let whole = with_reservations(side, of)?;
     let object = whole.object.unwrap_or_default();
     if let Some(left) = base.lookup(place)?.and_then(|left| left.gfid) {
         // Of an attempt that was cut off.
@@ -61,7 +61,7 @@ pub(super) fn overwrite(
     theirs: &Object,
 ) -> Result<bool, MergeError> {
     let gfid = theirs.gfid.unwrap_or_default();
-    let whole = side.heal_object(gfid)?;
+    let whole = with_reservations(side, gfid)?;
     let object = whole.object.unwrap_or_default();
     let both_regular =
         [object.mode, theirs.mode].map(|mode| mode & libc::S_IFMT) == [libc::S_IFREG; 2];
@@ -80,6 +80,27 @@ pub(super) fn overwrite(
         Err(MergeError::Base(FsError::ChangedByBoth)) => Ok(false),
         done => done.map(|()| true),
     }
+}
+
+fn with_reservations(side: &dyn HealSource, gfid: Gfid) -> Result<HealObjectStep, MergeError> {
+    Ok(HealObjectStep {
+        reserved: side.reserved(gfid)?,
+        ..side.heal_object(gfid)?
+    })
+}
+
+/// Reserves in the base's file what this side has reserved in its own, which has the same content.
+pub(super) fn reserve_alike(
+    side: &dyn HealSource,
+    base: Hands<'_>,
+    mine: Gfid,
+    theirs: &Object,
+) -> Result<(), MergeError> {
+    if side.object(mine)?.blocks > theirs.blocks {
+        let gfid = theirs.gfid.unwrap_or_default();
+        base.deciding().reserve(gfid, &side.reserved(mine)?)?;
+    }
+    Ok(())
 }
 
 fn content(side: &dyn HealSource, base: Hands<'_>, of: Gfid, gfid: Gfid) -> Result<(), MergeError> {
@@ -101,7 +122,7 @@ fn content(side: &dyn HealSource, base: Hands<'_>, of: Gfid, gfid: Gfid) -> Resu
     Ok(())
 }
 
-/// xattrs, owner, mode, size and times, in an order in which none undoes another.
+/// xattrs, owner, mode, size, reserved space and times, in an order in which none undoes another.
 ///
 /// # Errors
 /// What the base answers.
@@ -118,6 +139,7 @@ pub fn set_all(base: Hands<'_>, gfid: Gfid, whole: &HealObjectStep) -> Result<()
         size: regular.then_some(object.size),
         ..owner(&object)
     })?;
+    base.reserve(gfid, &whole.reserved)?;
     base.set(SetAttr {
         gfid: Some(gfid),
         mode: (!symlink).then_some(object.mode & 0o7777),
@@ -246,6 +268,7 @@ pub(super) fn append(
         base.write(gfid, from, &piece)?;
         from += piece.len() as u64;
     }
+    reserve_alike(side, base, gfid, theirs)?;
     let timed = base.set(SetAttr {
         gfid: Some(gfid),
         mtime: at(object.mtime),

@@ -6,7 +6,7 @@ use mortar_proto::data::{Object, RenameMode};
 
 use super::super::base::Place;
 use super::super::decide::{self, Winner};
-use super::super::stage::{Likeness, append, likeness, overwrite, stage};
+use super::super::stage::{Likeness, append, likeness, overwrite, reserve_alike, stage};
 use super::super::version::{PATH_XATTR, Version};
 use super::{MergeError, Merger, refusable};
 
@@ -43,6 +43,7 @@ impl Merger<'_> {
         let same = likeness == Likeness::Same;
         // The names of one file must stay names of one file.
         if same && self.source.object(mine)?.nlink == 1 {
+            reserve_alike(self.source, self.base, mine, held)?;
             self.brought.insert(mine, there);
             return Ok(());
         }

@@ -384,3 +384,41 @@ fn a_merge_goes_on_after_kills_while_others_write() {
     assert_eq!(split.versions(), Vec::new());
     split.end_with(&[SPLIT_IS_LOGGED, MERGER_IS_PUT_OUT]);
 }
+
+#[test]
+fn reserved_space_survives_a_merge() {
+    use std::os::unix::fs::MetadataExt;
+
+    use rustix::fs::{FallocateFlags, fallocate};
+
+    const RESERVED: u64 = 4 << 20;
+    let names = |side: &str| ["new", "same", "longer", "other"].map(|how| format!("{side}-{how}"));
+    let split = Split::new(|root| {
+        for name in ["one", "two"]
+            .iter()
+            .flat_map(|side| names(side).into_iter().skip(1))
+        {
+            fs::write(root.join(name), "old").unwrap();
+        }
+    });
+    let work = |side: &'static str| {
+        move |root: &Path| {
+            for (name, text) in names(side).iter().zip(["new", "", "old and more", "xyz"]) {
+                let mut options = fs::File::options();
+                let file = options
+                    .create(true)
+                    .write(true)
+                    .open(root.join(name))
+                    .unwrap();
+                std::io::Write::write_all(&mut &file, text.as_bytes()).unwrap();
+                fallocate(&file, FallocateFlags::KEEP_SIZE, 0, RESERVED).unwrap();
+            }
+        }
+    };
+    split.apart(work("one"), work("two"));
+    for name in ["one", "two"].iter().flat_map(|side| names(side)) {
+        split.both(&format!("{name} has its space"), |root| {
+            fs::metadata(root.join(&name)).is_ok_and(|file| file.blocks() * 512 >= RESERVED)
+        });
+    }
+}

@@ -326,12 +326,12 @@ pub enum VolumeCommand {
     },
     /// Free the bricks of a replica set: its files move to other disks while they are used. Or keep fewer copies
     #[command(
-        override_usage = "mortar volume remove-brick <NAME> <HOST:/PATH>... {start|status [--watch]|stop|commit}\n       mortar volume remove-brick <NAME> replica <COUNT> <HOST:/PATH>... force"
+        override_usage = "mortar volume remove-brick <NAME> <HOST:/PATH>... {start|status [--watch]|stop|commit|force}\n       mortar volume remove-brick <NAME> replica <COUNT> <HOST:/PATH>... force"
     )]
     RemoveBrick {
         /// The volume's name
         name: String,
-        /// The bricks that go, and what to do. For fewer copies: replica and how many from now on, bricks, force
+        /// The bricks that go, and what to do; force gives up a replica set that is lost. For fewer copies: replica and how many from now on, bricks, force
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
         /// With status: show it every 2 seconds until it is done

@@ -272,14 +272,6 @@ pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
         }
     };
     let (replica, bricks) = copies(words)?;
-    if step == RemoveBrickStep::RemoveCopies && replica.is_none() {
-        return Err(Failure(
-            "'force' would lose the files that only these bricks have: 'start' moves them to other disks first. To \
-             keep fewer copies of all files add 'replica' and a number: 'volume remove-brick <NAME> replica <COUNT> \
-             <HOST:/PATH>... force'. To give up bricks that are lost for good, use 'volume replace-brick'"
-                .to_owned(),
-        ));
-    }
     Ok(RemoveBrick::Change(VolumeRemoveBrickRequest {
         replica: replica.unwrap_or(0),
         bricks,

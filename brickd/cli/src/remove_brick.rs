@@ -24,6 +24,9 @@ const TOLD_FROM: u64 = 1000;
 const FEWER_QUESTION: &str = "The bricks will not be kept up to date any more, and the volume will have fewer \
     copies of each file. Do you want to continue?";
 
+const GIVE_UP_QUESTION: &str = "If these bricks are a replica set that is down, all its files will be given up. \
+    Do you want to continue?";
+
 /// Runs `volume remove-brick V …`.
 pub async fn run(
     name: String,
@@ -42,7 +45,11 @@ pub async fn run(
     let what = match request.step() {
         RemoveBrickStep::RemoveCopies => {
             let what = "volume remove-brick commit force";
-            session.asker().confirm(what, FEWER_QUESTION)?;
+            let question = match request.replica {
+                0 => GIVE_UP_QUESTION,
+                _ => FEWER_QUESTION,
+            };
+            session.asker().confirm(what, question)?;
             what
         }
         RemoveBrickStep::RemoveStart => "volume remove-brick start",

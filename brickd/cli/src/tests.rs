@@ -270,8 +270,8 @@ fn copies_are_added_and_removed_with_glusters_keywords() {
     );
     let sets = keywords::add_brick(&words("a:/b c:/d")).unwrap();
     assert_eq!((sets.replica, sets.bricks.len()), (0, 2));
-    let said = refused(keywords::remove_brick(&words("a:/b force")));
-    assert!(said.contains("'start' moves them"), "{said}");
+    let lost = keywords::remove_brick(&words("a:/b force")).unwrap();
+    assert!(matches!(lost, RemoveBrick::Change(request) if request.replica == 0));
     for (line, part) in [
         ("replica x a:/b", "must be a number"),
         ("replica 2", "no bricks given"),

@@ -88,6 +88,9 @@ impl AdminService {
         }
         let volume = self.volume(&request.volume)?;
         check_settled(&volume)?;
+        if request.replica == 0 {
+            return self.remove_lost_set(&volume, &request.bricks).await;
+        }
         let fewer = fewer_copies(&volume, request.replica)?;
         let specs = bricks::parse(&request.bricks)?;
         check_count(&volume, "removed", fewer, specs.len())?;

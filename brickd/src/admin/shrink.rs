@@ -22,9 +22,9 @@ use super::replace::Leaving;
 use super::{AdminService, Refusal};
 
 /// A new copy, and the brick beside which it is made.
-struct Place<'a> {
-    planned: Planned,
-    beside: &'a Brick,
+pub(super) struct Place<'a> {
+    pub planned: Planned,
+    pub beside: &'a Brick,
 }
 
 impl AdminService {
@@ -55,7 +55,11 @@ impl AdminService {
     }
 
     /// The replica set that has these bricks and no others, but for the copies that it gets.
-    fn set_of<'a>(&self, volume: &'a Volume, named: &[Leaving]) -> Result<&'a ReplicaSet, Refusal> {
+    pub(super) fn set_of<'a>(
+        &self,
+        volume: &'a Volume,
+        named: &[Leaving],
+    ) -> Result<&'a ReplicaSet, Refusal> {
         let ids: BTreeSet<u64> = named.iter().map(|one| one.brick.id).collect();
         let mut sets = volume.sets.iter();
         let set = sets
@@ -145,9 +149,22 @@ impl AdminService {
         beside: &Brick,
     ) -> Result<Limits, Refusal> {
         let request = making.request(planned, PrepareStep::PrepareCheck);
+        let limits = self.check_beside(request.clone(), planned, beside).await?;
+        let who = || format!("{} cannot take replica set {}", planned.spec, planned.set);
+        self.check_room(volume, &planned.peer, request, who).await?;
+        Ok(limits)
+    }
+
+    /// Whether a new brick can be made on the disk of another one.
+    pub(super) async fn check_beside(
+        &self,
+        request: PrepareBrickRequest,
+        planned: &Planned,
+        beside: &Brick,
+    ) -> Result<Limits, Refusal> {
         let check = PrepareBrickRequest {
             beside: beside.path.clone(),
-            ..request.clone()
+            ..request
         };
         let checked = self.prepare(&planned.peer, check).await;
         let checked = checked.map_err(|why| {
@@ -157,8 +174,6 @@ impl AdminService {
                 planned.peer.host, beside.path
             ))
         })?;
-        let who = || format!("{} cannot take replica set {}", planned.spec, planned.set);
-        self.check_room(volume, &planned.peer, request, who).await?;
         Ok(checked.limits.unwrap_or_default())
     }
 
@@ -279,7 +294,7 @@ impl AdminService {
 
 /// Where the new copies of a set lie: beside the bricks whose disks have most room, each on another host if that
 /// can be.
-fn places<'a>(
+pub(super) fn places<'a>(
     view: &View,
     volume: &'a Volume,
     set: &ReplicaSet,

@@ -68,6 +68,50 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
+#[test]
+fn remove_brick_force_gives_up_a_lost_set_and_no_other() {
+    let peers = ["gfs01", "gfs02", "gfs03", "gfs04", "gfs05"];
+    let cluster = Cluster::new(&[&peers[..], &["client"]].concat());
+    let bricks =
+        ["gfs01", "gfs02", "gfs03", "gfs05"].map(|it| cluster.host(it).brick_spec("brick"));
+    cluster.found_with(&peers, &bricks, 2);
+    let mount = cluster.mount("client", SOURCE, "");
+    write_synced(
+        &directory_in(&cluster, &mount, 0, "kept").join("file"),
+        "kept",
+    );
+    write_synced(
+        &directory_in(&cluster, &mount, 1, "lost").join("file"),
+        "lost",
+    );
+    let remove = |bricks: &[String]| {
+        let words = format!("volume remove-brick {VOLUME} {} force", bricks.join(" "));
+        cluster.mortar("gfs01", &words)
+    };
+    let refused = remove(&bricks[2..]).refused();
+    assert!(
+        refused.contains("'force' would lose the files"),
+        "{refused}"
+    );
+
+    for host in ["gfs03", "gfs05"] {
+        cluster.host(host).kill_brickd();
+    }
+    let refused = remove(&bricks[2..3]).refused();
+    assert!(refused.contains("has these bricks"), "{refused}");
+    let said = remove(&bricks[2..]).ok();
+    assert!(said.contains("replica set 1 starts empty"), "{said}");
+    cluster.wait_healed(VOLUME);
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::remove_dir(mount.join("lost")).unwrap();
+    write_synced(
+        &directory_in(&cluster, &mount, 1, "new").join("file"),
+        "new",
+    );
+    assert_eq!(contents(mount.path()), ["kept", "new"]);
+    cluster.assert_check_finds_nothing(VOLUME);
+}
+
 #[test(long)]
 fn the_files_of_other_sets_are_found_after_the_set_of_the_root_is_lost() {
     let peers = ["gfs01", "gfs02", "gfs03"];

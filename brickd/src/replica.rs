@@ -93,6 +93,8 @@ pub trait Ports: Send + Sync {
     fn name_of(&self, brick: BrickId) -> String;
     /// Whether the registry lists every copy of a replica set of the volume as in sync.
     fn is_whole(&self, set: SetIndex) -> bool;
+    /// Records in the registry that these objects live in this set, or returns its refusal.
+    fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String>;
     /// What every other peer of the pool can do: see `LEVEL` in `proto/src/wire.rs`.
     fn level_of_others(&self) -> u32;
     /// Whether two sides that both went on alone merge by themselves.

@@ -7,7 +7,7 @@ pub mod begin;
 pub mod even_out;
 mod layout;
 
-pub use layout::{Former, Layout, LayoutError, SetIndex, SlotRange};
+pub use layout::{Former, Layout, LayoutError, MISPLACED_MAX, SetIndex, SlotRange};
 
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -35,7 +35,13 @@ impl Volume {
         let layout = layout.with_fence(self.layout_fenced);
         let given_up = self.sets.iter().filter(|set| set.given_up);
         let layout = layout.with_given_up(given_up.map(|set| SetIndex(set.index)).collect());
-        layout.after(former.collect())
+        let misplaced = self.misplaced.iter().map(|object| {
+            let (hi, lo) = (object.gfid_hi, object.gfid_lo);
+            (mortar_common::Gfid { hi, lo }, SetIndex(object.set))
+        });
+        layout
+            .with_misplaced(misplaced.collect())
+            .after(former.collect())
     }
 }
 

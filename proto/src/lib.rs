@@ -24,6 +24,7 @@ pub mod data {
 
 /// The registry's state and the changes to it.
 #[allow(missing_docs)] // Documented in proto/registry.proto.
+#[allow(clippy::large_enum_variant)] // Commands are rare, and never copied in bulk.
 pub mod registry {
     tonic::include_proto!("mortar.registry");
 }

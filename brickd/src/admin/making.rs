@@ -190,6 +190,7 @@ impl Making {
             rebalance: None,
             layout_fenced: false,
             restored: None,
+            misplaced: Vec::new(),
         }
     }
 }

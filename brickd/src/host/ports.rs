@@ -6,11 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mortar_common::placement::SetIndex;
-use mortar_common::{BrickId, PeerId, VolumeId};
+use mortar_common::{BrickId, Gfid, PeerId, VolumeId};
 use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::{
-    ChangeEpoch, Command, Epoch, Peer, ReplicaSet, View, Volume, command::What,
+    AddMisplaced, ChangeEpoch, Command, Epoch, Misplaced, Peer, ReplicaSet, View, Volume,
+    command::What,
 };
 use tracing::{debug, info};
 
@@ -230,6 +231,28 @@ impl Ports for SetPorts {
             Some(format!("{}:{}", peer.host, found.path))
         });
         found.unwrap_or_else(|| brick.to_string())
+    }
+
+    fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String> {
+        let host = self.host.upgrade().ok_or("brickd stops")?;
+        let object = |gfid: &Gfid| Misplaced {
+            gfid_hi: gfid.hi,
+            gfid_lo: gfid.lo,
+            set: self.set.index,
+        };
+        let what = Some(What::AddMisplaced(AddMisplaced {
+            volume: self.volume.clone(),
+            expect_layout_version: layout_version,
+            objects: gfids.iter().map(object).collect(),
+        }));
+        match host
+            .control
+            .block_on(host.registry.propose(Command { what }))
+        {
+            Ok(outcome) if outcome.refusal.is_empty() => Ok(()),
+            Ok(outcome) => Err(outcome.refusal),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     fn is_whole(&self, set: SetIndex) -> bool {

@@ -4,9 +4,14 @@
 //! know in each request and reply, and who knows an older one waits for the newer. So nobody judges a name by
 //! another layout than the one who asked.
 
+use std::collections::BTreeMap;
+
 use super::{SLOTS, Slot};
 use crate::Gfid;
 use crate::ids::is_before;
+
+/// Misplaced objects of one volume. Every view carries them.
+pub const MISPLACED_MAX: usize = 10_000;
 
 /// A replica set's number in its volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -57,6 +62,8 @@ pub struct Layout {
     fenced: bool,
     /// Sets that have lost their objects once.
     given_up: Vec<SetIndex>,
+    /// Objects that live elsewhere than their gfids say.
+    misplaced: BTreeMap<Gfid, SetIndex>,
 }
 
 /// A layout that held until some time.
@@ -112,6 +119,7 @@ impl Layout {
             relocated: false,
             fenced: false,
             given_up: Vec::new(),
+            misplaced: BTreeMap::new(),
         })
     }
 
@@ -152,6 +160,26 @@ impl Layout {
         self.given_up.contains(&set)
     }
 
+    /// The same layout, with exceptions.
+    pub fn with_misplaced(self, misplaced: BTreeMap<Gfid, SetIndex>) -> Self {
+        Layout { misplaced, ..self }
+    }
+
+    /// How many more exceptions it can take.
+    pub fn room_for_misplaced(&self) -> usize {
+        MISPLACED_MAX.saturating_sub(self.misplaced.len())
+    }
+
+    /// Whether an object that is stored in `set` may have been made there under a former layout,
+    /// although its clock is behind the end of that layout.
+    pub fn may_be_misplaced(&self, gfid: Gfid, set: SetIndex) -> bool {
+        let had_its_slot = |former: &Former| set_in(&former.ranges, gfid.slot()) == set;
+        gfid.is_placed()
+            && !self.misplaced.contains_key(&gfid)
+            && self.home_of(gfid) != set
+            && self.former.iter().any(had_its_slot)
+    }
+
     /// Whether files may live elsewhere.
     pub fn has_relocated(&self) -> bool {
         self.relocated
@@ -183,6 +211,7 @@ impl Layout {
             relocated: false,
             fenced: false,
             given_up: Vec::new(),
+            misplaced: BTreeMap::new(),
         }
     }
 
@@ -206,6 +235,7 @@ impl Layout {
             relocated: false,
             fenced: false,
             given_up: Vec::new(),
+            misplaced: BTreeMap::new(),
         }
     }
 
@@ -240,6 +270,9 @@ impl Layout {
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
         if !gfid.is_placed() {
             return SetIndex(0);
+        }
+        if let Some(set) = self.misplaced.get(&gfid) {
+            return *set;
         }
         let born_then = |former: &&Former| is_before(gfid.clock_us(), former.until_us);
         let ranges = self.former.iter().find(born_then).map(|it| &it.ranges);

@@ -5,7 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use mortar_proto::registry::{AddSets, FenceLayout, FormerLayout, SetRebalance, View, Volume};
+use mortar_common::placement::MISPLACED_MAX;
+use mortar_proto::registry::{
+    AddMisplaced, AddSets, FenceLayout, FormerLayout, SetRebalance, View, Volume,
+};
 
 use super::replace::limits_of_both;
 use super::{BRICKS_MAX, check_new_brick, check_sets, volume_mut};
@@ -66,6 +69,22 @@ pub(super) fn fence_layout(view: &mut View, command: &FenceLayout) -> Result<(),
     check_version(volume, command.expect_layout_version)?;
     volume.layout_version += 1;
     volume.layout_fenced = command.fenced;
+    Ok(())
+}
+
+pub(super) fn add_misplaced(view: &mut View, command: &AddMisplaced) -> Result<(), String> {
+    let volume = volume_mut(view, &command.volume)?;
+    check_version(volume, command.expect_layout_version)?;
+    if volume.layout_fenced {
+        return Err(format!("the layout of volume {} is changing", volume.name));
+    }
+    if volume.misplaced.len() + command.objects.len() > MISPLACED_MAX {
+        return Err(format!(
+            "a volume records at most {MISPLACED_MAX} misplaced objects"
+        ));
+    }
+    volume.misplaced.extend(&command.objects);
+    volume.layout_version += 1;
     Ok(())
 }
 

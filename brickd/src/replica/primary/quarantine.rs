@@ -5,6 +5,7 @@
 //! root sees as `/.mortar-quarantine-SET`. It keeps its name, which contains its pointer's number,
 //! and is renamed back if that pointer appears.
 
+mod misplaced;
 mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,8 @@ const DIRECTORY_NAMES: usize = 8;
 pub struct Quarantine {
     schedule: Mutex<Schedule>,
     is_busy: AtomicBool,
+    /// The layout version for which the brick was searched for misplaced objects.
+    searched_version: AtomicU64,
     directory: Mutex<Option<Gfid>>,
     /// Entries of the directory.
     shown: AtomicU64,
@@ -130,7 +133,15 @@ impl Replica {
 
     /// Releases what has a pointer again. Returns the names that have none.
     fn scan(&self, layout: &Layout) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
-        let mut coverage = Coverage::Complete;
+        let (mut coverage, version) = (Coverage::Complete, self.layout_version());
+        if self.quarantine.searched_version.load(Ordering::Relaxed) != version {
+            coverage = self.record_misplaced()?;
+            if coverage == Coverage::Complete {
+                self.quarantine
+                    .searched_version
+                    .store(version, Ordering::Relaxed);
+            }
+        }
         match self.find_directory() {
             Some(Ok(directory)) => {
                 for (remote, evidence) in self.judge(layout, self.remotes_in(directory)?) {

@@ -1,13 +1,16 @@
 //! A volume grows while the clocks of its hosts differ.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use mortar_common::ids::CLOCK_MASK;
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_proto::layout::to_ranges;
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{Command, FenceLayout};
-use tests::cluster::{FAKETIME, VOLUME, wait_until};
+use mortar_proto::registry::{AddSets, Command, FenceLayout};
+use tests::cluster::{FAKETIME, VOLUME, run, wait_until};
 
-use super::two_sets::{SOURCE, cluster, contents, write_synced};
+use super::two_sets::{HOSTS, SOURCE, cluster, contents, write_synced};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const FILES: usize = 60;
@@ -30,6 +33,61 @@ fn no_file_is_hidden_when_a_host_whose_clock_is_behind_adds_a_set() {
     let other = cluster.mount("client", SOURCE, "");
     assert_eq!(contents(other.path()).len(), FILES);
     cluster.assert_check_finds_nothing(VOLUME);
+}
+
+#[test]
+fn files_that_an_early_cut_over_has_hidden_come_back() {
+    for is_rebalanced in [false, true] {
+        let cluster = cluster();
+        let mount = cluster.mount("client", SOURCE, "");
+        for number in 0..FILES / 2 {
+            write_synced(&mount.join(format!("file{number}")), "data");
+            fs::create_dir(mount.join(format!("dir{number}"))).unwrap();
+            write_synced(&mount.join(format!("dir{number}/file")), "data");
+        }
+        mount.unmount();
+        if is_rebalanced {
+            for step in ["start", "stop"] {
+                cluster
+                    .mortar("gfs03", &format!("volume rebalance {VOLUME} {step}"))
+                    .ok();
+            }
+        }
+        // What 0.2.0 proposed on a host whose clock was an hour behind.
+        let swapped = Layout::of_slots(|slot| match slot.get() {
+            // The root stays where it is.
+            0 => SetIndex(0),
+            _ => SetIndex(1 - Layout::even(2).set_of(slot).0),
+        });
+        let what = Some(What::AddSets(AddSets {
+            volume: VOLUME.to_owned(),
+            expect_layout_version: cluster.volume(VOLUME).layout_version,
+            from_us: an_hour_ago.as_micros() as u64 & CLOCK_MASK,
+            layout: to_ranges(&swapped),
+            ..AddSets::default()
+        }));
+        let hosts = HOSTS.map(|host| cluster.host(host));
+        let outcome = cluster.host("gfs03").propose_at(hosts[0], Command { what });
+        assert_eq!(outcome.unwrap().refusal, "");
+        for host in hosts {
+            host.stop_brickd();
+            host.start_brickd();
+        }
+        // A mount keeps the listings that it has read before.
+        wait_until(WITHIN, "all files are back", || {
+            contents(cluster.mount("client", SOURCE, "").path()).len() == FILES
+        });
+        let mount = cluster.mount("client", SOURCE, "");
+        assert!(!cluster.volume(VOLUME).misplaced.is_empty());
+        cluster.assert_check_finds_nothing(VOLUME);
+        let script = "touch dir1/new; mv dir1 dir2; mv file1 dir3; rm -r *";
+        run(
+            hosts[0].script(mount.path(), &format!("set -e; {script}")),
+            WITHIN,
+        )
+        .ok();
+        cluster.assert_check_finds_nothing(VOLUME);
+    }
 }
 
 #[test]

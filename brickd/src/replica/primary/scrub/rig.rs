@@ -81,6 +81,9 @@ impl Ports for Alone {
     fn name_of(&self, brick: BrickId) -> String {
         brick.to_string()
     }
+    fn record_misplaced(&self, _: u64, _: &[Gfid]) -> Result<(), String> {
+        Err("the registry has no layout".to_owned())
+    }
     fn merges_splits(&self) -> bool {
         false
     }

@@ -1,0 +1,116 @@
+//! Finds the objects that a wrong clock has hidden, and has the registry record where they are.
+//!
+//! Up to release 0.2.0, `add-brick` dated the end of the old layout by one host's clock. An object
+//! with a later gfid may still have been made under that layout. Clients look for it in the wrong set.
+
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{Gfid, Pointer};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::{GetAttr, ReadLink};
+use tracing::{debug, warn};
+
+use super::schedule::Coverage;
+use super::{Evidence, Remote};
+use crate::brick::BrickError;
+use crate::replica::Replica;
+use crate::replica::primary::plan::is_hidden;
+
+impl Replica {
+    /// One search of the whole brick. `Partial`: it is to be repeated.
+    pub(super) fn record_misplaced(&self) -> Result<Coverage, BrickError> {
+        // In this order: with a version that is older than the layout, the registry refuses.
+        let version = self.layout_version();
+        let Some(layout) = self.layout().filter(|layout| layout.has_changed()) else {
+            return Ok(Coverage::Complete);
+        };
+        let (suspects, mut coverage) = self.suspects(&layout)?;
+        let mut misplaced = Vec::new();
+        for gfid in suspects {
+            // A set that was restored from a backup may have a twin of it.
+            match self.exist(layout.home_of(gfid), &[gfid])[0] {
+                Evidence::Missing => misplaced.push(gfid),
+                Evidence::Exists => {}
+                Evidence::Unknown => return Ok(Coverage::Partial),
+            }
+            if misplaced.len() > layout.room_for_misplaced() {
+                misplaced.pop();
+                warn!(
+                    "more objects are misplaced than can be recorded: 'mortar volume check' lists them; copy them from this brick"
+                );
+                break;
+            }
+        }
+        if !misplaced.is_empty() {
+            match self.ports.record_misplaced(version, &misplaced) {
+                Ok(()) => warn!(
+                    count = misplaced.len(),
+                    "objects that a wrong clock had hidden are visible again"
+                ),
+                Err(refusal) => {
+                    debug!(refusal, "misplaced objects are not recorded yet");
+                    coverage = Coverage::Partial;
+                }
+            }
+        }
+        Ok(coverage)
+    }
+
+    fn suspects(&self, layout: &Layout) -> Result<(Vec<Gfid>, Coverage), BrickError> {
+        let this = SetIndex(self.setting().set);
+        let is_suspect = |gfid: Gfid| {
+            !gfid.is_in_every_set() && !is_hidden(gfid) && layout.may_be_misplaced(gfid, this)
+        };
+        // A file that a rebalance has moved is found without the layout.
+        let needs_layout = |gfid: Gfid| {
+            let object = self.store.object(gfid);
+            object
+                .is_ok_and(|it| !layout.has_relocated() || it.mode & libc::S_IFMT == libc::S_IFDIR)
+        };
+        let mut suspects = Vec::new();
+        self.store.each_handle(&|_| true, &mut |gfid| {
+            if is_suspect(gfid) && needs_layout(gfid) {
+                suspects.push(gfid);
+            }
+            !self.is_stopped()
+        })?;
+        let mut coverage = Coverage::Complete;
+        if layout.has_relocated() {
+            let remotes = self.remotes_in(Gfid::AWAY)?.into_iter();
+            for file in remotes.filter(|it| !it.is_directory && is_suspect(it.object)) {
+                match self.pointer_relies_on_layout(&file) {
+                    Some(true) => suspects.push(file.object),
+                    Some(false) => {}
+                    None => coverage = Coverage::Partial,
+                }
+            }
+        }
+        suspects.sort_unstable();
+        suspects.dedup();
+        Ok((suspects, coverage))
+    }
+
+    /// Whether the pointer to a file exists and names no set. `None`: its set does not answer.
+    fn pointer_relies_on_layout(&self, file: &Remote) -> Option<bool> {
+        let (set, gfid) = (file.pointer_set, Some(file.pointer));
+        let text = self.ask_one(set, OpKind::Readlink(ReadLink { gfid }))?;
+        let Some(Answer::Bytes(text)) = text.ok else {
+            return Some(false);
+        };
+        if Pointer::from_text(&text).is_none_or(|pointer| pointer.home.is_some()) {
+            return Some(false);
+        }
+        // An xattr overrides the text of a pointer whose file has moved on.
+        let get = GetAttr {
+            gfid,
+            ..GetAttr::default()
+        };
+        let found = self.ask_one(set, OpKind::Getattr(get))?;
+        Some(
+            found
+                .objects
+                .first()
+                .is_some_and(|pointer| pointer.presence == 0),
+        )
+    }
+}

@@ -16,21 +16,20 @@ pub mod clients;
 pub mod core;
 mod epochs;
 pub mod keys;
+mod ports;
 pub mod primary;
 pub mod split;
 pub mod timers;
 
 use std::collections::HashMap;
-use std::net::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::placement::Layout;
 use mortar_common::{BrickId, Gfid, Incarnation, Signal, VolumeId};
 use mortar_proto::control::CopyReason;
-use mortar_proto::data::{self, EpochRef, Goodbye, Hello, Op, link_message};
-use mortar_proto::frame::FrameError;
+use mortar_proto::data::{self, Goodbye, link_message};
 use mortar_proto::registry::{Epoch, Limits};
 use tracing::{info, warn};
 
@@ -42,9 +41,8 @@ use self::clients::connections::Connections;
 use self::clients::lost_names::LostNames;
 use self::clients::memory::Memory;
 use self::clients::usage::Usage;
-use self::core::{
-    Awaited, Command, Core, Gone, Pairing, Proposed, RegistryView, Role, Siblings, Timing,
-};
+use self::core::{Awaited, Command, Core, Gone, Pairing, RegistryView, Role, Timing};
+pub use self::ports::Ports;
 use self::primary::begins::Begins;
 use self::primary::debts::Debts;
 use self::primary::gate::Gate;
@@ -61,62 +59,9 @@ use self::primary::times::SetTime;
 use self::split::{Conflicts, Returning};
 use crate::brick::{BrickError, HealSource};
 use crate::link::Stop;
-use mortar_common::StillWanted;
 
 /// What clients have asked of a copy that stops is answered within this, or not at all.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
-
-/// What a replica needs of the process around it. Calls of the first three block.
-pub trait Ports: Send + Sync {
-    /// Compare-and-set of the set's epoch in the registry. Not begun any more once `wanted` says no.
-    fn propose(
-        &self,
-        expect: EpochRef,
-        next: &Epoch,
-        lone: &[Epoch],
-        wanted: StillWanted,
-    ) -> Proposed;
-    /// A linearizable read of the set; `None` without quorum.
-    fn read_registry(&self) -> Option<RegistryView>;
-    /// Opens a data connection to another copy's peer.
-    ///
-    /// # Errors
-    /// As [`crate::link::open`].
-    fn connect(&self, to: BrickId, hello: Hello) -> Result<(TcpStream, Hello), FrameError>;
-    /// Sends a link message to another copy's peer, without waiting.
-    fn send(&self, to: BrickId, message: link_message::What);
-    /// The newest epoch known to list this copy as in sync.
-    fn last_in_sync(&self, brick: BrickId) -> Option<EpochRef>;
-    /// Every brick of the set.
-    fn bricks(&self) -> Vec<BrickId>;
-    /// `HOST:/path` of a copy, for people to read.
-    fn name_of(&self, brick: BrickId) -> String;
-    /// Whether the registry lists every copy of a replica set of the volume as in sync.
-    fn is_whole(&self, set: SetIndex) -> bool;
-    /// Records in the registry that these objects live in this set, or returns its refusal.
-    fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String>;
-    /// What every other peer of the pool can do: see `LEVEL` in `proto/src/wire.rs`.
-    fn level_of_others(&self) -> u32;
-    /// Whether two sides that both went on alone merge by themselves.
-    fn merges_splits(&self) -> bool;
-    /// What this host's copies of the volume's other replica sets say.
-    fn siblings(&self) -> Siblings;
-    /// Has this host's copies of the volume's other replica sets ask for that again.
-    fn tell_siblings(&self);
-    /// Has operations done by another replica set of the volume: a result for each up to the first that
-    /// failed. `None`: that set did not answer in time.
-    fn ask(&self, set: SetIndex, ops: Vec<Op>, patience: Duration) -> Option<Vec<data::Result>> {
-        self.ask_with(set, ops, &[], patience)
-    }
-    /// The same, with the bytes of writes among them.
-    fn ask_with(
-        &self,
-        set: SetIndex,
-        ops: Vec<Op>,
-        payload: &[u8],
-        patience: Duration,
-    ) -> Option<Vec<data::Result>>;
-}
 
 /// What is fixed for the life of a replica.
 pub struct Setting {

@@ -1,9 +1,9 @@
 //! A volume grows while the clocks of its hosts differ.
 
 use std::fs;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use mortar_common::ids::CLOCK_MASK;
+use mortar_common::ids::GfidMaker;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::layout::to_ranges;
 use mortar_proto::registry::command::What;
@@ -54,15 +54,11 @@ fn files_that_an_early_cut_over_has_hidden_come_back() {
             }
         }
         // What 0.2.0 proposed on a host whose clock was an hour behind.
-        let swapped = Layout::of_slots(|slot| match slot.get() {
-            // The root stays where it is.
-            0 => SetIndex(0),
-            _ => SetIndex(1 - Layout::even(2).set_of(slot).0),
-        });
+        let swapped = Layout::of_slots(|slot| SetIndex(1 - Layout::even(2).set_of(slot).0));
         let what = Some(What::AddSets(AddSets {
             volume: VOLUME.to_owned(),
             expect_layout_version: cluster.volume(VOLUME).layout_version,
-            from_us: an_hour_ago.as_micros() as u64 & CLOCK_MASK,
+            from_us: GfidMaker::clock_us() - 3_600_000_000,
             layout: to_ranges(&swapped),
             ..AddSets::default()
         }));

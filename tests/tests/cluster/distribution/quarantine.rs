@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use tests::cluster::{CLI_WITHIN, run, wait_until};
+use tests::cluster::{CLI_WITHIN, VOLUME, run, wait_until};
 
 use super::two_sets::{SOURCE, cluster, contents, directory_in, write_synced};
 
@@ -63,4 +63,36 @@ fn files_without_a_name_are_quarantined_and_reported() {
     wait_until(WITHIN, "the report ends", || {
         !is_reported("doctor", "quarantined")
     });
+}
+
+#[test]
+fn a_directory_whose_files_a_restored_set_lacks_can_be_removed() {
+    let cluster = cluster();
+    let host = cluster.host("gfs02");
+    let with_brick_stopped = |script: &str| {
+        host.stop_brickd();
+        run(host.script(&host.brick(""), script), CLI_WITHIN).ok();
+        host.start_brickd();
+    };
+    let mount = cluster.mount("client", SOURCE, "");
+    let (names, data) = (
+        directory_in(&cluster, &mount, 0, "names"),
+        directory_in(&cluster, &mount, 1, "data"),
+    );
+    let put = |name: &str| {
+        write_synced(&data.join(name), name);
+        fs::rename(data.join(name), names.join(name)).unwrap();
+    };
+    put("old");
+    with_brick_stopped("cp -a brick old");
+    (0..5).for_each(|number| put(&format!("new{number}")));
+    mount.unmount();
+
+    with_brick_stopped("rm -r brick; mv old brick");
+    let mount = cluster.mount("client", SOURCE, "");
+    let refused = fs::remove_dir(mount.join("names")).unwrap_err();
+    assert_eq!(refused.raw_os_error(), Some(libc::ENOTEMPTY));
+    assert_eq!(contents(&mount.join("names")), ["old"]);
+    run(host.script(mount.path(), "rm -rf names"), CLI_WITHIN).ok();
+    cluster.assert_check_finds_nothing(VOLUME);
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Object, RmDir, RmDirStep, Unlink, UnlinkStep};
+use mortar_proto::data::{Object, ReadDir, RmDir, RmDirStep, Unlink, UnlinkStep};
 
 use super::ask::Ask;
 use super::context::{check_name, is_dir};
@@ -76,9 +76,29 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     if !is_dir(&object) {
         return Err(FsError::NotDirectory.into());
     }
+    clear_dangling(gfid, context)?;
     check_empty(gfid, context)?;
     context.clear_hidden(parent, &op.name)?;
     Ok(rmdir_own(parent, &op.name, gfid, object))
+}
+
+/// Unlinks the first pointer of a directory that has nothing else, if its object is missing. Mounts
+/// do not show such a name, so nobody could empty the directory otherwise.
+fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
+    if !has_pointers(directory, context)? || !context.store.is_empty_dir(directory)? {
+        return Ok(());
+    }
+    let first = ReadDir {
+        gfid: Some(folder_of(directory)),
+        max_bytes: 1,
+        ..ReadDir::default()
+    };
+    if let Some(entry) = context.store.read_dir(&first)?.entries.first()
+        && let Some(at) = context.pointer_at(directory, &entry.name)?
+    {
+        context.clear_if_gone(&at, &entry.name)?;
+    }
+    Ok(())
 }
 
 /// Takes an empty directory of this set.

@@ -213,6 +213,10 @@ impl Host {
             .args(["--advertise", &self.name])
             .arg("--socket")
             .arg(self.socket());
+        self.with_clock(command)
+    }
+
+    pub(super) fn with_clock(&self, mut command: Command) -> Command {
         let clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
         if !clock.is_empty() {
             command
@@ -223,7 +227,7 @@ impl Host {
         command
     }
 
-    /// From its next start on the clock of this host's brickd is off by so much, such as `+3h`; the
+    /// From their next start on, the clocks of this host's brickd and mounts are off by so much, such as `+3h`; the
     /// empty text is the right time. Only the time of day: the kernel's steady clocks are as they are.
     #[track_caller]
     pub fn set_clock(&self, off: &str) {

@@ -44,7 +44,7 @@ impl Mount {
         if !options.is_empty() {
             all = format!("{all},{options}");
         }
-        let mut command = host.command(program(CLIENT));
+        let mut command = host.with_clock(host.command(program(CLIENT)));
         command.arg(source).arg(path).args(["-o", &all]);
         let ran = run(command, MOUNT_WITHIN);
         if !ran.status.success() {

@@ -4,11 +4,14 @@
 //! It runs a fixed number of rounds. `MORTAR_FAULT_SECONDS=3600` runs for an hour instead. The seed
 //! is printed: `MORTAR_FAULT_SEED=N` repeats its plan, and `MORTAR_FAULT_ROUND=M` one round of it.
 
+use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use tests::cluster::FAKETIME;
 use tests::faults::apart::{self, Told};
+use tests::faults::sets::{self, Counts};
 use tests::faults::{Rig, Summary};
 use tests::{report, scale};
 
@@ -17,7 +20,7 @@ const ROUNDS: u64 = FIRST_ROUNDS + 1;
 /// Histories of two hosts without a witness in an ordinary run.
 const APART_ROUNDS: u64 = 3;
 /// Histories at a time: most of each is waiting.
-const APART_AT_ONCE: u64 = 3;
+const AT_ONCE: u64 = 3;
 /// Rounds on each of the first two clusters: of two copies, and of three.
 const FIRST_ROUNDS: u64 = 2;
 /// Rounds on one cluster later on before the hosts are made anew.
@@ -114,12 +117,29 @@ fn no_promise_is_broken_by_what_happens_to_hosts() {
 /// Two hosts without a witness go on alone, are started anew, lose their power, are recovered.
 #[test(long, busy)]
 fn what_was_synced_is_kept_when_two_hosts_go_on_alone() {
+    let total = histories(APART_ROUNDS, apart::run, Told::add);
+    assert!(total.synced > 0, "nothing was tested");
+}
+
+/// Skewed clocks, killed callers, cuts between sets, an old registry, a set restored or lost.
+#[test(requires(FAKETIME), long)]
+fn faults_between_sets_destroy_nothing() {
+    let total = histories(1, sets::run, Counts::add_all);
+    assert!(total.of("operations") > 0, "nothing was tested");
+}
+
+/// Runs independent histories, some at a time, until one fails.
+fn histories<Total: Default + Display + Send>(
+    rounds: u64,
+    run: fn(u64, u64) -> Result<Total, String>,
+    add: fn(&mut Total, &Total),
+) -> Total {
     let seed = scale::seed("MORTAR_FAULT_SEED");
-    let extent = Extent::from_environment(APART_ROUNDS);
+    let extent = Extent::from_environment(rounds);
     report::say(&format!("MORTAR_FAULT_SEED={seed}"));
     let start = Instant::now();
     let next = AtomicU64::new(extent.first());
-    let total = Mutex::new(Told::default());
+    let total = Mutex::new(Total::default());
     let failures = Mutex::new(Vec::new());
     let lock_failures = || failures.lock().unwrap_or_else(PoisonError::into_inner);
     let work = || {
@@ -129,11 +149,11 @@ fn what_was_synced_is_kept_when_two_hosts_go_on_alone() {
                 return;
             }
             let replay = Replay { seed, round };
-            match apart::run(seed, round) {
-                Ok(told) => total
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .add(&told),
+            match run(seed, round) {
+                Ok(one) => add(
+                    &mut total.lock().unwrap_or_else(PoisonError::into_inner),
+                    &one,
+                ),
                 Err(why) => {
                     replay.say();
                     // Said at once: a history beside this one may panic.
@@ -144,7 +164,7 @@ fn what_was_synced_is_kept_when_two_hosts_go_on_alone() {
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..APART_AT_ONCE {
+        for _ in 0..AT_ONCE {
             scope.spawn(work);
         }
     });
@@ -154,7 +174,7 @@ fn what_was_synced_is_kept_when_two_hosts_go_on_alone() {
         .into_inner()
         .unwrap_or_else(PoisonError::into_inner);
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
-    assert!(total.synced > 0, "nothing was tested");
+    total
 }
 
 /// Says how a failure is repeated.

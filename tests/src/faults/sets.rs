@@ -1,0 +1,164 @@
+//! Faults between replica sets. One history runs on a cluster of its own:
+//!
+//! 1. Hosts and clients get skewed clocks. Programs create, rename and unlink across the sets.
+//! 2. Events disturb them. After each, a new mount must show exactly what their ledgers say.
+//! 3. One set is restored from a backup, or lost. The files of the other sets must survive.
+
+mod disaster;
+mod events;
+mod ledger;
+mod program;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::cluster::{Cluster, Mount};
+use crate::simulator::Random;
+use events::{Event, Pool};
+use ledger::Tree;
+use program::Program;
+
+const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
+const CLIENTS: [&str; 2] = ["client1", "client2"];
+const SOURCE: &str = "gfs01,gfs02,gfs03,gfs04:/v01";
+const SKEWS: [&str; 5] = ["", "+2m", "-2m", "+3h", "-3h"];
+/// An operation that was interrupted completes within this, and so does a heal.
+const SETTLES_WITHIN: Duration = Duration::from_secs(150);
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// How often each thing has happened.
+#[derive(Default, Debug)]
+pub struct Counts(BTreeMap<&'static str, u64>);
+
+impl Counts {
+    /// Of one thing.
+    pub fn of(&self, what: &str) -> u64 {
+        self.0.get(what).copied().unwrap_or(0)
+    }
+
+    /// Adds those of another history.
+    pub fn add_all(&mut self, other: &Counts) {
+        other
+            .0
+            .iter()
+            .for_each(|(what, count)| self.add(what, *count));
+    }
+
+    fn add(&mut self, what: &'static str, count: u64) {
+        *self.0.entry(what).or_default() += count;
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts = self
+            .0
+            .iter()
+            .map(|(what, count)| format!("{what}: {count}"));
+        f.write_str(&counts.collect::<Vec<_>>().join("; "))
+    }
+}
+
+/// Runs history number `round` of a seed.
+///
+/// # Errors
+/// The promise that was broken, and the events before.
+pub fn run(seed: u64, round: u64) -> Result<Counts, String> {
+    let mut random = Random::new(seed.rotate_left(32) ^ round.wrapping_mul(0x9e37_79b9));
+    let cluster = Cluster::new(&[&PEERS[..], &CLIENTS].concat());
+    let mut counts = Counts::default();
+    for host in cluster.hosts() {
+        let skew = SKEWS[random.below(SKEWS.len())];
+        host.set_clock(skew);
+        counts.add("skewed clocks", u64::from(!skew.is_empty()));
+    }
+    let mut pool = Pool::found(&cluster, &mut random);
+    let mut programs: Vec<Program> = (0..4).map(|id| Program::new(id, random.id())).collect();
+    let mut done = Vec::new();
+    for event in Event::plan(&mut random) {
+        done.push(event);
+        cluster.lives_on();
+        disturb(&mut pool, &mut programs, event, &mut random)
+            .and_then(|()| verify(&cluster, &programs))
+            .map_err(|why| format!("after {done:?}: {why}"))?;
+        counts.add(event.name(), 1);
+    }
+    programs.iter().for_each(|it| counts.add_all(&it.counts));
+    disaster::strike(&pool, &programs, &mut random, &mut counts)
+        .map_err(|why| format!("after {done:?}: {why}"))?;
+    counts.add("histories", 1);
+    Ok(counts)
+}
+
+fn mount(cluster: &Cluster, client: usize) -> Mount {
+    // Calls on the second mount time out, while the first waits.
+    cluster.mount(CLIENTS[client], SOURCE, ["", "io-timeout=3"][client])
+}
+
+fn disturb(
+    pool: &mut Pool<'_>,
+    programs: &mut [Program],
+    event: Event,
+    random: &mut Random,
+) -> Result<(), String> {
+    let mounts = [0, 1].map(|client| mount(pool.cluster, client));
+    let tree = Tree::read(mounts[0].path());
+    let stop = AtomicBool::new(false);
+    let outcome = std::thread::scope(|scope| {
+        let (tree, stop) = (&tree, &stop);
+        let work = programs.iter_mut().zip(mounts.iter().cycle());
+        let threads: Vec<_> = work
+            .map(|(program, mount)| scope.spawn(move || program.work(mount.path(), tree, stop)))
+            .collect();
+        {
+            let _ends = StopOnDrop(stop, &mounts);
+            std::thread::sleep(Duration::from_millis(random.between(500, 2_000)));
+            pool.during_work(event, random);
+        }
+        threads.into_iter().try_for_each(|thread| {
+            let ended = thread.join();
+            ended.unwrap_or_else(|_| Err("a program has panicked".to_owned()))
+        })
+    });
+    mounts.into_iter().for_each(Mount::unmount);
+    pool.after_work(event);
+    outcome
+}
+
+/// Ends the programs. After a panic they may wait for a set that stays down, so their mounts go.
+struct StopOnDrop<'a>(&'a AtomicBool, &'a [Mount]);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+        if std::thread::panicking() {
+            self.1.iter().for_each(Mount::kill_client);
+        }
+    }
+}
+
+fn verify(cluster: &Cluster, programs: &[Program]) -> Result<(), String> {
+    let mount = mount(cluster, 0);
+    let verified = eventually(|| {
+        let tree = Tree::read(mount.path());
+        match tree.errors.first() {
+            Some(error) => Err(error.clone()),
+            None => programs.iter().try_for_each(|it| it.ledger.verify(&tree)),
+        }
+    });
+    mount.unmount();
+    verified
+}
+
+/// The last error, unless the check holds in time.
+fn eventually<T>(mut check: impl FnMut() -> Result<T, String>) -> Result<T, String> {
+    let began = Instant::now();
+    loop {
+        match check() {
+            Err(_) if began.elapsed() < SETTLES_WITHIN => std::thread::sleep(LOOK_EVERY),
+            outcome => return outcome,
+        }
+    }
+}

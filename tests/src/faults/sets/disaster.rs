@@ -1,0 +1,129 @@
+//! A whole set is restored from its backup, or lost. Nothing of the other sets may be destroyed, and
+//! root must find it.
+
+use std::collections::BTreeSet;
+
+use super::events::Pool;
+use super::ledger::Tree;
+use super::program::Program;
+use super::{Counts, PEERS, SETTLES_WITHIN, eventually, mount};
+use crate::cluster::{VOLUME, run};
+use crate::simulator::Random;
+
+pub fn strike(
+    pool: &Pool<'_>,
+    programs: &[Program],
+    random: &mut Random,
+    counts: &mut Counts,
+) -> Result<(), String> {
+    pool.cluster.lives_on();
+    if pool.cluster.volume(VOLUME).rebalance.is_some() {
+        // It may have completed.
+        pool.cluster
+            .mortar(PEERS[0], &format!("volume rebalance {VOLUME} stop"));
+    }
+    // A file that is in the victim too is in the middle of a migration.
+    let in_victim = stored_in(pool, |set| set == pool.victim);
+    let mut survivors = stored_in(pool, |set| set != pool.victim);
+    let promised = |id: &String| {
+        let mut all = programs.iter().filter_map(|it| it.ledger.0.get(id));
+        id.starts_with('f') && all.any(|places| !places.contains(&None))
+    };
+    survivors.retain(|id| promised(id) && !in_victim.contains(id));
+    let what = if random.chance(50) {
+        restore(pool)
+    } else {
+        give_up(pool, random)?
+    };
+    counts.add(what, 1);
+    pool.cluster.wait_in_sync(VOLUME);
+    let failed = |why: String| format!("{what} (set {}): {why}", pool.victim);
+
+    let mount = mount(pool.cluster, 0);
+    let tree = eventually(|| {
+        pool.cluster.lives_on();
+        let tree = Tree::read(mount.path());
+        match survivors.iter().find(|id| !tree.has(id)) {
+            Some(id) if !is_reported_unreachable(pool) => Err(format!("no mount shows {id}")),
+            _ => Ok(tree),
+        }
+    });
+    let stored = stored_in(pool, |_| true);
+    if let Some(id) = survivors.difference(&stored).next() {
+        return Err(failed(format!("{id} was destroyed")));
+    }
+    let tree = tree.map_err(failed)?;
+    if let Some(path) = tree.corrupt.first() {
+        return Err(failed(format!(
+            "{} has bytes that nobody wrote",
+            path.display()
+        )));
+    }
+    for id in &survivors {
+        let found = match (tree.named.contains_key(id), tree.has(id)) {
+            (true, _) => "survivors in their place",
+            (false, true) => "survivors in quarantine",
+            (false, false) => "survivors only in a brick",
+        };
+        counts.add(found, 1);
+    }
+    let script =
+        "set -e; for n in 1 2 3 4 5 6 7 8; do mkdir new$n; echo $n > new$n/f; done; cat new?/f";
+    let worked = run(
+        pool.hosts(0)[0].script(mount.path(), script),
+        SETTLES_WITHIN,
+    );
+    mount.unmount();
+    match worked.status.success() {
+        true => Ok(()),
+        false => Err(failed(format!("the volume does not work: {worked}"))),
+    }
+}
+
+fn restore(pool: &Pool<'_>) -> &'static str {
+    pool.with_victim_down("rm -r $b; mv backup $b");
+    "restored sets"
+}
+
+fn give_up(pool: &Pool<'_>, random: &mut Random) -> Result<&'static str, String> {
+    pool.with_victim_down("rm -r $b");
+    let bricks = pool.specs(pool.victim);
+    // The registry may need a new leader first.
+    eventually(|| {
+        let words = format!("volume reset-brick {VOLUME} {} start", bricks[0]);
+        let ran = pool.cluster.mortar(PEERS[0], &words);
+        ran.status.success().then_some(()).ok_or(ran.to_string())
+    })?;
+    if random.chance(50) {
+        pool.mortar(&format!(
+            "volume remove-brick {VOLUME} {} force",
+            bricks.join(" ")
+        ));
+        return Ok("sets given up by remove-brick");
+    }
+    pool.mortar(&format!("volume reset-brick {VOLUME} {} start", bricks[1]));
+    for brick in bricks {
+        pool.mortar(&format!(
+            "volume reset-brick {VOLUME} {brick} {brick} commit force"
+        ));
+    }
+    Ok("sets given up by reset-brick")
+}
+
+/// The whole files in the first brick of each of these sets.
+fn stored_in(pool: &Pool<'_>, is_wanted: impl Fn(usize) -> bool) -> BTreeSet<String> {
+    let sets = (0..pool.sets).filter(|set| is_wanted(*set));
+    let bricks = sets.map(|set| pool.hosts(set)[0].brick(&Pool::folder(set)));
+    bricks
+        .flat_map(|brick| Tree::read(&brick).into_ids())
+        .collect()
+}
+
+/// A restore can close a cycle of directories, which no quarantine shows.
+fn is_reported_unreachable(pool: &Pool<'_>) -> bool {
+    let said = pool
+        .cluster
+        .mortar(PEERS[0], &format!("volume check {VOLUME}"))
+        .said();
+    said.contains("its own ancestor") && !said.contains("no name leads to this")
+}

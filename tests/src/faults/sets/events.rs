@@ -1,0 +1,175 @@
+//! What happens to the pool while programs work.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::PEERS;
+use crate::cluster::{CLI_WITHIN, Cluster, Host, VOLUME};
+use crate::simulator::Random;
+
+/// The hosts of each set. The third set is added later.
+const SETS: [[&str; 2]; 3] = [["gfs01", "gfs02"], ["gfs03", "gfs04"], ["gfs02", "gfs03"]];
+/// On both sides of the 5 s after which a silent host is given up.
+const FAULT_MS: (u64, u64) = (1_000, 8_000);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// The hosts of sets 0 and 1 cannot reach each other. Clients reach all.
+    CutBetweenSets,
+    KillHost,
+    KillSet,
+    Grow,
+    Rebalance,
+    /// The bricks of the set that the disaster will hit are copied.
+    BackUpSet,
+    /// All data directories are lost, and the registry comes from a backup of its first moment.
+    OldRegistry,
+}
+
+impl Event {
+    /// Three faults, a backup, and some of the other events, in any order.
+    pub fn plan(random: &mut Random) -> Vec<Event> {
+        use Event::{BackUpSet, CutBetweenSets, Grow, KillHost, KillSet, OldRegistry, Rebalance};
+        let mut fault = || [CutBetweenSets, KillHost, KillSet][random.below(3)];
+        let mut plan = vec![CutBetweenSets, fault(), fault()];
+        for (event, percent) in [
+            (BackUpSet, 100),
+            (Grow, 70),
+            (Rebalance, 40),
+            (OldRegistry, 60),
+        ] {
+            if random.chance(percent) {
+                plan.insert(random.below(plan.len() + 1), event);
+            }
+        }
+        plan
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Event::CutBetweenSets => "cuts between sets",
+            Event::KillHost => "killed hosts",
+            Event::KillSet => "killed sets",
+            Event::Grow => "added sets",
+            Event::Rebalance => "rebalances",
+            Event::BackUpSet => "backups of a set",
+            Event::OldRegistry => "old registries",
+        }
+    }
+}
+
+pub struct Pool<'a> {
+    pub cluster: &'a Cluster,
+    pub sets: usize,
+    /// The set that the disaster hits.
+    pub victim: usize,
+    registry_backup: PathBuf,
+}
+
+impl<'a> Pool<'a> {
+    /// A volume of two sets.
+    pub fn found(cluster: &'a Cluster, random: &mut Random) -> Self {
+        let pool = Pool {
+            cluster,
+            sets: 2,
+            victim: random.below(2),
+            registry_backup: cluster.folder("backup").join("pool.json"),
+        };
+        cluster.found_with(&PEERS, &[pool.specs(0), pool.specs(1)].concat(), 2);
+        pool.mortar(&format!(
+            "registry backup {}",
+            pool.registry_backup.display()
+        ));
+        pool
+    }
+
+    pub fn hosts(&self, set: usize) -> [&'a Host; 2] {
+        SETS[set].map(|name| self.cluster.host(name))
+    }
+
+    pub fn folder(set: usize) -> String {
+        format!("set{set}")
+    }
+
+    pub fn specs(&self, set: usize) -> [String; 2] {
+        self.hosts(set)
+            .map(|host| host.brick_spec(&Self::folder(set)))
+    }
+
+    pub fn mortar(&self, words: &str) -> String {
+        self.cluster.mortar(PEERS[0], words).ok()
+    }
+
+    /// Runs a script beside each brick of the victim, while its hosts are down. `$b` is the brick.
+    pub fn with_victim_down(&self, script: &str) {
+        let hosts = self.hosts(self.victim);
+        hosts.iter().for_each(|host| host.freeze_brickd());
+        hosts.iter().for_each(|host| host.kill_brickd());
+        let script = format!("set -e; b={}; {script}", Self::folder(self.victim));
+        for host in hosts {
+            crate::cluster::run(host.script(&host.brick(""), &script), CLI_WITHIN).ok();
+        }
+        hosts.iter().for_each(|host| host.start_brickd());
+    }
+
+    /// Returns when all replicas are in sync again.
+    pub fn during_work(&mut self, event: Event, random: &mut Random) {
+        let lasts = Duration::from_millis(random.between(FAULT_MS.0, FAULT_MS.1));
+        let kill = |hosts: &[&Host]| {
+            hosts.iter().for_each(|host| host.kill_brickd());
+            std::thread::sleep(lasts);
+            hosts.iter().for_each(|host| host.start_brickd());
+        };
+        match event {
+            Event::CutBetweenSets => {
+                for one in self.hosts(0) {
+                    self.hosts(1)
+                        .iter()
+                        .for_each(|other| one.drop_between(other));
+                }
+                std::thread::sleep(lasts);
+                self.hosts(0).iter().for_each(|host| host.drop_nothing());
+            }
+            Event::KillHost => kill(&[self.cluster.host(PEERS[random.below(PEERS.len())])]),
+            Event::KillSet => kill(&self.hosts(random.below(self.sets))),
+            Event::Grow => {
+                let bricks = self.specs(self.sets).join(" ");
+                self.mortar(&format!("volume add-brick {VOLUME} {bricks} force"));
+                self.sets += 1;
+                std::thread::sleep(lasts);
+            }
+            Event::Rebalance => {
+                self.mortar(&format!(
+                    "volume set {VOLUME} cluster.rebal-min-file-size 0"
+                ));
+                self.mortar(&format!("volume rebalance {VOLUME} start"));
+                std::thread::sleep(lasts);
+            }
+            Event::BackUpSet => self.with_victim_down("cp -a $b backup"),
+            Event::OldRegistry => {}
+        }
+        self.cluster.wait_in_sync(VOLUME);
+    }
+
+    /// What needs the volume unmounted.
+    pub fn after_work(&self, event: Event) {
+        if event != Event::OldRegistry {
+            return;
+        }
+        let peers = PEERS.map(|name| self.cluster.host(name));
+        peers.iter().for_each(|host| host.kill_brickd());
+        for host in peers {
+            fs::remove_dir_all(host.data_dir()).expect("the data directory");
+            host.start_brickd();
+        }
+        self.mortar(&format!(
+            "registry restore {}",
+            self.registry_backup.display()
+        ));
+        for peer in &PEERS[1..] {
+            self.mortar(&format!("peer probe {peer}"));
+        }
+        self.cluster.wait_in_sync(VOLUME);
+    }
+}

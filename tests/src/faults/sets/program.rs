@@ -1,0 +1,222 @@
+//! A program that works on files and directories of its own, and keeps a ledger of them.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use super::ledger::{Ledger, Place, ROOT, Tree, content};
+use super::{Counts, SETTLES_WITHIN};
+use crate::cluster::{Running, signal_process};
+use crate::simulator::Random;
+
+const DIRECTORIES: usize = 10;
+/// With more files, the program unlinks some.
+const FILES: usize = 40;
+/// Between two operations. Most of a history is waiting, so several can run at once.
+const PAUSE_MS: (u64, u64) = (10, 60);
+
+pub struct Program {
+    id: usize,
+    random: Random,
+    names: u64,
+    pub ledger: Ledger,
+    pub counts: Counts,
+    /// Its directories, open while it works: their paths may be unknown.
+    open: BTreeMap<String, File>,
+}
+
+impl Program {
+    pub fn new(id: usize, seed: u64) -> Self {
+        Program {
+            id,
+            random: Random::new(seed),
+            names: 0,
+            ledger: Ledger::default(),
+            counts: Counts::default(),
+            open: BTreeMap::new(),
+        }
+    }
+
+    /// Works until `stop` is set. `tree` says where its directories are now.
+    pub fn work(&mut self, mount: &Path, tree: &Tree, stop: &AtomicBool) -> Result<(), String> {
+        let own = |name: &str| {
+            name == ROOT
+                || self
+                    .ledger
+                    .0
+                    .get(name)
+                    .is_some_and(|it| !it.contains(&None))
+        };
+        for (name, path) in tree.paths.iter().filter(|(name, _)| own(name)) {
+            // An interrupted rename may have moved it since.
+            if let Ok(directory) = File::open(mount.join(path)) {
+                self.open.insert(name.clone(), directory);
+            }
+        }
+        let before = self.counts.of("operations");
+        while !stop.load(Ordering::Relaxed) && !self.open.is_empty() {
+            let done = self.step();
+            self.counts.add(
+                if done {
+                    "operations"
+                } else {
+                    "operations that failed"
+                },
+                1,
+            );
+            let pause = self.random.between(PAUSE_MS.0, PAUSE_MS.1);
+            std::thread::sleep(Duration::from_millis(pause));
+        }
+        self.open.clear();
+        match self.counts.of("operations") > before {
+            true => Ok(()),
+            false => Err(format!("no operation of program {} has succeeded", self.id)),
+        }
+    }
+
+    fn step(&mut self) -> bool {
+        let is_file = |(id, _): &(&String, &Place)| id.starts_with('f');
+        let files = self.ledger.certain().filter(is_file).count();
+        match (self.random.below(100), self.pick('f'), self.pick('d')) {
+            _ if self.open.len() < DIRECTORIES => self.mkdir(),
+            (0..30, Some((id, from)), _) if files > FILES => self.unlink(&id, from),
+            (30..65, Some((id, from)), _) => {
+                let to = self.new_place('n');
+                self.rename(&id, from, to)
+            }
+            (65..80, _, Some((id, from))) => self.move_directory(&id, from),
+            (80..90, Some((id, from)), _) => self.kill_a_rename(&id, from),
+            _ => {
+                let place = self.new_place('n');
+                self.create(place)
+            }
+        }
+    }
+
+    /// A file or a directory whose place is known.
+    fn pick(&mut self, kind: char) -> Option<(String, Place)> {
+        let fits = |(id, place): &(&String, &Place)| {
+            id.starts_with(kind) && self.open.contains_key(&place.directory)
+        };
+        let all: Vec<_> = self.ledger.certain().filter(fits).collect();
+        let (id, place) = all.get(self.random.below(all.len().max(1)))?;
+        Some(((*id).clone(), (*place).clone()))
+    }
+
+    fn new_name(&mut self, kind: char) -> String {
+        self.names += 1;
+        format!("{kind}{}-{}", self.id, self.names)
+    }
+
+    fn new_place(&mut self, kind: char) -> Place {
+        let directory = self.open.keys().nth(self.random.below(self.open.len()));
+        Place {
+            directory: directory.cloned().unwrap_or_default(),
+            name: self.new_name(kind),
+        }
+    }
+
+    /// Valid in child processes too.
+    fn path(&self, place: &Place) -> PathBuf {
+        let fd = self.open[&place.directory].as_raw_fd();
+        format!("/proc/{}/fd/{fd}/{}", std::process::id(), place.name).into()
+    }
+
+    fn note<T>(
+        &mut self,
+        id: &str,
+        result: &io::Result<T>,
+        from: Option<Place>,
+        to: Option<Place>,
+    ) -> bool {
+        let places = match result {
+            Ok(_) => vec![to],
+            Err(_) => vec![from, to],
+        };
+        self.ledger.0.insert(id.to_owned(), places);
+        result.is_ok()
+    }
+
+    /// In the root, where names are spread over the sets.
+    fn mkdir(&mut self) -> bool {
+        let mut place = self.new_place('d');
+        if self.open.contains_key(ROOT) {
+            ROOT.clone_into(&mut place.directory);
+        }
+        let (id, path) = (place.name.clone(), self.path(&place));
+        let made = std::fs::create_dir(&path).and_then(|()| File::open(&path));
+        let is_made = self.note(&id, &made, None, Some(place));
+        self.open.extend(made.map(|directory| (id, directory)));
+        is_made
+    }
+
+    fn create(&mut self, place: Place) -> bool {
+        let id = self.new_name('f');
+        let written = File::create_new(self.path(&place)).and_then(|mut file| {
+            file.write_all(&content(&id))?;
+            file.sync_all()
+        });
+        self.note(&id, &written, None, Some(place))
+    }
+
+    fn unlink(&mut self, id: &str, from: Place) -> bool {
+        let removed = std::fs::remove_file(self.path(&from));
+        self.note(id, &removed, Some(from), None)
+    }
+
+    fn rename(&mut self, id: &str, from: Place, to: Place) -> bool {
+        match std::fs::rename(self.path(&from), self.path(&to)) {
+            // Into itself.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => true,
+            renamed => self.note(id, &renamed, Some(from), Some(to)),
+        }
+    }
+
+    fn move_directory(&mut self, id: &str, from: Place) -> bool {
+        let to = Place {
+            name: id.to_owned(),
+            ..self.new_place('n')
+        };
+        to == from || self.rename(id, from, to)
+    }
+
+    /// Kills `mv` at some point, and creates a file under the name that it was to give. If that
+    /// succeeds, the rename must never replace it.
+    fn kill_a_rename(&mut self, id: &str, from: Place) -> bool {
+        let to = self.new_place('n');
+        let mut command = Command::new("mv");
+        command.arg("-T").args([self.path(&from), self.path(&to)]);
+        let mut mv = Running::start(command);
+        // Early, or when it has waited for a set for some time.
+        let patience_ms = match self.random.chance(30) {
+            true => self.random.between(0, 6),
+            false => self.random.between(100, 1_000),
+        };
+        for _ in 0..patience_ms {
+            if mv.is_running() {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+        if mv.is_running() {
+            signal_process(mv.pid(), Signal::KILL);
+        }
+        let status = mv.finish(SETTLES_WITHIN).status;
+        let moved = status
+            .success()
+            .then_some(())
+            .ok_or(io::ErrorKind::Interrupted.into());
+        if self.note(id, &moved, Some(from), Some(to.clone())) {
+            return true;
+        }
+        self.counts
+            .add("killed callers", u64::from(status.code().is_none()));
+        self.create(to)
+    }
+}

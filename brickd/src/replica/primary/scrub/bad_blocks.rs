@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -18,6 +19,8 @@ use crate::steps::BLOCK_BYTES;
 
 /// Files that are listed; more are only logged.
 const LISTED_MAX: usize = 1000;
+/// A disk with more bad blocks has failed, even if its cache returns what was rewritten.
+const FETCHED_MAX: u64 = 512;
 
 /// Which replicas are searched for bad blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,9 +30,14 @@ pub(super) enum Search {
     All,
 }
 
-/// Files with a block that was not repaired, each with its data counter at that time.
+/// What a primary has found since its brick started.
 #[derive(Default)]
-pub struct BadBlocks(Mutex<BTreeMap<Gfid, u64>>);
+pub struct BadBlocks {
+    /// Files with a block that was not repaired, each with its data counter at that time.
+    files: Mutex<BTreeMap<Gfid, u64>>,
+    /// Blocks that this brick could not read, and another one could.
+    fetched: AtomicU64,
+}
 
 impl Replica {
     /// Reads a range for which the disk has returned EIO, and repairs it. `None`: no replica in sync
@@ -56,12 +64,12 @@ impl Replica {
 
     /// For `volume heal V info`. A file is listed until it is changed or removed.
     pub(in crate::replica) fn files_with_bad_blocks(&self) -> Vec<HealEntry> {
-        let listed = lock(&self.bad_blocks.0).clone();
+        let listed = lock(&self.bad_blocks.files).clone();
         let mut files = Vec::new();
         for (gfid, counter) in listed {
             match self.store.object(gfid) {
                 Ok(object) if object.data_counter == counter => files.push(gfid),
-                Ok(_) | Err(_) => drop(lock(&self.bad_blocks.0).remove(&gfid)),
+                Ok(_) | Err(_) => drop(lock(&self.bad_blocks.files).remove(&gfid)),
             }
         }
         if files.is_empty() {
@@ -80,12 +88,12 @@ impl Replica {
     }
 
     pub(super) fn has_bad_block(&self, gfid: Gfid) -> bool {
-        lock(&self.bad_blocks.0).contains_key(&gfid)
+        lock(&self.bad_blocks.files).contains_key(&gfid)
     }
 
     fn list_bad_block(&self, gfid: Gfid) -> Result<(), BrickError> {
         let counter = self.store.object(gfid)?.data_counter;
-        let mut listed = lock(&self.bad_blocks.0);
+        let mut listed = lock(&self.bad_blocks.files);
         let is_new = listed.len() >= LISTED_MAX || listed.insert(gfid, counter).is_none();
         drop(listed);
         if is_new {
@@ -159,6 +167,9 @@ impl Scrubber<'_> {
             };
             match read {
                 Ok(bytes) if bytes.len() as u64 == block.end - block.start => {
+                    if good.is_none() && copy > 0 {
+                        self.count_fetched()?;
+                    }
                     good.get_or_insert(bytes);
                 }
                 Ok(_) => return Err(ScrubError::Changed),
@@ -172,20 +183,37 @@ impl Scrubber<'_> {
         Ok((good, has_bad_copy))
     }
 
+    fn count_fetched(&self) -> Result<(), ScrubError> {
+        match self
+            .replica
+            .bad_blocks
+            .fetched
+            .fetch_add(1, Ordering::Relaxed)
+            < FETCHED_MAX
+        {
+            true => Ok(()),
+            false => Err(disk_failure(format!(
+                "reading more than {FETCHED_MAX} blocks"
+            ))),
+        }
+    }
+
     /// A disk that cannot read what it has just written has failed as a whole.
     fn verify(&self, gfid: Gfid, rewritten: &[u64]) -> Result<(), ScrubError> {
         self.sync(gfid)?;
         self.check()?;
         for offset in rewritten {
             if let Err(BrickError::Unreadable(_)) = self.replica.store().read_block(gfid, *offset) {
-                return Err(ScrubError::Brick(BrickError::Disk {
-                    what: format!("reading a rewritten block of {gfid}"),
-                    source: std::io::Error::from_raw_os_error(libc::EIO),
-                }));
+                return Err(disk_failure(format!("reading a rewritten block of {gfid}")));
             }
         }
         warn!(%gfid, blocks = rewritten.len(), "unreadable blocks were repaired from another replica");
         self.scrub.add_repaired();
         Ok(())
     }
+}
+
+fn disk_failure(what: String) -> ScrubError {
+    let source = std::io::Error::from_raw_os_error(libc::EIO);
+    ScrubError::Brick(BrickError::Disk { what, source })
 }

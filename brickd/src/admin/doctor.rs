@@ -85,7 +85,8 @@ fn off(examined: &Examined, now: Duration, took: Duration) -> i64 {
 /// A lost quorum, and hosts that refuse connections.
 fn of_pool(picture: &Picture) -> Vec<Finding> {
     let no_quorum = picture.no_quorum.iter().map(|why| {
-        let cure = "bring the peers back; 'mortar registry status' shows which ones vote";
+        let cure = "bring the peers back ('mortar registry status' shows which ones vote); if they are lost \
+                    for good, run 'mortar registry recover --force' here, and probe the peers that are left";
         fault(&format!("the registry has no quorum ({why})"), cure)
     });
     let overloaded = picture.peers.iter().filter(|peer| peer.connected);

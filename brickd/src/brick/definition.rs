@@ -6,17 +6,18 @@ use std::path::Path;
 
 use mortar_common::name::PRIVATE_DIR;
 
-use super::{Brick, durable};
+use super::{Brick, SpareFor, durable};
 
 impl Brick {
-    /// Replaces the definition, durably.
+    /// Replaces the definition, durably, on a full disk too.
     ///
     /// # Errors
     /// Those of the disk. They do not fail the brick.
     pub fn store_definition(&self, bytes: &[u8]) -> io::Result<()> {
         let private = self.inner.private.as_fd();
-        durable::replace_file(private, c"definition.json", c"definition.new", bytes)?;
-        Ok(())
+        let replace =
+            || durable::replace_file(private, c"definition.json", c"definition.new", bytes);
+        Ok(self.inner.with_spare(SpareFor::Notes, replace)?)
     }
 
     /// The definition of the brick in this folder. It need not be open.

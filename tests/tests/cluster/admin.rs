@@ -3,6 +3,7 @@
 mod access;
 mod bad_input;
 mod brickd;
+mod cures;
 mod doctor;
 mod health;
 mod metrics;

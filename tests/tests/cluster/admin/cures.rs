@@ -1,0 +1,195 @@
+//! The commands that `doctor` and `heal info` name are taken from their output, and run as they stand.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use serde_json::Value;
+use tests::cluster::{Cluster, Host, VOLUME, wait_until};
+
+const WITHIN: Duration = Duration::from_secs(60);
+const SOURCE: &str = "gfs01,gfs02:/v01";
+
+/// The finding of `doctor` that has these words, with its cure.
+fn finding(host: &Host, words: &str) -> Option<String> {
+    let json: Value = serde_json::from_str(&host.mortar("--json doctor").stdout).unwrap();
+    let findings = json["findings"].as_array().unwrap().iter();
+    let mut texts = findings.map(|it| format!("{} {}", it["words"], it["cure"]));
+    texts.find(|text| text.contains(words))
+}
+
+/// The arguments of each quoted `mortar` command.
+fn commands(text: &str) -> Vec<String> {
+    let quoted = text.split("'mortar ").skip(1);
+    quoted
+        .map(|rest| rest.split('\'').next().unwrap().to_owned())
+        .collect()
+}
+
+/// Waits for a finding, runs those of its commands that begin with `chosen`, and waits for its end.
+#[track_caller]
+fn cure(host: &Host, words: &str, chosen: &str, blanks: &[(&str, &str)]) {
+    let mut named = Vec::new();
+    wait_until(
+        WITHIN,
+        &format!("doctor finds '{words}', and names '{chosen}'"),
+        || {
+            named = commands(&finding(host, words).unwrap_or_default());
+            named.retain(|command| command.starts_with(chosen));
+            !named.is_empty()
+        },
+    );
+    for command in named {
+        let fill = |command: String, (blank, value): &(&str, &str)| command.replace(blank, value);
+        host.mortar(&blanks.iter().fold(command, fill)).ok();
+    }
+    wait_until(WITHIN, &format!("'{words}' is cured"), || {
+        finding(host, words).is_none()
+    });
+}
+
+fn assert_serves(cluster: &Cluster, source: &str) {
+    let mount = cluster.mount("client", source, "");
+    assert_eq!(fs::read_to_string(mount.join("file")).unwrap(), "kept");
+    fs::write(mount.join("other"), "new").unwrap();
+    mount.unmount();
+}
+
+fn with_a_file(cluster: Cluster) -> Cluster {
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::write(mount.join("file"), "kept").unwrap();
+    mount.unmount();
+    cluster
+}
+
+#[test]
+fn the_cures_for_volumes_and_bricks_work() {
+    let cluster = with_a_file(Cluster::three_peers());
+    let (admin, host) = (cluster.host("gfs03"), cluster.host("gfs02"));
+    let (brick, spec) = (cluster.brick("gfs02"), host.brick_spec("brick"));
+    let spec = spec.replace(
+        host.brick("brick").to_str().unwrap(),
+        brick.to_str().unwrap(),
+    );
+
+    admin.mortar("volume stop v01").ok();
+    cure(admin, "is not started", "volume start", &[]);
+    cluster.wait_in_sync(VOLUME);
+
+    admin
+        .mortar("volume set v01 auth.reject no-such-host.invalid")
+        .ok();
+    cure(
+        admin,
+        "auth.reject of v01",
+        "volume set",
+        &[("HOST,...", "192.0.2.1")],
+    );
+
+    admin.mortar(&format!("brick stop {spec}")).ok();
+    cure(admin, " is down", "", &[]);
+    cluster.wait_healed(VOLUME);
+
+    // Its disk is mounted late. Then a new one takes its place.
+    let away = brick.with_extension("away");
+    for (is_mounted_late, chosen) in [(true, "volume start"), (false, "volume reset-brick")] {
+        host.stop_brickd();
+        fs::rename(&brick, &away).unwrap();
+        fs::create_dir(&brick).unwrap();
+        host.start_brickd();
+        if is_mounted_late {
+            let mut named = Vec::new();
+            wait_until(WITHIN, "the empty brick is found", || {
+                named = commands(&finding(admin, "it has no .mortar").unwrap_or_default());
+                !named.is_empty()
+            });
+            fs::rename(&away, &brick).unwrap();
+            assert!(named[0].starts_with(chosen), "{named:?}");
+            admin.mortar(&named[0]).ok();
+        } else {
+            cure(admin, "it has no .mortar", chosen, &[]);
+        }
+        cluster.wait_healed(VOLUME);
+    }
+
+    // Attributes that differ, which no scrub repairs.
+    let backup = cluster.backup(VOLUME);
+    let wrong = cluster.brick(&backup.name);
+    fs::set_permissions(wrong.join("file"), fs::Permissions::from_mode(0o400)).unwrap();
+    admin.mortar("volume heal v01 full").ok();
+    wait_until(WITHIN, "the scrub reports it", || {
+        finding(admin, "differ in 1 places").is_some()
+    });
+    let listed = admin
+        .mortar(&commands(&finding(admin, "differ in").unwrap())[0])
+        .ok();
+    for command in commands(&listed) {
+        let wrong = format!("{}:{}", backup.name, wrong.display());
+        admin.mortar(&command.replace("BRICK", &wrong)).ok();
+    }
+    cluster.assert_healed_and_equal();
+    assert_eq!(finding(admin, "differ in"), None);
+    assert_serves(&cluster, SOURCE);
+}
+
+#[test]
+fn the_cures_for_hosts_work() {
+    let cluster = with_a_file(Cluster::two_hosts());
+    let [first, second] = ["gfs01", "gfs02"].map(|name| cluster.host(name));
+
+    second.stop_brickd();
+    fs::remove_dir_all(second.data_dir()).unwrap();
+    second.start_brickd();
+    wait_until(WITHIN, "the unknown peer is found", || {
+        finding(first, "does not know").is_some()
+    });
+    let named = commands(&finding(first, "does not know").unwrap());
+    // In a pool of two, the second command comes first.
+    named
+        .iter()
+        .rev()
+        .for_each(|command| drop(first.mortar(command).ok()));
+    cluster.wait_healed(VOLUME);
+    assert_serves(&cluster, SOURCE);
+
+    // Both lose their power, and one never comes back.
+    for host in [first, second] {
+        host.freeze_brickd();
+    }
+    for host in [first, second] {
+        host.kill_brickd();
+    }
+    first.start_brickd();
+    cure(first, "the registry has no quorum", "registry recover", &[]);
+    cure(first, " is waiting", "volume start", &[]);
+    assert_serves(&cluster, "gfs01:/v01");
+}
+
+#[test]
+fn the_cures_for_a_pool_of_two_and_for_a_full_disk_work() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let host = cluster.host("gfs01");
+    cluster.found_with(&["gfs01", "gfs02"], &[host.disk_of_set(0, 420)], 1);
+    cluster.host("gfs03").start_brickd();
+    cure(
+        host,
+        "two peers cannot tell",
+        "peer probe",
+        &[("HOST", "gfs03")],
+    );
+
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::write(mount.join("file"), "kept").unwrap();
+    let reserve = |number: u32| {
+        let file = fs::File::create(mount.join(number.to_string()))?;
+        let flags = rustix::fs::FallocateFlags::empty();
+        std::io::Result::Ok(rustix::fs::fallocate(&file, flags, 0, 8 << 20)?)
+    };
+    assert!(
+        (0..100).any(|number| reserve(number).is_err()),
+        "the disk does not fill"
+    );
+    let more = host.disk_of_set(1, 1_500);
+    cure(host, "the disk of", "volume", &[("HOST:/PATH...", &more)]);
+    assert_serves(&cluster, SOURCE);
+}

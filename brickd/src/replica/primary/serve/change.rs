@@ -57,7 +57,12 @@ impl Replica {
             seq,
             index,
         };
-        self.carry_out_op(op, origin, previous, &payload, asked)
+        let done = self.carry_out_op(op, origin, previous, &payload, asked);
+        // Its client may give up. The name would then stay in both sets.
+        if done.is_err() && self.leaves_set(op).is_some() {
+            self.end_moves_soon();
+        }
+        done
     }
 
     /// Answers what was done before.

@@ -122,12 +122,25 @@ impl Replica {
         home: SetIndex,
         pointers: &[(Gfid, Pointer)],
     ) -> Result<Answered, NotDone> {
-        for (_, pointer) in pointers {
-            if home.0 != self.setting().set && self.store.object(pointer.object).is_ok() {
+        let mut owed = Vec::new();
+        for (number, pointer) in pointers {
+            let original = self.store.object(pointer.object).ok();
+            if let Some(original) = original.filter(|_| home.0 != self.setting().set) {
                 // The file was to go there, and has stayed.
-                self.nobody_holds_copy(pointer.object, home);
+                match self.copy_is_newer(&original, home) {
+                    None => return Ok(Answered::Some),
+                    Some(false) => self.nobody_holds_copy(pointer.object, home),
+                    // The quarantine of that set reports it.
+                    Some(true) => {
+                        let gfid = Some(*number);
+                        self.housekeeping(&Step::Free(FreeStep { gfid }))?;
+                        continue;
+                    }
+                }
             }
+            owed.push((*number, pointer.clone()));
         }
+        let pointers = &owed;
         let unlink = |(_, pointer): &(Gfid, Pointer)| {
             OpKind::Unlink(Unlink {
                 parent: Some(Gfid::AWAY),

@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tests::cluster::{CLI_WITHIN, VOLUME, run, wait_until};
+use tests::cluster::{CLI_WITHIN, Cluster, VOLUME, run, wait_until};
 
-use super::two_sets::{SOURCE, cluster, contents, directory_in, write_synced};
+use super::two_sets::{HOSTS, SOURCE, cluster, contents, directory_in, write_synced};
 
 const WITHIN: Duration = Duration::from_secs(120);
 
@@ -95,4 +95,66 @@ fn a_directory_whose_files_a_restored_set_lacks_can_be_removed() {
     assert_eq!(contents(&mount.join("names")), ["old"]);
     run(host.script(mount.path(), "rm -rf names"), CLI_WITHIN).ok();
     cluster.assert_check_finds_nothing(VOLUME);
+}
+
+#[test(long)]
+fn a_backup_from_the_middle_of_a_migration_does_not_free_the_migrated_file() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let [source, target] = HOSTS.map(|host| cluster.host(host));
+    cluster.found_with(
+        &["gfs01", "gfs02", "gfs03"],
+        &[source.disk_of_set(0, 600)],
+        1,
+    );
+    let mount = cluster.mount("client", SOURCE, "");
+    for name in ["a", "b", "c"] {
+        fs::write(mount.join(name), vec![b'x'; 32 << 20]).unwrap();
+    }
+    let mortar = |words: String| cluster.mortar("gfs03", &words).ok();
+    mortar(format!(
+        "volume add-brick {VOLUME} {} force",
+        target.disk_of_set(1, 900)
+    ));
+    mortar(format!("volume set {VOLUME} cluster.rebal-throttle lazy"));
+    mortar(format!("volume rebalance {VOLUME} start"));
+    let copies = target.brick("disk-1/brick/.mortar-set-1");
+    let first_copy = || Some(fs::read_dir(&copies).ok()?.next()?.ok()?.path());
+    let began = Instant::now();
+    // No pause: the copy is complete within a second.
+    while first_copy().is_none() {
+        assert!(began.elapsed() < WITHIN, "no file migrates");
+        std::thread::yield_now();
+    }
+    source.freeze_brickd();
+    let copy = first_copy().unwrap();
+    let name = &copy.file_name().unwrap().to_str().unwrap()[..1];
+    let original = source.brick("disk-0/brick").join(name);
+    assert!(original.exists(), "the migration has ended too early");
+    let in_disk =
+        |script: &str| run(source.script(&source.brick("disk-0"), script), CLI_WITHIN).ok();
+    in_disk("cp -a brick old");
+    source.thaw_brickd();
+    wait_until(WITHIN, "the file has migrated", || !original.exists());
+    mortar(format!("volume rebalance {VOLUME} stop"));
+    write_synced(&mount.join(name), "newer");
+    mount.unmount();
+
+    source.stop_brickd();
+    in_disk("rm -r brick; mv old brick");
+    source.start_brickd();
+    // That needs its pointer to be gone: the restored set has ended the migration then.
+    wait_until(WITHIN, "the newer version is reported", || {
+        assert_eq!(fs::read_to_string(&copy).unwrap(), "newer");
+        let said = cluster.mortar("gfs03", "volume check v01").said();
+        said.contains("no name leads to this")
+    });
+    source.stop_brickd();
+    source.start_brickd();
+    wait_until(WITHIN, "doctor reports it", || {
+        cluster
+            .mortar("gfs03", "doctor")
+            .said()
+            .contains("replica set 1 has quarantined")
+    });
+    assert_eq!(fs::read_to_string(&copy).unwrap(), "newer");
 }

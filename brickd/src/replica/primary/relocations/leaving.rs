@@ -24,8 +24,8 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, SessionId, ids, pointer};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    CreateStep, Fallocate, Fsync, GetAttr, Lock, MakeAway, Op, Relocate, SetAttr, TakeOver, Write,
-    result,
+    CreateStep, Fallocate, Fsync, GetAttr, Lock, MakeAway, Object, Op, Relocate, SetAttr, TakeOver,
+    Write, result,
 };
 use mortar_proto::wire::LEVEL_OPEN_FILES;
 
@@ -56,6 +56,9 @@ const CATCH_UPS_MAX: u32 = 12;
 const LOCKS_MAX: usize = 256;
 /// A file that others open again and again in the moment when it is to go stays after so many tries.
 const TRIES_MAX: u32 = 5;
+
+/// The mode of a copy until it takes the place of its original.
+const INCOMPLETE_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
 
 /// A copy on its way.
 struct Copying {
@@ -199,7 +202,7 @@ impl Replica {
             step: Some(CreateStep {
                 name: Bytes::copy_from_slice(away),
                 gfid: Some(file.gfid),
-                mode: object.mode,
+                mode: INCOMPLETE_MODE,
                 uid: object.uid,
                 gid: object.gid,
                 ..CreateStep::default()
@@ -353,6 +356,27 @@ impl Replica {
             }
         }
         Ok(())
+    }
+
+    /// Whether clients have changed the copy of a file that seems to have stayed here. Then it did
+    /// migrate, and this set was restored from a backup of that moment. `None`: no answer.
+    pub(in crate::replica::primary) fn copy_is_newer(
+        &self,
+        original: &Object,
+        home: SetIndex,
+    ) -> Option<bool> {
+        let get = OpKind::Getattr(GetAttr {
+            gfid: original.gfid,
+            ..GetAttr::default()
+        });
+        let results = self.ports.ask(home, vec![Op { op: Some(get) }], PATIENCE)?;
+        let result = results.first()?;
+        let changed = |object: &Object| object.ctime.map(|time| (time.secs, time.nanos));
+        Some(result.objects.first().is_some_and(|copy| {
+            result.errno == 0
+                && ![copy.mode, original.mode].contains(&INCOMPLETE_MODE)
+                && changed(copy) > changed(original)
+        }))
     }
 
     /// The copy of a file that has stayed here is let go: nobody holds it there.

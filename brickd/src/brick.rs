@@ -71,6 +71,7 @@ use state::StateFile;
 pub use store::{BrickError, HealSource, Look, Store, StoredState, Tried};
 use streamed::Streamed;
 use touched::TouchedFile;
+pub use xattr::is_brick_xattr;
 
 /// Whose brick a folder is.
 #[derive(Clone, PartialEq, Eq, Debug)]

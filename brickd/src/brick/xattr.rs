@@ -199,13 +199,16 @@ pub(super) fn names(list: &[u8]) -> impl Iterator<Item = &[u8]> {
         .filter(|name| !name.is_empty())
 }
 
-/// What is the brick's own: our xattrs, and the names under which XFS shows root its ACLs again. And
-/// what is its host's.
-fn is_hidden(name: &[u8]) -> bool {
+/// Whether an xattr belongs to the brick: ours, and the names under which XFS shows root its ACLs
+/// again. A change that names one fails, so it must not be ordered.
+pub fn is_brick_xattr(name: &[u8]) -> bool {
     name == layout::XATTR.to_bytes()
         || name == super::lost::XATTR.to_bytes()
         || name.starts_with(b"trusted.SGI_ACL_")
-        || is_host_label(name)
+}
+
+fn is_hidden(name: &[u8]) -> bool {
+    is_brick_xattr(name) || is_host_label(name)
 }
 
 fn presence_of(list: &[u8]) -> u32 {

@@ -19,8 +19,6 @@ const NAME_BYTES_MAX: usize = 255;
 const VALUE_BYTES_MAX: usize = 65_536;
 /// What a disk keeps beside an attribute's name and value.
 const ENTRY_BYTES: usize = 16;
-/// The brick's own attribute: it is not there for callers.
-const PRIVATE: &[u8] = b"trusted.mortar";
 
 /// What a name stands for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,7 +97,7 @@ fn check_wish(object: &Object, value: &[u8]) -> Result<(), FsError> {
 
 /// Whether a name is one callers never see.
 pub(super) fn is_private(name: &[u8]) -> bool {
-    name == PRIVATE
+    crate::brick::is_brick_xattr(name)
 }
 
 fn family_of(name: &[u8]) -> Result<Family, PlanError> {

@@ -402,10 +402,13 @@ fn xattrs() {
     let file = set.file("f", b"");
     let link = set.make(Gfid::ROOT, "s", LINK);
     let mut refused = |op: SetXattr, error| set.refused(OpKind::Setxattr(op), error);
-    refused(
-        set_xattr(file, "trusted.mortar", "x"),
-        FsError::NotPermitted,
-    );
+    for name in [
+        "trusted.mortar",
+        "trusted.mortar.lost",
+        "trusted.SGI_ACL_FILE",
+    ] {
+        refused(set_xattr(file, name, "x"), FsError::NotPermitted);
+    }
     refused(set_xattr(file, "user.", "x"), FsError::Invalid);
     refused(set_xattr(file, "", "x"), FsError::Range);
     refused(set_xattr(file, "other.x", "x"), FsError::NotSupported);

@@ -67,7 +67,8 @@ impl BrickHost {
             _ => "; all replica sets go on with the bricks of its host",
         };
         Some(format!(
-            "'mortar volume heal {} split-brain source-brick HOST:BRICK' names the one to go on with{all}",
+            "'mortar volume heal {} split-brain source-brick HOST:BRICK' names the one to go on with, and \
+             discards what the others changed{all}",
             volume.name
         ))
     }

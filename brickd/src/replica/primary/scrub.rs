@@ -84,6 +84,15 @@ struct Seen {
     told: bool,
 }
 
+/// What an administrator does about a finding.
+#[derive(Clone, Copy)]
+enum Cure {
+    /// Only that file. Each replica may be the right one for some files.
+    Overwrite,
+    /// The whole brick.
+    Refill,
+}
+
 /// What becomes of a file that only people can decide about.
 pub trait KeepVersions {
     /// Keeps the other copy's version as a conflict, durably; then all copies get this one's.
@@ -218,7 +227,8 @@ impl<'a> Scrubber<'a> {
                 .iter()
                 .any(|(piece, sum)| seen.sums.get(piece) != Some(sum))
         {
-            warn!(%gfid, "all replicas of a file agree, but not with its stored checksum");
+            let path = self.replica.store().path_of(gfid).unwrap_or_default();
+            warn!(path, %gfid, "all replicas of a file agree, but not with its stored checksum");
         }
         Ok(Some(Checksums {
             version,
@@ -322,13 +332,17 @@ impl<'a> Scrubber<'a> {
             match what {
                 What::Attributes => {
                     if judge(&self.plain_sums(gfid)?) != Judgement::Equal {
-                        self.tell(gfid, "its attributes differ");
+                        self.tell(gfid, "its attributes differ", Cure::Refill);
                     }
                 }
                 What::Name(name) => {
                     if judge(&self.held(gfid, &name)?) != Judgement::Equal {
                         let name = String::from_utf8_lossy(&name).into_owned();
-                        self.tell(gfid, &format!("what it holds as '{name}' differs"));
+                        self.tell(
+                            gfid,
+                            &format!("what it holds as '{name}' differs"),
+                            Cure::Refill,
+                        );
                     }
                 }
                 What::Bytes(range) => match judge(&self.sums(gfid, &range)?) {
@@ -372,12 +386,12 @@ impl<'a> Scrubber<'a> {
         }
         if self.copies.len() > 1 {
             seen.told = true;
-            self.tell(gfid, "its content differs on every copy");
+            self.tell(gfid, "its content differs on every copy", Cure::Overwrite);
         } else if let Err(error) = versions.keep(self, &differing) {
             seen.told = true;
             info!(%gfid, %error, "the copies could not be made equal with the other version kept");
             let what = format!("its content differs (both versions could not be kept: {error})");
-            self.tell(gfid, &what);
+            self.tell(gfid, &what, Cure::Overwrite);
         }
         self.check()
     }
@@ -416,19 +430,26 @@ impl<'a> Scrubber<'a> {
         Ok(Some(pass))
     }
 
-    fn tell(&self, gfid: Gfid, what: &str) {
+    fn tell(&self, gfid: Gfid, what: &str, cure: Cure) {
         let names: Vec<String> = self
             .others()
             .into_iter()
             .map(|copy| self.replica.ports.name_of(copy))
             .collect();
-        let why = format!(
-            "{what} between this copy and {}, and no change explains it: the brick that is wrong is filled \
-             anew by 'mortar volume reset-brick {volume} BRICK start' and 'mortar volume reset-brick {volume} \
-             BRICK BRICK commit force'",
-            names.join(", "),
-            volume = self.replica.setting().volume_name
-        );
+        let volume = &self.replica.setting().volume_name;
+        let cure = match cure {
+            Cure::Overwrite => format!(
+                "copy the right version from its brick to a third place, copy it from there over the file in the \
+                 mount, and run 'mortar volume heal {volume} full'"
+            ),
+            Cure::Refill => format!(
+                "save the listed files from the brick that is wrong, then refill it with 'mortar volume \
+                 reset-brick {volume} BRICK start' and 'mortar volume reset-brick {volume} BRICK BRICK commit force'"
+            ),
+        };
+        let others = names.join(", ");
+        let why =
+            format!("{what} between this copy and {others}, and no change explains it: {cure}");
         warn!(%gfid, what, "the copies differ, and no change explains it");
         self.scrub.found(Finding { gfid, why });
     }

@@ -1,7 +1,7 @@
 //! The commands that `doctor` and `heal info` name are taken from their output, and run as they stand.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -192,4 +192,37 @@ fn the_cures_for_a_pool_of_two_and_for_a_full_disk_work() {
     let more = host.disk_of_set(1, 1_500);
     cure(host, "the disk of", "volume", &[("HOST:/PATH...", &more)]);
     assert_serves(&cluster, SOURCE);
+}
+
+#[test]
+fn the_cure_for_differing_content_outside_the_first_set_works() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
+    let bricks = ["a", "b"].map(|set| hosts.map(|host| host.brick_spec(set)));
+    cluster.found_with(&["gfs01", "gfs02", "gfs03"], &bricks.concat(), 2);
+    let mount = cluster.mount("client", SOURCE, "");
+    for number in 0..60 {
+        fs::write(mount.join(format!("{number:02}")), "right").unwrap();
+    }
+    let [wrong, right] = hosts.map(|host| host.brick("b/.mortar-set-1"));
+    let stored = fs::read_dir(&wrong).unwrap().next().unwrap().unwrap();
+    let file = fs::File::options().write(true).open(stored.path()).unwrap();
+    let written = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(b"wrong", 0).unwrap();
+    file.set_modified(written).unwrap();
+    hosts[0].mortar("volume heal v01 full").ok();
+    let mut listed = String::new();
+    wait_until(WITHIN, "the scrub lists the file, and ends", || {
+        listed = hosts[0].mortar("volume heal v01 info").ok();
+        listed.contains("to a third place") && !listed.contains("compared so far")
+    });
+    let saved = fs::read(right.join(stored.file_name())).unwrap();
+    fs::write(
+        mount.join(&stored.file_name().to_str().unwrap()[..2]),
+        saved,
+    )
+    .unwrap();
+    hosts[0].mortar(&commands(&listed)[0]).ok();
+    cluster.wait_healed(VOLUME);
+    assert_eq!(fs::read_to_string(stored.path()).unwrap(), "right");
 }

@@ -54,7 +54,11 @@ fn files_that_an_early_cut_over_has_hidden_come_back() {
             }
         }
         // What 0.2.0 proposed on a host whose clock was an hour behind.
-        let swapped = Layout::of_slots(|slot| SetIndex(1 - Layout::even(2).set_of(slot).0));
+        let swapped = Layout::of_slots(|slot| match slot.get() {
+            // The root stays where it is.
+            0 => SetIndex(0),
+            _ => SetIndex(1 - Layout::even(2).set_of(slot).0),
+        });
         let what = Some(What::AddSets(AddSets {
             volume: VOLUME.to_owned(),
             expect_layout_version: cluster.volume(VOLUME).layout_version,

@@ -59,6 +59,13 @@ impl Core {
         out
     }
 
+    /// Whether a [`Command::OpenStream`] with these values still holds.
+    pub fn wants_stream(&self, brick: BrickId, incarnation: Incarnation, joined: bool) -> bool {
+        let required = self.links.get(&brick).map(|link| link.incarnation);
+        let healed = self.syncing.get(&brick).map(|copy| copy.incarnation);
+        required.or(healed.filter(|_| !joined)) == Some(incarnation)
+    }
+
     /// A stream this copy opened is down.
     pub fn stream_down(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();

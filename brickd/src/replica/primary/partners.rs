@@ -33,7 +33,10 @@ impl Replica {
         incarnation: Incarnation,
         joined: bool,
     ) {
-        if let Some(serial) = self.streams.begin(to, incarnation, joined) {
+        // Another thread may have carried out a later `CloseStream` already. A stream that began now
+        // would stay, and its `joined` would have every later heal of that replica refused.
+        let is_wanted = || self.lock_core().wants_stream(to, incarnation, joined);
+        if let Some(serial) = self.streams.begin(to, incarnation, joined, is_wanted) {
             self.in_background(&format!("stream-{to}"), move |replica| {
                 replica.keep_stream(to, incarnation, serial);
             });
@@ -485,5 +488,19 @@ impl Replica {
                 ..Default::default()
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::primary::scrub::rig::{Copy, OTHER};
+
+    #[test_macros::needs_root]
+    #[test]
+    fn a_command_that_was_overtaken_opens_no_stream() {
+        let copy = Copy::with_others(&[]);
+        copy.replica.open_stream(OTHER, Incarnation(1), true);
+        assert!(copy.replica.streams.lock().is_empty());
     }
 }

@@ -84,15 +84,19 @@ impl Streams {
     }
 
     /// Begins a stream to a copy: changes for it are kept until it is connected. An older stream
-    /// to another life of it is closed. `None`: it has begun before; otherwise the caller starts
-    /// the thread that keeps its connection.
+    /// to another life of it is closed. `None`: it has begun before, or is not wanted. Otherwise the caller starts
+    /// the thread that keeps its connection. `is_wanted` is asked under the order lock.
     pub fn begin(
         &self,
         to: BrickId,
         incarnation: Incarnation,
         joined: bool,
+        is_wanted: impl FnOnce() -> bool,
     ) -> Option<StreamSerial> {
         let mut table = self.lock();
+        if !is_wanted() {
+            return None;
+        }
         if let Some(stream) = table.get_mut(&to)
             && stream.incarnation == incarnation
         {
@@ -308,10 +312,14 @@ mod tests {
     #[test]
     fn a_stream_that_is_closed_and_begun_again_has_one_thread_of_its_own() {
         let streams = Streams::default();
-        let first = streams.begin(COPY, LIFE, true).expect("a new stream");
-        assert_eq!(streams.begin(COPY, LIFE, true), None);
+        let first = streams
+            .begin(COPY, LIFE, true, || true)
+            .expect("a new stream");
+        assert_eq!(streams.begin(COPY, LIFE, true, || true), None);
         streams.close(COPY);
-        let second = streams.begin(COPY, LIFE, false).expect("it needs a thread");
+        let second = streams
+            .begin(COPY, LIFE, false, || true)
+            .expect("it needs a thread");
         assert!(!streams.wants(COPY, first), "the first thread ends");
         assert!(streams.wants(COPY, second));
         let (near, far) = connection();

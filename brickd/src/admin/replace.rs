@@ -370,10 +370,40 @@ impl AdminService {
     async fn wait_out(&self, leaving: &Leaving) -> Standing {
         loop {
             match standing(&self.registry.view(), leaving) {
+                Standing::IsNeededNoMore if self.others_have_restarted(leaving).await => {
+                    return match standing(&self.registry.view(), leaving) {
+                        Standing::IsOut => Standing::IsOut,
+                        Standing::IsNeededNoMore | Standing::NoneElseRuns => Standing::NoneElseRuns,
+                    };
+                }
                 Standing::IsNeededNoMore => tokio::time::sleep(START_POLL).await,
                 judged => return judged,
             }
         }
+    }
+
+    /// Whether every other replica in sync runs in a new incarnation. Another command has then stopped
+    /// and started them, and they wait for this one.
+    async fn others_have_restarted(&self, leaving: &Leaving) -> bool {
+        let view = self.registry.view();
+        let epoch = set_of(&view, leaving).and_then(|set| set.epoch.as_ref());
+        let in_sync = epoch.iter().flat_map(|epoch| &epoch.in_sync);
+        for copy in in_sync.filter(|copy| copy.brick != leaving.brick.id) {
+            let brick = leaving.volume.bricks.iter().find(|it| it.id == copy.brick);
+            let Some(peer) = brick.and_then(|brick| view.peers.get(&brick.peer)) else {
+                return false;
+            };
+            let states = self.states_of(peer, &leaving.volume.name).await;
+            let has_restarted = states.unwrap_or_default().iter().any(|state| {
+                state.id == copy.brick
+                    && state.incarnation != 0
+                    && state.incarnation != copy.incarnation
+            });
+            if !has_restarted {
+                return false;
+            }
+        }
+        true
     }
 
     async fn wait_ended(&self, leaving: &Leaving) {

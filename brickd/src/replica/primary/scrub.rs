@@ -157,13 +157,13 @@ impl<'a> Scrubber<'a> {
         let volume = &self.replica.setting().volume_name;
         info!(volume, "comparing the copies");
         let done = self.compare_all(versions);
+        self.scrub.end();
         let (compared, repaired) = self.scrub.counts();
         match done {
             Ok(()) => info!(volume, compared, repaired, "the copies are compared"),
             Err(ScrubError::Brick(failure)) => self.replica.disk_failed(&failure),
             Err(error) => info!(volume, compared, %error, "the comparison was cut off"),
         }
-        self.scrub.end();
     }
 
     /// The primary's copy.

@@ -211,11 +211,12 @@ fn the_cure_for_differing_content_outside_the_first_set_works() {
     file.write_all_at(b"wrong", 0).unwrap();
     file.set_modified(written).unwrap();
     hosts[0].mortar("volume heal v01 full").ok();
-    let mut listed = String::new();
-    wait_until(WITHIN, "the scrub lists the file, and ends", || {
-        listed = hosts[0].mortar("volume heal v01 info").ok();
-        listed.contains("to a third place") && !listed.contains("compared so far")
+    wait_until(WITHIN, "both sets are scrubbed", || {
+        let log = fs::read_to_string(hosts[0].log()).unwrap();
+        log.matches("the copies are compared").count() == 2
     });
+    let listed = hosts[0].mortar("volume heal v01 info").ok();
+    assert!(listed.contains("to a third place"), "{listed}");
     let saved = fs::read(right.join(stored.file_name())).unwrap();
     fs::write(
         mount.join(&stored.file_name().to_str().unwrap()[..2]),

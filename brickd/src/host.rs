@@ -341,6 +341,7 @@ impl BrickHost {
                     if let Some(set) = self.view_of_set(view, volume, setting.set, setting.me) {
                         replica.view(set);
                     }
+                    self.record_sole_sync(volume, &replica);
                     self.look_after_split(volume, &replica);
                 }
                 None if self.still_ends(BrickId(brick.id)) => adopted = Adopted::SomeWait,

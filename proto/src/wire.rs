@@ -46,8 +46,8 @@ pub const LEVEL_ACCESS: u32 = 7;
 pub const LEVEL_SERVICES: u32 = 8;
 /// The commands `FenceLayout`, `GiveUpSet` and `AdoptDefinition` of the registry.
 pub const LEVEL_RECOVERY: u32 = 9;
-/// Bricks record lost ranges (`HealDataStep.lost`) and store checksums (`StoreSums`). The command
-/// `AddMisplaced` of the registry.
+/// Bricks record lost ranges (`HealDataStep.lost`) and store checksums (`StoreSums`). The commands
+/// `AddMisplaced` and `SetSoleSync` of the registry.
 pub const LEVEL_INTEGRITY: u32 = 10;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";

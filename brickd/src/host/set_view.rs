@@ -7,10 +7,12 @@
 
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
-use mortar_proto::registry::{Epoch, ReplicaSet, View, Volume};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Command, Epoch, ReplicaSet, SetSoleSync, SoleSync, View, Volume};
 
 use super::BrickHost;
-use crate::replica::core::{RegistryView, Votes};
+use crate::replica::Replica;
+use crate::replica::core::{RegistryView, Role, Votes};
 
 impl BrickHost {
     /// What `view` says of the set to the copy `brick`; not of a linearizable read.
@@ -28,8 +30,42 @@ impl BrickHost {
             history: history_for(set, brick.0),
             bricks: set.bricks.iter().copied().map(BrickId).collect(),
             votes: self.votes(view),
+            synced: set
+                .sole_sync
+                .filter(|sync| sync.brick == brick.0)
+                .map_or(0, |sync| sync.number),
             linearizable: false,
         })
+    }
+
+    /// Tells the registry how far a replica has synced whose partners are all out. A clone or a backup
+    /// of its brick then cannot take over with older data. Repeated with each look at the registry.
+    pub(super) fn record_sole_sync(&self, volume: &Volume, replica: &Replica) {
+        let (setting, (role, epoch)) = (replica.setting(), replica.role());
+        let Some(set) = volume.set_with(setting.me.0) else {
+            return;
+        };
+        let sync = Some(SoleSync {
+            brick: setting.me.0,
+            number: replica.recorded_sync(),
+        });
+        let is_sole = role == Role::Primary && epoch.in_sync.len() == 1 && set.bricks.len() > 1;
+        if !is_sole
+            || set.epoch.as_ref() != Some(&epoch)
+            || set.sole_sync == sync
+            || replica.recorded_sync() == 0
+        {
+            return;
+        }
+        let what = Some(What::SetSoleSync(SetSoleSync {
+            volume: volume.name.clone(),
+            set: set.index,
+            epoch_id: epoch.id,
+            sync,
+        }));
+        let registry = self.registry.clone();
+        self.control
+            .spawn(async move { registry.propose(Command { what }).await });
     }
 
     /// How the registry decides.

@@ -70,7 +70,7 @@ pub fn level_of(command: &Command) -> u32 {
         Some(What::FenceLayout(_) | What::GiveUpSet(_) | What::AdoptDefinition(_)) => {
             wire::LEVEL_RECOVERY
         }
-        Some(What::AddMisplaced(_)) => wire::LEVEL_INTEGRITY,
+        Some(What::AddMisplaced(_) | What::SetSoleSync(_)) => wire::LEVEL_INTEGRITY,
     }
 }
 

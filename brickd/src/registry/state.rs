@@ -206,6 +206,7 @@ fn change(view: &mut View, command: &Command) -> Result<(), String> {
         What::MoveSet(command) => copies::move_set(view, command),
         What::AddSets(command) => sets::add_sets(view, command),
         What::AddMisplaced(command) => sets::add_misplaced(view, command),
+        What::SetSoleSync(command) => sets::set_sole_sync(view, command),
         What::FenceLayout(command) => sets::fence_layout(view, command),
         What::SetRebalance(command) => sets::set_rebalance(view, command),
         What::SetAdminAllow(command) => {

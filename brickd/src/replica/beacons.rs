@@ -4,7 +4,6 @@
 //! what is asked of the core is asked in one of its own.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use mortar_common::BrickId;
 use mortar_proto::data::{
@@ -119,7 +118,7 @@ impl Replica {
             set: self.setting.set,
             brick: self.setting.me.0,
             incarnation: self.setting.incarnation.0,
-            synced: self.recorded_sync.load(Ordering::Relaxed),
+            synced: self.recorded_sync(),
             recorded: self.absent.recorded_syncs(),
             ..CopyState::default()
         };

@@ -55,6 +55,11 @@ impl Replica {
         Ok(())
     }
 
+    /// Every change up to this number is durable here, and `.mortar/volume` says so.
+    pub fn recorded_sync(&self) -> u64 {
+        self.recorded_sync.load(Ordering::Relaxed)
+    }
+
     /// Stores how far the other replicas have synced, if that has changed. A later rollback of one of
     /// them is detected by it.
     pub(super) fn store_recorded_syncs(self: &Arc<Self>) {

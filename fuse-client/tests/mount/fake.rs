@@ -196,6 +196,7 @@ impl Fake {
             epoch: Some(epoch),
             history: vec![],
             given_up: false,
+            sole_sync: None,
         };
         let volume = Volume {
             name: "v01".into(),

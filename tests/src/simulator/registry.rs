@@ -102,6 +102,7 @@ impl World {
 
     fn view_of(&self, epoch: &Epoch, history: &[EpochRef], linearizable: bool) -> RegistryView {
         RegistryView {
+            synced: 0,
             epoch: epoch.clone(),
             history: history.to_vec(),
             bricks: self.bricks(),

@@ -32,7 +32,7 @@ pub fn is_same(one: &View, other: &View) -> bool {
             ..view.clone()
         };
         for set in view.volumes.values_mut().flat_map(|it| &mut it.sets) {
-            (set.epoch, set.history) = (None, Vec::new());
+            (set.epoch, set.history, set.sole_sync) = (None, Vec::new(), None);
         }
         view
     };

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use mortar_common::placement::MISPLACED_MAX;
 use mortar_proto::registry::{
-    AddMisplaced, AddSets, FenceLayout, FormerLayout, SetRebalance, View, Volume,
+    AddMisplaced, AddSets, FenceLayout, FormerLayout, SetRebalance, SetSoleSync, View, Volume,
 };
 
 use super::replace::limits_of_both;
@@ -85,6 +85,19 @@ pub(super) fn add_misplaced(view: &mut View, command: &AddMisplaced) -> Result<(
     }
     volume.misplaced.extend(&command.objects);
     volume.layout_version += 1;
+    Ok(())
+}
+
+pub(super) fn set_sole_sync(view: &mut View, command: &SetSoleSync) -> Result<(), String> {
+    let mut sets = volume_mut(view, &command.volume)?.sets.iter_mut();
+    let set = sets.find(|set| {
+        set.index == command.set
+            && set
+                .epoch
+                .as_ref()
+                .is_some_and(|it| it.id == command.epoch_id)
+    });
+    set.ok_or("the replica set is in another epoch")?.sole_sync = command.sync;
     Ok(())
 }
 

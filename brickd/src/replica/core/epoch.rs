@@ -20,6 +20,7 @@ impl Core {
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fresh |= view.linearizable;
+        self.rolled_back |= self.synced_at_start.is_some_and(|mine| mine < view.synced);
         if view.linearizable {
             self.quorum_ms.get_or_insert(now_ms);
         }

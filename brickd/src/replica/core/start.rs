@@ -7,6 +7,7 @@
 //!
 //! A copy that was put back to an older state does not take over. Each copy keeps how far the *others* had
 //! synced, in `.mortar/volume`. So its partner finds it out, also when both were restarted since.
+//! The registry keeps the same for a replica whose partners are all out.
 //! A rollback by less than one sync is not detected, so the replica with the newest change takes over.
 
 use std::collections::{BTreeMap, BTreeSet};

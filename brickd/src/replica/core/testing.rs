@@ -118,6 +118,7 @@ impl Bench {
         linearizable: bool,
     ) -> Vec<Command> {
         let view = RegistryView {
+            synced: 0,
             epoch: epoch.clone(),
             history: history.to_vec(),
             bricks: (1..=self.bricks).map(BrickId).collect(),

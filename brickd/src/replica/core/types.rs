@@ -259,6 +259,8 @@ pub struct RegistryView {
     pub bricks: Vec<BrickId>,
     /// How the registry decides.
     pub votes: Votes,
+    /// How far this copy is known to have synced while it was the only one in sync; 0 = unknown.
+    pub synced: u64,
     /// Read with a quorum behind it, not just the local applied state.
     pub linearizable: bool,
 }

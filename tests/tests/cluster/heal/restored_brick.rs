@@ -5,7 +5,9 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use tests::cluster::{Allowed, CLI_WITHIN, Cluster, Host, Mount, assert_bricks_equal, wait_until};
+use tests::cluster::{
+    Allowed, CLI_WITHIN, Cluster, Host, Mount, VOLUME, assert_bricks_equal, run, wait_until,
+};
 
 const NAME: &str = "v05";
 const DISK_MIB: u32 = 512;
@@ -92,6 +94,58 @@ fn a_primary_restored_to_a_state_of_seconds_ago_does_not_take_over() {
     }
     let [one, other] = pool.bricks();
     assert_bricks_equal(&one, &other);
+}
+
+#[test]
+fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let (sole, partner) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    let brick = cluster.brick(&sole.name);
+    let with_brick = |script: &str| {
+        let script = format!("b={}; {script}", brick.display());
+        run(sole.script(&sole.dir, &script), CLI_WITHIN).ok();
+    };
+    let recorded = || {
+        cluster.volume(VOLUME).sets[0]
+            .sole_sync
+            .map(|sync| sync.number)
+    };
+    partner.stop_brickd();
+    write(&mount, "file", "old");
+    wait_until(SYNCED_WITHIN, "the registry knows of a sync", || {
+        recorded().is_some()
+    });
+    sole.stop_brickd();
+    with_brick("cp -a $b $b.old");
+    sole.start_brickd();
+    write(&mount, "file", "new");
+    let takeover = cluster.volume(VOLUME).sets[0]
+        .epoch
+        .as_ref()
+        .unwrap()
+        .number
+        << 40;
+    wait_until(SYNCED_WITHIN, "and of a later one", || {
+        recorded() > Some(takeover)
+    });
+    mount.unmount();
+
+    sole.kill_brickd();
+    with_brick("mv $b $b.new; mv $b.old $b");
+    partner.start_brickd();
+    sole.start_brickd();
+    let cure = format!("volume start v01 force {}:{}", sole.name, brick.display());
+    wait_until(SYNCED_WITHIN, "the old copy is refused", || {
+        let said = cluster.mortar("gfs03", "volume status v01").said();
+        said.contains("holds an older state") && said.contains(&cure)
+    });
+    sole.stop_brickd();
+    with_brick("mv $b $b.old; mv $b.new $b");
+    sole.start_brickd();
+    cluster.wait_healed(VOLUME);
+    let stored = cluster.brick(&partner.name).join("file");
+    assert_eq!(fs::read_to_string(stored).unwrap(), "new");
 }
 
 /// A volume of two copies, each brick on a disk of its own.

@@ -10,6 +10,7 @@ use super::{A, B, C, order};
 /// The registry shows the same epoch with these bricks in the set.
 fn view_with(bench: &mut Bench, bricks: &[BrickId]) -> Vec<Command> {
     let view = RegistryView {
+        synced: 0,
         epoch: bench.core.epoch().clone(),
         history: bench.core.history().to_vec(),
         bricks: bricks.to_vec(),

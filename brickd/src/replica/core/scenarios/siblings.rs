@@ -195,6 +195,7 @@ impl Pool {
     fn view(&self, set: usize) -> RegistryView {
         let known = &self.registry[set];
         RegistryView {
+            synced: 0,
             epoch: known.epoch.clone(),
             history: known.history.clone(),
             bricks: vec![brick(set, 0), brick(set, 1)],

@@ -42,6 +42,7 @@ struct Alone {
 impl Alone {
     fn view(&self) -> RegistryView {
         RegistryView {
+            synced: 0,
             epoch: self.epoch.lock().unwrap().clone(),
             history: Vec::new(),
             bricks: vec![self.me],

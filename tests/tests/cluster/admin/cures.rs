@@ -227,3 +227,61 @@ fn the_cure_for_differing_content_outside_the_first_set_works() {
     cluster.wait_healed(VOLUME);
     assert_eq!(fs::read_to_string(stored.path()).unwrap(), "right");
 }
+
+/// Each refusal is followed by the command that it names.
+#[test]
+fn the_cures_for_refused_brick_commands_work() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
+    let set = |folder: &str| hosts.map(|host| host.brick_spec(folder)).join(" ");
+    cluster.found_with(
+        &["gfs01", "gfs02"],
+        &hosts.map(|host| host.brick_spec("a")),
+        2,
+    );
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::write(mount.join("file"), "kept").unwrap();
+    mount.unmount();
+    let mortar = |words: String| hosts[0].mortar(&words);
+    let named = |words: String, command: &str| {
+        let said = mortar(words).refused();
+        let mut commands = commands(&said).into_iter();
+        let found = commands.find(|it| it.starts_with(command));
+        found.unwrap_or_else(|| panic!("'{command}' is not named: {said}"))
+    };
+    let shrink = |folder: &str| format!("volume remove-brick v01 {} start", set(folder));
+
+    let replace = named(shrink("a"), "volume replace-brick");
+    let [old, new] = ["a", "moved"].map(|folder| hosts[1].brick_spec(folder));
+    mortar(format!("{replace} v01 {old} {new} commit force")).ok();
+    cluster.wait_healed(VOLUME);
+
+    mortar(format!("volume add-brick v01 {} force", set("b"))).ok();
+    cluster.wait_in_sync(VOLUME);
+    cluster.host("gfs03").start_brickd();
+    mortar(named(shrink("b"), "peer probe").replace("HOST", "gfs03")).ok();
+    mortar(shrink("b")).ok();
+    let third = ["c", "d"]
+        .map(|folder| cluster.host("gfs03").brick_spec(folder))
+        .join(" ");
+    let grow = format!("volume add-brick v01 replica 3 {third} force");
+    let commit = named(grow.clone(), "volume remove-brick").replace("HOST:/PATH...", &set("b"));
+    cluster.wait_healed(VOLUME);
+    mortar(commit).ok();
+    mortar(grow).ok();
+    cluster.wait_healed(VOLUME);
+
+    let fewer = named(
+        format!("volume add-brick v01 replica 2 {}", set("e")),
+        "volume remove-brick",
+    );
+    mortar(fewer.replace("HOST:/PATH...", &third)).ok();
+
+    mortar("volume stop v01".to_owned()).ok();
+    let Err(refused) = cluster.host("client").try_mount(SOURCE, "") else {
+        panic!("a stopped volume was mounted");
+    };
+    mortar(commands(&refused.said()).remove(0)).ok();
+    cluster.wait_healed(VOLUME);
+    assert_serves(&cluster, SOURCE);
+}

@@ -34,7 +34,12 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
     });
     let refused = reset(&format!("{brick} commit force")).refused();
     assert!(refused.contains("still holds files"), "{refused}");
-    host.mortar(&format!("brick start {brick}")).ok();
+    assert!(
+        refused.contains("'mortar volume start v01 force'"),
+        "{refused}"
+    );
+    host.mortar("volume start v01 force").ok();
+    cluster.wait_in_sync(VOLUME);
 
     // Nor is one whose host may only be rebooting.
     host.kill_brickd();

@@ -80,6 +80,8 @@ struct Partner {
     judged_after: Option<u64>,
     /// It may hold what was never received here.
     doubt: Option<Doubt>,
+    /// Its incarnation and page cache on the last stream between it and this replica.
+    page_cache: Option<(Incarnation, u64)>,
 }
 
 impl Absent {

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use mortar_common::{BrickId, Incarnation};
-use mortar_proto::data::{Change, change::Step};
+use mortar_proto::data::{Change, Hello, change::Step};
 
 use super::{Absent, Ordered, Partner};
 use crate::brick::{BrickError, Store};
@@ -26,6 +26,23 @@ pub(super) fn journal_of(partner: BrickId) -> BrickId {
 }
 
 impl Absent {
+    /// Records the page cache that the other end of a stream names in its handshake.
+    ///
+    /// A backup may never query the state of its primary, but every shared change passes a stream.
+    pub fn learn_page_cache(&self, hello: &Hello) {
+        if hello.page_cache != 0 {
+            let mut inner = self.lock();
+            let partner = inner.partners.entry(BrickId(hello.from_brick)).or_default();
+            partner.page_cache = Some((Incarnation(hello.from_incarnation), hello.page_cache));
+        }
+    }
+
+    /// The page cache of this incarnation of a partner, if a stream has named it.
+    pub fn page_cache_of(&self, partner: BrickId, life: Incarnation) -> Option<u64> {
+        let (named_by, page_cache) = self.lock().partners.get(&partner)?.page_cache?;
+        (named_by == life).then_some(page_cache)
+    }
+
     /// A partner goes out, and has no marks yet: from here on, beginning with what is `under_way`, what
     /// changes is also kept by itself, durably from the first.
     ///

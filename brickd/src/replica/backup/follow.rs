@@ -119,6 +119,7 @@ impl Replica {
             synced: self.recorded_sync.load(Ordering::Relaxed),
             lost_files: is_rolled_back || self.store.stored_state().emptied,
             page_caches: vec![self.own_page_cache()],
+            page_cache: self.absent.writer().id(),
             ..Hello::new(HelloRole::Stream)
         };
         let commands = match accepted {
@@ -129,6 +130,7 @@ impl Replica {
                 return frame::send(&mut connection, Kind::Hello, &answer, &[]);
             }
         };
+        self.absent.learn_page_cache(hello);
         self.run(commands);
         let stream = self.take_stream(&connection)?;
         connection.set_write_timeout(Some(ANSWER_TIMEOUT))?;

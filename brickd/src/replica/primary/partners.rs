@@ -84,6 +84,7 @@ impl Replica {
             from_incarnation: self.setting().incarnation.0,
             epoch: Some(self.lock_core().epoch_ref()),
             joined,
+            page_cache: self.absent.writer().id(),
             ..Hello::new(HelloRole::Stream)
         };
         let (connection, answer) = self.ports.connect(to, hello)?;
@@ -123,6 +124,7 @@ impl Replica {
             self.streams.close_one(to, serial);
             return Ok(());
         }
+        self.absent.learn_page_cache(&answer);
         connection.set_write_timeout(Some(WRITE_TIMEOUT))?;
         let reading_end = connection.try_clone()?;
         let ends = (connection, reading_end);
@@ -336,13 +338,15 @@ impl Replica {
         life: Incarnation,
         epoch: EpochRef,
     ) -> WentOut {
+        let of_stream = self.absent.page_cache_of(brick, life);
+        // An older release names it only in its state.
         let core = self.lock_core();
         let known = core.state_of(brick);
         let known = known.filter(|state| state.incarnation == life.0);
         WentOut {
             epoch,
             life: Some(life),
-            page_cache: known.map_or(0, |state| state.page_cache),
+            page_cache: of_stream.unwrap_or(known.map_or(0, |state| state.page_cache)),
         }
     }
 

@@ -138,6 +138,22 @@ fn a_partner_that_was_started_anew_lacks_only_what_was_under_way() {
     assert_eq!(met(Ordered::There, next_life, 41), [15, 16, 17]);
 }
 
+#[test]
+fn a_stream_names_the_page_cache_of_one_incarnation() {
+    let (absent, _) = absent();
+    let hello = |life: Incarnation, page_cache| mortar_proto::data::Hello {
+        from_brick: OTHER.0,
+        from_incarnation: life.0,
+        page_cache,
+        ..Default::default()
+    };
+    let older_release = Incarnation(23);
+    absent.learn_page_cache(&hello(PARTNERS_LIFE, 40));
+    assert_eq!(absent.page_cache_of(OTHER, PARTNERS_LIFE), Some(40));
+    absent.learn_page_cache(&hello(older_release, 0));
+    assert_eq!(absent.page_cache_of(OTHER, older_release), None);
+}
+
 /// What a merge has brought by then was not changed here, nor was what both had before. After a power cut
 /// of the partner it may be here alone.
 #[test]

@@ -535,10 +535,10 @@ impl HealSource for Brick {
         block.map_err(|error| self.read_error(error, gfid))
     }
 
-    fn has_lost_ranges(&self, gfid: Gfid) -> bool {
+    fn has_lost(&self, gfid: Gfid, range: std::ops::Range<u64>) -> bool {
         let file = self.inner.file(gfid);
         let ranges = file.and_then(|(hot, fd)| lost::Losses::of(&hot, &fd).ranges());
-        ranges.is_ok_and(|ranges| ranges.first_in(&(0..u64::MAX)).is_some())
+        ranges.is_ok_and(|ranges| ranges.first_in(&range).is_some())
     }
 
     fn sum_buckets(&self) -> Vec<u32> {

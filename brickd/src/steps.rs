@@ -279,6 +279,9 @@ fn fallocate(step: &FallocateStep) -> Facts<'_> {
     let facts = Facts::new("fallocate", StepKind::Ranges)
         .about(step.gfid)
         .with(step.gfid, Effect::Changes);
+    if step.lose {
+        return facts.bytes(step.gfid, span(step.offset, step.len));
+    }
     let facts = match moved_by_fallocate(step.mode, step.offset, step.len) {
         Some(range) => facts.bytes(step.gfid, range),
         None => facts,

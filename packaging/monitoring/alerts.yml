@@ -46,7 +46,7 @@ groups:
         expr: mortar_brick_unreadable_files > 0
         labels: { severity: critical }
         annotations:
-          summary: "Volume {{ $labels.volume }} has files with unreadable blocks"
+          summary: "Volume {{ $labels.volume }} has files with unreadable blocks or wrong checksums"
           description: "'mortar volume heal {{ $labels.volume }} info' lists them."
       - alert: MortarCopyNotInSync
         expr: mortar_brick_in_sync == 0 and mortar_brick_started == 1

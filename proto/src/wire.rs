@@ -24,8 +24,8 @@ pub const NEWEST: u32 = 1;
 pub const OLDEST: u32 = 1;
 /// What this release can do. 0: the first release, 0.1.0. 1: it says what it can do. [`LEVEL_PLACEMENT`],
 /// [`LEVEL_COPIES`], [`LEVEL_SETS`], [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`],
-/// [`LEVEL_RECOVERY`], [`LEVEL_INTEGRITY`].
-pub const LEVEL: u32 = LEVEL_INTEGRITY;
+/// [`LEVEL_RECOVERY`], [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`].
+pub const LEVEL: u32 = LEVEL_LOSE;
 /// A new folder takes over where its parent's files begin: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// The number of copies of a volume changes: the command `ChangeCopies` of the registry.
@@ -49,6 +49,8 @@ pub const LEVEL_RECOVERY: u32 = 9;
 /// Bricks record lost ranges (`HealDataStep.lost`) and store checksums (`StoreSums`). The commands
 /// `AddMisplaced` and `SetSoleSync` of the registry.
 pub const LEVEL_INTEGRITY: u32 = 10;
+/// An ordered change records a range as lost on all replicas: `FallocateStep.lose`.
+pub const LEVEL_LOSE: u32 = 11;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

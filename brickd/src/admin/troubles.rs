@@ -125,7 +125,7 @@ pub fn of_heal(heal: &BrickHeal) -> Vec<String> {
     let conflicts = (heal.split_brain > 0).then_some(conflicts);
     let differing = (heal.differing > 0).then_some(differing);
     let unreadable = format!(
-        "{name} lists {} files with unreadable blocks",
+        "{name} lists {} files with unreadable blocks or wrong checksums",
         heal.unreadable
     );
     let unreadable = (heal.unreadable > 0).then_some(unreadable);

@@ -1,8 +1,8 @@
 //! Ranges of a file whose content this replica has lost. They answer EIO until they are overwritten.
 //!
-//! A range is lost when the source of a heal or of a copy cannot read it, or when a change covers
-//! part of an unreadable block. Other replicas may still have it; the primary repairs it like any
-//! bad block.
+//! A range is lost when the source of a heal or of a copy cannot read it, when a change covers part
+//! of an unreadable block, or when the replicas differ and none is known to be right. Other replicas
+//! may still have it; the primary repairs it like any bad block.
 //!
 //! The xattr `trusted.mortar.lost` holds start and end of each range, in ascending order, as
 //! little-endian 64-bit numbers. A range is recorded durably before its bytes are touched, and

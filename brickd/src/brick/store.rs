@@ -277,8 +277,8 @@ pub trait HealSource: Store {
         self.read(gfid, offset, BLOCK_BYTES as u32, &mut block)?;
         Ok(block)
     }
-    /// Whether this replica has recorded part of a file as lost.
-    fn has_lost_ranges(&self, _gfid: Gfid) -> bool {
+    /// Whether this replica has recorded part of this range as lost.
+    fn has_lost(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> bool {
         false
     }
     /// xxh3 of the bytes of a range.

@@ -119,6 +119,8 @@ pub struct Healer<'a> {
     unreadable: HashMap<Gfid, Instant>,
     /// Blocks that this heal has recorded as lost on the target.
     lost_blocks: u32,
+    /// This heal compares, so it may replace content that no client has changed. That is verified first.
+    verifies: bool,
 }
 
 impl<'a> Healer<'a> {
@@ -140,6 +142,7 @@ impl<'a> Healer<'a> {
             unmade: HashSet::new(),
             unreadable: HashMap::new(),
             lost_blocks: 0,
+            verifies: false,
         }
     }
 
@@ -169,6 +172,7 @@ impl<'a> Healer<'a> {
         }
         let everything = self.marks().look(|marks| marks.everything());
         if let Some(generation) = everything {
+            self.verifies = true;
             self.compare_some(generation)?;
         }
         let batch = self.marks().look(|marks| marks.oldest(BATCH_OBJECTS));
@@ -196,6 +200,7 @@ impl<'a> Healer<'a> {
         if everything.is_some() {
             return Ok(());
         }
+        self.verifies = false;
         if !self.doomed.is_empty() {
             self.free_doomed()?;
         }

@@ -97,6 +97,15 @@ pub trait HealPort: Send + Sync {
     /// Called without any queue held.
     fn unreadable(&self, _gfid: Gfid, _range: std::ops::Range<u64>) {}
 
+    /// Verifies a range of the source before it is sent, and repairs silent corruption. Called without
+    /// any queue held.
+    ///
+    /// # Errors
+    /// The set has changed, or the source has failed.
+    fn verify(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> Result<(), HealError> {
+        Ok(())
+    }
+
     /// Whether the target can record a range as lost.
     fn records_losses(&self) -> bool {
         false

@@ -145,7 +145,7 @@ pub fn ask_sum_on_disk(gfid: Gfid, offset: u64, len: u64) -> Op {
 }
 
 /// Asks for the sum of a range.
-pub(super) fn ask_sum(gfid: Gfid, offset: u64, len: u64) -> Op {
+pub fn ask_sum(gfid: Gfid, offset: u64, len: u64) -> Op {
     Op {
         op: Some(Ask::SumRange(SumRange {
             gfid: Some(gfid),

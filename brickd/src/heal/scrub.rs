@@ -82,6 +82,8 @@ pub struct Scrub {
 struct Findings {
     listed: Vec<Finding>,
     total: u64,
+    /// A full scrub was requested while this one ran, which may have passed the file in question.
+    repeats: bool,
 }
 
 impl Scrub {
@@ -126,7 +128,25 @@ impl Scrub {
         self.ended.store(true, Ordering::Release);
     }
 
-    /// Whether it has.
+    /// Has another pass follow the running one. `false`: the scrub has ended.
+    pub fn request_repeat(&self) -> bool {
+        let mut findings = self.findings();
+        findings.repeats = true;
+        !self.has_ended()
+    }
+
+    /// A pass is complete. Returns whether another one follows, which finds everything again.
+    pub fn repeat_or_end(&self) -> bool {
+        let mut findings = self.findings();
+        let repeats = findings.repeats;
+        match repeats {
+            true => *findings = Findings::default(),
+            false => self.end(),
+        }
+        repeats
+    }
+
+    /// Whether it has ended.
     pub fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Acquire)
     }
@@ -205,6 +225,15 @@ mod tests {
         assert_eq!(judge(&[1, 2, 1]), Judgement::Right(0));
         assert_eq!(judge(&[1, 2, 2]), Judgement::Right(1));
         assert_eq!(judge(&[1, 2, 3]), Judgement::Nobody);
+    }
+
+    #[test]
+    fn a_request_during_a_pass_is_served_by_another_pass() {
+        let scrub = Scrub::default();
+        assert!(scrub.request_repeat() && scrub.request_repeat());
+        assert!(scrub.repeat_or_end() && !scrub.has_ended());
+        assert!(!scrub.repeat_or_end() && scrub.has_ended());
+        assert!(!scrub.request_repeat());
     }
 
     #[test]

@@ -20,6 +20,7 @@
 //! files leave for another replica set.
 
 pub mod answers;
+mod asker;
 pub mod begins;
 pub mod debts;
 pub mod foresight;

@@ -43,6 +43,11 @@ impl Inner {
 
     pub(super) fn fallocate(&self, stamp: Stamp, step: &FallocateStep) -> Result<(), Errno> {
         let (hot, fd) = self.file(some(step.gfid)?)?;
+        if step.lose {
+            Losses::of(&hot, &fd).record(step.offset..step.offset.saturating_add(step.len))?;
+            self.touch(&hot, Touch::Content, stamp.time, stamp.number);
+            return Ok(());
+        }
         let mode = FallocateFlags::from_bits(step.mode).ok_or(Errno::OPNOTSUPP)?;
         let known =
             FallocateFlags::KEEP_SIZE | FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;

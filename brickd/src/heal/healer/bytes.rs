@@ -49,12 +49,12 @@ impl Healer<'_> {
     pub(super) fn heal_bytes(&mut self, gfid: Gfid) -> Result<Carried, HealError> {
         let solid = self.known.get(&gfid).map_or(0, |seen| seen.solid);
         let (mut from, mut carried) = (0, Carried::AsFarAsPossible);
-        while self
-            .marks()
-            .look(|marks| marks.pending_range(gfid, from))
-            .is_some()
-        {
+        while let Some(pending) = self.marks().look(|marks| marks.pending_range(gfid, from)) {
             self.check_stopped()?;
+            if self.verifies {
+                let end = pending.end.min(pending.start.saturating_add(BLOCK_BYTES));
+                self.port.verify(gfid, pending.start..end)?;
+            }
             // A change that could not be applied holds all others of this file up until the file's
             // attributes are carried again.
             if self.marks().look(|marks| marks.is_blocked(gfid))
@@ -88,8 +88,13 @@ impl Healer<'_> {
         let (port, marks) = (self.port, self.marks());
         let mut at = range.start;
         while at < range.end {
-            let may_lose = port.records_losses() && self.lost_blocks < LOST_BLOCKS_MAX;
             let start = at - at % steps::BLOCK_BYTES;
+            // A loss that the source has recorded says nothing about its disk.
+            let is_bad_disk = !port
+                .source()
+                .has_lost(gfid, start..start + steps::BLOCK_BYTES);
+            let may_lose =
+                port.records_losses() && (!is_bad_disk || self.lost_blocks < LOST_BLOCKS_MAX);
             port.make_room(steps::BLOCK_BYTES)?;
             let sent = with_keys(port, &[Key::Object(gfid)], || {
                 let size = found(port.source().object(gfid))?.map_or(0, |object| object.size);
@@ -116,7 +121,7 @@ impl Healer<'_> {
             let Some((number, step)) = sent else {
                 return Ok(Carried::Unreadable);
             };
-            self.lost_blocks += u32::from(step.lost);
+            self.lost_blocks += u32::from(step.lost && is_bad_disk);
             self.count_sent(number, step.len);
             at = start + steps::BLOCK_BYTES;
         }

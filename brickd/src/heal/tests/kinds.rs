@@ -468,6 +468,7 @@ impl Scene {
             len: 1 + self.random.below(SIZE_MAX / 2),
             new_mode: None,
             drop_capability: false,
+            lose: false,
         };
         Some((Step::Fallocate(step), Vec::new()))
     }

@@ -5,41 +5,38 @@
 //! nothing is marked any more, the core makes the switch (`core/join.rs`).
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::TcpStream;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::placement::name_hash;
-use mortar_common::{BrickId, Signal};
+use mortar_common::{BrickId, Gfid, Signal};
 use mortar_proto::control::{BrickHeal, HealEntry};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
-use mortar_proto::data::{
-    self, AloneMarks, Hello, Op, Reply, Request, Role as HelloRole, SyncStep,
-};
-use mortar_proto::frame::{self, Kind};
+use mortar_proto::data::{self, AloneMarks, Op, SyncStep};
 use prost::Message;
 use tracing::{debug, info, warn};
 
+use super::asker::{ANSWER_TIMEOUT, Asker};
 use super::order::Origin;
+use super::scrub::{ScrubError, Verifier};
 use super::streams::{Numbered, lock_unanswered};
-use crate::brick::HealSource;
+use crate::brick::{BrickError, HealSource};
 use crate::heal::record::MarkRecord;
 use crate::heal::{Gone, HealControl, HealError, HealPort, Healer, PartnerMarks, Progress, Scope};
 use crate::options::{Pace, SelfHeal};
 use crate::replica::core::{Role, WaitFor};
 use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::{Replica, now_ms};
+use crate::replica::{Replica, lock, now_ms};
 
 /// Bytes of heal changes on their way to one copy.
 const WINDOW_BYTES: usize = 8 << 20;
 /// Changes on their way to one copy.
 const WINDOW_CHANGES: usize = 512;
-/// A question that the copy does not answer for this long ends the heal, which begins again.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A copy may take this long to make durable what it was sent.
 const SYNC_TIMEOUT_MS: u64 = 120_000;
 /// Where programs have a part of the time, a heal works for so long before it rests …
@@ -168,6 +165,7 @@ impl Replica {
             marks,
             run: Arc::clone(run),
             asking: Asker::new(self, copy),
+            verifier: Mutex::default(),
             last_sent: AtomicU64::new(0),
             rested: Mutex::new(Instant::now()),
         };
@@ -264,7 +262,7 @@ impl Replica {
                 ..HealEntry::default()
             });
         }
-        let unreadable = self.files_with_bad_blocks();
+        let unreadable = self.damaged_files();
         whole.unreadable = unreadable.len() as u64;
         whole.total += whole.unreadable;
         whole.entries.splice(0..0, unreadable);
@@ -303,6 +301,7 @@ struct Port {
     marks: Arc<PartnerMarks>,
     run: Arc<Run>,
     asking: Asker,
+    verifier: Mutex<Verifier>,
     /// Number of the last heal change that was sent.
     last_sent: AtomicU64,
     /// When it last left programs their time.
@@ -485,10 +484,23 @@ impl HealPort for Port {
         self.wait_for(|synced, _| synced >= number)
     }
 
-    fn unreadable(&self, gfid: mortar_common::Gfid, range: std::ops::Range<u64>) {
+    fn unreadable(&self, gfid: Gfid, range: Range<u64>) {
         if let Ok(replica) = self.check() {
             // The healer tries the range again later, whatever comes of this.
             let _ = replica.read_and_repair(gfid, range);
+        }
+    }
+
+    fn verify(&self, gfid: Gfid, range: Range<u64>) -> Result<(), HealError> {
+        let replica = self.check()?;
+        let mut verifier = std::mem::take(&mut *lock(&self.verifier));
+        let verified = verifier.verify(&replica, gfid, range, Some(&self.asking));
+        *lock(&self.verifier) = verifier;
+        match verified {
+            // The heal finds a bad block when it reads it.
+            Ok(()) | Err(ScrubError::Unreadable) => Ok(()),
+            Err(ScrubError::Brick(failure @ BrickError::Disk { .. })) => Err(failure.into()),
+            Err(_) => Err(Gone.into()),
         }
     }
 
@@ -507,75 +519,4 @@ impl HealPort for Port {
             replica.event(|core, now| core.heal_quiet(copy, now));
         }
     }
-}
-
-/// Asks another copy, over a connection of its own.
-pub struct Asker {
-    replica: Weak<Replica>,
-    copy: BrickId,
-    asking: Mutex<Option<TcpStream>>,
-}
-
-impl Asker {
-    /// Of this copy.
-    pub fn new(replica: &Arc<Replica>, copy: BrickId) -> Self {
-        Asker {
-            replica: Arc::downgrade(replica),
-            copy,
-            asking: Mutex::default(),
-        }
-    }
-
-    /// Which copy it asks.
-    pub fn copy(&self) -> BrickId {
-        self.copy
-    }
-
-    /// The answers, and the bytes of a read.
-    ///
-    /// # Errors
-    /// [`Gone`]: the copy does not answer, or this one is halted.
-    pub fn ask(&self, ops: Vec<Op>) -> Result<(Vec<data::Result>, Bytes), Gone> {
-        let replica = self.replica.upgrade().ok_or(Gone)?;
-        if replica.is_stopped() {
-            return Err(Gone);
-        }
-        let mut asking = lock(&self.asking);
-        let mut connection = match asking.take() {
-            Some(connection) => connection,
-            None => connect_to(&replica, self.copy)?,
-        };
-        let (reply, payload) = exchange(&mut connection, ops)?;
-        *asking = Some(connection);
-        Ok((reply.results, payload))
-    }
-}
-
-fn connect_to(replica: &Replica, copy: BrickId) -> Result<TcpStream, Gone> {
-    let hello = Hello {
-        volume: replica.volume_bytes(),
-        to_brick: copy.0,
-        from_brick: replica.setting().me.0,
-        ..Hello::new(HelloRole::Peer)
-    };
-    let (connection, answer) = replica.ports.connect(copy, hello).map_err(|_| Gone)?;
-    let ready = answer.refusal.is_empty()
-        && connection.set_read_timeout(Some(ANSWER_TIMEOUT)).is_ok()
-        && connection.set_write_timeout(Some(ANSWER_TIMEOUT)).is_ok();
-    if ready { Ok(connection) } else { Err(Gone) }
-}
-
-fn exchange(connection: &mut TcpStream, ops: Vec<Op>) -> Result<(Reply, Bytes), Gone> {
-    let request = Request {
-        ops,
-        ..Default::default()
-    };
-    frame::send(connection, Kind::Request, &request, &[]).map_err(|_| Gone)?;
-    let answer = frame::receive(connection).map_err(|_| Gone)?;
-    let reply = answer.decode().map_err(|_| Gone)?;
-    Ok((reply, answer.payload))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

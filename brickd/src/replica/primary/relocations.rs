@@ -23,6 +23,7 @@ use mortar_proto::wire::LEVEL_OPEN_FILES;
 use tracing::{debug, info};
 
 use super::plan::is_hidden;
+use super::scrub::Verifier;
 use crate::brick::BrickError;
 use crate::options::Pace;
 use crate::replica::core::Role;
@@ -261,11 +262,12 @@ impl Replica {
         outcome: &Mutex<Outcome>,
         rate: impl Fn(u64) -> f64,
     ) -> Result<(), Round> {
+        let mut verifier = Verifier::default();
         while let Some(file) = queue.next() {
             let given = match (self.may_relocate(), self.are_whole(to)) {
                 (false, _) => Err(Round::Rests),
                 (true, false) => Err(self.waits("waits until all copies are in sync")),
-                (true, true) => Ok(self.give_away_and_rest(&file, to)),
+                (true, true) => Ok(self.give_away_and_rest(&file, to, &mut verifier)),
             };
             let end = match given {
                 Ok(Ok(())) => End::Gone,

@@ -6,6 +6,7 @@
 //! differs then, no change explains.
 
 mod bad_blocks;
+mod content;
 mod error;
 mod names;
 mod repair;
@@ -13,6 +14,7 @@ mod repair;
 pub(crate) mod rig;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod walk;
 
 use std::cell::Cell;
@@ -27,11 +29,11 @@ use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, Lookup, Op};
+use mortar_proto::wire::LEVEL_LOSE;
 use tracing::{info, warn};
-use xxhash_rust::xxh3::xxh3_64;
 
+use super::asker::Asker;
 use super::gate::Pass;
-use super::healing::Asker;
 use crate::heal::checksums::{Checksums, Version};
 use crate::heal::query::{
     NO_DATA, ask_plain_stat, ask_sum_on_disk, data_of_any, file_type, found, plain_sum,
@@ -42,8 +44,9 @@ use crate::replica::core::Role;
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::{Replica, now_ms};
 pub use bad_blocks::BadBlocks;
-use bad_blocks::Search;
+use bad_blocks::Damage;
 pub use error::ScrubError;
+pub use verify::Verifier;
 
 /// Bytes of the sums of the first look…
 const SUM_BYTES: u64 = 1 << 20;
@@ -84,6 +87,14 @@ struct Seen {
     told: bool,
 }
 
+/// The checksums to store for an object that was compared.
+enum Compared {
+    /// New ones. They are empty unless it is a file that has not changed meanwhile.
+    Sound(Checksums),
+    /// The old ones: its content was faulty, and is compared again by the next scrub.
+    Faulty(Checksums),
+}
+
 /// What an administrator does about a finding.
 #[derive(Clone, Copy)]
 enum Cure {
@@ -107,7 +118,7 @@ pub struct Scrubber<'a> {
     replica: &'a Arc<Replica>,
     scrub: Arc<Scrub>,
     epoch: u64,
-    copies: Vec<Asker>,
+    copies: Arc<[Asker]>,
     rested: Cell<Instant>,
 }
 
@@ -118,7 +129,7 @@ impl Replica {
     }
 
     /// Begins one, if this copy is the primary of a set that has all its copies in sync, and none
-    /// runs. A scrub of everything takes the place of a scheduled one.
+    /// runs. A full scrub replaces a scheduled one, and makes a running full one repeat.
     pub fn begin_scrub(self: &Arc<Self>, extent: Extent) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();
@@ -128,10 +139,11 @@ impl Replica {
         }
         let mut last = crate::replica::lock(&self.scrub);
         if let Some(running) = last.as_ref().filter(|last| !last.has_ended()) {
-            if running.extent() == Extent::All || extent != Extent::All {
-                return None;
+            match (running.extent(), extent) {
+                (_, Extent::Due(_)) => return None,
+                (Extent::All, Extent::All) if running.request_repeat() => return None,
+                (_, Extent::All) => running.end(),
             }
-            running.end();
         }
         let others = self.others();
         let scrub = Arc::new(Scrub::with(others.clone(), extent));
@@ -156,7 +168,10 @@ impl<'a> Scrubber<'a> {
     pub fn run(self, versions: &dyn KeepVersions) {
         let volume = &self.replica.setting().volume_name;
         info!(volume, "comparing the copies");
-        let done = self.compare_all(versions);
+        let mut done = self.compare_all(versions);
+        while done.is_ok() && self.scrub.repeat_or_end() {
+            done = self.compare_all(versions);
+        }
         self.scrub.end();
         let (compared, repaired) = self.scrub.counts();
         match done {
@@ -186,16 +201,14 @@ impl<'a> Scrubber<'a> {
         }
     }
 
-    /// Returns the object's checksums, which are empty unless it is a file that has not changed
-    /// meanwhile. `None`: its content was faulty.
     fn compare(
         &self,
         gfid: Gfid,
         stored: Checksums,
         versions: &dyn KeepVersions,
-    ) -> Result<Option<Checksums>, ScrubError> {
+    ) -> Result<Compared, ScrubError> {
         let Some(object) = found(self.replica.store().object(gfid))? else {
-            return Ok(Some(Checksums::default()));
+            return Ok(Compared::Sound(Checksums::default()));
         };
         let mut seen = Seen {
             stored,
@@ -213,104 +226,7 @@ impl<'a> Scrubber<'a> {
             _ => {}
         }
         self.conclude(gfid, &seen)?;
-        if seen.repaired || seen.differing_bytes > 0 || self.replica.has_bad_block(gfid) {
-            return Ok(None);
-        }
-        let version = Version::of(&object);
-        if seen.was_suspect || seen.sums.is_empty() || !self.all_have(gfid, version)? {
-            return Ok(Some(Checksums::default()));
-        }
-        if seen.stored.version == version
-            && seen
-                .stored
-                .sums
-                .iter()
-                .any(|(piece, sum)| seen.sums.get(piece) != Some(sum))
-        {
-            let path = self.replica.store().path_of(gfid).unwrap_or_default();
-            warn!(path, %gfid, "all replicas of a file agree, but not with its stored checksum");
-        }
-        Ok(Some(Checksums {
-            version,
-            sums: seen.sums,
-            ..Checksums::default()
-        }))
-    }
-
-    /// Whether every copy has this version of the file.
-    fn all_have(&self, gfid: Gfid, version: Version) -> Result<bool, ScrubError> {
-        let mine = found(self.replica.store().object(gfid))?;
-        let all = self.with_others(
-            mine.as_ref().map(Version::of),
-            ask_plain_stat(gfid),
-            |answer| answer.objects.first().map(Version::of),
-        )?;
-        Ok(all.iter().all(|held| *held == Some(version)))
-    }
-
-    fn compare_content(
-        &self,
-        gfid: Gfid,
-        size: u64,
-        seen: &mut Seen,
-        versions: &dyn KeepVersions,
-    ) -> Result<(), ScrubError> {
-        let mut suspected = Vec::new();
-        let mut at = 0;
-        while let Some(start) = self.data_of_any(gfid, at..size)? {
-            self.rest()?;
-            let range = start..(start + SUM_BYTES).min(size);
-            at = range.end;
-            match self.sums(gfid, &range) {
-                Ok(sums) if judge(&sums) == Judgement::Equal => {
-                    seen.sums
-                        .extend(sums[0].map(|sum| (start / SUM_BYTES, sum)));
-                    continue;
-                }
-                Ok(_) if self.repair_by_checksum(gfid, &range, seen)? => {}
-                Ok(_) => suspected.extend(pieces(range, FINE_SUM_BYTES).map(What::Bytes)),
-                Err(ScrubError::Unreadable) => {
-                    drop(self.repair_blocks(gfid, range, Search::All)?)
-                }
-                Err(error) => return Err(error),
-            }
-            seen.was_suspect = true;
-            if suspected.len() >= PIECES_MAX {
-                self.look_again(gfid, std::mem::take(&mut suspected), seen, versions)?;
-            }
-        }
-        self.look_again(gfid, suspected, seen, versions)
-    }
-
-    /// Repairs a piece from a copy that matches its stored checksum. Returns whether there was one.
-    fn repair_by_checksum(
-        &self,
-        gfid: Gfid,
-        piece: &Range<u64>,
-        seen: &mut Seen,
-    ) -> Result<bool, ScrubError> {
-        let Some(&sum) = seen.stored.sums.get(&(piece.start / SUM_BYTES)) else {
-            return Ok(false);
-        };
-        let Some(_pass) = self.enter(gfid, &What::Bytes(piece.clone()))? else {
-            return Ok(false);
-        };
-        self.check()?;
-        // Otherwise a copy that has lost a write would win.
-        if !self.all_have(gfid, seen.stored.version)? {
-            return Ok(false);
-        }
-        for copy in 0..=self.copies.len() {
-            let bytes = self.read(copy, gfid, piece)?;
-            if xxh3_64(&bytes) == sum {
-                self.repair(gfid, piece, bytes)?;
-                seen.repaired = true;
-                // The repair has advanced the counter; the sums of the other pieces still hold.
-                seen.stored.version = Version::of(&self.replica.store().object(gfid)?);
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        self.judge_content(gfid, Version::of(&object), seen)
     }
 
     /// Under the key of each: what still differs is settled, or told.
@@ -363,7 +279,8 @@ impl<'a> Scrubber<'a> {
         self.settle(Differing { gfid, ranges }, seen, versions)
     }
 
-    /// Bytes of which nobody can tell which are right: of two copies both are kept.
+    /// Settles ranges for which no replica is known to be right. The file becomes a conflict with both
+    /// versions. Where that is not possible, the ranges answer EIO and each brick keeps its bytes.
     fn settle(
         &self,
         differing: Differing,
@@ -381,17 +298,22 @@ impl<'a> Scrubber<'a> {
             );
         }
         seen.differing_bytes += ranges.iter().map(|it| it.end - it.start).sum::<u64>();
-        if seen.told {
-            return Ok(());
-        }
-        if self.copies.len() > 1 {
-            seen.told = true;
-            self.tell(gfid, "its content differs on every copy", Cure::Overwrite);
-        } else if let Err(error) = versions.keep(self, &differing) {
-            seen.told = true;
-            info!(%gfid, %error, "the copies could not be made equal with the other version kept");
-            let what = format!("its content differs (both versions could not be kept: {error})");
-            self.tell(gfid, &what, Cure::Overwrite);
+        let kept = match (seen.told, self.copies.len()) {
+            (false, 1) => versions.keep(self, &differing),
+            _ => Err(ScrubError::NoVersions),
+        };
+        if let Err(error) = kept {
+            let can_lose = self.replica.ports.level_of_others() >= LEVEL_LOSE;
+            if !std::mem::replace(&mut seen.told, true) {
+                info!(%gfid, %error, "the file does not become a conflict");
+                if !can_lose {
+                    self.tell(gfid, "its content differs", Cure::Overwrite);
+                }
+            }
+            if can_lose {
+                self.lose(&differing)?;
+            }
+            self.replica.list_damage(gfid, Damage::Unreadable)?;
         }
         self.check()
     }
@@ -504,7 +426,7 @@ impl<'a> Scrubber<'a> {
         told: impl Fn(&data::Result) -> Option<T>,
     ) -> Result<Vec<Option<T>>, ScrubError> {
         let mut all = vec![mine];
-        for copy in &self.copies {
+        for copy in self.copies.iter() {
             let (answers, _) = copy.ask(vec![ask.clone()])?;
             let answer = answers.first().ok_or(ScrubError::Changed)?;
             let absent = [libc::ENOENT, libc::ESTALE, libc::ENOTDIR];

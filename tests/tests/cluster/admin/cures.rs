@@ -216,14 +216,14 @@ fn the_cure_for_differing_content_outside_the_first_set_works() {
         log.matches("the copies are compared").count() == 2
     });
     let listed = hosts[0].mortar("volume heal v01 info").ok();
-    assert!(listed.contains("to a third place"), "{listed}");
+    assert!(listed.contains("right version from a brick"), "{listed}");
+    let in_mount = mount.join(&stored.file_name().to_str().unwrap()[..2]);
+    let reader = cluster.mount("gfs03", SOURCE, "");
+    let refused = fs::read(reader.join(in_mount.file_name().unwrap())).unwrap_err();
+    assert_eq!(refused.raw_os_error(), Some(libc::EIO));
+    assert_eq!(fs::read_to_string(stored.path()).unwrap(), "wrong");
     let saved = fs::read(right.join(stored.file_name())).unwrap();
-    fs::write(
-        mount.join(&stored.file_name().to_str().unwrap()[..2]),
-        saved,
-    )
-    .unwrap();
-    hosts[0].mortar(&commands(&listed)[0]).ok();
+    fs::write(in_mount, saved).unwrap();
     cluster.wait_healed(VOLUME);
     assert_eq!(fs::read_to_string(stored.path()).unwrap(), "right");
 }

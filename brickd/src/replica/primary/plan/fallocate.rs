@@ -43,6 +43,7 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
         len: op.len,
         new_mode,
         drop_capability,
+        lose: false,
     };
     Ok(Planned::disk(Step::Fallocate(step), vec![gfid]).taking(bytes))
 }

@@ -34,6 +34,7 @@ use super::{Found, Stays, lock};
 use crate::replica::Replica;
 use crate::replica::clients::memory::Holders;
 use crate::replica::core::Role;
+use crate::replica::primary::scrub::{ScrubError, Verifier};
 use crate::steps::TO_THE_END;
 
 /// Bytes that are sent in one request.
@@ -100,7 +101,12 @@ impl Haste {
 type SessionsThere = HashMap<SessionId, Option<SessionId>>;
 
 impl Replica {
-    fn give_away(self: &Arc<Self>, file: &Found, copying: &Copying) -> Result<(), Stays> {
+    fn give_away(
+        self: &Arc<Self>,
+        file: &Found,
+        copying: &Copying,
+        verifier: &mut Verifier,
+    ) -> Result<(), Stays> {
         let number = file.gfid.pointer(ids::random_id());
         let is_named_elsewhere = file.parent == Gfid::AWAY;
         let away: Bytes = match is_named_elsewhere {
@@ -122,6 +128,7 @@ impl Replica {
         if is_named_elsewhere && !self.is_led_here(file)? {
             return Err(Stays::Now(FsError::Again));
         }
+        self.verify_before_migration(copying, verifier)?;
         let mut there = SessionsThere::new();
         self.relocations.watched.begin(file.gfid);
         let gone = self
@@ -146,6 +153,35 @@ impl Replica {
             }
         }
         gone
+    }
+
+    /// A migration frees all replicas here, so the primary's content must be right. A damaged file stays.
+    fn verify_before_migration(
+        self: &Arc<Self>,
+        file: &Copying,
+        verifier: &mut Verifier,
+    ) -> Result<(), Stays> {
+        let is_sound = || match self.is_damaged(file.gfid) {
+            true => Err(Stays::Now(FsError::Io)),
+            false => Ok(()),
+        };
+        is_sound()?;
+        // What is appended from now on is not verified: the file may grow for ever.
+        let (mut at, size) = (0, self.store.object(file.gfid)?.size);
+        while at < size
+            && let Some((start, len, is_hole)) = self.store.next_extent(file.gfid, at)?
+        {
+            at = start.saturating_add(if is_hole { len } else { len.min(PIECE_BYTES) });
+            if !is_hole {
+                let began = Instant::now();
+                match verifier.verify(self, file.gfid, start..at, None) {
+                    Ok(()) => self.rest_after(began.elapsed(), &file.paced)?,
+                    Err(ScrubError::Brick(failure)) => return Err(failure.into()),
+                    Err(_) => return Err(Stays::Now(FsError::Again)),
+                }
+            }
+        }
+        is_sound()
     }
 
     /// Whether the set that has a file's name finds it here. Else this is a copy that is not complete yet, or the
@@ -424,10 +460,11 @@ impl Replica {
         self: &Arc<Self>,
         file: &Found,
         to: SetIndex,
+        verifier: &mut Verifier,
     ) -> Result<(), Stays> {
         let began = Instant::now();
         let copying = Copying::new(file.gfid, to);
-        let gone = self.give_away(file, &copying);
+        let gone = self.give_away(file, &copying, verifier);
         // While a large file was copied there were rests already.
         let paced = &copying.paced;
         let work = began.elapsed().saturating_sub(paced.get());

@@ -1,4 +1,4 @@
-//! Repairs unreadable blocks from another replica in sync, and lists those that stay unreadable.
+//! Repairs unreadable blocks from another replica in sync, and lists the files that stay damaged.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use mortar_common::Gfid;
+use mortar_common::{BrickId, Gfid};
 use mortar_proto::control::HealEntry;
 use mortar_proto::wire::LEVEL_INTEGRITY;
 use tracing::warn;
 
 use super::{ScrubError, Scrubber, What, pieces};
 use crate::brick::BrickError;
+use crate::heal::query::found;
 use crate::heal::scrub::{Extent, Scrub};
 use crate::replica::{Replica, lock};
 use crate::steps::BLOCK_BYTES;
@@ -30,11 +31,36 @@ pub(super) enum Search {
     All,
 }
 
+/// What is wrong with a file that could not be repaired.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Damage {
+    /// It has a bad block or a lost range.
+    Unreadable,
+    /// No replica matches its stored checksum. It is still served: after a power cut, bytes can be
+    /// newer than their version.
+    Mismatch,
+}
+
+impl Damage {
+    fn cure(self) -> &'static str {
+        match self {
+            Damage::Unreadable => {
+                "it has an unreadable block, or a range in which the replicas differ: replace the file \
+                 with a backup, or with a copy of the right version from a brick"
+            }
+            Damage::Mismatch => {
+                "its content does not match its checksum: replace the file with a backup or with its copy \
+                 on a replaced brick; if its content is right, replace it with a copy of itself"
+            }
+        }
+    }
+}
+
 /// What a primary has found since its brick started.
 #[derive(Default)]
 pub struct BadBlocks {
-    /// Files with a block that was not repaired, each with its data counter at that time.
-    files: Mutex<BTreeMap<Gfid, u64>>,
+    /// Files that were not repaired, each with its data counter at that time.
+    files: Mutex<BTreeMap<Gfid, (u64, Damage)>>,
     /// Blocks that this brick could not read, and another one could.
     fetched: AtomicU64,
 }
@@ -50,11 +76,9 @@ impl Replica {
         gfid: Gfid,
         range: Range<u64>,
     ) -> Result<Option<Bytes>, ScrubError> {
-        let (_, epoch) = self.role();
-        let mut others = self.others();
-        others.retain(|brick| epoch.lists(brick.0));
+        let (epoch, others) = self.others_in_sync();
         let scrub = Arc::new(Scrub::with(others.clone(), Extent::All));
-        let scrubber = Scrubber::new(self, scrub, epoch.id, others);
+        let scrubber = Scrubber::new(self, scrub, epoch, others);
         let read = scrubber.repair_blocks(gfid, range, Search::Own);
         if let Err(ScrubError::Brick(failure @ BrickError::Disk { .. })) = &read {
             self.disk_failed(failure);
@@ -62,42 +86,65 @@ impl Replica {
         read
     }
 
-    /// For `volume heal V info`. A file is listed until it is changed or removed.
-    pub(in crate::replica) fn files_with_bad_blocks(&self) -> Vec<HealEntry> {
-        let listed = lock(&self.bad_blocks.files).clone();
-        let mut files = Vec::new();
-        for (gfid, counter) in listed {
-            match self.store.object(gfid) {
-                Ok(object) if object.data_counter == counter => files.push(gfid),
-                Ok(_) | Err(_) => drop(lock(&self.bad_blocks.files).remove(&gfid)),
-            }
-        }
-        if files.is_empty() {
+    /// The id of the epoch, and the other replicas that it lists.
+    pub(super) fn others_in_sync(&self) -> (u64, Vec<BrickId>) {
+        let (_, epoch) = self.role();
+        let mut others = self.others();
+        others.retain(|brick| epoch.lists(brick.0));
+        (epoch.id, others)
+    }
+
+    /// For `volume heal V info`.
+    pub(in crate::replica) fn damaged_files(&self) -> Vec<HealEntry> {
+        let listed: Vec<Gfid> = lock(&self.bad_blocks.files).keys().copied().collect();
+        let damage = |gfid| Some((gfid, self.damage_of(gfid)?));
+        let damaged: BTreeMap<Gfid, Damage> = listed.into_iter().filter_map(damage).collect();
+        if damaged.is_empty() {
             return Vec::new();
         }
+        let files: Vec<Gfid> = damaged.keys().copied().collect();
         let mut paths = self.store.paths_of(&files);
-        let entry = |gfid: &Gfid| HealEntry {
-            path: paths.remove(gfid).unwrap_or_default(),
+        let entry = |(gfid, damage): (Gfid, Damage)| HealEntry {
+            path: paths.remove(&gfid).unwrap_or_default(),
             gfid: gfid.to_string(),
-            why:
-                "a replica has an unreadable block in it: replace the file with a copy or a backup"
-                    .to_owned(),
+            why: damage.cure().to_owned(),
             ..HealEntry::default()
         };
-        files.iter().map(entry).collect()
+        damaged.into_iter().map(entry).collect()
     }
 
-    pub(super) fn has_bad_block(&self, gfid: Gfid) -> bool {
-        lock(&self.bad_blocks.files).contains_key(&gfid)
+    /// Whether the file is listed as damaged.
+    pub(in crate::replica) fn is_damaged(&self, gfid: Gfid) -> bool {
+        self.damage_of(gfid).is_some()
     }
 
-    fn list_bad_block(&self, gfid: Gfid) -> Result<(), BrickError> {
-        let counter = self.store.object(gfid)?.data_counter;
+    /// A file is listed until it is changed or removed, and for as long as it has lost ranges.
+    fn damage_of(&self, gfid: Gfid) -> Option<Damage> {
+        let (counter, damage) = *lock(&self.bad_blocks.files).get(&gfid)?;
+        let object = self.store.object(gfid);
+        if object.is_ok_and(|it| it.data_counter == counter)
+            || self.store.has_lost(gfid, 0..u64::MAX)
+        {
+            return Some(damage);
+        }
+        lock(&self.bad_blocks.files).remove(&gfid);
+        None
+    }
+
+    pub(super) fn list_damage(&self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
+        let Some(object) = found(self.store.object(gfid))? else {
+            return Ok(());
+        };
         let mut listed = lock(&self.bad_blocks.files);
-        let is_new = listed.len() >= LISTED_MAX || listed.insert(gfid, counter).is_none();
+        let is_new = listed.len() >= LISTED_MAX
+            || listed.insert(gfid, (object.data_counter, damage)).is_none();
         drop(listed);
-        if is_new {
-            warn!(%gfid, "a file has an unreadable block that cannot be repaired");
+        match damage {
+            _ if !is_new => {}
+            Damage::Unreadable => {
+                warn!(%gfid, "a file has an unreadable block that cannot be repaired");
+            }
+            Damage::Mismatch => warn!(%gfid, "no replica of a file matches its checksum"),
         }
         Ok(())
     }
@@ -115,7 +162,7 @@ impl Scrubber<'_> {
         let pass = self.enter(gfid, &What::Bytes(range.clone()))?;
         let pass = pass.ok_or(ScrubError::Changed)?;
         self.check()?;
-        let size = self.replica.store().object(gfid)?.size;
+        let size = found(self.replica.store().object(gfid))?.map_or(0, |object| object.size);
         let range = range.start.min(size)..range.end.min(size);
         let start = range.start / BLOCK_BYTES * BLOCK_BYTES;
         let (mut bytes, mut rewritten) = (Vec::new(), Vec::new());
@@ -144,7 +191,7 @@ impl Scrubber<'_> {
             self.verify(gfid, &rewritten)?;
         }
         if !is_repaired {
-            self.replica.list_bad_block(gfid)?;
+            self.replica.list_damage(gfid, Damage::Unreadable)?;
         }
         let wanted = (range.start - start) as usize..(range.end - start) as usize;
         Ok(is_whole.then(|| Bytes::from(bytes).slice(wanted)))

@@ -19,8 +19,8 @@ pub enum ScrubError {
     /// One of the copies has returned EIO.
     #[error("a copy cannot be read")]
     Unreadable,
-    /// The file is not in replica set 0.
-    #[error("only replica set 0 keeps versions")]
+    /// The file cannot become a conflict.
+    #[error("only a scrub of two replicas in replica set 0 keeps versions")]
     NoVersions,
     /// The volume answers otherwise than it should.
     #[error("the volume answers: {0}")]

@@ -8,7 +8,7 @@ use mortar_proto::data::result::Ok as Answer;
 use super::{ScrubError, Scrubber};
 use crate::heal::query::{ask_read_dir, found};
 use crate::heal::scrub::{Judgement, judge};
-use crate::replica::primary::healing::Asker;
+use crate::replica::primary::asker::Asker;
 
 /// Bytes of names asked for at a time.
 const PAGE_BYTES: u32 = 64 << 10;

@@ -6,10 +6,13 @@ use bytes::Bytes;
 use mortar_common::{FsError, Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, FsyncStep, Op, Read, SetAttrStep, SetXattrStep, WriteStep};
+use mortar_proto::data::{
+    self, FallocateStep, FsyncStep, Object, Op, Read, SetAttrStep, SetXattrStep, WriteStep,
+};
 
-use super::{Differing, FINE_SUM_BYTES, PATIENCE, ScrubError, Scrubber, pieces};
+use super::{Differing, FINE_SUM_BYTES, PATIENCE, ScrubError, Scrubber, add_range, pieces};
 use crate::heal::query::{ask_data_from, ask_plain_stat, found, told_data_from};
+use crate::heal::scrub::{Judgement, What, judge};
 use crate::replica::core::WaitFor;
 use crate::replica::keys::{Key, Keys, Mode, keys_of};
 use crate::replica::primary::gate::Pass;
@@ -19,6 +22,17 @@ use crate::replica::primary::order::Origin;
 const BLOCK_BYTES: u64 = 512;
 /// The kernel takes it away from a file that is written.
 const CAPABILITY: &[u8] = b"security.capability";
+
+pub(super) fn ask_read(gfid: Gfid, range: &Range<u64>) -> Op {
+    let read = Read {
+        gfid: Some(gfid),
+        offset: range.start,
+        len: (range.end - range.start) as u32,
+    };
+    Op {
+        op: Some(OpKind::Read(read)),
+    }
+}
 
 impl Scrubber<'_> {
     /// Bytes of a range as a copy has them: 0 is this one.
@@ -34,15 +48,8 @@ impl Scrubber<'_> {
                 .read(gfid, range.start, len, &mut bytes)?;
             return Ok(bytes.into());
         };
-        let read = Read {
-            gfid: Some(gfid),
-            offset: range.start,
-            len,
-        };
-        let ask = Op {
-            op: Some(OpKind::Read(read)),
-        };
-        self.ask(other, ask).map(|(_, payload)| payload)
+        self.ask(other, ask_read(gfid, range))
+            .map(|(_, payload)| payload)
     }
 
     /// Where the first data of another copy's file at or behind an offset is; [`NO_DATA`](crate::heal::query::NO_DATA) when all
@@ -99,6 +106,48 @@ impl Scrubber<'_> {
         self.check()
     }
 
+    /// Records the differing ranges as lost on all replicas, so that no read returns either version.
+    pub(super) fn lose(&self, differing: &Differing) -> Result<(), ScrubError> {
+        let gfid = differing.gfid;
+        for range in &differing.ranges {
+            let pass = self.enter(gfid, &What::Bytes(range.clone()))?;
+            let _pass = pass.ok_or(ScrubError::Changed)?;
+            self.check()?;
+            // Clients may have overwritten or truncated part of it since it was compared.
+            let Some(object) = found(self.replica.store().object(gfid))? else {
+                return Ok(());
+            };
+            let mut still = Vec::new();
+            for piece in pieces(range.start..range.end.min(object.size), FINE_SUM_BYTES) {
+                if judge(&self.sums(gfid, &piece)?) == Judgement::Nobody {
+                    add_range(&mut still, piece);
+                }
+            }
+            for range in still {
+                let lose = FallocateStep {
+                    gfid: Some(gfid),
+                    mode: libc::FALLOC_FL_KEEP_SIZE.cast_unsigned(),
+                    offset: range.start,
+                    len: range.end - range.start,
+                    lose: true,
+                    ..Default::default()
+                };
+                self.order(Step::Fallocate(lose), Bytes::new(), None)?;
+                self.restore_mtime(gfid, &object)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn restore_mtime(&self, gfid: Gfid, before: &Object) -> Result<(), ScrubError> {
+        let set = SetAttrStep {
+            gfid: Some(gfid),
+            mtime: before.mtime,
+            ..Default::default()
+        };
+        self.order(Step::Setattr(set), Bytes::new(), None)
+    }
+
     /// All copies get these bytes, as a write that nobody sees but in the file's content; whoever has
     /// the file in a cache hears that it changed. Call with its key held.
     ///
@@ -125,12 +174,7 @@ impl Scrubber<'_> {
             ..Default::default()
         };
         self.order(Step::Write(write), bytes, None)?;
-        let set = SetAttrStep {
-            gfid: Some(gfid),
-            mtime: object.mtime,
-            ..Default::default()
-        };
-        self.order(Step::Setattr(set), Bytes::new(), None)?;
+        self.restore_mtime(gfid, &object)?;
         let mut xattrs = whole.xattrs.into_iter();
         let Some(capability) = xattrs.find(|xattr| xattr.name == CAPABILITY) else {
             return Ok(());

@@ -8,7 +8,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{FileSums, Op, StoreSums};
 use mortar_proto::wire::LEVEL_INTEGRITY;
 
-use super::{KeepVersions, ScrubError, Scrubber};
+use super::{Compared, KeepVersions, ScrubError, Scrubber};
 use crate::brick::store::handle_bucket;
 use crate::heal::checksums::{self, Checksums};
 use crate::heal::healer::next_chunk;
@@ -83,8 +83,10 @@ impl Scrubber<'_> {
         self.scrub.add_compared(1);
         // An object with a fault stays due, so that the next scrub reports it again. One that was
         // repaired gets its checksums then.
-        let is_sound = self.scrub.differing() == findings && found.is_some();
-        let mut found = found.unwrap_or_default();
+        let (mut found, is_sound) = match found {
+            Compared::Sound(sums) => (sums, self.scrub.differing() == findings),
+            Compared::Faulty(sums) => (sums, false),
+        };
         found.scrubbed_secs = if is_sound { now_secs } else { 0 };
         bucket.unstored.extend(found.records(gfid));
         bucket.behind.push((gfid, found));

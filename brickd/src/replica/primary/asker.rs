@@ -1,0 +1,83 @@
+//! Queries of a primary to another replica of its set, for heals and scrubs.
+
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::BrickId;
+use mortar_proto::data::{self, Hello, Op, Reply, Request, Role as HelloRole};
+use mortar_proto::frame::{self, Kind};
+
+use crate::heal::Gone;
+use crate::replica::{Replica, lock};
+
+/// A replica that does not answer for this long counts as gone.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Asks another copy, over a connection of its own.
+pub struct Asker {
+    replica: Weak<Replica>,
+    copy: BrickId,
+    asking: Mutex<Option<TcpStream>>,
+}
+
+impl Asker {
+    /// Of this copy.
+    pub fn new(replica: &Arc<Replica>, copy: BrickId) -> Self {
+        Asker {
+            replica: Arc::downgrade(replica),
+            copy,
+            asking: Mutex::default(),
+        }
+    }
+
+    /// Which copy it asks.
+    pub fn copy(&self) -> BrickId {
+        self.copy
+    }
+
+    /// The answers, and the bytes of a read.
+    ///
+    /// # Errors
+    /// [`Gone`]: the copy does not answer, or this one is halted.
+    pub fn ask(&self, ops: Vec<Op>) -> Result<(Vec<data::Result>, Bytes), Gone> {
+        let replica = self.replica.upgrade().ok_or(Gone)?;
+        if replica.is_stopped() {
+            return Err(Gone);
+        }
+        let kept = lock(&self.asking).take();
+        let mut connection = match kept {
+            Some(connection) => connection,
+            None => connect_to(&replica, self.copy)?,
+        };
+        let (reply, payload) = exchange(&mut connection, ops)?;
+        *lock(&self.asking) = Some(connection);
+        Ok((reply.results, payload))
+    }
+}
+
+fn connect_to(replica: &Replica, copy: BrickId) -> Result<TcpStream, Gone> {
+    let hello = Hello {
+        volume: replica.volume_bytes(),
+        to_brick: copy.0,
+        from_brick: replica.setting().me.0,
+        ..Hello::new(HelloRole::Peer)
+    };
+    let (connection, answer) = replica.ports.connect(copy, hello).map_err(|_| Gone)?;
+    let ready = answer.refusal.is_empty()
+        && connection.set_read_timeout(Some(ANSWER_TIMEOUT)).is_ok()
+        && connection.set_write_timeout(Some(ANSWER_TIMEOUT)).is_ok();
+    if ready { Ok(connection) } else { Err(Gone) }
+}
+
+fn exchange(connection: &mut TcpStream, ops: Vec<Op>) -> Result<(Reply, Bytes), Gone> {
+    let request = Request {
+        ops,
+        ..Default::default()
+    };
+    frame::send(connection, Kind::Request, &request, &[]).map_err(|_| Gone)?;
+    let answer = frame::receive(connection).map_err(|_| Gone)?;
+    let reply = answer.decode().map_err(|_| Gone)?;
+    Ok((reply, answer.payload))
+}

@@ -1,0 +1,156 @@
+//! Compares the content of one file, and checks it against its stored checksums.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use mortar_common::Gfid;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::bad_blocks::{Damage, Search};
+use super::repair::ask_read;
+use super::{
+    Compared, FINE_SUM_BYTES, KeepVersions, PIECES_MAX, SUM_BYTES, ScrubError, Scrubber, Seen,
+    pieces,
+};
+use crate::heal::checksums::{Checksums, Version};
+use crate::heal::query::{ask_plain_stat, found};
+use crate::heal::scrub::{Judgement, What, judge};
+use crate::replica::primary::asker::Asker;
+
+impl Scrubber<'_> {
+    pub(super) fn compare_content(
+        &self,
+        gfid: Gfid,
+        size: u64,
+        seen: &mut Seen,
+        versions: &dyn KeepVersions,
+    ) -> Result<(), ScrubError> {
+        let mut suspected = Vec::new();
+        let mut at = 0;
+        while let Some(start) = self.data_of_any(gfid, at..size)? {
+            self.rest()?;
+            let piece = start..(start + SUM_BYTES).min(size);
+            at = piece.end;
+            match self.sums(gfid, &piece) {
+                Ok(sums) if judge(&sums) == Judgement::Equal => {
+                    seen.sums
+                        .extend(sums[0].map(|sum| (start / SUM_BYTES, sum)));
+                }
+                Ok(_) | Err(ScrubError::Unreadable) => {
+                    suspected.extend(self.repair_piece(gfid, piece, seen, None)?);
+                }
+                Err(error) => return Err(error),
+            }
+            if suspected.len() >= PIECES_MAX {
+                self.look_again(gfid, std::mem::take(&mut suspected), seen, versions)?;
+            }
+        }
+        self.look_again(gfid, suspected, seen, versions)
+    }
+
+    /// Repairs the bad blocks of a piece, and then what its checksum decides. Returns the ranges that
+    /// are left to a majority. `donor` is a replica that is not in sync.
+    pub(super) fn repair_piece(
+        &self,
+        gfid: Gfid,
+        piece: Range<u64>,
+        seen: &mut Seen,
+        donor: Option<&Asker>,
+    ) -> Result<Vec<What>, ScrubError> {
+        seen.was_suspect = true;
+        let is_unreadable = |sums| matches!(sums, Err(ScrubError::Unreadable));
+        let has_bad_block = is_unreadable(self.sums(gfid, &piece));
+        if has_bad_block
+            && self
+                .repair_blocks(gfid, piece.clone(), Search::All)?
+                .is_some()
+        {
+            return Ok(Vec::new());
+        }
+        if self.repair_by_checksum(gfid, &piece, seen, donor)? {
+            return Ok(Vec::new());
+        }
+        let ranges = pieces(piece, FINE_SUM_BYTES);
+        let readable = ranges.filter(|it| !has_bad_block || !is_unreadable(self.sums(gfid, it)));
+        Ok(readable.map(What::Bytes).collect())
+    }
+
+    /// Repairs a piece from a replica that matches its stored checksum. Returns whether there was one.
+    fn repair_by_checksum(
+        &self,
+        gfid: Gfid,
+        piece: &Range<u64>,
+        seen: &mut Seen,
+        donor: Option<&Asker>,
+    ) -> Result<bool, ScrubError> {
+        let Some(&sum) = seen.stored.sums.get(&(piece.start / SUM_BYTES)) else {
+            return Ok(false);
+        };
+        let Some(_pass) = self.enter(gfid, &What::Bytes(piece.clone()))? else {
+            return Ok(false);
+        };
+        self.check()?;
+        // Otherwise a replica that has lost a write would win.
+        if !self.all_have(gfid, seen.stored.version)? {
+            return Ok(false);
+        }
+        let in_sync = (0..=self.copies.len()).map(|copy| match self.read(copy, gfid, piece) {
+            Err(ScrubError::Unreadable) => Ok(Bytes::new()),
+            read => read,
+        });
+        let donated = donor.into_iter().map(|donor| {
+            let (_, bytes) = donor.ask(vec![ask_read(gfid, piece)])?;
+            Ok(bytes)
+        });
+        for bytes in in_sync.chain(donated) {
+            let bytes = bytes?;
+            if xxh3_64(&bytes) == sum {
+                self.repair(gfid, piece, bytes)?;
+                seen.repaired = true;
+                // The repair has advanced the counter; the sums of the other pieces still hold.
+                seen.stored.version = Version::of(&self.replica.store().object(gfid)?);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Decides which checksums an object keeps. It had `version` when its comparison began.
+    pub(super) fn judge_content(
+        &self,
+        gfid: Gfid,
+        version: Version,
+        seen: Seen,
+    ) -> Result<Compared, ScrubError> {
+        if seen.repaired || seen.differing_bytes > 0 {
+            return Ok(Compared::Faulty(seen.stored));
+        }
+        let is_unchanged = !seen.sums.is_empty() && self.all_have(gfid, version)?;
+        let mismatches = |(piece, sum)| seen.stored.sums.get(piece).is_some_and(|it| it != sum);
+        if is_unchanged && seen.stored.version == version && seen.sums.iter().any(mismatches) {
+            self.replica.list_damage(gfid, Damage::Mismatch)?;
+        }
+        Ok(if self.replica.is_damaged(gfid) {
+            Compared::Faulty(seen.stored)
+        } else if seen.was_suspect || !is_unchanged {
+            Compared::Sound(Checksums::default())
+        } else {
+            Compared::Sound(Checksums {
+                version,
+                sums: seen.sums,
+                ..Checksums::default()
+            })
+        })
+    }
+
+    /// Whether every replica has this version of the file.
+    pub(super) fn all_have(&self, gfid: Gfid, version: Version) -> Result<bool, ScrubError> {
+        let mine = found(self.replica.store().object(gfid))?;
+        let all = self.with_others(
+            mine.as_ref().map(Version::of),
+            ask_plain_stat(gfid),
+            |answer| answer.objects.first().map(Version::of),
+        )?;
+        Ok(all.iter().all(|held| *held == Some(version)))
+    }
+}

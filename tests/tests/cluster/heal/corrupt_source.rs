@@ -1,0 +1,195 @@
+//! A heal or a migration must not replace a sound replica with the bytes of a corrupt primary.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Duration;
+
+use tests::cluster::{Cluster, Host, Mount, VOLUME, wait_until};
+
+const WITHIN: Duration = Duration::from_secs(60);
+const SOURCE: &str = "gfs01,gfs02:/v01";
+const MIB: usize = 1 << 20;
+/// Each of the three pieces of a file has its own checksum.
+const FILE_BYTES: usize = 2 * MIB + 1000;
+/// Offsets in the first and in the last piece.
+const CORRUPT: [u64; 2] = [MIB as u64 / 2, 2 * MIB as u64 + 7];
+
+fn content() -> Vec<u8> {
+    (0..FILE_BYTES).map(|at| (at % 251) as u8).collect()
+}
+
+/// Changes bytes as a disk would: the file's version stays.
+fn corrupt(stored: &Path) {
+    let file = File::options().write(true).open(stored).unwrap();
+    let written = file.metadata().unwrap().modified().unwrap();
+    for at in CORRUPT {
+        file.write_all_at(&[0xff], at).unwrap();
+    }
+    file.set_modified(written).unwrap();
+}
+
+#[track_caller]
+fn scrub(primary: &Host) {
+    let ends = || {
+        let log = fs::read_to_string(primary.log()).unwrap();
+        log.matches("the copies are compared").count()
+    };
+    let before = ends();
+    primary.mortar("volume heal v01 full").ok();
+    wait_until(WITHIN, "the scrub ends", || ends() > before);
+}
+
+fn is_right(path: &Path) -> bool {
+    fs::read(path).is_ok_and(|read| read == content())
+}
+
+/// A mount with an empty cache.
+fn reader(cluster: &Cluster) -> Mount {
+    cluster.mount("gfs03", SOURCE, "")
+}
+
+#[track_caller]
+fn assert_only_the_corrupt_ranges_fail(path: &Path) {
+    let (file, mut byte) = (File::open(path).unwrap(), [0]);
+    for at in CORRUPT {
+        let failed = file.read_at(&mut byte, at).unwrap_err();
+        assert_eq!(failed.raw_os_error(), Some(libc::EIO));
+    }
+    file.read_exact_at(&mut byte, MIB as u64 + 5).unwrap();
+    assert_eq!(byte[0], content()[MIB + 5]);
+}
+
+/// The files `summed` and `new`, of which only the first has checksums.
+fn with_two_files() -> (Cluster, Mount) {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::write(mount.join("summed"), content()).unwrap();
+    scrub(cluster.primary(VOLUME));
+    fs::write(mount.join("new"), content()).unwrap();
+    (cluster, mount)
+}
+
+#[test]
+fn a_third_replica_does_not_outvote_the_sound_one() {
+    let (cluster, mount) = with_two_files();
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    for name in ["summed", "new"] {
+        corrupt(&cluster.brick(&primary.name).join(name));
+    }
+    let third = cluster.host("gfs03");
+    let add = format!(
+        "volume add-brick v01 replica 3 {} force",
+        third.brick_spec("third")
+    );
+    primary.mortar(&add).ok();
+    cluster.wait_in_sync(VOLUME);
+    scrub(primary);
+
+    let reader = reader(&cluster);
+    for root in [
+        reader.path(),
+        &third.brick("third"),
+        &cluster.brick(&backup.name),
+    ] {
+        assert!(is_right(&root.join("summed")), "{}", root.display());
+    }
+    assert_only_the_corrupt_ranges_fail(&reader.join("new"));
+    let listed = primary.mortar("volume heal v01 info").ok();
+    assert!(
+        listed.contains("/new") && !listed.contains("/summed"),
+        "{listed}"
+    );
+    let saved = fs::read(cluster.brick(&backup.name).join("new")).unwrap();
+    fs::write(mount.join("new"), saved).unwrap();
+    cluster.wait_healed(VOLUME);
+    assert!(is_right(&third.brick("third").join("new")));
+}
+
+#[test]
+fn the_target_of_a_full_heal_repairs_its_source() {
+    let (cluster, mount) = with_two_files();
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    backup.stop_brickd();
+    corrupt(&cluster.brick(&primary.name).join("summed"));
+    wait_until(WITHIN, "the backup is out", || {
+        let volume = cluster.volume(VOLUME);
+        volume.sets[0].epoch.as_ref().unwrap().in_sync.len() == 1
+    });
+    // A change waits until the primary has recorded what the backup lacks.
+    fs::write(mount.join("later"), "").unwrap();
+    primary.mortar("volume heal v01 full").ok();
+    backup.start_brickd();
+    cluster.assert_healed_and_equal();
+    assert!(is_right(&reader(&cluster).join("summed")));
+}
+
+#[test]
+fn a_corrupt_only_source_is_reported_until_the_file_is_replaced() {
+    let (cluster, mount) = with_two_files();
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    let old = cluster.brick(&backup.name);
+    corrupt(&cluster.brick(&primary.name).join("summed"));
+    let new = cluster.host("gfs03").brick_spec("new");
+    let replace = format!(
+        "volume replace-brick v01 {}:{} {new} commit force",
+        backup.name,
+        old.display()
+    );
+    primary.mortar(&replace).ok();
+    cluster.wait_in_sync(VOLUME);
+    for _ in 0..2 {
+        let listed = primary.mortar("volume heal v01 info").ok();
+        assert!(listed.contains("does not match its checksum"), "{listed}");
+        primary.mortar("volume status --check").refused();
+        scrub(primary);
+    }
+    fs::copy(old.join("summed"), mount.join("summed")).unwrap();
+    cluster.wait_healed(VOLUME);
+    assert!(is_right(&reader(&cluster).join("summed")));
+}
+
+#[test]
+fn a_rebalance_repairs_a_corrupt_file_or_leaves_it() {
+    const FILES: usize = 24;
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
+    let disks = |set| hosts.map(|host| host.disk_of_set(set, 600));
+    let bricks = disks(0);
+    cluster.found_with(&["gfs01", "gfs02", "gfs03"], &bricks, 2);
+    let mount = cluster.mount("client", SOURCE, "");
+    let primary = cluster.primary(VOLUME);
+    let stored = |host: &Host, name: &str| {
+        let spec = bricks.iter().find(|spec| spec.starts_with(&host.name));
+        Path::new(spec.unwrap().split_once(':').unwrap().1).join(name)
+    };
+    let names: Vec<String> = (0..FILES).map(|number| format!("f{number}")).collect();
+    for name in &names {
+        fs::write(mount.join(name), content()).unwrap();
+    }
+    scrub(primary);
+    // It has no checksum. As the largest file it is the first to go.
+    fs::write(mount.join("new"), content().repeat(2)).unwrap();
+    for name in names.iter().map(String::as_str).chain(["new"]) {
+        corrupt(&stored(primary, name));
+    }
+    let add = format!("volume add-brick v01 {} force", disks(1).join(" "));
+    primary.mortar(&add).ok();
+    primary.mortar("volume rebalance v01 start").ok();
+    let backup = hosts
+        .into_iter()
+        .find(|it| it.name != primary.name)
+        .unwrap();
+    let has_moved = |name: &&String| {
+        !fs::metadata(stored(backup, name)).is_ok_and(|it| it.len() == FILE_BYTES as u64)
+    };
+    wait_until(WITHIN, "files migrate", || {
+        names.iter().filter(has_moved).count() >= 3
+    });
+    let reader = reader(&cluster);
+    for name in names.iter().filter(has_moved) {
+        assert!(is_right(&reader.join(name)), "{name}");
+    }
+    assert_only_the_corrupt_ranges_fail(&reader.join("new"));
+    assert!(fs::read(stored(backup, "new")).unwrap() == content().repeat(2));
+}

@@ -24,6 +24,7 @@ use super::order::{NotDone, Origin};
 use super::plan::{Context, HIDDEN_MODE, Target, hidden_pointer, read_pointer};
 use crate::brick::BrickError;
 use crate::replica::Replica;
+use crate::replica::clients::memory::Reclaim;
 use crate::replica::core::Role;
 use crate::replica::keys::{Keys, keys_of};
 
@@ -51,20 +52,24 @@ enum Answered {
 }
 
 impl Replica {
-    /// Has what removed pointers led to let go, on a thread of its own.
-    pub(in crate::replica) fn look_after_debts(self: &Arc<Self>) {
+    /// Completes interrupted renames and migrations, and unlinks the remote targets of deleted pointers,
+    /// on a thread of its own. During the reclaim it only completes renames: other renames wait for them.
+    pub(in crate::replica) fn look_after_debts(self: &Arc<Self>, reclaim: Reclaim) {
         if self.layout().is_none() {
             return;
         }
-        let has_debts = !self.lock_memory().debts().is_empty();
-        let has_moves = self.debts.has_moves.load(Ordering::Acquire) || self.has_given();
-        if !(has_debts || has_moves) || self.debts.is_busy.swap(true, Ordering::AcqRel) {
+        let may_free = reclaim == Reclaim::Over;
+        let frees = may_free && (self.has_given() || !self.lock_memory().debts().is_empty());
+        let has_moves = self.debts.has_moves.load(Ordering::Acquire);
+        if !(frees || has_moves) || self.debts.is_busy.swap(true, Ordering::AcqRel) {
             return;
         }
         self.in_background("debts", move |replica| {
             replica.end_moves();
-            replica.settle_given();
-            replica.let_go();
+            if may_free {
+                replica.settle_given();
+                replica.let_go();
+            }
             replica.debts.is_busy.store(false, Ordering::Release);
         });
     }

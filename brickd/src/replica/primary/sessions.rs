@@ -70,14 +70,14 @@ impl Replica {
         }
         let primary_for_ms = now.saturating_sub(self.primary_since_ms.load(Ordering::Relaxed));
         if primary_for_ms < RECLAIM_TIME.as_millis() as u64 {
-            return;
+            return self.look_after_debts(Reclaim::Running);
         }
         let freeable = {
             let mut memory = self.lock_memory();
             memory.set_reclaim(Reclaim::Over);
             memory.freeable()
         };
-        self.look_after_debts();
+        self.look_after_debts(Reclaim::Over);
         self.look_after_quarantine();
         for gfid in freeable {
             let step = Step::Free(FreeStep { gfid: Some(gfid) });

@@ -1,5 +1,7 @@
 //! The commands that `doctor` and `heal info` name are taken from their output, and run as they stand.
 
+mod notes;
+
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::time::Duration;

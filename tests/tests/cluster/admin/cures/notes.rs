@@ -1,0 +1,175 @@
+//! The cures that `volume status`, `peer probe` and refused commands name after rarer faults.
+
+use std::fs;
+
+use tests::cluster::{CLI_WITHIN, Cluster, Host, VOLUME, run, wait_until};
+
+use super::{SOURCE, WITHIN, assert_serves, commands, with_a_file};
+
+/// Waits for the line of `volume status` with these words.
+#[track_caller]
+fn note(host: &Host, words: &str) -> String {
+    let mut found = None;
+    wait_until(WITHIN, &format!("the status says '{words}'"), || {
+        let said = host.mortar("volume status v01").said();
+        found = said
+            .lines()
+            .find(|it| it.contains(words))
+            .map(str::to_owned);
+        found.is_some()
+    });
+    found.unwrap()
+}
+
+/// Runs the first command that the text names.
+#[track_caller]
+fn follow(host: &Host, text: &str) {
+    let named = commands(text);
+    let first = named.first().unwrap_or_else(|| panic!("no cure: {text}"));
+    host.mortar(first).ok();
+}
+
+fn spec(host: &Host) -> String {
+    host.brick_spec("glusterfs/distributed")
+}
+
+#[test]
+fn the_cures_for_a_stopped_or_wrong_brick_work() {
+    let cluster = with_a_file(Cluster::three_peers());
+    let (admin, host) = (cluster.host("gfs03"), cluster.backup(VOLUME));
+    let (brick, spec) = (cluster.brick(&host.name), spec(host));
+
+    admin.mortar(&format!("brick stop {spec}")).ok();
+    admin.mortar("volume heal v01 disable").ok();
+    assert_serves(&cluster, SOURCE);
+    follow(admin, &note(admin, "stopped; "));
+    follow(admin, &note(admin, "heals are switched off"));
+    cluster.wait_healed(VOLUME);
+
+    let refill = format!("volume reset-brick v01 {spec} {spec} commit force");
+    let itself = format!("volume replace-brick v01 {spec} {spec} commit force");
+    follow(admin, &admin.mortar(&itself).refused());
+    admin.mortar(&refill).ok();
+    cluster.wait_healed(VOLUME);
+
+    // The disk of its partner is mounted in its place.
+    host.stop_brickd();
+    let partner = cluster.primary(VOLUME);
+    partner.freeze_brickd();
+    let (from, to) = (cluster.brick(&partner.name), brick.display());
+    let script = format!("rm -r {to}; cp -a {} {to}", from.display());
+    run(host.script(&host.dir, &script), CLI_WITHIN).ok();
+    partner.thaw_brickd();
+    host.start_brickd();
+    let reset = commands(&note(admin, "a copy of another brick")).remove(0);
+    admin.mortar(&format!("{reset} v01 {spec} start")).ok();
+    admin.mortar(&refill).ok();
+    cluster.assert_healed_and_equal();
+    assert_serves(&cluster, SOURCE);
+}
+
+#[test]
+fn a_set_that_is_about_to_be_given_up_is_taken_back() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let hosts = ["gfs01", "gfs02", "gfs03"].map(|name| cluster.host(name));
+    cluster.found_with(&["gfs01", "gfs02"], &[spec(hosts[0])], 1);
+    hosts[2].start_brickd();
+    let add = format!("volume add-brick v01 {} force", spec(hosts[2]));
+    follow(hosts[0], &hosts[0].mortar(&add).refused());
+    hosts[0].mortar(&add).ok();
+    let cluster_serves = || {
+        cluster.wait_in_sync(VOLUME);
+        let mount = cluster.mount("client", SOURCE, "");
+        (0..20).for_each(|name| fs::write(mount.join(name.to_string()), "").unwrap());
+        mount.unmount();
+    };
+    cluster_serves();
+
+    hosts[2].kill_brickd();
+    let mut said = String::new();
+    wait_until(WITHIN, "the brick counts as lost", || {
+        let reset = format!("volume reset-brick v01 {} start", spec(hosts[2]));
+        said = hosts[0].mortar(&reset).said();
+        said.contains("takes this back")
+    });
+    hosts[2].start_brickd();
+    follow(hosts[0], &said);
+    cluster_serves();
+}
+
+#[test]
+fn a_volume_that_one_side_has_stopped_is_started_again() {
+    let cluster = with_a_file(Cluster::two_hosts());
+    let [first, second] = ["gfs01", "gfs02"].map(|name| cluster.host(name));
+    second.stop_brickd();
+    let mut refused = String::new();
+    wait_until(WITHIN, "the refusal names the recovery", || {
+        refused = first.mortar("volume stop v01").refused();
+        refused.contains("goes on without them")
+    });
+    follow(first, &refused);
+    first.mortar("volume stop v01").ok();
+    second.start_brickd();
+    let said = first.mortar("peer probe gfs02").ok();
+    assert!(said.contains("was in use on gfs02"), "{said}");
+    follow(first, &said);
+    cluster.wait_healed(VOLUME);
+    assert_serves(&cluster, SOURCE);
+}
+
+#[test]
+fn a_brick_goes_on_whose_partner_the_registry_never_knew() {
+    let cluster = with_a_file(Cluster::three_peers());
+    let [kept, lost, witness] = ["gfs01", "gfs02", "gfs03"].map(|name| cluster.host(name));
+    witness.kill_brickd();
+    let replace = format!(
+        "volume replace-brick v01 {} {} commit force",
+        spec(lost),
+        lost.brick_spec("new")
+    );
+    wait_until(WITHIN, "the registry has a leader", || {
+        kept.mortar("volume set v01 network.ping-timeout 5")
+            .status
+            .success()
+    });
+    kept.mortar(&replace).ok();
+    cluster.wait_healed(VOLUME);
+    [kept, lost].into_iter().for_each(Host::freeze_brickd);
+    [kept, lost].into_iter().for_each(Host::kill_brickd);
+
+    witness.start_brickd();
+    witness.mortar("registry recover --force").ok();
+    kept.start_brickd();
+    witness.mortar("peer probe gfs01").ok();
+    follow(witness, &note(witness, "the registry does not know"));
+    assert_serves(&cluster, "gfs01:/v01");
+}
+
+#[test]
+fn a_brick_starts_when_its_unreadable_definition_is_removed() {
+    let cluster = Cluster::new(&["gfs01", "client"]);
+    let host = cluster.host("gfs01");
+    cluster.found_with(&["gfs01"], &[spec(host)], 1);
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    fs::write(mount.join("file"), "kept").unwrap();
+    mount.unmount();
+    let backup = host.dir.join("pool.json");
+    host.mortar(&format!("registry backup {}", backup.display()))
+        .ok();
+    host.stop_brickd();
+    fs::remove_dir_all(host.data_dir()).unwrap();
+    let definition = cluster.brick("gfs01").join(".mortar/definition.json");
+    fs::write(&definition, "{").unwrap();
+    host.start_brickd();
+    host.mortar(&format!("registry restore {}", backup.display()))
+        .ok();
+
+    let said = note(host, "definition.json cannot be read");
+    follow(host, &said);
+    fs::remove_file(definition).unwrap();
+    commands(&said)[1..]
+        .iter()
+        .for_each(|it| drop(host.mortar(it).ok()));
+    cluster.wait_in_sync(VOLUME);
+    assert_serves(&cluster, "gfs01:/v01");
+}

@@ -286,6 +286,7 @@ fn inner_of(opened: prepare::Opened, reserve: Reserve) -> Result<Inner, Errno> {
         device: rustix::fs::fstat(&opened.root)?.st_dev,
         sets: AtomicU32::new(1),
     };
+    let private_handle = handle::KernelHandle::of(opened.private.as_fd())?.to_text();
     let mut file = opened.file;
     file.recover(disk_clock_ms());
     let [handle, heal, txn, orphan, stray] = opened.folders;
@@ -312,7 +313,7 @@ fn inner_of(opened: prepare::Opened, reserve: Reserve) -> Result<Inner, Errno> {
         number_at_open: file.last_number,
         number_ceiling: AtomicU64::new(0),
         last_applied: AtomicU64::new(0),
-        state: Mutex::new(StateFile::new(file)),
+        state: Mutex::new(StateFile::new(file, private_handle)),
         last_names: ObjectLocks::default(),
         creating: Default::default(),
         new_symlinks: ObjectLocks::default(),

@@ -82,6 +82,10 @@ pub(super) struct VolumeFile {
     /// See [`StoredState::emptied`].
     #[prost(bool, tag = "17")]
     pub emptied: bool,
+    /// The kernel's handle of `.mortar` when the brick was last known to be whole. Any other one
+    /// means [`StoredState::copied`].
+    #[prost(string, tag = "18")]
+    pub private_handle: String,
 }
 
 /// What the disk last changed within this time can have been ahead of what was written back.
@@ -204,11 +208,16 @@ fn read_whole(file: &OwnedFd) -> Result<Vec<u8>, Errno> {
 /// The file's contents in memory; every method that writes keeps the old ones when it fails.
 pub(super) struct StateFile {
     file: VolumeFile,
+    /// The kernel's present handle of `.mortar`.
+    private_handle: String,
 }
 
 impl StateFile {
-    pub fn new(file: VolumeFile) -> Self {
-        StateFile { file }
+    pub fn new(file: VolumeFile, private_handle: String) -> Self {
+        StateFile {
+            file,
+            private_handle,
+        }
     }
 
     /// What the layers above keep here. After a crash `last_number` is above every number that
@@ -222,6 +231,7 @@ impl StateFile {
             last_number: self.file.last_number.max(last_applied),
             recorded: self.file.recorded.clone(),
             emptied: self.file.emptied,
+            copied: !["", &self.private_handle].contains(&&*self.file.private_handle),
             ..StoredState::default()
         }
     }
@@ -235,6 +245,10 @@ impl StateFile {
             last_number: state.last_number,
             recorded: state.recorded.clone(),
             emptied: state.emptied && state.synced == 0,
+            private_handle: match state.copied {
+                true => self.file.private_handle.clone(),
+                false => self.private_handle.clone(),
+            },
             ..self.file.clone()
         };
         self.replace(private, next)

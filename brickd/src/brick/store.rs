@@ -170,6 +170,9 @@ pub struct StoredState {
     /// Somebody removed files from the folder, and the copy was not healed since: everything is to be compared. It is
     /// forgotten when a sync is recorded, which no copy does before it is in sync.
     pub emptied: bool,
+    /// The brick was copied file by file, and has not been in sync since. Such a copy need not be of
+    /// one moment: everything is compared, and an original takes over first.
+    pub copied: bool,
     /// The newest change applied here, heals aside. The brick maintains it; storing it has no effect.
     pub applied: u64,
 }

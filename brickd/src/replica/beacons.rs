@@ -129,6 +129,7 @@ impl Replica {
         state.serving = matches!(core.role(), Role::Primary | Role::Backup | Role::Recovering);
         state.last_number = core.last_number();
         state.applied_at_start = core.candidacy();
+        state.copied = core.was_copied();
         state.page_cache = self.absent.writer().id();
         state.applying = !matches!(core.role(), Role::Primary | Role::Split);
         state.changed_nothing = core.alone_work() == AloneWork::None;

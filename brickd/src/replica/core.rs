@@ -81,6 +81,8 @@ pub struct Core {
     synced_at_start: Option<u64>,
     /// The newest change that its disk held when it started.
     applied_at_start: u64,
+    /// See `StoredState::copied`.
+    copied_at_start: bool,
     /// Its disk holds an older state than it once told another copy.
     rolled_back: bool,
     /// A linearizable read has been answered since the start.

@@ -7,7 +7,7 @@ use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
 use super::Replica;
-use super::core::Proposed;
+use super::core::{Proposed, Role};
 
 impl Replica {
     /// Stores an epoch durably; one that is older than what is stored is let be.
@@ -42,12 +42,14 @@ impl Replica {
 
     /// Stores that everything up to a number is durable here.
     pub(super) fn store_synced(&self, up_to: u64) -> Result<(), crate::brick::BrickError> {
+        let is_in_sync = matches!(self.role().0, Role::Primary | Role::Backup);
         let _one_at_a_time = self
             .stored_epoch
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let mut state = self.store.stored_state();
         state.synced = state.synced.max(up_to);
+        state.copied &= !is_in_sync;
         state.recorded = self.absent.recorded_syncs();
         state.last_number = state.last_number.max(self.lock_core().last_number());
         self.store.store_state(&state)?;

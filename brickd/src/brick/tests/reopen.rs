@@ -55,6 +55,7 @@ fn the_stored_state_is_replaced_whole() {
             number: 11,
         }],
         emptied: false,
+        copied: false,
     };
     fix.brick().store_state(&state).unwrap();
     assert_eq!(fix.brick().stored_state(), state);

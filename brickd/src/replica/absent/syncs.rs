@@ -32,7 +32,7 @@ impl Absent {
         }
     }
 
-    /// A copy that is to be healed says that it was emptied or rolled back.
+    /// A copy that is to be healed says that it was emptied, copied or rolled back.
     pub fn lost_files(&self, copy: BrickId) -> Result<(), BrickError> {
         let marks = self.marks(copy);
         marks.map_or(Ok(()), |marks| marks.mark_everything(Scope::All))

@@ -112,12 +112,13 @@ impl Replica {
             self.lock_core()
                 .accepts_stream(from, incarnation, epoch, hello.joined, now_ms());
         let is_rolled_back = self.lock_core().is_rolled_back();
+        let stored = self.store.stored_state();
         let mut answer = Hello {
             from_brick: self.setting().me.0,
             from_incarnation: self.setting().incarnation.0,
             last_number: self.follower.lock().received_max,
             synced: self.recorded_sync.load(Ordering::Relaxed),
-            lost_files: is_rolled_back || self.store.stored_state().emptied,
+            lost_files: is_rolled_back || stored.emptied || stored.copied,
             page_caches: vec![self.own_page_cache()],
             page_cache: self.absent.writer().id(),
             ..Hello::new(HelloRole::Stream)

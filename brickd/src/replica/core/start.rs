@@ -60,6 +60,7 @@ impl Core {
             siblings: Siblings::None,
             synced_at_start: Some(stored.synced),
             applied_at_start: stored.applied,
+            copied_at_start: stored.copied,
             // Where there is no other copy, what is left is all there is.
             rolled_back: stored.emptied && epoch.in_sync.len() > 1,
             epoch,
@@ -321,11 +322,19 @@ impl Core {
         }
     }
 
-    /// A listed replica that has restarted too, can take over, and holds newer changes than this one.
+    /// The value of `CopyState.copied`.
+    pub fn was_copied(&self) -> bool {
+        self.copied_at_start
+    }
+
+    /// A listed replica that has restarted too, can take over, and ranks higher than this one: an
+    /// original before a file-level copy, then the one with newer changes.
     fn better_candidate(&self, now_ms: u64) -> Option<BrickId> {
+        let rank = (!self.copied_at_start, self.applied_at_start);
         let is_better = |(brick, seen): &(&BrickId, &Seen)| {
             history::listed(&self.epoch, **brick).is_some()
-                && seen.state.applied_at_start > self.applied_at_start
+                && seen.state.applied_at_start > 0
+                && (!seen.state.copied, seen.state.applied_at_start) > rank
                 && now_ms < seen.at_ms + self.timing.ping_timeout_ms
                 && !self.is_dead(**brick, Incarnation(seen.state.incarnation))
         };

@@ -96,6 +96,42 @@ fn a_primary_restored_to_a_state_of_seconds_ago_does_not_take_over() {
     assert_bricks_equal(&one, &other);
 }
 
+/// The backup has read a file before it was changed, and `.mortar` afterwards.
+#[test]
+fn a_backup_that_is_not_of_one_moment_is_compared_and_does_not_take_over() {
+    let pool = Pool::new();
+    for all_stop in [true, false] {
+        let (mount, restored) = (pool.mount(), pool.cluster.primary(NAME));
+        write(&mount, "changed", "new");
+        mount.unmount();
+        let mut stopped = pool.hosts().to_vec();
+        stopped.retain(|host| all_stop || host.name == restored.name);
+        if all_stop {
+            stopped.iter().for_each(|host| host.freeze_brickd());
+            stopped.iter().for_each(|host| host.kill_brickd());
+        } else {
+            // Nothing is left to be marked for it.
+            pool.cluster
+                .mortar("gfs01", &format!("volume stop {NAME}"))
+                .ok();
+            pool.cluster
+                .mortar("gfs01", &format!("volume start {NAME}"))
+                .ok();
+            pool.cluster.wait_healed(NAME);
+            restored.stop_brickd();
+        }
+        let script = "cd disk; cp -a brick backup; printf old | dd of=backup/changed conv=notrunc; \
+                      touch -r brick/changed backup/changed; \
+                      find brick -mindepth 1 -delete; cp -a backup/. brick; rm -r backup";
+        run(restored.script(&restored.dir, script), CLI_WITHIN).ok();
+        stopped.iter().for_each(|host| host.start_brickd());
+        pool.cluster.wait_healed(NAME);
+        for brick in pool.bricks() {
+            assert_eq!(fs::read_to_string(brick.join("changed")).unwrap(), "new");
+        }
+    }
+}
+
 #[test]
 fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
     let cluster = Cluster::three_peers();

@@ -223,15 +223,25 @@ fn a_copy_that_was_rolled_back_leaves_the_place_to_who_remembers() {
 #[test]
 fn the_old_primary_yields_to_a_replica_with_newer_changes_while_that_answers() {
     let first = epoch(1, 1, &[1, 2], 1);
-    for (theirs, yields) in [(0, false), (70, false), (71, true)] {
+    // Their newest change; whether this brick, and theirs, is a file-level copy.
+    for (theirs, copied, yields) in [
+        (0, [false, false], false),
+        (70, [false, false], false),
+        (71, [false, false], true),
+        (71, [false, true], false),
+        (69, [true, false], true),
+        (0, [true, false], false),
+        (71, [true, true], true),
+    ] {
         let mut a = Bench::restarted(1, 2, Votes::Quorum, &first, false);
-        a.core.applied_at_start = 70;
+        (a.core.applied_at_start, a.core.copied_at_start) = (70, copied[0]);
         a.view(&first, &[], true);
         let state = CopyState {
             brick: 2,
             incarnation: 902,
             epoch: Some(named(&first)),
             applied_at_start: theirs,
+            copied: copied[1],
             ..CopyState::default()
         };
         let mut commands = a.core.copy_state(state, a.now);

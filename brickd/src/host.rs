@@ -369,10 +369,12 @@ impl BrickHost {
         let setting = replica.setting();
         info!(volume = setting.volume_name, brick = %setting.folder.display(), "the brick stops");
         replica.halt();
-        self.links().goodbye(Goodbye {
+        let goodbye = Goodbye {
             brick: setting.me.0,
             incarnation: setting.incarnation.0,
-        });
+        };
+        self.links().goodbye(goodbye);
+        self.partner_said_goodbye(goodbye); // No link reaches the partners on this host.
         replica.finish_stop();
     }
 

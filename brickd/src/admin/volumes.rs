@@ -146,22 +146,26 @@ impl AdminService {
             )));
         }
         self.set_status(name, VolumeStatus::VolumeStopped).await?;
-        // The next command may unmount the disks. One that takes long to end is told of by the status.
-        let _ = tokio::time::timeout(STOP_WAIT_MAX, self.wait_ended_all(name)).await;
+        self.wait_stopped(name, |_| true).await;
         Ok(String::new())
     }
 
-    /// Returns when no brick of the volume has its folder open, as far as its host answers.
-    async fn wait_ended_all(&self, name: &str) {
-        loop {
-            let states = self.brick_states(&self.registry.view(), name).await;
-            let still_runs =
-                |state: &BrickState| state.online || reason_of(state) == CopyReason::ReasonStopping;
-            if !states.values().any(still_runs) {
-                return;
+    /// Waits until these bricks have closed their directories, as far as their hosts answer: the next
+    /// command may unmount the disks. `volume status` shows a brick that takes longer.
+    async fn wait_stopped(&self, volume: &str, is_meant: impl Fn(u64) -> bool) {
+        let still_runs = |state: &BrickState| {
+            is_meant(state.id) && (state.online || reason_of(state) == CopyReason::ReasonStopping)
+        };
+        let stopped = async {
+            loop {
+                let states = self.brick_states(&self.registry.view(), volume).await;
+                if !states.values().any(still_runs) {
+                    return;
+                }
+                tokio::time::sleep(START_POLL).await;
             }
-            tokio::time::sleep(START_POLL).await;
-        }
+        };
+        let _ = tokio::time::timeout(STOP_WAIT_MAX, stopped).await;
     }
 
     pub(super) async fn delete_volume(&self, name: &str) -> Result<String, Refusal> {
@@ -258,6 +262,9 @@ impl AdminService {
                 return Err(Refusal(format!("{spec} of volume {} is {is}", volume.name)));
             }
             self.set_brick(&volume.name, brick.id, status).await?;
+            if status == BrickStatus::BrickDown {
+                self.wait_stopped(&volume.name, |id| id == brick.id).await;
+            }
             return Ok(String::new());
         }
         Err(Refusal(format!(

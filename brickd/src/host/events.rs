@@ -96,7 +96,7 @@ impl BrickHost {
         }
     }
 
-    fn partner_said_goodbye(&self, goodbye: Goodbye) {
+    pub(super) fn partner_said_goodbye(&self, goodbye: Goodbye) {
         if goodbye.brick != 0 {
             let (brick, incarnation) = (BrickId(goodbye.brick), Incarnation(goodbye.incarnation));
             for replica in self.partners_of(brick) {

@@ -160,6 +160,28 @@ fn a_stopped_volume_holds_no_disk() {
         cluster.mortar("gfs01", "volume stop v01").ok();
         assert_eq!((held("gfs01"), held("gfs02")), (0, 0), "round {round}");
         cluster.mortar("gfs01", "volume start v01").ok();
+        cluster.wait_in_sync(VOLUME);
+        let brick = cluster.host("gfs02").brick_spec("glusterfs/distributed");
+        cluster.mortar("gfs01", &format!("brick stop {brick}")).ok();
+        assert_eq!(held("gfs02"), 0, "round {round}");
+        cluster
+            .mortar("gfs01", &format!("brick start {brick}"))
+            .ok();
+        cluster.wait_in_sync(VOLUME);
     }
     mount.unmount();
+}
+
+#[test]
+fn a_primary_does_not_wait_for_a_stopped_brick_of_its_own_host() {
+    let cluster = Cluster::new(&["gfs01"]);
+    let host = cluster.host("gfs01");
+    let bricks = ["a", "b"].map(|folder| host.brick_spec(folder));
+    cluster.found_with(&["gfs01"], &bricks, 2);
+    host.mortar("volume set v01 network.ping-timeout 120").ok();
+    host.mortar(&format!("brick stop {}", bricks[1])).ok();
+    wait_until(Duration::from_secs(30), "the brick is out", || {
+        let volume = cluster.volume(VOLUME);
+        volume.sets[0].epoch.as_ref().unwrap().in_sync.len() == 1
+    });
 }

@@ -108,6 +108,7 @@ pub struct Replica {
     /// The comparison of in-sync copies that runs, or ran last. Taken alone.
     scrub: Mutex<Option<Arc<crate::heal::scrub::Scrub>>>,
     bad_blocks: primary::scrub::BadBlocks,
+    damaged: primary::scrub::DamagedFiles,
     conflicts: Conflicts,
     /// Taken alone.
     returning: Mutex<Returning>,
@@ -186,6 +187,7 @@ impl Replica {
             healing: Healing::default(),
             scrub: Mutex::default(),
             bad_blocks: Default::default(),
+            damaged: Default::default(),
             conflicts: Conflicts::default(),
             returning: Mutex::default(),
             read_epoch: AtomicU64::new(0),

@@ -42,18 +42,18 @@ pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure>
     }
 }
 
-/// Files that both sides of a split changed. The copies are equal, but nobody knows which version is right.
+/// What the bricks list. The replicas of a damaged file, or of one in conflict, can be equal.
 async fn conflicts(name: &str, session: &Session<'_>) -> Result<Vec<BrickHeal>, Failure> {
     let request = VolumeHealRequest {
         volume: name.to_owned(),
-        action: HealAction::HealInfoSplitBrain.into(),
+        action: HealAction::HealInfo.into(),
         ..VolumeHealRequest::default()
     };
     let mut client = session.client().await?;
     Ok(session.call(client.volume_heal(request)).await?.bricks)
 }
 
-/// The findings, and one for each file in conflict.
+/// The findings, and one for each file that is in conflict or damaged.
 fn with_conflicts(
     name: &str,
     mut reply: VolumeCheckReply,
@@ -61,7 +61,18 @@ fn with_conflicts(
 ) -> VolumeCheckReply {
     let counted = heals.iter().map(|heal| heal.split_brain).max().unwrap_or(0);
     let entries = heals.into_iter().flat_map(|heal| heal.entries);
+    let (damaged, entries): (Vec<HealEntry>, Vec<HealEntry>) = entries.partition(|it| it.damaged);
+    reply.total += damaged.len() as u64;
+    reply
+        .findings
+        .extend(damaged.into_iter().map(|entry| CheckFinding {
+            path: entry.path,
+            gfid: entry.gfid,
+            what: entry.why,
+            ..CheckFinding::default()
+        }));
     let conflicts: BTreeMap<String, HealEntry> = entries
+        .into_iter()
         .filter(|entry| entry.split_brain)
         .map(|entry| (entry.gfid.clone(), entry))
         .collect();

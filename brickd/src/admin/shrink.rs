@@ -10,7 +10,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use mortar_common::BrickId;
 use mortar_proto::control::{
-    BrickState, PrepareBrickRequest, PrepareStep, RemoveBrickStep, VolumeRemoveBrickRequest,
+    BrickState, HealAction, PrepareBrickRequest, PrepareStep, RemoveBrickStep, VolumeHealRequest,
+    VolumeRemoveBrickRequest,
 };
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, BrickStatus, Limits, MoveSet, ReplicaSet, View, Volume};
@@ -234,6 +235,7 @@ impl AdminService {
                 self.names_of(volume, &missing).join(" and ")
             )));
         }
+        self.check_undamaged(volume, set).await?;
         let left = self.take_copies_out(volume, set, leaving).await?;
         let freed: Vec<String> = leaving.iter().map(|it| it.spec.to_string()).collect();
         let are = if freed.len() == 1 { "is" } else { "are" };
@@ -245,6 +247,26 @@ impl AdminService {
             true => words,
             false => format!("{words} {left}"),
         })
+    }
+
+    /// The new bricks lack the lost ranges of a damaged file, which an old one may still hold.
+    async fn check_undamaged(&self, volume: &Volume, set: &ReplicaSet) -> Result<(), Refusal> {
+        let request = VolumeHealRequest {
+            volume: volume.name.clone(),
+            action: HealAction::HealInfoSummary.into(),
+            ..VolumeHealRequest::default()
+        };
+        let reports = self.heal_volume(request).await.bricks;
+        let of_set = volume.bricks.iter().zip(reports);
+        let of_set = of_set.filter(|(brick, _)| set.bricks.contains(&brick.id));
+        match of_set.map(|(_, report)| report.unreadable).sum::<u64>() {
+            0 => Ok(()),
+            damaged => Err(Refusal(format!(
+                "{damaged} files are damaged, and an old brick may hold their only sound version: replace or \
+                 remove the files that 'mortar volume heal {} info' lists, then commit again",
+                volume.name
+            ))),
+        }
     }
 
     async fn take_copies_out(

@@ -385,7 +385,7 @@ mod tests {
     fn numbers_that_a_crash_may_have_used_are_not_given_again() {
         let dir = tempfile::tempdir().unwrap();
         let fd = std::fs::File::open(dir.path()).unwrap();
-        let mut state = StateFile::new(VolumeFile::default());
+        let mut state = StateFile::new(VolumeFile::default(), String::new());
         let ceiling = state.reserve_numbers(fd.as_fd(), 10).unwrap();
         assert!(ceiling > 10);
         let after = VolumeFile::read(fd.as_fd()).unwrap();

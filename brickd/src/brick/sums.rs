@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use super::durable::OPEN_DIR;
 use super::records::Records;
 
-/// The directory is made on first use.
+/// The directory is made by the first store. Until then, reads fail with ENOENT.
 #[derive(Default)]
 pub(super) struct Sums(OnceLock<Records>);
 
@@ -31,6 +31,10 @@ impl Sums {
     }
 
     pub fn store(&self, private: BorrowedFd<'_>, sums: &StoreSums) -> Result<(), Errno> {
+        match rustix::fs::mkdirat(private, c"sums", Mode::from_raw_mode(0o700)) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error),
+        }
         let (records, name) = (self.records(private)?, name_of(sums.bucket));
         let mut encoded = sums.files.iter().map(Message::encode_to_vec);
         match sums.replace {
@@ -42,10 +46,6 @@ impl Sums {
     fn records(&self, private: BorrowedFd<'_>) -> Result<&Records, Errno> {
         if let Some(records) = self.0.get() {
             return Ok(records);
-        }
-        match rustix::fs::mkdirat(private, c"sums", Mode::from_raw_mode(0o700)) {
-            Ok(()) | Err(Errno::EXIST) => {}
-            Err(error) => return Err(error),
         }
         let dir = rustix::fs::openat(private, c"sums", OPEN_DIR, Mode::empty())?;
         Ok(self.0.get_or_init(|| Records::new(dir)))

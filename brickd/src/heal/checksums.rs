@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use mortar_common::Gfid;
-use mortar_proto::data::{FileSums, Object};
+use mortar_proto::data::{FileSums, Object, Time};
 
 /// Sums in one record, and roughly in one request.
 const SUMS_PER_RECORD: usize = 16_384;
@@ -16,10 +16,12 @@ const SUMS_PER_RECORD: usize = 16_384;
 const RECORD_WEIGHT: usize = 5;
 
 /// The content that a file has had since its last change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Version {
     data_counter: u64,
     size: u64,
+    /// A kill can lose the counter of a write, but the kernel has stamped the mtime.
+    mtime: Option<Time>,
 }
 
 impl Version {
@@ -28,6 +30,7 @@ impl Version {
         Version {
             data_counter: object.data_counter,
             size: object.size,
+            mtime: object.mtime,
         }
     }
 }
@@ -37,6 +40,9 @@ impl Version {
 pub struct Checksums {
     /// The sums are void for any other.
     pub version: Version,
+    /// A repair from these sums has begun. Its writes, and a crash after them, advance the counter and
+    /// keep the mtime. The sums must survive both: other pieces may still be corrupt.
+    pub repaired: bool,
     /// Seconds since 1970.
     pub scrubbed_secs: u64,
     /// By the number of the piece. Empty if it is no regular file, or changed meanwhile.
@@ -44,9 +50,17 @@ pub struct Checksums {
 }
 
 impl Checksums {
+    /// Whether the sums describe this version of the file.
+    pub fn are_valid_for(&self, version: Version) -> bool {
+        let own = self.version;
+        (own.size, own.mtime) == (version.size, version.mtime)
+            && (self.repaired || own.data_counter == version.data_counter)
+    }
+
     /// Whether the object is to be scrubbed again. A time in the future means that a clock was wrong.
     pub fn is_due(&self, now_secs: u64, interval: Duration) -> bool {
-        now_secs.abs_diff(self.scrubbed_secs) >= interval.as_secs()
+        let lacks_mtime = self.version.mtime.is_none() && !self.sums.is_empty();
+        lacks_mtime || now_secs.abs_diff(self.scrubbed_secs) >= interval.as_secs()
     }
 
     /// The records to store.
@@ -55,6 +69,9 @@ impl Checksums {
             gfid: Some(gfid),
             data_counter: self.version.data_counter,
             size: self.version.size,
+            mtime: self.version.mtime,
+            repaired: self.repaired,
+            unreadable: false,
             scrubbed_secs: self.scrubbed_secs,
             pieces: sums.iter().map(|(piece, _)| **piece).collect(),
             sums: sums.iter().map(|(_, sum)| **sum).collect(),
@@ -74,12 +91,14 @@ pub fn by_object(records: Vec<FileSums>) -> HashMap<Gfid, Checksums> {
         let version = Version {
             data_counter: record.data_counter,
             size: record.size,
+            mtime: record.mtime,
         };
         let known = objects.entry(record.gfid.unwrap_or_default()).or_default();
         if (known.version, known.scrubbed_secs) != (version, record.scrubbed_secs) {
             known.sums.clear();
         }
         (known.version, known.scrubbed_secs) = (version, record.scrubbed_secs);
+        known.repaired = record.repaired;
         known
             .sums
             .extend(record.pieces.into_iter().zip(record.sums));
@@ -111,6 +130,7 @@ mod tests {
     fn scrubbed(scrubbed_secs: u64, pieces: u64) -> Checksums {
         Checksums {
             version: Version::default(),
+            repaired: false,
             scrubbed_secs,
             sums: (0..pieces).map(|piece| (piece, !piece)).collect(),
         }
@@ -125,6 +145,25 @@ mod tests {
         assert_eq!(by_object(records.clone())[&FILE], large);
         records.extend(scrubbed(2, 0).records(FILE));
         assert_eq!(by_object(records)[&FILE], scrubbed(2, 0));
+    }
+
+    #[test]
+    fn sums_need_the_mtime_and_until_a_repair_the_counter() {
+        let version = |data_counter, secs| Version {
+            data_counter,
+            size: 5,
+            mtime: Some(Time { secs, nanos: 0 }),
+        };
+        for (repaired, valid) in [(false, [true, false, false]), (true, [true, true, false])] {
+            let stored = Checksums {
+                version: version(1, 10),
+                repaired,
+                ..scrubbed(1, 1)
+            };
+            let stored = &by_object(stored.records(FILE))[&FILE];
+            let present = [version(1, 10), version(2, 10), version(1, 11)];
+            assert_eq!(present.map(|it| stored.are_valid_for(it)), valid);
+        }
     }
 
     #[test]

@@ -163,6 +163,7 @@ pub fn report(
             why: why(summary, partner),
             split_brain: false,
             healing: progress.is_some(),
+            damaged: false,
         });
     }
     let bytes_pending = bytes_pending(marks, source);

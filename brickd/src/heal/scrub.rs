@@ -187,6 +187,7 @@ impl Scrub {
             why: finding.why.clone(),
             split_brain: false,
             healing: false,
+            damaged: false,
         };
         let mut entries: Vec<HealEntry> = findings.listed.iter().map(entry).collect();
         let mut total = findings.total;

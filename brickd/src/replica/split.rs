@@ -301,6 +301,7 @@ impl Replica {
                 ),
                 split_brain: true,
                 healing: false,
+                damaged: false,
             });
         }
         entries.sort_by(|one, other| one.path.cmp(&other.path));
@@ -321,6 +322,7 @@ impl Replica {
             why: format!("changed here and not at {partner}"),
             split_brain: true,
             healing: false,
+            damaged: false,
         };
         summaries.into_iter().map(entry).collect()
     }

@@ -38,6 +38,7 @@ pub(super) fn start(replica: &Arc<Replica>) {
         replica.forget_replaced();
         replica.look_after_relocations();
         replica.store_recorded_syncs();
+        replica.store_damaged_files();
         replica.settle_touched();
     });
 }

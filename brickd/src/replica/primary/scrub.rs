@@ -7,6 +7,7 @@
 
 mod bad_blocks;
 mod content;
+mod damaged;
 mod error;
 mod names;
 mod repair;
@@ -44,7 +45,8 @@ use crate::replica::core::Role;
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::{Replica, now_ms};
 pub use bad_blocks::BadBlocks;
-use bad_blocks::Damage;
+use damaged::Damage;
+pub use damaged::DamagedFiles;
 pub use error::ScrubError;
 pub use verify::Verifier;
 

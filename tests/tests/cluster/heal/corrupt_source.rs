@@ -3,12 +3,14 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, Host, Mount, VOLUME, wait_until};
+use tests::cluster::{CLI_WITHIN, Cluster, Host, Mount, VOLUME, run, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const SOURCE: &str = "gfs01,gfs02:/v01";
+/// A brick dates the end of a crash this much after its restart.
+const CRASH_SLACK: Duration = Duration::from_secs(3);
 const MIB: usize = 1 << 20;
 /// Each of the three pieces of a file has its own checksum.
 const FILE_BYTES: usize = 2 * MIB + 1000;
@@ -124,6 +126,51 @@ fn the_target_of_a_full_heal_repairs_its_source() {
     assert!(is_right(&reader(&cluster).join("summed")));
 }
 
+/// A kill loses the counter of the write. The checksum from before it must not become valid again.
+#[test]
+fn the_target_of_a_heal_does_not_revert_a_write() {
+    let (cluster, mount) = with_two_files();
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    mount.unmount();
+    backup.stop_brickd();
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::write(mount.join("later"), "").unwrap();
+    // A clean restart writes back all counters.
+    primary.stop_brickd();
+    primary.start_brickd();
+    let file = File::options()
+        .write(true)
+        .open(mount.join("summed"))
+        .unwrap();
+    // The first sync of an open file would write back the counter.
+    file.sync_all().unwrap();
+    file.write_all_at(b"new", 0).unwrap();
+    file.sync_data().unwrap();
+    primary.kill_brickd();
+    drop(file);
+    // Copies have new ctimes, which hide the crash. They are compared in full.
+    let copy = |host: &Host| {
+        let brick = cluster.brick(&host.name);
+        let script = format!("b={}; mv $b $b.old; cp -a $b.old $b", brick.display());
+        run(host.script(&host.dir, &script), CLI_WITHIN).ok();
+    };
+    primary.start_brickd();
+    fs::write(mount.join("later"), "").unwrap();
+    primary.stop_brickd();
+    let crash = Instant::now();
+    wait_until(WITHIN, "the crash is in the past", || {
+        crash.elapsed() > CRASH_SLACK
+    });
+    [primary, backup].into_iter().for_each(copy);
+    [primary, backup].into_iter().for_each(Host::start_brickd);
+    cluster.assert_healed_and_equal();
+    assert!(
+        fs::read(reader(&cluster).join("summed"))
+            .unwrap()
+            .starts_with(b"new")
+    );
+}
+
 #[test]
 fn a_corrupt_only_source_is_reported_until_the_file_is_replaced() {
     let (cluster, mount) = with_two_files();
@@ -144,6 +191,20 @@ fn a_corrupt_only_source_is_reported_until_the_file_is_replaced() {
         primary.mortar("volume status --check").refused();
         scrub(primary);
     }
+    // The new brick takes over, and lists it too.
+    wait_until(WITHIN, "the new brick has the list", || {
+        let list = cluster.host("gfs03").brick("new/.mortar/sums/fffffffe");
+        list.exists()
+    });
+    primary.kill_brickd();
+    fs::write(mount.join("later"), "").unwrap();
+    primary.start_brickd();
+    cluster.wait_in_sync(VOLUME);
+    let found = primary.mortar("volume check v01").refused();
+    assert!(
+        found.contains("/summed - its content does not match"),
+        "{found}"
+    );
     fs::copy(old.join("summed"), mount.join("summed")).unwrap();
     cluster.wait_healed(VOLUME);
     assert!(is_right(&reader(&cluster).join("summed")));
@@ -192,4 +253,32 @@ fn a_rebalance_repairs_a_corrupt_file_or_leaves_it() {
     }
     assert_only_the_corrupt_ranges_fail(&reader.join("new"));
     assert!(fs::read(stored(backup, "new")).unwrap() == content().repeat(2));
+}
+
+#[test]
+fn old_bricks_are_not_freed_while_only_they_hold_a_file() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
+    let set = |folder: &str| hosts.map(|host| host.brick_spec(folder));
+    cluster.found_with(&["gfs01", "gfs02", "gfs03"], &set("a"), 2);
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::write(mount.join("file"), content()).unwrap();
+    let mortar = |words: &str, folder: &str, step: &str| {
+        hosts[0].mortar(&format!(
+            "volume {words} v01 {} {step}",
+            set(folder).join(" ")
+        ))
+    };
+    mortar("add-brick", "b", "force").ok();
+    cluster.wait_in_sync(VOLUME);
+    corrupt(&hosts[0].brick("a/file"));
+    mortar("remove-brick", "a", "start").ok();
+    wait_until(WITHIN, "the commit names the damage", || {
+        let refused = mortar("remove-brick", "a", "commit").refused();
+        refused.contains("1 files are damaged")
+    });
+    let saved = fs::read(hosts[1].brick("a/file")).unwrap();
+    fs::write(mount.join("file"), saved).unwrap();
+    mortar("remove-brick", "a", "commit").ok();
+    assert!(is_right(&reader(&cluster).join("file")));
 }

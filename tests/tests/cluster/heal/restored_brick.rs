@@ -133,6 +133,38 @@ fn a_backup_that_is_not_of_one_moment_is_compared_and_does_not_take_over() {
 }
 
 #[test]
+fn a_set_is_restored_from_the_backup_of_one_brick() {
+    let pool = Pool::new();
+    let (mount, [empty, restored]) = (pool.mount(), pool.hosts());
+    write(&mount, "file", "saved");
+    on_disk(restored, "cp -a DIR/disk/brick DIR/snapshot");
+    write(&mount, "file", "later");
+    mount.unmount();
+    pool.hosts().iter().for_each(|host| host.freeze_brickd());
+    for host in pool.hosts() {
+        host.kill_brickd();
+        on_disk(host, "rm -r DIR/disk/brick");
+    }
+    on_disk(restored, "cp -a DIR/snapshot DIR/disk/brick");
+    pool.hosts().iter().for_each(|host| host.start_brickd());
+
+    let [new, good] = [empty, restored].map(|host| host.brick_spec("disk/brick"));
+    let mortar = |words: String| restored.mortar(&format!("volume {words}"));
+    wait_until(SYNCED_WITHIN, "the registry has a leader", || {
+        mortar(format!("set {NAME} network.ping-timeout 5"))
+            .status
+            .success()
+    });
+    mortar(format!("start {NAME} force {good}")).ok();
+    mortar(format!("reset-brick {NAME} {new} start")).ok();
+    mortar(format!("reset-brick {NAME} {new} {new} commit force")).ok();
+    pool.cluster.wait_healed(NAME);
+    for brick in pool.bricks() {
+        assert_eq!(fs::read_to_string(brick.join("file")).unwrap(), "saved");
+    }
+}
+
+#[test]
 fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");

@@ -1,25 +1,22 @@
-//! Repairs unreadable blocks from another replica in sync, and lists the files that stay damaged.
+//! Repairs unreadable blocks from another replica in sync.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mortar_common::{BrickId, Gfid};
-use mortar_proto::control::HealEntry;
 use mortar_proto::wire::LEVEL_INTEGRITY;
 use tracing::warn;
 
+use super::damaged::Damage;
 use super::{ScrubError, Scrubber, What, pieces};
 use crate::brick::BrickError;
 use crate::heal::query::found;
 use crate::heal::scrub::{Extent, Scrub};
-use crate::replica::{Replica, lock};
+use crate::replica::Replica;
 use crate::steps::BLOCK_BYTES;
 
-/// Files that are listed; more are only logged.
-const LISTED_MAX: usize = 1000;
 /// A disk with more bad blocks has failed, even if its cache returns what was rewritten.
 const FETCHED_MAX: u64 = 512;
 
@@ -31,37 +28,9 @@ pub(super) enum Search {
     All,
 }
 
-/// What is wrong with a file that could not be repaired.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Damage {
-    /// It has a bad block or a lost range.
-    Unreadable,
-    /// No replica matches its stored checksum. It is still served: after a power cut, bytes can be
-    /// newer than their version.
-    Mismatch,
-}
-
-impl Damage {
-    fn cure(self) -> &'static str {
-        match self {
-            Damage::Unreadable => {
-                "it has an unreadable block, or a range in which the replicas differ: replace the file \
-                 with a backup, or with a copy of the right version from a brick"
-            }
-            Damage::Mismatch => {
-                "its content does not match its checksum: replace the file with a backup or with its copy \
-                 on a replaced brick; if its content is right, replace it with a copy of itself"
-            }
-        }
-    }
-}
-
-/// What a primary has found since its brick started.
+/// Blocks that this brick could not read since it started, and another one could.
 #[derive(Default)]
 pub struct BadBlocks {
-    /// Files that were not repaired, each with its data counter at that time.
-    files: Mutex<BTreeMap<Gfid, (u64, Damage)>>,
-    /// Blocks that this brick could not read, and another one could.
     fetched: AtomicU64,
 }
 
@@ -92,61 +61,6 @@ impl Replica {
         let mut others = self.others();
         others.retain(|brick| epoch.lists(brick.0));
         (epoch.id, others)
-    }
-
-    /// For `volume heal V info`.
-    pub(in crate::replica) fn damaged_files(&self) -> Vec<HealEntry> {
-        let listed: Vec<Gfid> = lock(&self.bad_blocks.files).keys().copied().collect();
-        let damage = |gfid| Some((gfid, self.damage_of(gfid)?));
-        let damaged: BTreeMap<Gfid, Damage> = listed.into_iter().filter_map(damage).collect();
-        if damaged.is_empty() {
-            return Vec::new();
-        }
-        let files: Vec<Gfid> = damaged.keys().copied().collect();
-        let mut paths = self.store.paths_of(&files);
-        let entry = |(gfid, damage): (Gfid, Damage)| HealEntry {
-            path: paths.remove(&gfid).unwrap_or_default(),
-            gfid: gfid.to_string(),
-            why: damage.cure().to_owned(),
-            ..HealEntry::default()
-        };
-        damaged.into_iter().map(entry).collect()
-    }
-
-    /// Whether the file is listed as damaged.
-    pub(in crate::replica) fn is_damaged(&self, gfid: Gfid) -> bool {
-        self.damage_of(gfid).is_some()
-    }
-
-    /// A file is listed until it is changed or removed, and for as long as it has lost ranges.
-    fn damage_of(&self, gfid: Gfid) -> Option<Damage> {
-        let (counter, damage) = *lock(&self.bad_blocks.files).get(&gfid)?;
-        let object = self.store.object(gfid);
-        if object.is_ok_and(|it| it.data_counter == counter)
-            || self.store.has_lost(gfid, 0..u64::MAX)
-        {
-            return Some(damage);
-        }
-        lock(&self.bad_blocks.files).remove(&gfid);
-        None
-    }
-
-    pub(super) fn list_damage(&self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
-        let Some(object) = found(self.store.object(gfid))? else {
-            return Ok(());
-        };
-        let mut listed = lock(&self.bad_blocks.files);
-        let is_new = listed.len() >= LISTED_MAX
-            || listed.insert(gfid, (object.data_counter, damage)).is_none();
-        drop(listed);
-        match damage {
-            _ if !is_new => {}
-            Damage::Unreadable => {
-                warn!(%gfid, "a file has an unreadable block that cannot be repaired");
-            }
-            Damage::Mismatch => warn!(%gfid, "no replica of a file matches its checksum"),
-        }
-        Ok(())
     }
 }
 

@@ -4,15 +4,18 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use mortar_common::Gfid;
+use mortar_proto::data::StoreSums;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::bad_blocks::{Damage, Search};
+use super::bad_blocks::Search;
+use super::damaged::Damage;
 use super::repair::ask_read;
 use super::{
     Compared, FINE_SUM_BYTES, KeepVersions, PIECES_MAX, SUM_BYTES, ScrubError, Scrubber, Seen,
     pieces,
 };
-use crate::heal::checksums::{Checksums, Version};
+use crate::brick::store::handle_bucket;
+use crate::heal::checksums::{self, Checksums, Version};
 use crate::heal::query::{ask_plain_stat, found};
 use crate::heal::scrub::{Judgement, What, judge};
 use crate::replica::primary::asker::Asker;
@@ -91,7 +94,7 @@ impl Scrubber<'_> {
         };
         self.check()?;
         // Otherwise a replica that has lost a write would win.
-        if !self.all_have(gfid, seen.stored.version)? {
+        if !self.are_valid(gfid, &seen.stored)? {
             return Ok(false);
         }
         let in_sync = (0..=self.copies.len()).map(|copy| match self.read(copy, gfid, piece) {
@@ -105,10 +108,11 @@ impl Scrubber<'_> {
         for bytes in in_sync.chain(donated) {
             let bytes = bytes?;
             if xxh3_64(&bytes) == sum {
+                if !std::mem::replace(&mut seen.stored.repaired, true) {
+                    self.store_as_due(gfid, &mut seen.stored);
+                }
                 self.repair(gfid, piece, bytes)?;
                 seen.repaired = true;
-                // The repair has advanced the counter; the sums of the other pieces still hold.
-                seen.stored.version = Version::of(&self.replica.store().object(gfid)?);
                 return Ok(true);
             }
         }
@@ -125,9 +129,9 @@ impl Scrubber<'_> {
         if seen.repaired || seen.differing_bytes > 0 {
             return Ok(Compared::Faulty(seen.stored));
         }
-        let is_unchanged = !seen.sums.is_empty() && self.all_have(gfid, version)?;
+        let is_unchanged = !seen.sums.is_empty() && self.all_have(gfid, |held| held == version)?;
         let mismatches = |(piece, sum)| seen.stored.sums.get(piece).is_some_and(|it| it != sum);
-        if is_unchanged && seen.stored.version == version && seen.sums.iter().any(mismatches) {
+        if is_unchanged && seen.stored.are_valid_for(version) && seen.sums.iter().any(mismatches) {
             self.replica.list_damage(gfid, Damage::Mismatch)?;
         }
         Ok(if self.replica.is_damaged(gfid) {
@@ -143,14 +147,30 @@ impl Scrubber<'_> {
         })
     }
 
-    /// Whether every replica has this version of the file.
-    pub(super) fn all_have(&self, gfid: Gfid, version: Version) -> Result<bool, ScrubError> {
+    /// Stores a file's checksums on this replica, so that the next scrub compares the file.
+    pub(super) fn store_as_due(&self, gfid: Gfid, stored: &mut Checksums) {
+        stored.scrubbed_secs = 0;
+        for files in checksums::batches(stored.records(gfid).into_iter()) {
+            self.replica.store().store_sums(&StoreSums {
+                bucket: handle_bucket(gfid),
+                files,
+                replace: false,
+            });
+        }
+    }
+
+    /// Whether the checksums describe the version that every replica has.
+    pub(super) fn are_valid(&self, gfid: Gfid, stored: &Checksums) -> Result<bool, ScrubError> {
+        self.all_have(gfid, |held| stored.are_valid_for(held))
+    }
+
+    fn all_have(&self, gfid: Gfid, wanted: impl Fn(Version) -> bool) -> Result<bool, ScrubError> {
         let mine = found(self.replica.store().object(gfid))?;
         let all = self.with_others(
             mine.as_ref().map(Version::of),
             ask_plain_stat(gfid),
             |answer| answer.objects.first().map(Version::of),
         )?;
-        Ok(all.iter().all(|held| *held == Some(version)))
+        Ok(all.into_iter().all(|held| held.is_some_and(&wanted)))
     }
 }

@@ -11,9 +11,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mortar_common::{BrickId, Gfid};
-use mortar_proto::data::StoreSums;
 
-use super::bad_blocks::Damage;
+use super::damaged::Damage;
 use super::{Differing, KeepVersions, SUM_BYTES, ScrubError, Scrubber, Seen, sum_of};
 use crate::brick::store::handle_bucket;
 use crate::heal::checksums::{self, Checksums, Version};
@@ -113,7 +112,7 @@ impl Verifier {
         let store = replica.store();
         let version = found(store.object(gfid))?.as_ref().map(Version::of);
         let stored = self.stored(replica, gfid);
-        let stored = stored.filter(|stored| Some(stored.version) == version);
+        let stored = stored.filter(|stored| version.is_some_and(|it| stored.are_valid_for(it)));
         let Some(sum) = stored.and_then(|stored| stored.sums.get(&(piece.start / SUM_BYTES)))
         else {
             return Ok(true);
@@ -130,7 +129,6 @@ impl Verifier {
     ) -> Result<(), ScrubError> {
         let replica = scrubber.replica;
         let stored = self.stored(replica, gfid).cloned().unwrap_or_default();
-        let version = stored.version;
         let mut seen = Seen {
             stored,
             ..Seen::default()
@@ -139,22 +137,14 @@ impl Verifier {
         let is_corrupt = scrubber.copies.is_empty()
             && !suspected.is_empty()
             && !replica.is_damaged(gfid)
-            && scrubber.all_have(gfid, version)?;
+            && scrubber.are_valid(gfid, &seen.stored)?;
         if is_corrupt {
             replica.list_damage(gfid, Damage::Mismatch)?;
         }
         scrubber.look_again(gfid, suspected, &mut seen, &NoVersions)?;
         scrubber.conclude(gfid, &seen)?;
         if seen.repaired || replica.is_damaged(gfid) {
-            // The next scrub compares the file, and keeps it listed after a restart.
-            seen.stored.scrubbed_secs = 0;
-            for files in checksums::batches(seen.stored.records(gfid).into_iter()) {
-                replica.store().store_sums(&StoreSums {
-                    bucket: handle_bucket(gfid),
-                    files,
-                    replace: false,
-                });
-            }
+            scrubber.store_as_due(gfid, &mut seen.stored);
             self.bucket = None;
         }
         Ok(())

@@ -8,6 +8,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{FileSums, Op, StoreSums};
 use mortar_proto::wire::LEVEL_INTEGRITY;
 
+use super::damaged::DAMAGED_BUCKET;
 use super::{Compared, KeepVersions, ScrubError, Scrubber};
 use crate::brick::store::handle_bucket;
 use crate::heal::checksums::{self, Checksums};
@@ -36,6 +37,7 @@ impl Scrubber<'_> {
     pub(super) fn compare_all(&self, versions: &dyn KeepVersions) -> Result<(), ScrubError> {
         let store = &**self.replica.store();
         let mut unused: BTreeSet<u32> = store.sum_buckets().into_iter().collect();
+        unused.remove(&DAMAGED_BUCKET);
         // The walk goes from the newest object to the oldest.
         let mut bucket = self.open_bucket(u32::MAX);
         let mut after = None;

@@ -1,0 +1,196 @@
+//! The list of files that could not be repaired.
+//!
+//! The primary keeps it in memory, and stores it on all replicas in sync, as the bucket
+//! [`DAMAGED_BUCKET`] of `.mortar/sums`. So it survives failovers and the replacement of bricks.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use mortar_common::Gfid;
+use mortar_proto::control::HealEntry;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{FileSums, Object, Op, StoreSums};
+use mortar_proto::wire::LEVEL_INTEGRITY;
+use tracing::warn;
+
+use crate::brick::BrickError;
+use crate::heal::query::found;
+use crate::replica::core::Role;
+use crate::replica::primary::asker::Asker;
+use crate::replica::{Replica, lock};
+
+/// No directory of handles has this number.
+pub(super) const DAMAGED_BUCKET: u32 = u32::MAX - 1;
+/// Files that are listed; more are only logged.
+const LISTED_MAX: usize = 1000;
+
+/// What is wrong with a file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Damage {
+    /// It has a bad block or a lost range.
+    Unreadable,
+    /// No replica matches its stored checksum. It is still served: after a power cut, bytes can be
+    /// newer than their version.
+    Mismatch,
+}
+
+impl Damage {
+    fn cure(self) -> &'static str {
+        match self {
+            Damage::Unreadable => {
+                "it has an unreadable block, or a range in which the replicas differ: replace the file \
+                 with a backup, or copy the right version from a brick to a third place, and from there \
+                 over the file. A brick that was filled since has only zeros in that range"
+            }
+            Damage::Mismatch => {
+                "its content does not match its checksum: replace the file with a backup or with its copy \
+                 on a replaced brick; if its content is right, replace it with a copy of itself"
+            }
+        }
+    }
+}
+
+/// The list of one replica.
+#[derive(Default)]
+pub struct DamagedFiles {
+    /// Each file as it was when the damage was found. `None`: not loaded since this replica is primary.
+    files: Mutex<Option<BTreeMap<Gfid, FileSums>>>,
+    /// What the replicas of this epoch have stored.
+    stored: Mutex<(u64, Vec<FileSums>)>,
+    is_storing: AtomicBool,
+}
+
+fn record_of(object: &Object, damage: Damage) -> FileSums {
+    FileSums {
+        gfid: object.gfid,
+        size: object.size,
+        mtime: object.mtime,
+        unreadable: damage == Damage::Unreadable,
+        data_counter: object.data_counter,
+        ..FileSums::default()
+    }
+}
+
+impl Replica {
+    /// For `volume heal V info`.
+    pub(in crate::replica) fn damaged_files(&self) -> Vec<HealEntry> {
+        let damaged = self.still_damaged();
+        if damaged.is_empty() {
+            return Vec::new();
+        }
+        let files: Vec<Gfid> = damaged.iter().filter_map(|record| record.gfid).collect();
+        let mut paths = self.store.paths_of(&files);
+        let entry = |(gfid, record): (Gfid, FileSums)| {
+            let damage = match record.unreadable {
+                true => Damage::Unreadable,
+                false => Damage::Mismatch,
+            };
+            HealEntry {
+                path: paths.remove(&gfid).unwrap_or_default(),
+                gfid: gfid.to_string(),
+                why: damage.cure().to_owned(),
+                damaged: true,
+                ..HealEntry::default()
+            }
+        };
+        files.into_iter().zip(damaged).map(entry).collect()
+    }
+
+    /// Whether the file is listed. It is until it is changed or removed, and while it has lost ranges.
+    pub(in crate::replica) fn is_damaged(&self, gfid: Gfid) -> bool {
+        let Some(record) = self.with_damaged(|files| files.get(&gfid).cloned()) else {
+            return false;
+        };
+        let is_unchanged = |it: Object| it.data_counter == record.data_counter;
+        let is_damaged = self.store.object(gfid).is_ok_and(is_unchanged)
+            || self.store.has_lost(gfid, 0..u64::MAX);
+        if !is_damaged {
+            self.with_damaged(|files| files.remove(&gfid));
+        }
+        is_damaged
+    }
+
+    pub(super) fn list_damage(&self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
+        let Some(object) = found(self.store.object(gfid))? else {
+            return Ok(());
+        };
+        let is_new = self.with_damaged(|files| {
+            files.len() >= LISTED_MAX || files.insert(gfid, record_of(&object, damage)).is_none()
+        });
+        match damage {
+            _ if !is_new => {}
+            Damage::Unreadable => {
+                warn!(%gfid, "a file has an unreadable block that cannot be repaired");
+            }
+            Damage::Mismatch => warn!(%gfid, "no replica of a file matches its checksum"),
+        }
+        Ok(())
+    }
+
+    /// Stores the list on the replicas in sync, if it or they have changed. Called every second.
+    pub(in crate::replica) fn store_damaged_files(self: &Arc<Self>) {
+        let list = (self.role().1.id, self.still_damaged());
+        let is_stored = {
+            let stored = lock(&self.damaged.stored);
+            *stored == list || stored.1.is_empty() && list.1.is_empty()
+        };
+        let is_primary = self.role().0 == Role::Primary;
+        if is_stored || !is_primary || self.damaged.is_storing.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.in_background("damaged", move |replica| {
+            let sums = StoreSums {
+                bucket: DAMAGED_BUCKET,
+                files: list.1.clone(),
+                replace: true,
+            };
+            replica.store.store_sums(&sums);
+            let can_store = replica.ports.level_of_others() >= LEVEL_INTEGRITY;
+            let mut others = replica.others_in_sync().1.into_iter().filter(|_| can_store);
+            let op = Some(OpKind::StoreSums(sums));
+            if others.all(|other| {
+                Asker::new(replica, other)
+                    .ask(vec![Op { op: op.clone() }])
+                    .is_ok()
+            }) {
+                *lock(&replica.damaged.stored) = list;
+            }
+            replica.damaged.is_storing.store(false, Ordering::Release);
+        });
+    }
+
+    /// Empty unless this replica is the primary.
+    fn still_damaged(&self) -> Vec<FileSums> {
+        if self.role().0 != Role::Primary {
+            *lock(&self.damaged.files) = None;
+            return Vec::new();
+        }
+        let mut records: Vec<FileSums> =
+            self.with_damaged(|files| files.values().cloned().collect());
+        records.retain(|record| record.gfid.is_some_and(|gfid| self.is_damaged(gfid)));
+        records
+    }
+
+    fn with_damaged<T>(&self, edit: impl FnOnce(&mut BTreeMap<Gfid, FileSums>) -> T) -> T {
+        let is_loaded = lock(&self.damaged.files).is_some();
+        let loaded = (!is_loaded).then(|| self.load_damaged());
+        let mut files = lock(&self.damaged.files);
+        edit(files.get_or_insert_with(|| loaded.unwrap_or_default()))
+    }
+
+    /// A crash raises counters, so a stored record is matched by size and mtime.
+    fn load_damaged(&self) -> BTreeMap<Gfid, FileSums> {
+        let records = self.store.load_sums(DAMAGED_BUCKET);
+        // Epoch 0: the next round stores the list again, or removes it.
+        *lock(&self.damaged.stored) = (0, records.clone());
+        let load = |mut record: FileSums| {
+            let object = self.store.object(record.gfid?).ok()?;
+            if (object.size, object.mtime) == (record.size, record.mtime) {
+                record.data_counter = object.data_counter;
+            }
+            Some((record.gfid?, record))
+        };
+        records.into_iter().filter_map(load).collect()
+    }
+}

@@ -178,7 +178,10 @@ fn a_primary_does_not_wait_for_a_stopped_brick_of_its_own_host() {
     let host = cluster.host("gfs01");
     let bricks = ["a", "b"].map(|folder| host.brick_spec(folder));
     cluster.found_with(&["gfs01"], &bricks, 2);
-    host.mortar("volume set v01 network.ping-timeout 120").ok();
+    for words in ["stop v01", "set v01 network.ping-timeout 60", "start v01"] {
+        host.mortar(&format!("volume {words}")).ok();
+    }
+    cluster.wait_in_sync(VOLUME);
     host.mortar(&format!("brick stop {}", bricks[1])).ok();
     wait_until(Duration::from_secs(30), "the brick is out", || {
         let volume = cluster.volume(VOLUME);

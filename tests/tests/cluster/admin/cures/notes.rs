@@ -29,6 +29,18 @@ fn follow(host: &Host, text: &str) {
     host.mortar(first).ok();
 }
 
+/// A peer that has just started may not answer yet.
+#[track_caller]
+fn probe(from: &Host, host: &str) -> String {
+    let mut said = String::new();
+    wait_until(WITHIN, &format!("{host} joins"), || {
+        let ran = from.mortar(&format!("peer probe {host}"));
+        said = ran.said();
+        ran.status.success()
+    });
+    said
+}
+
 fn spec(host: &Host) -> String {
     host.brick_spec("glusterfs/distributed")
 }
@@ -104,13 +116,15 @@ fn a_volume_that_one_side_has_stopped_is_started_again() {
     second.stop_brickd();
     let mut refused = String::new();
     wait_until(WITHIN, "the refusal names the recovery", || {
-        refused = first.mortar("volume stop v01").refused();
+        refused = first
+            .mortar("volume set v01 network.ping-timeout 6")
+            .refused();
         refused.contains("goes on without them")
     });
     follow(first, &refused);
     first.mortar("volume stop v01").ok();
     second.start_brickd();
-    let said = first.mortar("peer probe gfs02").ok();
+    let said = probe(first, "gfs02");
     assert!(said.contains("was in use on gfs02"), "{said}");
     follow(first, &said);
     cluster.wait_healed(VOLUME);
@@ -140,7 +154,7 @@ fn a_brick_goes_on_whose_partner_the_registry_never_knew() {
     witness.start_brickd();
     witness.mortar("registry recover --force").ok();
     kept.start_brickd();
-    witness.mortar("peer probe gfs01").ok();
+    probe(witness, "gfs01");
     follow(witness, &note(witness, "the registry does not know"));
     assert_serves(&cluster, "gfs01:/v01");
 }

@@ -170,8 +170,9 @@ impl AdminService {
         let checked = self.prepare(&planned.peer, check).await;
         let checked = checked.map_err(|why| {
             Refusal(format!(
-                "there is no place for another brick beside {}:{}: {why}. Move each brick to a folder of your choice \
-                 with 'mortar volume replace-brick'",
+                "there is no place for another brick beside {}:{}: {why}. Add bricks in subdirectories of \
+                 disks with more free space ('mortar volume add-brick') and start again, or, with several replicas, \
+                 move each brick with 'mortar volume replace-brick'",
                 planned.peer.host, beside.path
             ))
         })?;

@@ -73,6 +73,17 @@ fn use_files(tree: &Path, program: usize, stop: &AtomicBool) {
     }
 }
 
+/// Counts the complete files in a brick. Their paths depend on the set in which their directory was placed.
+fn files_below(directory: impl AsRef<Path>) -> usize {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let count = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(it) if it.is_dir() && entry.file_name() != ".mortar" => files_below(entry.path()),
+        Ok(it) => usize::from(it.is_file() && it.len() >= BYTES as u64),
+        Err(_) => 0,
+    };
+    entries.map(count).sum()
+}
+
 #[test(busy, long)]
 fn open_files_go_to_another_set_and_come_back() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
@@ -91,19 +102,7 @@ fn open_files_go_to_another_set_and_come_back() {
             .each_ref()
             .map(|brick| folder(brick).with_file_name("ballast"))
     };
-    let files_in = |set: usize| {
-        // Files lie under their names in the set of their folder, and else by their number.
-        let brick = folder(&sets[set][0]);
-        let of_others = fs::read_dir(brick.join(format!(".mortar-set-{set}")));
-        let there = [fs::read_dir(brick.join("tree")), of_others];
-        let entries = there.into_iter().flatten().flatten().flatten();
-        entries
-            .filter(|it| {
-                it.metadata()
-                    .is_ok_and(|it| it.is_file() && it.len() >= BYTES as u64)
-            })
-            .count()
-    };
+    let files_in = |set: usize| files_below(folder(&sets[set][0]));
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = StopWhenDropped(&stop);

@@ -37,7 +37,12 @@ impl AdminService {
             .map_err(|_| Refusal::new("this brickd does not know that heal command"))?;
         let volume = self.volume(&request.volume)?;
         let name = &volume.name;
-        if volume.replica < 2 && volume.sets.iter().all(|set| set.bricks.len() < 2) {
+        let is_replicated =
+            volume.replica > 1 || volume.sets.iter().any(|set| set.bricks.len() > 1);
+        // A single brick can wait for a predecessor that is lost for good.
+        let names_a_source =
+            action == HealAction::HealSplitSourceBrick && request.argument.is_empty();
+        if !is_replicated && !names_a_source {
             return Err(Refusal(format!(
                 "This command is supported for only volume of replicated type. Volume {name} is \
                  not of type replicate"

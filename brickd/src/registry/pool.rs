@@ -339,6 +339,11 @@ impl Inner {
             }
             return if request.generation > mine.generation || serves_alone {
                 Ok(Joining::AsIs)
+            } else if request.generation == mine.generation {
+                refused(format!(
+                    "{host} was recovered too, and has other peers: run 'mortar peer detach HOST' on \
+                     {host} for each of them, then probe again"
+                ))
             } else {
                 refused(format!(
                     "{host} is in generation {} of this pool, with other peers: run 'mortar peer \

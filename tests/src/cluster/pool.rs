@@ -9,9 +9,9 @@ use std::time::Duration;
 use mortar_proto::control::admin_client::AdminClient;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{
-    BrickState, CheckPage, CheckRequest, CopyRole, Empty, HealAction, RegistryStatusReply,
-    RootNames, RootNamesRequest, VolumeHealReply, VolumeHealRequest, VolumeName, VolumeStatusReply,
-    WatchViewRequest,
+    BrickState, CheckPage, CheckRequest, CopyRole, Empty, HealAction, PrepareBrickReply,
+    PrepareBrickRequest, RegistryStatusReply, RootNames, RootNamesRequest, VolumeHealReply,
+    VolumeHealRequest, VolumeName, VolumeStatusReply, WatchViewRequest,
 };
 use mortar_proto::registry::{Command, Outcome, ReplicaSet, View, Volume};
 use tonic::transport::{Channel, Endpoint};
@@ -407,6 +407,23 @@ impl Host {
                 outcome.map_err(|status| status.message().to_owned())
             })
         })
+    }
+
+    /// Has this host call `Pool.PrepareBrick` on another one, as peers do.
+    ///
+    /// # Panics
+    /// When that does not answer.
+    pub fn prepare_at(&self, other: &Host, request: PrepareBrickRequest) -> PrepareBrickReply {
+        let to = format!("http://{}:{PORT}", other.address);
+        let reply = self.in_network(|| {
+            ask(async {
+                let reply = PoolClient::new(connect(to).await?)
+                    .prepare_brick(request)
+                    .await;
+                reply.map_err(|status| status.to_string())
+            })
+        });
+        reply.expect("a host that answers").into_inner()
     }
 
     /// What this host is told of the root's names by another one.

@@ -3,11 +3,15 @@
 use std::fs;
 use std::time::Duration;
 
+use mortar_proto::control::{PrepareBrickRequest, PrepareStep};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Brick, BrickStatus, Command, ReplaceBrick};
 use tests::cluster::{CLI_WITHIN, Cluster, VOLUME, run, wait_until};
 
 use super::two_sets::{SOURCE, cluster, contents, directory_in, write_synced};
 
 const WITHIN: Duration = Duration::from_secs(120);
+const SOURCE_BRICK: &str = "volume heal v01 split-brain source-brick";
 
 #[test]
 fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
@@ -114,6 +118,60 @@ fn remove_brick_force_gives_up_a_lost_set_and_no_other() {
         "new",
     );
     assert_eq!(contents(mount.path()), ["kept", "new"]);
+    cluster.assert_check_finds_nothing(VOLUME);
+}
+
+#[test]
+fn an_interrupted_give_up_is_completed_as_its_error_says() {
+    complete_an_interrupted_give_up("volume start v01 force");
+}
+
+#[test]
+fn an_interrupted_give_up_is_completed_as_the_status_says() {
+    complete_an_interrupted_give_up(SOURCE_BRICK);
+}
+
+/// Makes the steps of `replace-brick` by hand, except the last one, which starts the empty set.
+fn complete_an_interrupted_give_up(cure: &str) {
+    let cluster = cluster();
+    let [admin, lost] = ["gfs01", "gfs02"].map(|name| cluster.host(name));
+    let [old, new] = ["brick", "new"].map(|path| lost.brick_spec(path));
+    admin.mortar(&format!("brick stop {old}")).ok();
+    let volume = cluster.volume(VOLUME);
+    let with = Brick {
+        id: 7,
+        path: lost.brick("new").display().to_string(),
+        status: BrickStatus::BrickUp.into(),
+        ..volume.bricks[1].clone()
+    };
+    let make = PrepareBrickRequest {
+        volume: volume.name.clone(),
+        volume_id: volume.id.clone(),
+        brick: with.id,
+        path: with.path.clone(),
+        force: true,
+        step: PrepareStep::PrepareMake.into(),
+        set: 1,
+        ..PrepareBrickRequest::default()
+    };
+    assert_eq!(admin.prepare_at(lost, make).refusal, "");
+    let what = Some(What::GiveUpSet(ReplaceBrick {
+        volume: volume.name,
+        brick: volume.bricks[1].id,
+        with: Some(with),
+        limits: None,
+    }));
+    let outcome = lost.propose_at(cluster.leader(), Command { what });
+    assert_eq!(outcome.unwrap().refusal, "");
+
+    wait_until(WITHIN, "the status names a cure", || {
+        let said = admin.mortar("volume status v01").said();
+        said.contains(&format!("{SOURCE_BRICK} {new}"))
+    });
+    admin.mortar(&format!("{cure} {new}")).ok();
+    let mount = cluster.mount("client", SOURCE, "");
+    let file = directory_in(&cluster, &mount, 1, "new").join("file");
+    write_synced(&file, "new");
     cluster.assert_check_finds_nothing(VOLUME);
 }
 

@@ -187,3 +187,65 @@ fn a_brick_starts_when_its_unreadable_definition_is_removed() {
     cluster.wait_in_sync(VOLUME);
     assert_serves(&cluster, "gfs01:/v01");
 }
+
+#[test]
+fn two_recovered_pools_that_have_both_grown_are_joined() {
+    let names = ["gfs01", "gfs02", "gfs03", "gfs04", "client"];
+    let cluster = Cluster::new(&names);
+    cluster.found(&names[..2], 2);
+    let cluster = with_a_file(cluster);
+    let [first, second, ..] = names.map(|name| cluster.host(name));
+    first.drop_between(second);
+    for (host, new) in [(first, "gfs03"), (second, "gfs04")] {
+        wait_until(WITHIN, "the lost quorum is noticed", || {
+            host.mortar("registry recover --force").status.success()
+        });
+        cluster.host(new).start_brickd();
+        probe(host, new);
+    }
+    [first, second].into_iter().for_each(Host::drop_nothing);
+    let mut refused = String::new();
+    wait_until(WITHIN, "the probe names the cure", || {
+        refused = first.mortar("peer probe gfs02").refused();
+        refused.contains("was recovered too")
+    });
+    follow(second, &refused.replace("HOST", "gfs04"));
+    probe(first, "gfs02");
+    cluster.wait_healed(VOLUME);
+    assert_serves(&cluster, SOURCE);
+}
+
+#[test]
+fn the_cures_for_a_set_that_has_no_disk_to_move_to_work() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let host = cluster.host("gfs01");
+    let first = host.disk_of_set(0, 900);
+    cluster.found_with(
+        &["gfs01", "gfs02", "gfs03"],
+        std::slice::from_ref(&first),
+        1,
+    );
+    let cluster = with_a_file(cluster);
+    let host = cluster.host("gfs01");
+    let mortar = |words: String| host.mortar(&format!("volume {words}"));
+    let remove = |brick: &str, step: &str| mortar(format!("remove-brick v01 {brick} {step}"));
+    let add = |brick: &str| {
+        mortar(format!("add-brick v01 {brick} force")).ok();
+        cluster.wait_in_sync(VOLUME);
+    };
+    let second = host.brick_spec("disk-0/second");
+    add(&second);
+    assert!(remove(&first, "start").ok().contains("No disk is free"));
+    cluster.wait_in_sync(VOLUME);
+    remove(&first, "stop").ok();
+
+    // This brick is the root of the largest disk, so there is no place beside it.
+    let disk = host.disk_of_set(1, 1_500);
+    fs::remove_dir(host.brick("disk-1/lost+found")).unwrap();
+    add(disk.strip_suffix("/brick").unwrap());
+    let refused = remove(&first, "start").refused();
+    assert_eq!(commands(&refused)[0], "volume add-brick", "{refused}");
+    add(&host.disk_of_set(2, 2_500));
+    assert!(!remove(&first, "start").ok().contains("No disk is free"));
+    assert_serves(&cluster, SOURCE);
+}

@@ -124,6 +124,28 @@ fn a_policy_decides_without_asking() {
 }
 
 #[test]
+fn the_closed_side_serves_when_the_other_is_lost_for_good() {
+    let (split, open_file) = conflict("cluster.split-unit volume");
+    drop(open_file);
+    wait_until(MERGED_WITHIN, "one side is closed", || {
+        split.heal("info split-brain").contains("/of-two")
+    });
+    split.cluster.host("gfs01").kill_brickd();
+    let left = split.cluster.host("gfs02");
+    let mut said = String::new();
+    wait_until(MERGED_WITHIN, "the status names the cure", || {
+        said = left.mortar("volume status v01").said();
+        said.contains("lost for good, run 'mortar registry recover")
+    });
+    let (_, cure) = said.split_once("lost for good, run").unwrap();
+    for command in cure.split("'mortar ").skip(1).take(2) {
+        left.mortar(command.split('\'').next().unwrap()).ok();
+    }
+    let mount = split.cluster.mount("gfs02", "gfs02:/v01", "");
+    assert_eq!(read(mount.join("a")).unwrap(), "a of two");
+}
+
+#[test]
 fn a_volume_that_is_one_unit_waits_for_the_operator() {
     let (split, _) = conflict("cluster.split-unit volume");
     let listed = "what the closed side changed is listed";

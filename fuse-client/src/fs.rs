@@ -378,7 +378,8 @@ impl Fs {
 
     /// One operation that reads.
     fn read_op(&self, caller: Caller, op: op::Op) -> FsResult<(OpResult, Bytes, Instant)> {
-        let mut answer = self.ask(caller, vec![op], &[], Effect::Read)?;
+        let ask = || self.ask(caller, vec![op], &[], Effect::Read);
+        let mut answer = self.retries.while_blocked(caller.pid, ask)?;
         Ok((answer.take(0)?, answer.payload, answer.sent_at))
     }
 

@@ -69,6 +69,19 @@ impl Retries {
                 .is_some_and(|retry| retry.last.elapsed() < RETRY_WITHIN)
     }
 
+    /// Runs a request of this thread, such as the permission check of a second try. The try does not
+    /// expire while the request waits for the network.
+    pub fn while_blocked<T>(&self, thread: u32, request: impl FnOnce() -> T) -> T {
+        let began = self.is_retrying(thread).then(Instant::now);
+        let reply = request();
+        if let Some(began) = began
+            && let Some(retry) = self.lock().get_mut(&thread)
+        {
+            retry.last = (retry.last + began.elapsed()).min(Instant::now());
+        }
+        reply
+    }
+
     /// A lookup of this thread for a name in a directory found this; `None` = nothing.
     pub fn looked_up(&self, thread: u32, (parent, name): (NodeId, &[u8]), found: Option<NodeId>) {
         if self.count.load(Ordering::Relaxed) == 0 {
@@ -196,6 +209,15 @@ mod tests {
         retries.refused(2);
         retries.looked_up(1, NAME, Some(NodeId::ROOT));
         assert!(retries.is_second_try(1, NodeId::ROOT));
+    }
+
+    #[test]
+    fn a_permission_check_may_take_long() {
+        let retries = Retries::default();
+        retries.refused(1);
+        retries.looked_up(1, NAME, Some(NEW));
+        retries.while_blocked(1, || std::thread::sleep(RETRY_WITHIN));
+        assert!(retries.is_second_try(1, NEW));
     }
 
     #[test]

@@ -80,6 +80,7 @@ pub struct BrickHost {
     overload: Overload,
     fences: fence::Fences,
     scrubs: Mutex<scrub::Schedule>,
+    storing_definition: Mutex<()>,
     peer_addresses: PeerAddresses,
     /// A thread looks for clients that may not mount their volume any more.
     parts: AtomicBool,
@@ -133,6 +134,7 @@ impl BrickHost {
             overload: Overload::default(),
             fences: fence::Fences::default(),
             scrubs: Mutex::default(),
+            storing_definition: Mutex::default(),
             peer_addresses: PeerAddresses::default(),
             parts: AtomicBool::new(false),
             merging: Mutex::default(),
@@ -332,6 +334,7 @@ impl BrickHost {
                 Some(replica) => {
                     replica.set_limits(volume.limits.unwrap_or_default());
                     self.set_options(volume, &replica);
+                    self.store_before_layout(volume, brick, &replica);
                     replica.set_layout(layout_of(volume), volume.layout_version);
                     let epochs = volume.sets.iter().flat_map(|set| &set.epoch);
                     replica.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());

@@ -305,7 +305,8 @@ impl Replica {
         lock(&self.layout).clone()
     }
 
-    fn layout_version(&self) -> u64 {
+    /// The version of the layout that this replica has adopted.
+    pub fn layout_version(&self) -> u64 {
         self.layout_version.load(Ordering::Acquire)
     }
 

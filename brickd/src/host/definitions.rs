@@ -13,8 +13,9 @@ use tracing::{debug, info};
 use super::{BrickHost, lock};
 use crate::brick::Brick;
 use crate::registry::definition;
+use crate::replica::Replica;
 
-/// Less than the two seconds after which a new set gets its first object.
+/// A new layout does not wait for this: see [`BrickHost::store_before_layout`].
 const STORE_EVERY: Duration = Duration::from_millis(500);
 
 /// Whether the registry's definition is the one to start a brick with.
@@ -39,7 +40,7 @@ impl BrickHost {
                     if checked.contains_key(&id) || !self.lock_running().contains_key(&id) {
                         continue;
                     }
-                    match self.store_definition(&view, volume, brick) {
+                    match self.store_definition(&volume.name, brick) {
                         Ok(()) => drop(checked.insert(id, stamp)),
                         Err(error) => debug!(brick.path, %error, "the definition is not stored"),
                     }
@@ -48,9 +49,28 @@ impl BrickHost {
         }
     }
 
-    fn store_definition(&self, view: &View, volume: &Volume, brick: &reg::Brick) -> io::Result<()> {
-        let current = definition::of(view, volume);
-        // `view` may be older than the one in which the brick started.
+    /// Call before a running brick adopts a layout. A new set gets objects at once, and after a restore
+    /// only the old bricks can say that it exists.
+    pub(super) fn store_before_layout(
+        &self,
+        volume: &Volume,
+        brick: &reg::Brick,
+        replica: &Replica,
+    ) {
+        if replica.layout_version() != volume.layout_version
+            && let Err(error) = self.store_definition(&volume.name, brick)
+        {
+            debug!(brick.path, %error, "the definition is not stored");
+        }
+    }
+
+    fn store_definition(&self, volume: &str, brick: &reg::Brick) -> io::Result<()> {
+        // Otherwise an older view could overwrite a newer one.
+        let _one_at_a_time = lock(&self.storing_definition);
+        let view = self.registry.view();
+        let volume = view.volumes.get(volume).ok_or(io::ErrorKind::NotFound)?;
+        let current = definition::of(&view, volume);
+        // The registry may be older than the brick.
         let needs_none =
             |it: View| definition::is_same(&it, &current) || definition::is_later(&it, volume);
         if stored(brick).is_ok_and(needs_none) {

@@ -68,6 +68,9 @@ fn bricks_bring_an_old_backup_of_the_registry_forward() {
         }
         fs::read_dir(&in_new_set).is_ok_and(|names| names.count() > 0)
     });
+    let known = fs::read_to_string(cluster.host("gfs01").brick("a/.mortar/definition.json"));
+    let new_brick = cluster.host("gfs04").brick("b");
+    assert!(known.unwrap().contains(new_brick.to_str().unwrap()));
     mount.unmount();
 
     restore(&cluster, &backup);

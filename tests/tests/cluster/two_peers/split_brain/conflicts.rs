@@ -123,15 +123,45 @@ fn a_policy_decides_without_asking() {
     split.end();
 }
 
+/// A split-brain that is not merged. Returns it with the closed side and the serving one.
+///
+/// The registry commits the old primary's epoch as a rule, but the other one's can arrive first.
+fn unmerged() -> (Split, [Side; 2]) {
+    let (split, _) = conflict("cluster.split-unit volume");
+    let mut sides =
+        [("gfs02", "a of two"), ("gfs01", "a of one")].map(|(host, a)| Side { host, a });
+    wait_until(MERGED_WITHIN, "the registry has chosen a side", || {
+        let volume = split.cluster.volume(VOLUME);
+        let epoch = volume.sets[0].epoch.clone().unwrap();
+        let is_chosen = epoch.in_sync.len() == 1;
+        if is_chosen && epoch.primary == volume.bricks[1].id {
+            sides.reverse();
+        }
+        is_chosen
+    });
+    wait_until_listed(&split, &sides[0]);
+    (split, sides)
+}
+
+struct Side {
+    host: &'static str,
+    /// Its version of the file `a`.
+    a: &'static str,
+}
+
+fn wait_until_listed(split: &Split, closed: &Side) {
+    wait_until(MERGED_WITHIN, "the closed side lists its changes", || {
+        let report = split.cluster.host(closed.host).heal_info(VOLUME);
+        let mut bricks = report.into_iter().flat_map(|report| report.bricks);
+        bricks.any(|it| it.host == closed.host && it.closed && it.split_brain > 0)
+    });
+}
+
 #[test]
 fn the_closed_side_serves_when_the_other_is_lost_for_good() {
-    let (split, open_file) = conflict("cluster.split-unit volume");
-    drop(open_file);
-    wait_until(MERGED_WITHIN, "one side is closed", || {
-        split.heal("info split-brain").contains("/of-two")
-    });
-    split.cluster.host("gfs01").kill_brickd();
-    let left = split.cluster.host("gfs02");
+    let (split, [closed, serving]) = unmerged();
+    split.cluster.host(serving.host).kill_brickd();
+    let left = split.cluster.host(closed.host);
     let mut said = String::new();
     wait_until(MERGED_WITHIN, "the status names the cure", || {
         said = left.mortar("volume status v01").said();
@@ -141,49 +171,48 @@ fn the_closed_side_serves_when_the_other_is_lost_for_good() {
     for command in cure.split("'mortar ").skip(1).take(2) {
         left.mortar(command.split('\'').next().unwrap()).ok();
     }
-    let mount = split.cluster.mount("gfs02", "gfs02:/v01", "");
-    assert_eq!(read(mount.join("a")).unwrap(), "a of two");
+    let mount = left.mount(&format!("{}:/v01", closed.host), "");
+    assert_eq!(read(mount.join("a")).unwrap(), closed.a);
 }
 
 #[test]
 fn a_volume_that_is_one_unit_waits_for_the_operator() {
-    let (split, _) = conflict("cluster.split-unit volume");
-    let listed = "what the closed side changed is listed";
-    wait_until(MERGED_WITHIN, listed, || {
-        split.heal("info split-brain").contains("/of-two")
-    });
+    let (split, [closed, serving]) = unmerged();
+    let [host, other] = [&closed, &serving].map(|side| split.cluster.host(side.host));
+    assert!(split.heal("info split-brain").contains("/of-two"));
     assert!(!split.cluster.brick("gfs01").join("of-two").exists());
-    assert_eq!(
-        read(split.cluster.brick("gfs02").join("a")).unwrap(),
-        "a of two"
-    );
+    for side in [&closed, &serving] {
+        assert_eq!(
+            read(split.cluster.brick(side.host).join("a")).unwrap(),
+            side.a
+        );
+    }
     // It may lose its process meanwhile.
-    split.cluster.host("gfs02").kill_brickd();
-    split.cluster.host("gfs02").start_brickd();
-    wait_until(MERGED_WITHIN, listed, || {
-        split.heal("info split-brain").contains("/of-two")
-    });
+    host.kill_brickd();
+    host.start_brickd();
+    wait_until_listed(&split, &closed);
 
-    let spec = split
-        .cluster
-        .host("gfs02")
-        .brick_spec("glusterfs/distributed");
+    let spec = host.brick_spec("glusterfs/distributed");
     // Trusted as if it were the only one, it would stay closed, and with it the other.
-    split.cluster.host("gfs01").kill_brickd();
-    let trust = format!("volume start {VOLUME} force {spec}");
-    let refusal = split.cluster.mortar("gfs02", &trust).refused();
+    other.kill_brickd();
+    let refusal = host
+        .mortar(&format!("volume start {VOLUME} force {spec}"))
+        .refused();
     assert!(refusal.contains("both sides went on alone"), "{refusal}");
     assert!(refusal.contains("source-brick"), "{refusal}");
-    split.cluster.host("gfs01").start_brickd();
-    wait_until(MERGED_WITHIN, listed, || {
-        split.heal("info split-brain").contains("/of-two")
-    });
+    other.start_brickd();
+    wait_until_listed(&split, &closed);
     let said = split.heal(&format!("split-brain source-brick {spec}"));
     assert!(said.contains("goes on with this brick"), "{said}");
     split.merged();
-    for (name, text) in [("a", "a of two"), ("of-two", "two"), ("quiet", "before")] {
+    let of_two = (closed.host == "gfs02").then_some("two");
+    for (name, text) in [
+        ("a", Some(closed.a)),
+        ("of-two", of_two),
+        ("quiet", Some("before")),
+    ] {
         split.both(&format!("{name} is that of the brick named"), |root| {
-            read(root.join(name)).as_deref() == Some(text)
+            read(root.join(name)).as_deref() == text
         });
     }
     split.end_with(&[SPLIT_IS_LOGGED, UNSYNCED_MAY_BE_LOST]);

@@ -1,26 +1,27 @@
-//! Questions: `… (y/n) `.
+//! Confirmation prompts: `… (y/n) `.
 
 use std::io::{BufRead, IsTerminal, Write};
 
 use super::Failure;
 use super::grammar::Mode;
 
-/// Longest answer read; more is not an answer.
+/// Maximum number of bytes read for one answer.
 const ANSWER_BYTES_MAX: u64 = 1024;
 
-/// Who answers questions in this run.
+/// How confirmation prompts are answered in this invocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asker {
-    /// Nobody: every answer is yes.
+    /// Assume yes without prompting.
     Yes,
-    /// Standard input.
+    /// Read the answer from standard input.
     Input,
-    /// Nobody, and yes was not agreed to.
+    /// Fail: standard input is not a terminal, and `--mode` was not given.
     Nobody,
 }
 
 impl Asker {
-    /// As `--mode` says; without it a terminal is asked and anything else is not.
+    /// Selects how prompts are answered from the `--mode` flag. Without the flag, the user is
+    /// prompted only if standard input is a terminal.
     pub fn new(mode: Option<Mode>) -> Self {
         match mode {
             Some(Mode::Script) => Asker::Yes,
@@ -30,7 +31,8 @@ impl Asker {
         }
     }
 
-    /// Asks; anything but yes is a failure. `command` names what is not done then.
+    /// Asks the user to confirm `question`, and fails unless the answer is yes. `command` is the
+    /// command name that prefixes the error message.
     pub fn confirm(self, command: &str, question: &str) -> Result<(), Failure> {
         match self {
             Asker::Yes => Ok(()),
@@ -39,8 +41,8 @@ impl Asker {
                 ask(&mut input, &mut std::io::stderr(), command, question)
             }
             Asker::Nobody => Err(Failure(format!(
-                "{command}: failed: {question} Standard input is no terminal to answer this on: \
-                 add --mode=script to answer yes"
+                "{command}: failed: {question} Cannot prompt because standard input is not a \
+                 terminal: add --mode=script to answer yes"
             ))),
         }
     }
@@ -60,9 +62,9 @@ fn ask(
             .and_then(|()| {
                 std::io::Read::take(&mut *input, ANSWER_BYTES_MAX).read_line(&mut answer)
             })
-            .map_err(|error| unanswered(format!("the answer could not be read: {error}")))?;
+            .map_err(|error| unanswered(format!("cannot read the answer: {error}")))?;
         if answer.is_empty() {
-            return Err(unanswered("the question was not answered".to_owned()));
+            return Err(unanswered("the confirmation prompt was not answered".to_owned()));
         }
         match answer.trim().to_ascii_lowercase().as_str() {
             "y" | "yes" => return Ok(()),

@@ -1,4 +1,5 @@
-//! `mortar bench`: a mounted volume beside a disk, with the same work in both.
+//! `mortar bench`: runs the same workloads on a mounted volume and on other directories, and
+//! compares the rates.
 
 mod work;
 
@@ -15,16 +16,18 @@ use super::connect::Session;
 use super::{Failure, Report, tell};
 use work::{Bench, KINDS, Kind};
 
-/// Width of the column that names the work.
+/// Width of the workload name column.
 const NAME_WIDTH: usize = 26;
 
-/// What was measured in one folder, by kind of work.
+/// The rates measured in one directory, in the order of `KINDS`.
 struct Measured {
     folder: PathBuf,
     rates: Vec<f64>,
 }
 
-/// Runs `bench FOLDER [OTHER...]`.
+/// Runs `mortar bench`: measures every workload in the volume's directory and in `others`, with
+/// `each` as the time budget per workload. `others` defaults to a directory on the local brick's
+/// disk.
 pub async fn run(
     folder: &Path,
     mut others: Vec<PathBuf>,
@@ -36,7 +39,8 @@ pub async fn run(
     }
     if others.is_empty() {
         tell(
-            "No brick of this volume is on this host: name a folder on a disk to compare with it.",
+            "No brick of this volume was found on this host: specify a directory on a local disk \
+             to compare with.",
         );
     }
     let folders = std::iter::once(folder.to_owned()).chain(others);
@@ -66,7 +70,8 @@ fn failed(why: String) -> Failure {
     Failure(format!("bench: failed: {why}"))
 }
 
-/// The folder beside this host's brick of a mounted volume, if it lies on the same disk.
+/// Returns the parent directory of this host's brick of the volume that contains the given path.
+/// Returns `None` if no local brick is found or its parent is on another device.
 async fn disk_of_brick(folder: &Path, session: &Session<'_>) -> Option<PathBuf> {
     let volume = volume_of(folder)?;
     let mut client = session.client().await.ok()?;
@@ -91,7 +96,8 @@ async fn disk_of_brick(folder: &Path, session: &Session<'_>) -> Option<PathBuf> 
     (device(brick)? == device(beside)?).then(|| beside.to_owned())
 }
 
-/// The volume that a folder lies in, as the table of mounts has it.
+/// Returns the name of the Mortar volume that contains the given path, according to the mount
+/// table. Returns `None` if the path is not on a Mortar mount.
 pub fn volume_of(folder: &Path) -> Option<String> {
     let mount = mounts::containing(&folder.canonicalize().ok()?).ok()?;
     let source = mount.source.split_once(":/");
@@ -137,7 +143,7 @@ fn figure(kind: Kind, rate: f64) -> String {
     }
 }
 
-/// `{"folders": [...], "work": [{name, unit, rates: [...]}]}`
+/// Formats the benchmark results as `{"folders": [...], "work": [{name, unit, rates: [...]}]}`.
 fn to_json(measured: &[Measured]) -> Value {
     let folders = measured.iter().map(|one| one.folder.to_string_lossy());
     let work = KINDS.iter().enumerate().map(|(row, kind)| {

@@ -1,4 +1,4 @@
-//! `mortar volume check`.
+//! `mortar volume check`: runs the replica consistency check and reports its findings.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -16,7 +16,8 @@ use super::volume::{brick_name, check_name};
 use super::volume_status::{ask, human, in_hours};
 use super::{Failure, Next, Report, Verdict, tell_progress};
 
-/// Runs `volume check V`.
+/// Runs `mortar volume check`: shows progress while the bricks are compared, then reports the
+/// findings, including damaged and split-brain files.
 pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure> {
     check_name("volume check", &name)?;
     let mut client = session.client().await?;
@@ -27,10 +28,10 @@ pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure>
     let began = Instant::now();
     let mut told = session.call(client.volume_check(request)).await?;
     loop {
-        // Each message is bounded in time, not the whole check: that may take hours.
+        // The timeout applies to each message, not to the whole check, which may take hours.
         let message = async { told.message().await.map(tonic::Response::new) };
         let Some(reply) = session.call(message).await? else {
-            let why = "brickd ended before the check did";
+            let why = "brickd ended the reply stream before the check finished";
             return Err(Failure(format!("volume check: {name}: failed: {why}")));
         };
         if reply.end {
@@ -42,7 +43,8 @@ pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure>
     }
 }
 
-/// What the bricks list. The replicas of a damaged file, or of one in conflict, can be equal.
+/// Fetches `heal info` for each brick of volume `name`. The check needs it because the replicas of
+/// a damaged or split-brain file can be identical.
 async fn conflicts(name: &str, session: &Session<'_>) -> Result<Vec<BrickHeal>, Failure> {
     let request = VolumeHealRequest {
         volume: name.to_owned(),
@@ -53,7 +55,8 @@ async fn conflicts(name: &str, session: &Session<'_>) -> Result<Vec<BrickHeal>, 
     Ok(session.call(client.volume_heal(request)).await?.bricks)
 }
 
-/// The findings, and one for each file that is in conflict or damaged.
+/// Adds a finding to the check's `reply` for each file that `heals` lists as damaged or in
+/// split-brain, and updates the total.
 fn with_conflicts(
     name: &str,
     mut reply: VolumeCheckReply,
@@ -83,14 +86,16 @@ fn with_conflicts(
             path: entry.path,
             gfid: entry.gfid,
             what: format!(
-                "in conflict since a split: 'mortar volume heal {name} info split-brain' tells its versions"
+                "in conflict since a split-brain: 'mortar volume heal {name} info split-brain' \
+                 lists its versions"
             ),
             ..CheckFinding::default()
         }));
     reply
 }
 
-/// What the disks of the bricks hold: as much as is read, at most.
+/// Returns the used space summed over the file systems of the volume's bricks, an upper bound on
+/// the bytes that the check reads. Returns 0 if the status query fails.
 async fn used_bytes(name: &str, session: &Session<'_>) -> u64 {
     let bricks = ask(Some(name), session).await.map(|(replies, _)| replies);
     let bricks = bricks.into_iter().flatten().flat_map(|it| it.bricks);
@@ -155,7 +160,7 @@ fn text(name: &str, reply: &VolumeCheckReply) -> String {
     if reply.restless > 0 {
         let _ = writeln!(
             text,
-            "Note: {} objects changed at every look and were not judged",
+            "Note: {} objects changed during the check and could not be verified",
             reply.restless
         );
     }
@@ -167,7 +172,8 @@ fn text(name: &str, reply: &VolumeCheckReply) -> String {
     text
 }
 
-/// What is concerned: a path, else a gfid, and the brick when it is one brick's matter.
+/// Formats the location of a finding: its path, or its gfid if there is no path, plus the brick if
+/// only one is affected.
 fn place(finding: &CheckFinding) -> String {
     let object = match (finding.path.as_str(), finding.gfid.as_str()) {
         ("", "") => String::new(),
@@ -181,7 +187,7 @@ fn place(finding: &CheckFinding) -> String {
     }
 }
 
-/// With control characters escaped, so that one finding is one line.
+/// Escapes control characters so that each finding prints on one line.
 fn shown(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for c in text.chars() {
@@ -193,8 +199,9 @@ fn shown(text: &str) -> String {
     line
 }
 
-/// `{"bricks": [{host, path, name, set, objects, bytes}], "findings": [{path, gfid, brick, what}],
-/// "total", "restless"}`; `ok` is whether nothing was found.
+/// Formats the check result as `{"bricks": [{host, path, name, set, objects, bytes}], "findings":
+/// [{path, gfid, brick, what}], "total", "restless"}`. `restless` counts objects that kept changing
+/// and were not verified. The `ok` field, added later, is true if there are no findings.
 fn to_json(reply: &VolumeCheckReply) -> Value {
     let bricks = reply.bricks.iter().map(|brick| {
         json!({

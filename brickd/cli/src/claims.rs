@@ -1,4 +1,5 @@
-//! `mortar lock` and `mortar member`: names in the registry that belong to whoever renews them.
+//! `mortar lock` and `mortar member`, built on claims: leased names in the registry that expire
+//! unless their holder renews them.
 
 mod descendants;
 mod keeper;
@@ -21,20 +22,22 @@ pub use program::dies_with_this_process;
 use program::{Program, Signals};
 use service::{Ended, Service};
 
-/// Between two looks at whether a lock is free.
+/// Interval between polls of a held lock.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
-/// Between two tries to be a member again, or to take a lock when the pool did not answer.
+/// Delay before rejoining a group, or before retrying a lock while the pool is unreachable.
 const JOIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Runs a command line that holds something for as long as it runs; `None` = it is another one.
+/// Runs the commands that hold a claim for their lifetime: `mortar lock -- COMMAND`, `mortar member
+/// join` and the lock's internal supervisor. Returns the exit status, or `None` if `cli` is any
+/// other command.
 pub fn hold(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
-    // A variable that was to hold the command is empty.
+    // A trailing `--` usually means that a shell variable holding the command was empty.
     let names_none = std::env::args_os()
         .next_back()
         .is_some_and(|last| last == "--");
     match &cli.command {
         Command::Lock(_) | Command::Member(MemberCommand::Join { .. }) if names_none => Some(Err(
-            Failure("say which command to run after '--'".to_owned()),
+            Failure("missing command after '--'".to_owned()),
         )),
         Command::Lock(lock) if !lock.holder.command.is_empty() => {
             Some(run_here(run_with_lock(lock, &cli.global)))
@@ -54,19 +57,20 @@ pub fn hold(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
     }
 }
 
-/// All on this thread: the command that is started dies with the thread that started it.
+/// Runs `work` on a single-threaded runtime on the calling thread, because a child's parent-death
+/// signal fires when the thread that spawned it exits.
 fn run_here(work: impl Future<Output = Result<ExitCode, Failure>>) -> Result<ExitCode, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure(format!("cannot start: {error}")))?;
+        .map_err(|error| Failure(format!("cannot start the async runtime: {error}")))?;
     LocalSet::new().block_on(&runtime, work)
 }
 
 async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure> {
     let mut signals = Signals::listen()?;
     let mut pool = Pool::new(global);
-    // Who has held it once waits for the pool to come back.
+    // After the lock has been held once, errors are retried until the pool is reachable again.
     let mut has_run = false;
     loop {
         let taken = tokio::select! {
@@ -90,7 +94,7 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
             Ok(service) => service,
             Err(error) => {
                 pool.release(taken.id).await;
-                return Err(Failure(format!("cannot start a process: {error}")));
+                return Err(Failure(format!("cannot start the supervisor process for the command: {error}")));
             }
         };
         has_run = true;
@@ -108,7 +112,8 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
     }
 }
 
-/// Waits until the lock is free, and takes it.
+/// Acquires the named lock, polling while another holder has it. Fails if the `--wait` timeout
+/// expires.
 async fn take_lock(pool: &mut Pool, lock: &Lock) -> Result<Taken, Failure> {
     let give_up = lock.wait.map(|wait| Instant::now() + wait);
     let mut told = String::new();
@@ -128,7 +133,7 @@ async fn take_lock(pool: &mut Pool, lock: &Lock) -> Result<Taken, Failure> {
         loop {
             tokio::time::sleep(LOOK_PAUSE).await;
             let is_late = give_up.is_some_and(|give_up| Instant::now() >= give_up);
-            // A peer that cannot be asked now can be asked later.
+            // If the query fails, assume that the lock is held and poll again.
             let is_held = match pool.list().await {
                 Ok(list) => find(&list.claims, ClaimKind::ClaimLock, &lock.name)
                     .next()
@@ -169,7 +174,8 @@ async fn join(group: &str, holder: &Holder, global: &Global) -> Result<ExitCode,
             keeper.release().await;
             return Ok(status);
         }
-        // The pool did not hear of this member for a while.
+        // The membership was lost, normally because renewals did not reach the pool in time.
+        // Rejoin.
         tokio::time::sleep(JOIN_PAUSE).await;
         if let Ok(Ok(taken)) = pool.take(claim()).await {
             keeper = Keeper::start(pool.clone(), taken, holder.ttl);
@@ -177,7 +183,8 @@ async fn join(group: &str, holder: &Holder, global: &Global) -> Result<ExitCode,
     }
 }
 
-/// `mortar lock NAME --free`: whoever has it, if he lives, ends his command when he next renews it.
+/// Runs `mortar lock NAME --free`, which breaks the lock. A live holder finds out at its next
+/// renewal and kills its command.
 pub async fn free(name: &str, global: &Global) -> Result<Report, Failure> {
     let mut pool = Pool::new(global);
     let list = pool.list().await?;
@@ -186,12 +193,13 @@ pub async fn free(name: &str, global: &Global) -> Result<Report, Failure> {
     };
     pool.release(claim.id).await;
     Ok(Report::words(format!(
-        "lock: success: {name} is taken from {}",
+        "lock: success: {name} was revoked from {}",
         claim.holder
     )))
 }
 
-/// `mortar lock NAME`: `{"lock", "holder", "since_secs"}`, the latter two null when it is free.
+/// Runs `mortar lock NAME`, which reports the lock's holder. The JSON is `{"lock", "holder",
+/// "since_secs", "note"}`; `holder` and `since_secs` are null if the lock is free.
 pub async fn who_holds(name: &str, global: &Global) -> Result<Report, Failure> {
     let list = Pool::new(global).list().await?;
     tell(&list.note);
@@ -209,8 +217,8 @@ pub async fn who_holds(name: &str, global: &Global) -> Result<Report, Failure> {
     Ok(Report::new(text, json))
 }
 
-/// `mortar member list`: `{"group", "members": [{"name", "since_secs"}], "note"}`, who joined first comes first. Who
-/// was started anew is listed once.
+/// Runs `mortar member list`, which lists the members of `group`, oldest first. A restarted member
+/// is listed once. The JSON is `{"group", "members": [{"name", "since_secs"}], "note"}`.
 pub async fn list(group: &str, global: &Global) -> Result<Report, Failure> {
     let list = Pool::new(global).list().await?;
     tell(&list.note);

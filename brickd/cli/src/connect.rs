@@ -1,4 +1,4 @@
-//! The way to a brickd: its admin socket, or its port.
+//! Connections to a brickd, through its admin socket or its TCP port.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -14,20 +14,21 @@ use super::ask::Asker;
 use super::grammar::{Global, host_and_port};
 use brickd::admin::MESSAGE_BYTES_MAX;
 
-/// How long connecting may take.
+/// Timeout for connecting to a brickd.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// Where a brickd is reached.
+/// The address of a brickd.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Place {
-    /// At the admin socket of this host.
+    /// Path of the local admin socket.
     Socket(PathBuf),
-    /// At HOST[:PORT].
+    /// TCP address, as `HOST[:PORT]`.
     Host(String),
 }
 
 impl Place {
-    /// Where these flags say.
+    /// Returns the brickd address selected by the global flags: `--host` if given, otherwise the
+    /// admin socket.
     pub fn of(global: &Global) -> Self {
         match &global.host {
             Some(host) => Place::Host(host.clone()),
@@ -35,16 +36,16 @@ impl Place {
         }
     }
 
-    /// Connects, within `limit`.
+    /// Opens a gRPC channel to the brickd, with a timeout of `limit`.
     ///
     /// # Errors
-    /// The reason, in words.
+    /// Returns the cause as a message.
     pub async fn connect(&self, limit: Duration) -> Result<Channel, String> {
         let connected = match self {
             Place::Host(host) => tokio::time::timeout(limit, over_tcp(host)).await,
             Place::Socket(path) => tokio::time::timeout(limit, over_socket(path)).await,
         };
-        connected.unwrap_or_else(|_| Err("it does not answer".to_owned()))
+        connected.unwrap_or_else(|_| Err("connection timed out".to_owned()))
     }
 }
 
@@ -57,21 +58,22 @@ impl fmt::Display for Place {
     }
 }
 
-/// What is said when no brickd answers.
+/// Builds the "Connection failed" error for an unreachable brickd, with its address and the cause
+/// `why`.
 pub fn unreachable(place: &Place, why: &str) -> Failure {
     Failure(format!(
         "Connection failed. Please check if brickd is operational. ({place}: {why})"
     ))
 }
 
-/// One run of the command line: where its brickd is and how long it may take.
+/// The connection settings of one CLI invocation: brickd address and request timeout.
 pub struct Session<'a> {
     global: &'a Global,
     timeout: Duration,
 }
 
 impl<'a> Session<'a> {
-    /// For these flags; nothing is connected yet.
+    /// Creates a CLI session from the global flags, without connecting.
     pub fn new(global: &'a Global) -> Self {
         Session {
             global,
@@ -79,12 +81,12 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Who answers questions.
+    /// Returns the handler for confirmation prompts, as selected by `--mode`.
     pub fn asker(&self) -> Asker {
         Asker::new(self.global.mode)
     }
 
-    /// Connects.
+    /// Connects to brickd and returns a client for its admin service.
     pub async fn client(&self) -> Result<AdminClient<Channel>, Failure> {
         let place = Place::of(self.global);
         let connected = place.connect(CONNECT_MAX.min(self.timeout)).await;
@@ -92,7 +94,8 @@ impl<'a> Session<'a> {
         Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Waits for one answer, no longer than `--timeout`.
+    /// Awaits the reply to a gRPC call for at most `--timeout`, and converts errors to user-facing
+    /// messages.
     pub async fn call<T>(
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -106,7 +109,7 @@ impl<'a> Session<'a> {
             Ok(Err(status)) => Err(match status.code() {
                 tonic::Code::Unavailable => self.unreachable("the connection was lost"),
                 tonic::Code::Unimplemented => Failure(
-                    "brickd does not know this command: it is of another version".to_owned(),
+                    "brickd does not support this command: it runs a different version".to_owned(),
                 ),
                 tonic::Code::PermissionDenied => Failure(status.message().to_owned()),
                 _ => Failure(format!("brickd failed: {}", status.message())),
@@ -138,7 +141,7 @@ async fn over_socket(path: &Path) -> Result<Channel, String> {
 
 async fn over_tcp(host: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{}", host_and_port(host)))
-        .map_err(|_| "that is not HOST[:PORT]".to_owned())?;
+        .map_err(|_| "invalid address, expected HOST[:PORT]".to_owned())?;
     endpoint
         .tcp_nodelay(true)
         .connect()
@@ -146,7 +149,8 @@ async fn over_tcp(host: &str) -> Result<Channel, String> {
         .map_err(|error| root_cause(&error))
 }
 
-/// The innermost error: tonic's own words ("transport error") say nothing.
+/// Returns the message of the innermost source of `error`. tonic's own message ("transport error")
+/// is uninformative.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {

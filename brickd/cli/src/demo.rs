@@ -1,7 +1,8 @@
-//! `mortar demo`: a pool of three peers on loopback, one of them killed while work goes on.
+//! `mortar demo`: starts a pool of three peers on loopback and kills one of them under load.
 //!
-//! Everything it starts is this same executable, in processes of its own, under one folder; all of
-//! it is gone afterwards, also after Ctrl-C or a failure, unless `--keep` is given.
+//! Every process that the demo starts is this same executable, and all state is under one
+//! directory. Everything is removed afterwards, also after Ctrl-C or a failure, unless `--keep` is
+//! given.
 
 mod compare;
 mod interruption;
@@ -19,29 +20,29 @@ use work::{Amount, Meter, copy_tree, read_tree, source_tree};
 /// Options of `mortar demo`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoArgs {
-    /// Leave it running, and say where and how to play with it
+    /// Leave the pool running afterwards, and print commands to try
     #[arg(long)]
     pub keep: bool,
-    /// Folder to work in; made, and removed afterwards [default: a new one in the temporary folder]
-    #[arg(long, value_name = "FOLDER")]
+    /// Working directory to create, and remove afterwards [default: a new temporary directory]
+    #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Replica sets that the volume is spread over, each of two bricks
+    /// Number of replica sets in the volume, each with two bricks
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     pub sets: u8,
 }
 
-/// How long the returned brick may take to be healed.
+/// Timeout for healing the restarted brick.
 const HEAL_DEADLINE: Duration = Duration::from_secs(60);
-/// How long the killed brick stays away.
+/// How long the killed brick stays offline after the writes.
 const AWAY: Duration = Duration::from_secs(3);
 
-/// How long after the last change both bricks are equal at the latest.
+/// Maximum time after the last change for both bricks to become identical.
 const REST: Duration = Duration::from_secs(5);
 
-/// Runs the demo; prints each step with its time.
+/// Runs the demo, printing each step with its duration.
 ///
 /// # Errors
-/// One sentence: what did not work. Everything is cleaned up then, too.
+/// Returns a message describing the failure. Processes and files are cleaned up in that case too.
 pub fn run(args: &DemoArgs) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err(format!(
@@ -50,16 +51,17 @@ pub fn run(args: &DemoArgs) -> Result<(), String> {
         ));
     }
     let args = args.clone();
-    // A thread that waits for a mount takes no signals: this one must never do so.
+    // A thread blocked on a FUSE mount handles no signals, so the main thread must never access the
+    // mount.
     let story = std::thread::Builder::new().spawn(move || run_through(&args));
-    let story = story.map_err(|error| format!("no thread for the demo: {error}"))?;
+    let story = story.map_err(|error| format!("cannot spawn the demo thread: {error}"))?;
     story
         .join()
-        .unwrap_or_else(|_| Err("the demo failed".to_owned()))
+        .unwrap_or_else(|_| Err("the demo thread panicked".to_owned()))
 }
 
-/// This process's command line under `sudo`, quoted for a shell. It names the executable, because
-/// root's `PATH` has neither that nor cargo.
+/// Returns this process's command line prefixed with `sudo` and quoted for a shell. It uses the
+/// executable's full path, because root's `PATH` has neither `mortar` nor cargo.
 fn sudo_command_line() -> String {
     let mut words: Vec<OsString> = std::env::args_os().collect();
     if let (Ok(executable), Some(first)) = (std::env::current_exe(), words.first_mut()) {
@@ -96,7 +98,7 @@ fn run_through(args: &DemoArgs) -> Result<(), String> {
         pool.keep()?;
     } else {
         drop(pool);
-        steps.say("everything is stopped and removed");
+        steps.say("stopped all processes and removed all files");
     }
     Ok(())
 }
@@ -106,7 +108,7 @@ fn tell(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
     let source = source_tree();
     let copied = copy_in(pool, &source, "tree")?;
     steps.say(&format!(
-        "copied {} in: {} files, {:.1} MiB",
+        "copied {} to the volume: {} files, {:.1} MiB",
         source.display(),
         copied.files,
         copied.bytes as f64 / 1_048_576.0
@@ -116,7 +118,7 @@ fn tell(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
         let held = bricks.map(|brick| Ok(compare::entries(&brick)?.len().to_string()));
         let held: Vec<String> = held.collect::<Result<_, String>>()?;
         steps.say(&format!(
-            "folders of the root are spread: the replica sets hold {} names",
+            "directories in the root are distributed: the replica sets hold {} entries",
             held.join(" and ")
         ));
     }
@@ -126,7 +128,7 @@ fn tell(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
     compare_bricks(pool, steps)
 }
 
-/// Three peers, one volume, one mount.
+/// Starts three peers, joins them into a pool, then creates, starts and mounts the demo volume.
 fn found(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
     for peer in 0..3 {
         pool.start_peer(peer)?;
@@ -138,7 +140,7 @@ fn found(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
     let hosts = pool.hosts();
     pool.mortar(&["peer", "probe", &hosts[1]])?;
     pool.mortar(&["peer", "probe", &hosts[2]])?;
-    steps.say("they are one pool");
+    steps.say("the three peers form a trusted pool");
     let of_set = |set| [pool.brick_spec(0, set), pool.brick_spec(1, set)];
     let bricks: Vec<String> = (0..pool.sets()).flat_map(of_set).collect();
     let mut create = vec!["volume", "create", "v01", "replica", "2"];
@@ -146,13 +148,15 @@ fn found(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
     create.push("force");
     pool.mortar(&create)?;
     pool.mortar(&["volume", "start", "v01"])?;
-    steps.say("volume v01, every file on two bricks, is started");
+    steps.say("volume v01 is started, with two replicas of every file");
     pool.mount()?;
     steps.say(&format!("mounted on {}", pool.mount_point().display()));
     Ok(())
 }
 
-/// Copies a tree into the volume. With several replica sets its folders go into the root, each by itself.
+/// Copies the tree `source` into the demo volume as `name`, and returns the file and byte counts.
+/// With several replica sets, each subdirectory is instead copied to the volume root as
+/// `name-SUBDIR`, so that the sets share them.
 fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<Amount, String> {
     let root = pool.mount_point();
     if pool.sets() == 1 {
@@ -167,7 +171,8 @@ fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<Amount, String> {
     Ok(copied)
 }
 
-/// Returns the peer that was killed, and stays away.
+/// Kills the primary's brickd under write load, and verifies that reads and writes continue without
+/// errors. Returns the index of the killed peer, which is left offline.
 fn lose_the_primary(pool: &mut Pool, source: &Path, steps: &mut Steps) -> Result<usize, String> {
     let hosts = pool.hosts();
     let meter = Meter::start(&pool.mount_point().join("log"))?;
@@ -175,7 +180,7 @@ fn lose_the_primary(pool: &mut Pool, source: &Path, steps: &mut Steps) -> Result
     pool.interruption().wait(Duration::from_millis(500))?;
     pool.kill_peer(victim)?;
     steps.say(&format!(
-        "killed brickd on {} (it was the primary; no warning)",
+        "killed brickd on {} (the primary) with SIGKILL",
         hosts[victim]
     ));
     let mut read = Amount::default();
@@ -185,34 +190,35 @@ fn lose_the_primary(pool: &mut Pool, source: &Path, steps: &mut Steps) -> Result
     steps.say(&format!("read all {} files again", read.files));
     let again = copy_in(pool, source, "while-away")?;
     steps.say(&format!(
-        "wrote {} more files with one brick away",
+        "wrote {} more files with one brick offline",
         again.files
     ));
     pool.interruption().wait(AWAY)?;
     let stall = meter.stop()?;
     steps.say(&format!(
-        "a writer that syncs every record noticed a pause of {} ms and {} errors in {} records",
+        "a writer that syncs every record saw a maximum latency of {} ms and {} errors in {} \
+         records",
         stall.longest.as_millis(),
         stall.errors,
         stall.records
     ));
     if stall.errors > 0 {
-        return Err("an application saw an error".to_owned());
+        return Err("the demo's writer got an I/O error during the failover".to_owned());
     }
     Ok(victim)
 }
 
 fn heal(pool: &mut Pool, victim: usize, steps: &mut Steps) -> Result<(), String> {
     pool.start_peer(victim)?;
-    steps.say(&format!("brickd on {} is back", pool.hosts()[victim]));
+    steps.say(&format!("brickd on {} is back online", pool.hosts()[victim]));
     let began = Instant::now();
     while pool.pending_heals()? > 0 {
         if began.elapsed() > HEAL_DEADLINE {
-            return Err(format!("not healed after {} s", HEAL_DEADLINE.as_secs()));
+            return Err(format!("the restarted brick was not healed within {} s", HEAL_DEADLINE.as_secs()));
         }
         pool.interruption().wait(Duration::from_millis(200))?;
     }
-    steps.say("healed: nothing is pending");
+    steps.say("healed: all replicas are in sync");
     Ok(())
 }
 
@@ -220,7 +226,7 @@ fn compare_bricks(pool: &Pool, steps: &mut Steps) -> Result<(), String> {
     let (mut files, mut bytes) = (0, 0);
     for set in 0..pool.sets() {
         let compare = || compare::folders(&pool.brick_path(0, set), &pool.brick_path(1, set));
-        // A brick writes the newest times back after a moment of rest.
+        // A brick writes back the latest timestamps only after a short idle period.
         let began = Instant::now();
         let mut compared = compare()?;
         while matches!(compared, Comparison::Different(_)) && began.elapsed() < REST {
@@ -246,7 +252,7 @@ fn compare_bricks(pool: &Pool, steps: &mut Steps) -> Result<(), String> {
     Ok(())
 }
 
-/// Prints steps with the time each took.
+/// Prints each demo step with its duration.
 struct Steps {
     last: Instant,
 }

@@ -1,4 +1,4 @@
-//! `mortar doctor`.
+//! `mortar doctor`: diagnoses common problems in the pool.
 
 use std::fmt::Write;
 
@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 use super::connect::Session;
 use super::{Failure, Report};
 
-/// Asks the brickd, which asks all others. A report with faults is one of trouble.
+/// Runs `mortar doctor`: requests a diagnosis from brickd, which queries all other peers. The exit
+/// status is nonzero if any finding is a fault.
 pub async fn run(session: &Session<'_>) -> Result<Report, Failure> {
-    let cure = "'systemctl start brickd' starts it, and 'journalctl -u brickd' says why it ended";
+    let cure = "Start it with 'systemctl start brickd'; 'journalctl -u brickd' shows why it exited";
     let client = session.client().await;
     let mut client = client.map_err(|Failure(why)| Failure(format!("{why}\n{cure}")))?;
     let reply = session.call(client.doctor(Empty {})).await?;
@@ -47,7 +48,8 @@ fn list(text: &mut String, findings: &[&Finding]) {
     }
 }
 
-/// `{"findings": [{words, cure, is_fault}], "who_may"}`
+/// Formats the diagnosis as `{"findings": [{words, cure, is_fault}], "who_may"}`: `words` describes
+/// a problem, `cure` its fix, and `who_may` the pool's access rules.
 fn to_json(reply: &DoctorReply) -> Value {
     let one = |it: &Finding| json!({ "words": it.words, "cure": it.cure, "is_fault": it.is_fault });
     let findings: Vec<Value> = reply.findings.iter().map(one).collect();

@@ -1,12 +1,13 @@
-//! Commands and flags of GlusterFS that Mortar does not have, each with what to use instead.
+//! GlusterFS commands and flags that Mortar does not support, each with an alternative.
 //!
-//! Asked only when clap has refused a command line, so no command of Mortar can be hidden by it.
+//! Consulted only after clap has rejected a command line, so an entry cannot shadow a Mortar
+//! command.
 
 use super::Failure;
 
-/// Flags that take the next word as their value.
+/// Flags that take the next argument as their value.
 const FLAGS_WITH_VALUE: [&str; 5] = ["--mode", "--host", "--remote-host", "--socket", "--timeout"];
-/// Fewer letters than this are no beginning of a command in [`COMMANDS`].
+/// Minimum length of an abbreviation of a command in [`COMMANDS`].
 const BEGINNING_MIN: usize = 3;
 
 struct Missing {
@@ -32,7 +33,7 @@ const fn top(command: &'static str, instead: &'static str) -> Missing {
 }
 
 const COMMANDS: [Missing; 15] = [
-    volume("top", "'mortar top NAME' shows what each client does"),
+    volume("top", "'mortar top NAME' shows the activity of each client"),
     volume(
         "quota",
         "the size of the bricks' file systems limits a volume; 'mortar volume status NAME detail' \
@@ -45,13 +46,13 @@ const COMMANDS: [Missing; 15] = [
     ),
     volume(
         "bitrot",
-        "scrubs run by themselves, as often as the option features.scrub-freq says; 'mortar volume \
-         heal NAME full' starts one now",
+        "scrubs run automatically at the interval set by the option features.scrub-freq; 'mortar \
+         volume heal NAME full' starts one now",
     ),
     volume(
         "clear-locks",
-        "a lock goes when its program ends or its client is gone; 'mortar volume status NAME \
-         clients' lists the clients",
+        "a lock is released when its process exits or its client disconnects; 'mortar volume \
+         status NAME clients' lists the clients",
     ),
     volume(
         "statedump",
@@ -59,46 +60,47 @@ const COMMANDS: [Missing; 15] = [
     ),
     volume(
         "log",
-        "brickd and mounts open their log files anew on SIGHUP, which logrotate can send",
+        "brickd and mounts reopen their log files on SIGHUP, which logrotate can send",
     ),
     volume(
         "barrier",
-        "for a backup copy the files of a mount, or stop the volume and copy a brick",
+        "to take a backup, copy the files from a mount, or stop the volume and copy a brick",
     ),
     volume(
         "sync",
         "all peers share one registry, so there is nothing to synchronise; 'mortar registry \
-         status' shows who lags",
+         status' shows which peers lag behind",
     ),
     volume(
         "geo-replication",
-        "to copy a volume to another site run rsync on a mount",
+        "to copy a volume to another site, run rsync on a mount",
     ),
     top(
         "snapshot",
-        "to keep an older state copy the files of a mount",
+        "to preserve the current state of a volume, copy its files from a mount",
     ),
     top(
         "get-state",
         "'mortar --json volume info', 'mortar --json volume status' and 'mortar --json peer \
-         status' print the state for programs",
+         status' print the state in machine-readable form",
     ),
     top(
         "nfs-ganesha",
-        "share a mounted volume with the NFS server or Samba of the host",
+        "export a mounted volume with the host's NFS server or Samba",
     ),
     top(
         "global",
-        "'mortar volume set help' lists the options, which are set for each volume",
+        "options are set per volume; 'mortar volume set help' lists them",
     ),
     top("system::", "'mortar help' lists the commands"),
 ];
 
-/// What to say of a command line that clap refused, if it is one of GlusterFS.
+/// Returns an error that suggests an alternative if `arguments` use a GlusterFS command or flag
+/// that Mortar does not support, otherwise `None`.
 pub fn missing(arguments: &[String]) -> Option<Failure> {
     if arguments.iter().any(|word| word == "--xml") {
         return Some(Failure(
-            "Mortar has no '--xml': '--json' prints one JSON object".to_owned(),
+            "Mortar has no '--xml' flag: use '--json', which prints one JSON object".to_owned(),
         ));
     }
     let words = commands_of(arguments);
@@ -127,7 +129,7 @@ fn is_beginning(word: &str, of: &str, length_min: usize) -> bool {
     word == of || word.len() >= length_min && of.starts_with(word)
 }
 
-/// The words that are neither flags nor their values.
+/// Returns the positional arguments, skipping long flags and their values.
 fn commands_of(arguments: &[String]) -> Vec<&str> {
     let mut words = Vec::new();
     let mut rest = arguments.iter();

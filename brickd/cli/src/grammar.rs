@@ -1,5 +1,5 @@
-//! The grammar of the command line, as clap reads it. Where gluster uses keywords instead of flags
-//! (`replica 2 transport tcp … force`) the words are taken as they come and read by `keywords`.
+//! The clap definition of the command line. Where gluster uses keywords instead of flags (`replica
+//! 2 transport tcp … force`), the arguments are collected as is and parsed by `keywords`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,9 +9,10 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use brickd::admin::{DATA_DIR, PORT, SOCKET_NAME};
 
-/// The group of those who name none.
+/// The group used when none is given.
 const DEFAULT_GROUP: &str = "all";
-/// Less, and the death of one peer would cost a lock: the others are asked, and they choose who leads them.
+/// With a shorter TTL, the failure of one peer could cost a lock: the holder must fail over to
+/// another peer, and the registry must elect a leader.
 const TTL_MIN: Duration = Duration::from_secs(5);
 const TTL_MAX: Duration = Duration::from_secs(86_400);
 
@@ -24,28 +25,30 @@ const TTL_MAX: Duration = Duration::from_secs(86_400);
     arg_required_else_help = true
 )]
 #[command(
-    after_help = "Unambiguous beginnings of commands are accepted: 'mortar v i' is 'mortar volume info'."
+    after_help = "Commands can be abbreviated to any unambiguous prefix: 'mortar v i' is 'mortar volume \
+         info'."
 )]
 pub struct Cli {
-    /// What holds for every command.
+    /// Options common to all commands.
     #[command(flatten)]
     pub global: Global,
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What holds for every command.
+/// Options common to all commands.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
     /// Print one JSON object instead of text
     #[arg(long, global = true)]
     pub json: bool,
-    /// Answer yes to every question (script), or ask even when standard input is no terminal
+    /// Confirmation prompts: answer yes to all (script), or prompt even if standard input is not a
+    /// terminal (interactive)
     #[arg(long, global = true, value_enum)]
     pub mode: Option<Mode>,
-    /// Ask the brickd of this host over the network instead of the local one
+    /// Connect to the brickd on HOST over the network, instead of to the local one
     #[arg(
         long,
         global = true,
@@ -53,138 +56,142 @@ pub struct Global {
         visible_alias = "remote-host"
     )]
     pub host: Option<String>,
-    /// The local brickd's admin socket
+    /// Path of the local brickd's admin socket
     #[arg(long, global = true, value_name = "PATH", env = "MORTAR_SOCKET")]
     #[arg(default_value_os_t = default_socket())]
     pub socket: PathBuf,
-    /// Give up after so many seconds
+    /// Timeout for each request to brickd, in seconds
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 120)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout: u64,
 }
 
-/// Whether questions are asked.
+/// How confirmation prompts are answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
-    /// Every question is answered yes.
+    /// Answer yes to every prompt.
     Script,
-    /// Questions are asked on whatever standard input is.
+    /// Prompt on standard input, even if it is not a terminal.
     Interactive,
 }
 
-/// The commands.
+/// The top-level subcommands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Peers: the hosts of the pool
+    /// Add, remove and list peers, the hosts of the pool
     #[command(subcommand, infer_subcommands = true)]
     Peer(PeerCommand),
-    /// The pool as a whole
+    /// List the pool's peers and control administrative access
     #[command(subcommand, infer_subcommands = true)]
     Pool(PoolCommand),
-    /// Volumes
+    /// Create, configure and inspect volumes
     #[command(subcommand, infer_subcommands = true)]
     Volume(VolumeCommand),
-    /// Single bricks
+    /// Stop and start individual bricks
     #[command(subcommand, infer_subcommands = true)]
     Brick(BrickCommand),
-    /// The registry that the peers keep together
+    /// Inspect, back up and recover the registry, the pool's replicated configuration
     #[command(subcommand, infer_subcommands = true)]
     Registry(RegistryCommand),
-    /// Mount a volume (as 'mount -t mortar' does)
+    /// Mount a volume (same as 'mount -t mortar')
     Mount(Mount),
-    /// Find the usual mistakes, and say what cures each
+    /// Diagnose common problems and suggest a fix for each
     Doctor,
-    /// Show what programs do with the volumes, and how long it takes; goes on until Ctrl-C
+    /// Show live throughput and latency of volumes and clients, until Ctrl-C
     Top {
-        /// A volume's name [default: all]
+        /// Volume name [default: all]
         name: Option<String>,
-        /// Show it once
+        /// Print one sample and exit
         #[arg(long)]
         once: bool,
     },
-    /// Compare a mounted volume with a disk: small files, syncs and streams, for some seconds each
+    /// Benchmark a mounted volume against a local disk: small files, fsync and sequential I/O, a
+    /// few seconds each
     Bench {
-        /// A folder in a mounted volume
+        /// A directory in a mounted volume
         folder: PathBuf,
-        /// Folders on what it is compared with [default: the disk of this host's brick of the volume]
+        /// Directories to compare with [default: the disk of this host's brick of the volume]
         others: Vec<PathBuf>,
-        /// How long each kind of work is measured
+        /// Duration of each workload
         #[arg(long, value_name = "TIME", default_value = "2s", value_parser = time)]
         each: Duration,
     },
-    /// Copy a mounted GlusterFS volume, or any folder, into a Mortar volume while programs use it
+    /// Copy a mounted GlusterFS volume, or any directory, into a Mortar volume while it is in use
     #[command(
-        after_help = "Each pass copies what changed since the last one, until a pass is short. Then stop the programs, and \
-        add --last: that pass also finds out whether both are equal. Needs rsync."
+        after_help = "Each pass copies the changes since the previous one, until a pass finishes quickly. \
+             Then stop the applications and rerun with --last, which also verifies that source \
+             and destination are identical. Requires rsync."
     )]
     Migrate {
-        /// The old folder: a mount of the old volume
+        /// Source directory, such as a mount of the old volume
         from: PathBuf,
-        /// An empty folder in the mounted Mortar volume
+        /// Destination: an empty directory in the mounted Mortar volume
         to: PathBuf,
-        /// Programs are stopped: copy the rest, and compare
+        /// Final pass, after the applications are stopped: copy the remaining changes and verify
         #[arg(long)]
         last: bool,
     },
-    /// Run a command on one host of several, the one that holds a lock; without a command, say who holds it
+    /// Run a command on only one of several hosts, under a pool-wide lock; without a command, show
+    /// the lock's holder
     #[command(
         override_usage = "mortar lock <NAME> [--ttl <TIME>] [--wait <TIME>] -- <COMMAND>...\n       mortar lock <NAME> [--free]",
-        after_help = "Start the same line on several hosts: one runs the command, and the others wait. When it ends, \
-        or its host is not heard of for the time of --ttl, another one runs it. A holder that cannot reach the pool \
-        stops its command before that time is over. The exit status is the command's."
+        after_help = "Run the same command line on several hosts: one runs the command, and the others \
+             wait. When the command exits, or its host is unreachable for the --ttl period, \
+             another host takes over. A holder that cannot reach the pool stops its command \
+             before the TTL expires. The exit status is that of the command."
     )]
     Lock(Lock),
-    /// Groups of services: who is alive
+    /// Track the live members of a group of services
     #[command(subcommand, infer_subcommands = true)]
     Member(MemberCommand),
-    /// Show it all on this machine: three peers, a mount, a killed brick, a heal
+    /// Run a demo on this machine: start three peers, mount a volume, kill a brick and heal it
     Demo(super::demo::DemoArgs),
-    /// Run a brickd in this process, with its own options
+    /// Run brickd in this process
     #[command(hide = true, disable_help_flag = true)]
     Daemon {
-        /// The options of brickd
+        /// Options passed to brickd
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
-    /// Run the command of 'mortar lock', and kill it if the holder dies
+    /// Run the command of 'mortar lock', and kill it if the lock holder dies
     #[command(hide = true)]
     Supervise {
-        /// The descriptor that carries heartbeats and signals
+        /// File descriptor of the pipe that carries heartbeats and signals
         pipe: i32,
-        /// The longest silence on it
+        /// Heartbeat timeout, in milliseconds
         silence_ms: u64,
-        /// The command
+        /// The command and its arguments
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// Print completions for a shell
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// The shell to generate completions for
         shell: Shell,
     },
     /// Write the manual pages into a directory
     #[command(hide = true)]
     Man {
-        /// The directory
+        /// Output directory
         dir: PathBuf,
     },
 }
 
-/// `mortar peer …`
+/// Subcommands of `mortar peer`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum PeerCommand {
-    /// Bring a host into the pool
+    /// Add a host to the pool
     Probe {
-        /// Its name or address, with :PORT if brickd does not listen on the usual one
+        /// Host name or address, with :PORT if brickd does not listen on the default port
         #[arg(value_name = "HOST[:PORT]")]
         peer: String,
     },
-    /// Take a host out of the pool
+    /// Remove a host from the pool
     Detach {
-        /// Its name or address
+        /// Host name or address
         #[arg(value_name = "HOST")]
         peer: String,
-        /// 'force': also if it does not answer
+        /// 'force': detach the host even if it is unreachable
         #[arg(value_name = "force")]
         words: Vec<String>,
     },
@@ -192,247 +199,260 @@ pub enum PeerCommand {
     Status,
 }
 
-/// `mortar pool …`
+/// Subcommands of `mortar pool`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum PoolCommand {
-    /// List all peers, this one too
+    /// List all peers, including this one
     List,
-    /// Say who may administer the pool over the network; without words, show it
+    /// Set which hosts may administer the pool over the network; without arguments, show the
+    /// setting
     #[command(override_usage = "mortar pool admin-allow [all | peers | <HOST>...]")]
     AdminAllow {
-        /// all, peers, or addresses (10.0.0.7), networks (10.0.0.0/24) and names of hosts beside the peers
+        /// 'all', 'peers', or the addresses (10.0.0.7), networks (10.0.0.0/24) and host names to
+        /// allow in addition to the peers
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
     },
 }
 
-/// `mortar volume …`
+/// Subcommands of `mortar volume`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Make a volume of bricks: folders on the pool's hosts
+    /// Create a volume from bricks, which are directories on the pool's hosts
     #[command(
         override_usage = "mortar volume create <NAME> [replica <COUNT>] [transport tcp] <HOST:/PATH>... [force]"
     )]
     Create {
-        /// Its name: letters, digits, '-' and '_'
+        /// Volume name: letters, digits, '-' and '_'
         name: String,
-        /// How many copies, the transport (tcp), the bricks as HOST:/PATH, and force to skip checks
+        /// Replica count, transport (tcp), bricks as HOST:/PATH, and 'force' to skip checks
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
     },
-    /// Start a volume; 'force' also starts stopped bricks, 'force HOST:/PATH' trusts that brick
+    /// Start a volume; 'force' also starts stopped bricks, and 'force HOST:/PATH' treats that
+    /// brick's data as authoritative
     #[command(override_usage = "mortar volume start <NAME> [force [HOST:/PATH]]")]
     Start {
-        /// Its name
+        /// Volume name
         name: String,
-        /// force, and the brick to trust
+        /// 'force', optionally followed by the authoritative brick
         #[arg(value_name = "WORDS")]
         words: Vec<String>,
     },
     /// Stop a volume: its data is inaccessible until it is started again
     #[command(override_usage = "mortar volume stop <NAME> [force]")]
     Stop {
-        /// Its name
+        /// Volume name
         name: String,
-        /// 'force': do not ask
+        /// 'force': skip the confirmation prompt
         #[arg(value_name = "force")]
         words: Vec<String>,
     },
-    /// Delete a stopped volume; the files stay in the brick folders
+    /// Delete a stopped volume; its files remain in the brick directories
     #[command(override_usage = "mortar volume delete <NAME> [force]")]
     Delete {
-        /// Its name
+        /// Volume name
         name: String,
-        /// 'force': do not ask
+        /// 'force': skip the confirmation prompt
         #[arg(value_name = "force")]
         words: Vec<String>,
     },
-    /// Show how volumes are made up
+    /// Show the type, bricks and options of volumes
     Info {
-        /// A volume's name, or all
+        /// Volume name, or 'all'
         name: Option<String>,
     },
-    /// List the volumes' names
+    /// List the volume names
     List,
     /// Show which bricks are online
     #[command(override_usage = "mortar volume status [<NAME>|all] [detail|clients|--check]")]
     Status {
-        /// Say only what is wrong; the exit status is 0 when nothing is
+        /// Report only problems; the exit status is 0 if there are none
         #[arg(long)]
         check: bool,
-        /// A volume's name or all; detail or clients
+        /// Volume name or 'all', optionally followed by 'detail' or 'clients'
         #[arg(value_name = "WORDS")]
         words: Vec<String>,
     },
-    /// Set options, or show which there are ('volume set help')
+    /// Set volume options, or list the available ones ('volume set help')
     #[command(
         override_usage = "mortar volume set <NAME> <KEY> <VALUE>...\n       mortar volume set help"
     )]
     Set {
-        /// The volume's name, or help
+        /// Volume name, or 'help'
         name: String,
-        /// One or more options, each with its value
+        /// One or more options, each followed by its value
         #[arg(value_name = "KEY VALUE", allow_negative_numbers = true)]
         pairs: Vec<String>,
     },
-    /// Show the value of an option
+    /// Show the value of a volume option
     Get {
-        /// The volume's name
+        /// Volume name
         name: String,
-        /// The option, or all
+        /// Option name, or 'all'
         key: String,
     },
-    /// Set options back to their defaults: one, or all
+    /// Reset one or all volume options to their defaults
     #[command(override_usage = "mortar volume reset <NAME> [KEY] [force]")]
     Reset {
-        /// The volume's name
+        /// Volume name
         name: String,
-        /// The option; none = all
+        /// Option name [default: all]
         #[arg(value_name = "WORDS")]
         words: Vec<String>,
     },
-    /// Give a brick's place to a new, empty one, which is filled from the copies in sync
+    /// Replace a brick with a new, empty one, which is healed from the in-sync replicas
     #[command(
         override_usage = "mortar volume replace-brick <NAME> <HOST:/PATH> <NEW-HOST:/PATH> commit force"
     )]
     ReplaceBrick {
-        /// The volume's name
+        /// Volume name
         name: String,
-        /// The brick that goes, the one that comes, and commit force
+        /// The old brick, the new brick, and 'commit force'
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
     },
-    /// Fill a brick anew in the same folder: after 'start' empty it or change its disk, then 'commit'
+    /// Rebuild a brick at the same path: run 'start', empty the brick or replace its disk, then run
+    /// 'commit'
     #[command(
         override_usage = "mortar volume reset-brick <NAME> <HOST:/PATH> {start | <HOST:/PATH> commit [force]}"
     )]
     ResetBrick {
-        /// The volume's name
+        /// Volume name
         name: String,
-        /// The brick, and start; or the brick twice and commit, with force to give up its old content
+        /// The brick and 'start'; or the brick twice and 'commit', with 'force' to discard its old
+        /// contents
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
     },
-    /// Give a volume more room, or keep more copies of each file, while it is used
+    /// Add bricks to expand a volume or to raise its replica count, while it is in use
     #[command(
         override_usage = "mortar volume add-brick <NAME> [replica <COUNT>] <HOST:/PATH>... [force]"
     )]
     AddBrick {
-        /// The volume's name
+        /// Volume name
         name: String,
-        /// For more copies: replica and how many from now on. Then the new bricks, set by set, and force
+        /// 'replica' and the new count, if raising it; then the new bricks in replica set order,
+        /// and optionally 'force'
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
     },
-    /// Free the bricks of a replica set: its files move to other disks while they are used. Or keep fewer copies
+    /// Remove the bricks of a replica set by migrating its files to other disks online, or lower
+    /// the replica count
     #[command(
         override_usage = "mortar volume remove-brick <NAME> <HOST:/PATH>... {start|status [--watch]|stop|commit|force}\n       mortar volume remove-brick <NAME> replica <COUNT> <HOST:/PATH>... force"
     )]
     RemoveBrick {
-        /// The volume's name
+        /// Volume name
         name: String,
-        /// The bricks that go, and what to do; force gives up a replica set that is lost. For fewer copies: replica and how many from now on, bricks, force
+        /// The bricks to remove and the action; 'force' abandons a lost replica set. To lower the
+        /// replica count: 'replica', the new count, the bricks and 'force'
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
-        /// With status: show it every 2 seconds until it is done
+        /// With 'status': refresh every 2 seconds until the migration completes
         #[arg(long)]
         watch: bool,
     },
-    /// Move files from full replica sets to those with more room, while the volume is used
+    /// Migrate files from full replica sets to those with more free space, while the volume is in
+    /// use
     #[command(
         override_usage = "mortar volume rebalance <NAME> {start|status [--watch]|pause|stop}"
     )]
     Rebalance {
-        /// The volume's name
+        /// Volume name
         name: String,
         /// start, status, pause or stop
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
-        /// With status: show it every 2 seconds until it is done
+        /// With 'status': refresh every 2 seconds until the rebalance completes
         #[arg(long)]
         watch: bool,
     },
-    /// Heal copies that lack changes, or show what is pending
+    /// Heal replicas that have missed changes, or show pending heals
     #[command(
         override_usage = "mortar volume heal <NAME> [full|enable|disable|info [summary|split-brain]|split-brain {latest-mtime FILE|bigger-file FILE|source-brick HOST:BRICK [FILE]}|statistics heal-count]"
     )]
     Heal {
-        /// The volume's name
+        /// Volume name
         name: String,
-        /// What to do; nothing = heal what is marked
+        /// The action; without one, heal the entries in the heal log
         #[arg(value_name = "WORDS")]
         words: Vec<String>,
     },
-    /// Show how long each kind of operation takes in the bricks
+    /// Show each brick's latency per operation type
     #[command(
         override_usage = "mortar volume profile <NAME> {info [cumulative|incremental]|start|stop}"
     )]
     Profile {
-        /// The volume's name
+        /// Volume name
         name: String,
-        /// info: since the bricks run; info incremental: of the next 5 seconds
+        /// 'info': totals since the bricks started; 'info incremental': measure the next 5 seconds
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
     },
-    /// Compare all bricks of a volume that is in use, and report whatever is unequal or left over
+    /// Compare all bricks of a volume while it is in use, and report inconsistencies and leftovers
     #[command(
-        long_about = "Compares all bricks of a volume, which may be in use: names, types, modes, owners, sizes, times of \
-        modification, extended attributes, links and every byte. Reports what is unequal, orphan handles, wrong link \
-        counts, names that are no objects, names whose object another replica set has lost, and stale marks, each once \
-        it has stayed so for some seconds. The exit status \
-        is 0 when there is nothing to report. With --timeout the check may be silent for so long; it may take longer."
+        long_about = "Compares all bricks of a volume, which may be in use: names, types, modes, owners, \
+             sizes, modification times, extended attributes, links and file contents. Reports \
+             differences between replicas, orphan handles, wrong link counts, directory entries \
+             that are not Mortar objects, entries whose object is missing from another replica \
+             set, and stale heal log records. A problem is reported only after it has persisted \
+             for a few seconds. The exit status is 0 if there are no findings. --timeout limits \
+             the wait for each progress message, not the whole check."
     )]
     Check {
-        /// The volume's name
+        /// Volume name
         name: String,
     },
 }
 
-/// `mortar brick …`
+/// Subcommands of `mortar brick`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum BrickCommand {
-    /// Take one brick down while its host lives
+    /// Take one brick offline while its host keeps running
     Stop {
-        /// HOST:/PATH
+        /// The brick, as HOST:/PATH
         brick: String,
     },
-    /// Bring it up again
+    /// Bring a stopped brick back online
     Start {
-        /// HOST:/PATH
+        /// The brick, as HOST:/PATH
         brick: String,
     },
 }
 
-/// `mortar registry …`
+/// Subcommands of `mortar registry`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum RegistryCommand {
-    /// Show leader, term, applied index, voters, and who lags
+    /// Show the Raft leader, term, applied index, voters, and each member's lag
     Status,
-    /// Write what the pool knows of its hosts, volumes and options into a file
+    /// Save the pool's configuration (peers, volumes and options) to a file
     Backup {
-        /// The file; - is standard output
+        /// Output file, or - for standard output
         file: PathBuf,
     },
-    /// Begin the pool anew from such a file, when the data directories of all hosts are lost and the bricks are not
+    /// Re-create the pool from a backup file, when all hosts have lost their data directories but
+    /// the bricks are intact
     Restore {
-        /// The file
+        /// A file written by 'mortar registry backup'
         file: PathBuf,
     },
-    /// Begin a new pool from this peer's state alone, when the other voters are lost for good
+    /// Start a new pool from this peer's registry state only, when the other voters are permanently
+    /// lost
     Recover {
-        /// Needed: what only the others know is forgotten
+        /// Required: confirms that changes known only to the other voters are discarded
         #[arg(long)]
         force: bool,
     },
 }
 
-/// `mortar mount …`
+/// Arguments of `mortar mount`.
 #[derive(Clone, Debug, Args)]
 pub struct Mount {
-    /// Hosts to ask first, the volume, and perhaps a folder in it
+    /// Hosts to contact first, the volume, and optionally a subdirectory of it
     #[arg(value_name = "HOST[,HOST...]:/VOLUME[/SUBDIR]")]
     pub source: String,
-    /// Where to mount it
+    /// Directory to mount the volume on
     #[arg(value_name = "MOUNTPOINT")]
     pub mount_point: PathBuf,
     /// Mount options, separated by commas
@@ -440,29 +460,30 @@ pub struct Mount {
     pub options: Vec<String>,
 }
 
-/// `mortar lock …`
+/// Arguments of `mortar lock`.
 #[derive(Clone, Debug, Args)]
 pub struct Lock {
-    /// The lock's name
+    /// Lock name
     pub name: String,
-    /// Give up when the lock is not free within this time; 0 = at once [default: wait]
+    /// Fail if the lock is not acquired within this time; 0 fails immediately [default: wait
+    /// forever]
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub wait: Option<Duration>,
-    /// Take the lock from who holds it; his command is ended, if his host can be reached
+    /// Break the lock; the holder's command is killed if its host is reachable
     #[arg(long, conflicts_with = "command")]
     pub free: bool,
-    /// How the holder is run and named
+    /// The holder's TTL, name and command
     #[command(flatten)]
     pub holder: Holder,
 }
 
-/// Who holds a lock or is a member.
+/// Arguments that describe a lock holder or a group member.
 #[derive(Clone, Debug, Args)]
 pub struct Holder {
-    /// After so long without a sign of life another one may take over (20s, 5m)
+    /// Lease time: without a renewal for this long, the lock or membership expires (20s, 5m)
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = ttl)]
     pub ttl: Duration,
-    /// How others see this one [default: the name of this host]
+    /// Name shown for this holder or member [default: the host name]
     #[arg(long = "name", value_name = "NAME", id = "holder")]
     pub name: Option<String>,
     /// The command and its arguments
@@ -470,30 +491,30 @@ pub struct Holder {
     pub command: Vec<OsString>,
 }
 
-/// `mortar member …`
+/// Subcommands of `mortar member`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum MemberCommand {
-    /// Be a member until this command is ended, or the one that it runs
+    /// Join a group and stay a member until this process is terminated or COMMAND exits
     #[command(
         override_usage = "mortar member join [GROUP] [--name <NAME>] [--ttl <TIME>] [-- <COMMAND>...]"
     )]
     Join {
-        /// The group
+        /// Group name
         #[arg(default_value = DEFAULT_GROUP)]
         group: String,
-        /// How the member is run and named
+        /// The member's TTL, name and command
         #[command(flatten)]
         holder: Holder,
     },
-    /// List the members that are alive, one a line: who joined first comes first
+    /// List the live members of a group, one per line, oldest first
     List {
-        /// The group
+        /// Group name
         #[arg(default_value = DEFAULT_GROUP)]
         group: String,
     },
 }
 
-/// Shells that completions are made for.
+/// Shells for which completions can be generated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Shell {
     /// bash
@@ -504,7 +525,8 @@ pub enum Shell {
     Fish,
 }
 
-/// `HOST[:PORT]` as an address to connect to, the usual port when none is given.
+/// Converts `HOST[:PORT]` to a connectable address, adding the default port if none is given and
+/// brackets around a bare IPv6 address.
 pub fn host_and_port(host: &str) -> String {
     let port_of = |text: &str| text.parse::<u16>().is_ok();
     match host.rsplit_once(':') {
@@ -516,7 +538,7 @@ pub fn host_and_port(host: &str) -> String {
     }
 }
 
-/// `20s`, `5m`, `2h`, or seconds.
+/// Parses a duration such as `20s`, `5m` or `2h`. A bare number means seconds.
 fn time(text: &str) -> Result<Duration, String> {
     let (digits, seconds) = match text.chars().last() {
         Some('s') => (&text[..text.len() - 1], 1),
@@ -526,7 +548,7 @@ fn time(text: &str) -> Result<Duration, String> {
     };
     let number = digits.parse::<u32>().ok();
     let number = number.filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()));
-    let number = number.ok_or("a time is a number with s, m or h: 20s")?;
+    let number = number.ok_or("expected a whole number with the unit s, m or h, such as 20s")?;
     Ok(Duration::from_secs(u64::from(number) * seconds))
 }
 
@@ -534,7 +556,7 @@ fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = time(text)?;
     match (TTL_MIN..=TTL_MAX).contains(&ttl) {
         true => Ok(ttl),
-        false => Err("it takes 5s to 24h".to_owned()),
+        false => Err("the TTL must be between 5s and 24h".to_owned()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `mortar volume heal`.
+//! `mortar volume heal`: launches heals, resolves split-brain, and reports pending heals.
 
 use std::fmt::Write;
 
@@ -11,20 +11,23 @@ use super::sets::Headings;
 use super::volume::{brick_name, check_name};
 use super::{Failure, Report, keywords};
 
-/// The status of a brick that answers.
+/// The status of a reachable brick.
 const CONNECTED: &str = "Connected";
 
-/// Runs `volume heal V …`.
+/// Runs `mortar volume heal` on volume `name`. The keyword arguments select the action: launch,
+/// enable or disable healing, report on it, or resolve split-brain.
 pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     check_name("volume heal", &name)?;
     let asked = keywords::heal(words)?;
     let action = asked.action();
     let is_for_all = action == HealAction::HealSplitSourceBrick && asked.argument.is_empty();
-    // Scripts have never been asked.
+    // For compatibility with existing scripts, proceed without confirmation if there is no
+    // terminal.
     if is_for_all && !matches!(session.asker(), Asker::Nobody) {
         let question = format!(
-            "This discards the other bricks' version of everything that 'mortar volume heal {name} \
-             info split-brain' lists, also of changes since the hosts met. Do you want to continue?"
+            "This discards the other bricks' version of every file that 'mortar volume heal \
+             {name} info split-brain' lists, including changes made since the hosts reconnected. \
+             Do you want to continue?"
         );
         session.asker().confirm("volume heal", &question)?;
     }
@@ -106,7 +109,7 @@ fn report(name: &str, action: HealAction, reply: &VolumeHealReply) -> String {
     text
 }
 
-/// Why a report may be old.
+/// Returns brickd's warning that the heal report may be stale, or `None` if there is no warning.
 fn note(reply: &VolumeHealReply) -> Option<&str> {
     let done = reply.done.as_ref()?;
     (!done.message.is_empty()).then_some(done.message.as_str())
@@ -152,14 +155,15 @@ fn split_brain(text: &mut String, brick: &BrickHeal) {
     let _ = writeln!(text, "Number of entries in split-brain: {count}");
 }
 
-/// How far a heal is, when one runs.
+/// Appends the brick's "Bytes to heal" line to `text`, with progress and remaining time if a heal
+/// is running. Appends nothing if the brick is disconnected or has nothing to heal.
 fn progress(text: &mut String, brick: &BrickHeal) {
     if !is_connected(brick) {
         return;
     }
     match (brick.bytes_pending, brick.bytes_healed, brick.seconds_left) {
         (0, _, 0) => {}
-        // The copy that lacks them is away.
+        // The replica that needs these bytes is offline.
         (pending, 0, 0) => {
             let _ = writeln!(text, "Bytes to heal: {pending}");
         }
@@ -172,7 +176,8 @@ fn progress(text: &mut String, brick: &BrickHeal) {
     }
 }
 
-/// The path with control characters escaped, so that one entry is one line; else the gfid.
+/// Formats a heal entry as its path, or as `<gfid:…>` if the path is unknown. Control characters
+/// are escaped to keep the entry on one line.
 fn shown(entry: &HealEntry) -> String {
     if entry.path.is_empty() {
         return format!("<gfid:{}>", entry.gfid);
@@ -198,7 +203,8 @@ fn remark(entry: &HealEntry) -> String {
     }
 }
 
-/// Where the other version of a file in split-brain is.
+/// Formats the suffix of a split-brain entry that says where the file's other version is. Returns
+/// an empty string if the brick gave no details.
 fn origin(entry: &HealEntry) -> String {
     match entry.why.as_str() {
         "" => String::new(),
@@ -210,7 +216,7 @@ fn is_connected(brick: &BrickHeal) -> bool {
     brick.status == CONNECTED
 }
 
-/// A brick that is down counts nothing.
+/// Formats an entry `count` for a heal report, or `-` if the brick is disconnected.
 fn number(brick: &BrickHeal, count: u64) -> String {
     if is_connected(brick) {
         count.to_string()
@@ -219,9 +225,9 @@ fn number(brick: &BrickHeal, count: u64) -> String {
     }
 }
 
-/// `{"note", "bricks": [{host, path, name, set, status, total, split_brain, healing,
-/// bytes_pending, bytes_healed, seconds_left, entries: [{path, gfid, why, split_brain, healing}]}]}`; total is
-/// null for a brick that does not answer.
+/// Formats the heal report as `{"note", "bricks": [{host, path, name, set, status, total,
+/// split_brain, healing, bytes_pending, bytes_healed, seconds_left, entries: [{path, gfid, why,
+/// split_brain, healing}]}]}`. `total` is null for a disconnected brick.
 fn to_json(reply: &VolumeHealReply) -> Value {
     let bricks = reply.bricks.iter().map(|brick| {
         let entries = brick.entries.iter().map(|entry| {

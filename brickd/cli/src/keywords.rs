@@ -1,4 +1,4 @@
-//! gluster's keyword grammar: what follows a volume's name.
+//! Parsers for gluster's keyword arguments, which follow the volume name.
 
 use mortar_common::name::volume_name_refusal;
 use mortar_proto::control::{
@@ -13,25 +13,25 @@ use brickd::admin::bricks::{check_request, parse};
 /// Whether 'force' was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Force {
-    /// It was.
+    /// The arguments include 'force'.
     Yes,
-    /// It was not.
+    /// The arguments do not include 'force'.
     No,
 }
 
-/// How `volume status` is to be shown.
+/// The output format of `volume status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatusView {
-    /// The table.
+    /// The summary table.
     Table,
-    /// Everything of each brick.
+    /// Full details of each brick.
     Detail,
-    /// Who is connected.
+    /// The connected clients.
     Clients,
 }
 
-/// `volume create NAME [replica N] [transport T] BRICK... [force]`, checked as far as can be
-/// without a pool.
+/// Parses the arguments of `volume create NAME [replica N] [transport T] BRICK... [force]`, and
+/// validates everything that can be checked without contacting the pool.
 pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failure> {
     if let Some(refusal) = volume_name_refusal(name) {
         return Err(Failure(refusal));
@@ -60,13 +60,14 @@ pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failu
             "transport" => value("transport")?.clone_into(&mut transport),
             "arbiter" | "thin-arbiter" => {
                 return Err(Failure(format!(
-                    "'{word}' is not needed in Mortar: a third peer without a brick is a witness; \
-                     probe it and create the volume with replica 2"
+                    "'{word}' is not needed in Mortar: a third peer without a brick acts as a \
+                     witness; add one with 'mortar peer probe HOST' and create the volume with \
+                     replica 2"
                 )));
             }
             "disperse" | "disperse-data" | "redundancy" | "stripe" => {
                 return Err(Failure(format!(
-                    "'{word}' volumes do not exist in Mortar: use replica"
+                    "'{word}' volumes do not exist in Mortar: use 'replica' instead"
                 )));
             }
             brick => bricks.push(brick.to_owned()),
@@ -82,7 +83,7 @@ pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failu
     })
 }
 
-/// Nothing or 'force'.
+/// Parses an optional `force` keyword, and rejects any other argument.
 pub fn force(words: &[String]) -> Result<Force, Failure> {
     match strs(words)[..] {
         [] => Ok(Force::No),
@@ -91,7 +92,8 @@ pub fn force(words: &[String]) -> Result<Force, Failure> {
     }
 }
 
-/// `[force [BRICK]]`: whether force was given, and the brick to trust.
+/// Parses the `[force [BRICK]]` arguments of `volume start`. Returns whether `force` was given, and
+/// the brick to treat as authoritative, if any.
 pub fn start(words: &[String]) -> Result<(Force, Option<BrickSpec>), Failure> {
     match strs(words)[..] {
         [] => Ok((Force::No, None)),
@@ -101,7 +103,8 @@ pub fn start(words: &[String]) -> Result<(Force, Option<BrickSpec>), Failure> {
     }
 }
 
-/// `[V|all] [detail|clients]`; no volume = all.
+/// Parses the `[VOLUME|all] [detail|clients]` arguments of `volume status`. Returns the volume name
+/// (`None` for all volumes) and the output format.
 pub fn status(words: &[String]) -> Result<(Option<&str>, StatusView), Failure> {
     let (volume, rest) = match words.split_first() {
         Some((first, rest)) if view_of(first).is_none() => (Some(first.as_str()), rest),
@@ -118,7 +121,8 @@ pub fn status(words: &[String]) -> Result<(Option<&str>, StatusView), Failure> {
     }
 }
 
-/// What `volume heal V …` asks for, of no volume yet.
+/// Parses the keyword arguments of `volume heal` into a request. The caller fills in the volume
+/// name.
 pub fn heal(words: &[String]) -> Result<VolumeHealRequest, Failure> {
     let plain = |action: HealAction| {
         Ok(VolumeHealRequest {
@@ -175,7 +179,8 @@ fn split_brain(how: &[&str]) -> Result<VolumeHealRequest, Failure> {
     }
 }
 
-/// `[KEY] [force]`: the keys to set back; none = all.
+/// Parses the `[KEY] [force]` arguments of `volume reset`. Returns the option keys to reset; an
+/// empty list means all options.
 pub fn reset(words: &[String]) -> Result<Vec<String>, Failure> {
     match strs(words)[..] {
         [] | ["force"] | ["all"] | ["all", "force"] => Ok(Vec::new()),
@@ -184,19 +189,21 @@ pub fn reset(words: &[String]) -> Result<Vec<String>, Failure> {
     }
 }
 
-/// `BRICK NEW-BRICK commit force`: the brick that goes and the one that comes.
+/// Parses the `BRICK NEW-BRICK commit force` arguments of `volume replace-brick`. Returns the old
+/// and the new brick.
 pub fn replace_brick(words: &[String]) -> Result<(BrickSpec, BrickSpec), Failure> {
     match strs(words)[..] {
         [brick, with, "commit", "force"] => Ok((brick.parse()?, with.parse()?)),
         _ => Err(Failure(
-            "give the brick that goes, the one that comes and 'commit force': volume \
-             replace-brick <NAME> <HOST:/PATH> <NEW-HOST:/PATH> commit force"
+            "expected the old brick, the new brick and 'commit force': volume replace-brick \
+             <NAME> <HOST:/PATH> <NEW-HOST:/PATH> commit force"
                 .to_owned(),
         )),
     }
 }
 
-/// `BRICK {start | BRICK commit [force]}`, of no volume yet.
+/// Parses the `BRICK {start | BRICK commit [force]}` arguments of `volume reset-brick` into a
+/// request. The caller fills in the volume name.
 pub fn reset_brick(words: &[String]) -> Result<VolumeResetBrickRequest, Failure> {
     let commit = |brick: &str, with: &str, force: bool| {
         Ok(VolumeResetBrickRequest {
@@ -216,15 +223,16 @@ pub fn reset_brick(words: &[String]) -> Result<VolumeResetBrickRequest, Failure>
         [brick, with, "commit"] => commit(brick, with, false),
         [brick, with, "commit", "force"] => commit(brick, with, true),
         _ => Err(Failure(
-            "give the brick and 'start', or the brick twice and 'commit': volume reset-brick \
+            "expected the brick and 'start', or the brick twice and 'commit': volume reset-brick \
              <NAME> <HOST:/PATH> {start | <HOST:/PATH> commit [force]}"
                 .to_owned(),
         )),
     }
 }
 
-/// `[replica N] BRICK... [force]`, of no volume yet. Without a number, or with the present one, the bricks are new
-/// replica sets.
+/// Parses the `[replica N] BRICK... [force]` arguments of `volume add-brick` into a request. The
+/// caller fills in the volume name. If the replica count is omitted or unchanged, the bricks form
+/// new replica sets.
 pub fn add_brick(words: &[String]) -> Result<VolumeAddBrickRequest, Failure> {
     let (words, force) = match words.split_last() {
         Some((last, rest)) if last == "force" => (rest, true),
@@ -239,16 +247,17 @@ pub fn add_brick(words: &[String]) -> Result<VolumeAddBrickRequest, Failure> {
     })
 }
 
-/// What `volume remove-brick V …` asks for.
+/// A parsed `volume remove-brick` command.
 #[derive(Debug)]
 pub enum RemoveBrick {
-    /// A change, of no volume yet.
+    /// A request that modifies the volume; the volume name is not filled in yet.
     Change(VolumeRemoveBrickRequest),
-    /// How far the move of the replica set with these bricks is.
+    /// A query for the migration progress of the replica set with these bricks.
     Status(Vec<BrickSpec>),
 }
 
-/// `BRICK... start|status|stop|commit` or `replica N BRICK... force`.
+/// Parses the arguments of `volume remove-brick`: `BRICK... start|status|stop|commit` or `[replica
+/// N] BRICK... force`.
 pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
     let (last, words) = match words.split_last() {
         Some((last, rest)) => (last.as_str(), rest),
@@ -265,8 +274,9 @@ pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
         }
         _ => {
             return Err(Failure(
-                "say at the end what to do: 'start' moves the files of these bricks to other disks, 'status' shows \
-                 how far that is, 'commit' then frees the bricks, and 'stop' leaves all as it was"
+                "the last argument must be an action: 'start' migrates the files on these bricks \
+                 to other disks, 'status' shows the progress, 'commit' then removes the bricks, \
+                 and 'stop' cancels the removal"
                     .to_owned(),
             ));
         }
@@ -280,7 +290,7 @@ pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
     }))
 }
 
-/// `[replica N] BRICK...`
+/// Parses `[replica N] BRICK...` into the replica count, if given, and the normalized brick names.
 fn copies(words: &[String]) -> Result<(Option<u32>, Vec<String>), Failure> {
     let (replica, bricks) = match words {
         [word, count, bricks @ ..] if word == "replica" => {
@@ -305,7 +315,8 @@ fn view_of(word: &str) -> Option<StatusView> {
     }
 }
 
-/// gluster's words for a word it does not know.
+/// Builds gluster's "unrecognized word" error for the first argument that is not in `known`, or for
+/// the last argument if all are known.
 fn unrecognized(words: &[String], known: &[&str]) -> Failure {
     let wrong = words
         .iter()

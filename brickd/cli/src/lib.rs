@@ -1,12 +1,12 @@
-//! The command line `mortar`: gluster's grammar and wording over the admin service.
+//! The `mortar` CLI: gluster's command syntax and wording on top of brickd's admin service.
 //!
-//! It is a library so that `packaging/build-static.sh` can link it anew without building anything.
+//! This is a library so that `packaging/build-static.sh` can relink it without rebuilding anything.
 //!
-//! Every command gives a [`Report`] (text for people, JSON for programs) or a [`Failure`] (one
-//! sentence on standard error). Only this module prints. The exit status is 0 only on success.
+//! Every command returns a [`Report`] (text and JSON) or a [`Failure`] (one sentence on standard
+//! error), and this module prints the result. The exit status is 0 only on success.
 //!
-//! With `--json` each command prints one object: `ok` and, when it is false or the command reports
-//! nothing else, `message`; what else it holds is written beside each command's code.
+//! With `--json`, each command prints one object. It has `ok`, and also `message` if `ok` is false
+//! or the command reports nothing else. The other fields are documented with each command's code.
 
 mod ask;
 mod bench;
@@ -43,7 +43,7 @@ use serde_json::{Value, json};
 use connect::Session;
 use grammar::{BrickCommand, Cli, Command, Global, MemberCommand};
 
-/// What a command says when it has something to say.
+/// The output of a command, as text and as JSON.
 #[derive(Debug)]
 pub struct Report {
     text: String,
@@ -55,30 +55,31 @@ pub struct Report {
 /// Whether another report follows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// The command is done.
+    /// The command has finished.
     End,
-    /// It is carried out again after a pause (`--watch`).
+    /// The command runs again after a pause (`--watch`).
     Again,
 }
 
-/// Between two reports of `--watch`.
+/// Interval between the reports of `--watch`.
 const WATCH_PAUSE: Duration = Duration::from_secs(2);
 
-/// Whether what a report tells is as it should be.
+/// Whether a report describes a healthy state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verdict {
     Good,
-    /// The command did what it was to do, and found something wrong: the exit status says so.
+    /// The command ran, but found a problem. The exit status is nonzero.
     Bad,
 }
 
-/// Why a command fails, in one sentence (gluster's wording may put the reason on a second line).
+/// The error message of a failed command: one sentence, though gluster's wording may put the cause
+/// on a second line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Failure(pub String);
 
 impl Report {
-    /// Words alone.
+    /// Creates a successful report from a plain message, whose JSON form is `{"message": text}`.
     fn words(text: impl Into<String>) -> Self {
         let text = text.into();
         Report {
@@ -89,7 +90,7 @@ impl Report {
         }
     }
 
-    /// Words for people and an object for programs.
+    /// Creates a successful report with separate text and JSON forms.
     fn new(text: String, json: Value) -> Self {
         Report {
             text,
@@ -99,7 +100,8 @@ impl Report {
         }
     }
 
-    /// The same, of something that is not as it should be.
+    /// Marks the report as having found a problem, so that the command exits nonzero and the JSON
+    /// `ok` is false.
     fn of_trouble(self) -> Self {
         Report {
             verdict: Verdict::Bad,
@@ -107,7 +109,7 @@ impl Report {
         }
     }
 
-    /// The same, with another one after it.
+    /// Sets whether the command ends after this report or runs again, as for `--watch`.
     fn and(self, next: Next) -> Self {
         Report { next, ..self }
     }
@@ -119,7 +121,8 @@ impl From<brickd::admin::Refusal> for Failure {
     }
 }
 
-/// Runs the command line of this process and prints what it says.
+/// Parses this process's arguments, runs the command, prints its output, and returns the exit
+/// status.
 pub fn main() -> ExitCode {
     lookup::without_modules();
     if tools::is_mount_helper() {
@@ -130,7 +133,7 @@ pub fn main() -> ExitCode {
         Err(error) => return refuse_line(&error),
     };
     if let Command::Mount(mount) = &cli.command {
-        return tools::mount(mount); // It forks: before any thread, and with its own exit status.
+        return tools::mount(mount); // Forks, so it must run before any thread starts.
     }
     let json = cli.global.json;
     match claims::hold(&cli) {
@@ -161,23 +164,24 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Tells what goes on while a command runs.
+/// Prints a status message to standard error while a command is running.
 fn tell(words: &str) {
-    // It goes on either way.
+    // A write error must not abort the command.
     let _ = print(&mut std::io::stderr(), words);
 }
 
-/// Tells people how far a long command is, in place of what was told last. An empty text takes it away.
+/// Overwrites the progress line on standard error, if that is a terminal. An empty string clears
+/// the line.
 fn tell_progress(words: &str) {
     let mut to = std::io::stderr();
     if to.is_terminal() {
-        // It goes on either way.
+        // A write error must not abort the command.
         let _ = write!(to, "\r{words}\x1b[K").and_then(|()| to.flush());
     }
 }
 
 fn fail(failure: &Failure, json: bool) -> ExitCode {
-    // It fails either way.
+    // Write errors are ignored: the command fails anyway.
     if json {
         let object = object(json!({ "message": failure.0 }), false);
         let _ = print(&mut std::io::stdout(), &object);
@@ -186,7 +190,8 @@ fn fail(failure: &Failure, json: bool) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Says what is wrong with a command line; of a command of GlusterFS, what to use instead.
+/// Reports a command line that clap rejected. For an unsupported GlusterFS command, prints the
+/// Mortar alternative; otherwise prints clap's message and exits the process.
 fn refuse_line(error: &clap::Error) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os()
         .skip(1)
@@ -214,7 +219,7 @@ fn run(cli: Cli) -> Result<Report, Failure> {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(|error| Failure(format!("cannot start: {error}")))?;
+                .map_err(|error| Failure(format!("cannot start the async runtime: {error}")))?;
             runtime.block_on(administer(command, global))
         }
     }
@@ -238,7 +243,7 @@ async fn administer(command: Command, global: &Global) -> Result<Report, Failure
         Command::Lock(lock) if lock.free => claims::free(&lock.name, global).await,
         Command::Lock(lock) => claims::who_holds(&lock.name, global).await,
         Command::Member(MemberCommand::List { group }) => claims::list(&group, global).await,
-        // Answered without a brickd, before this is called.
+        // These need no admin connection and were handled earlier.
         Command::Mount(_)
         | Command::Demo(_)
         | Command::Member(MemberCommand::Join { .. })
@@ -267,7 +272,8 @@ async fn brick(command: BrickCommand, session: &Session<'_>) -> Result<Report, F
     finish(&format!("brick {verb}: {spec}"), done)
 }
 
-/// `WHAT: success`, `WHAT: success: words`, or `WHAT: failed: why`.
+/// Converts brickd's reply to the command named `what` into gluster-style output: `WHAT: success`,
+/// `WHAT: success: MESSAGE`, or the error `WHAT: failed: CAUSE`.
 fn finish(what: &str, done: Done) -> Result<Report, Failure> {
     match (done.failed, done.message.as_str()) {
         (true, why) => Err(Failure(format!("{what}: failed: {why}"))),
@@ -283,7 +289,8 @@ fn object(mut json: Value, ok: bool) -> String {
     json.to_string()
 }
 
-/// A reader that went away (`| head`) is no failure of the command.
+/// Returns the exit status for the result of printing a report. A broken pipe (`| head`) counts as
+/// success.
 fn exit_code(printed: &io::Result<()>) -> ExitCode {
     match printed {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => ExitCode::FAILURE,
@@ -291,7 +298,7 @@ fn exit_code(printed: &io::Result<()>) -> ExitCode {
     }
 }
 
-/// Prints with exactly one newline at the end of non-empty text that lacks one.
+/// Writes and flushes `text`, appending a newline if it is non-empty and lacks one.
 fn print(to: &mut dyn Write, text: &str) -> io::Result<()> {
     let end = if text.is_empty() || text.ends_with('\n') {
         ""

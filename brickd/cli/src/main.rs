@@ -1,4 +1,4 @@
-//! The program `mortar`.
+//! The `mortar` executable.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! `mortar migrate`: brings the files of another file system into a volume, with rsync, while programs use them.
+//! `mortar migrate`: copies another file system into a volume with rsync, while applications keep
+//! using the source.
 
 mod source;
 
@@ -18,18 +19,18 @@ use super::claims::dies_with_this_process;
 use super::{Failure, Report, tell};
 use source::{INTERNAL, Source, check_in_place, xattr};
 
-/// A pass that was this short is the last before the programs are stopped.
+/// A pass that finishes within this time is the last one before the applications are stopped.
 const SHORT: Duration = Duration::from_secs(30);
-/// Passes at most: programs that change more than is copied never let one be short.
+/// Maximum number of passes. If applications write faster than rsync copies, no pass is ever short.
 const PASSES_MAX: u32 = 10;
-/// On the new folder: which folder it is a copy of. Nothing else is ever removed in there.
+/// Xattr on the destination that records the source path. Files are deleted only in a destination
+/// marked as a copy of that source.
 const MARK: &str = "user.mortar.migrated-from";
-/// Beside it: the file system that held the source.
+/// Xattr on the destination that identifies the source's file system.
 const FILE_SYSTEM_MARK: &str = "user.mortar.migrated-from-fs";
-/// Everything of each file: links, ACLs, extended attributes, holes, owners by number.
+/// rsync flags that preserve everything: links, ACLs, xattrs, holes and numeric owners.
 const RSYNC: [&str; 4] = ["-aHAXS", "--numeric-ids", "--delete", "--one-file-system"];
-/// Extended attributes that are not copied: the marks, ACLs in their raw form, and the metadata of
-/// a GlusterFS brick.
+/// Xattrs that are not copied: the migration markers, raw ACLs, and GlusterFS brick metadata.
 const NOT_COPIED: [&str; 7] = [
     "user.mortar.*",
     "system.*",
@@ -39,27 +40,28 @@ const NOT_COPIED: [&str; 7] = [
     "trusted.afr.*",
     "trusted.glusterfs.*",
 ];
-/// rsync's words for: some files could not be copied, …
+/// rsync exit status: some files could not be transferred.
 const PARTLY: i32 = 23;
-/// … and for: some files went while they were copied.
+/// rsync exit status: some source files vanished during the transfer.
 const VANISHED: i32 = 24;
 
-/// Runs `migrate FROM TO [--last]`.
+/// Runs `mortar migrate`: copies the directory `from` into `to` on a Mortar volume with rsync.
+/// `last` selects the final pass, which also verifies the copy; `quiet` hides rsync's progress.
 pub fn run(from: &Path, to: &Path, last: bool, quiet: bool) -> Result<Report, Failure> {
     let from = folder(from)?;
     let to = folder(to)?;
     if from.starts_with(&to) || to.starts_with(&from) {
-        return Err(failed("one folder lies in the other"));
+        return Err(failed("the source and the destination overlap: one directory contains the other"));
     }
     if volume_of(&to).is_none() {
         return Err(failed(format!(
-            "{} lies in no mounted Mortar volume",
+            "{} is not in a mounted Mortar volume",
             to.display()
         )));
     }
     let directory = fs::File::open(&to).map_err(failed)?;
     if directory.try_lock().is_err() {
-        return Err(failed("another 'mortar migrate' copies into this folder"));
+        return Err(failed("another 'mortar migrate' is already copying into this directory"));
     }
     let source = Source::open(from)?;
     let submounts = source.submounts()?;
@@ -80,7 +82,7 @@ pub fn run(from: &Path, to: &Path, last: bool, quiet: bool) -> Result<Report, Fa
     let submounts: Vec<_> = submounts.iter().map(|it| it.to_string_lossy()).collect();
     if !submounts.is_empty() {
         text += &format!(
-            ". NOT copied are the other file systems at {}: migrate each of them after the last pass",
+            ". Nested file systems were NOT copied: {}. Migrate each of them after the last pass",
             submounts.join(", ")
         );
     }
@@ -92,7 +94,7 @@ pub fn run(from: &Path, to: &Path, last: bool, quiet: bool) -> Result<Report, Fa
 struct Migration {
     source: Source,
     to: PathBuf,
-    /// The open target. Its flock keeps a second migration out.
+    /// The open destination. Its flock excludes a concurrent migration.
     directory: fs::File,
     quiet: bool,
 }
@@ -106,11 +108,12 @@ fn folder(path: &Path) -> Result<PathBuf, Failure> {
     let found = found.map_err(|error| failed(format!("{}: {error}", path.display())))?;
     match found.is_dir() {
         true => Ok(found),
-        false => Err(failed(format!("{} is no folder", path.display()))),
+        false => Err(failed(format!("{} is not a directory", path.display()))),
     }
 }
 
-/// Makes sure that the new folder is empty, or was begun as a copy of this very one.
+/// Verifies that the destination `to` is empty or an earlier copy of the same `source`, then
+/// records the source's path and file system in xattrs on it.
 fn mark(source: &Source, to: &Path) -> Result<(), Failure> {
     let wrong = |error: io::Error| failed(format!("{}: {error}", to.display()));
     let read = |name| match xattr(to, name) {
@@ -120,20 +123,20 @@ fn mark(source: &Source, to: &Path) -> Result<(), Failure> {
     let (path, file_system) = (source.path.as_os_str().as_bytes(), source.file_system());
     if fs::read_dir(to).map_err(wrong)?.next().is_some() {
         let refusal = match (read(MARK)?, read(FILE_SYSTEM_MARK)?) {
-            (None, _) => Some("has files already, and they would be removed: name".to_owned()),
+            (None, _) => Some("is not empty, and its files would be deleted: specify".to_owned()),
             (Some(other), _) if other != path => Some(format!(
-                "is a copy of {}: name",
+                "is a copy of {}: specify",
                 String::from_utf8_lossy(&other)
             )),
             (_, Some(other)) if other != file_system.as_bytes() => Some(format!(
-                "is a copy from {}, but the source is on {file_system} now: mount the old volume \
-                 again, or name",
+                "is a copy from {}, but the source is now on {file_system}: mount the old volume \
+                 again, or specify",
                 String::from_utf8_lossy(&other)
             )),
             (Some(_), _) => None,
         };
         if let Some(why) = refusal {
-            return Err(failed(format!("{} {why} an empty folder", to.display())));
+            return Err(failed(format!("{} {why} an empty directory", to.display())));
         }
     }
     for (name, value) in [(FILE_SYSTEM_MARK, file_system.as_bytes()), (MARK, path)] {
@@ -147,12 +150,12 @@ fn mark(source: &Source, to: &Path) -> Result<(), Failure> {
 
 fn start_failed(error: &io::Error) -> Failure {
     match error.kind() {
-        io::ErrorKind::NotFound => failed("it needs rsync: 'apt install rsync'"),
+        io::ErrorKind::NotFound => failed("rsync is not installed: run 'apt install rsync'"),
         _ => failed(format!("cannot run rsync: {error}")),
     }
 }
 
-/// How changed files are found.
+/// How rsync detects changed files.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum How {
     BySizeAndTime,
@@ -160,52 +163,56 @@ enum How {
 }
 
 impl Migration {
-    /// Copies until a pass is short. Returns the number of passes, and the report.
+    /// Repeats rsync passes until one finishes quickly or `PASSES_MAX` is reached. Returns the
+    /// number of passes and the success message.
     fn catch_up(&self) -> Result<(u32, String), Failure> {
         let mut passes = 0;
         let (why, took) = loop {
             passes += 1;
-            tell(&format!("pass {passes}: copying what is new or changed"));
+            tell(&format!("pass {passes}: copying new and changed files"));
             let began = Instant::now();
             self.pass(How::BySizeAndTime)?;
             let took = began.elapsed();
             if passes > 1 && took <= SHORT || took <= SHORT / 10 {
                 break ("the last pass was short", took);
             } else if passes == PASSES_MAX {
-                break ("programs change much", took);
+                break ("the source keeps changing; last pass", took);
             }
         };
         let text = format!(
-            "migrate: success: all is copied, in {passes} passes ({why}: {} s). Now stop the programs that write, and \
-             repeat this command with --last",
+            "migrate: success: all files copied in {passes} passes ({why}: {} s). Now stop the \
+             applications that write to the source, and repeat this command with --last",
             took.as_secs()
         );
         Ok((passes, text))
     }
 
-    /// Copies the rest, and compares the content.
+    /// Runs the final rsync pass, verifies by checksum that source and destination are identical,
+    /// and removes the migration markers. Returns the success message.
     fn finish(&self) -> Result<String, Failure> {
         self.pass(How::BySizeAndTime)?;
         if !self.differences()?.is_empty() {
-            // Files of the same size and time, or changed until a moment ago.
+            // Some files differ despite equal size and mtime, or were changed a moment ago.
             self.pass(How::ByContent)?;
         }
         let differ = self.differences()?;
         if let Some(first) = differ.first() {
             return Err(failed(format!(
-                "{} files or folders changed meanwhile, as {first}: a program still writes. Stop it, and repeat this",
+                "{} files or directories changed during the last pass (for example {first}): an \
+                 application is still writing. Stop it and repeat the command",
                 differ.len()
             )));
         }
         self.check_mounted()?;
-        // Programs use the copy from now on. A later pass would delete their work.
+        // Applications use the destination from now on. Remove the markers, because a later pass
+        // would delete their changes.
         for name in [MARK, FILE_SYSTEM_MARK] {
             if let Err(error) = rustix::fs::removexattr(&self.to, name) {
-                tell(&format!("the attribute {name} stays on the copy: {error}"));
+                tell(&format!("cannot remove the xattr {name} from the destination: {error}"));
             }
         }
         Ok(format!(
-            "migrate: success: {} has all that is in {}, byte for byte",
+            "migrate: success: {} matches {}, byte for byte",
             self.to.display(),
             self.source.path.display()
         ))
@@ -223,9 +230,9 @@ impl Migration {
         rsync.args(INTERNAL.map(|name| format!("--exclude=/{name}")));
         let xattrs = NOT_COPIED.iter().chain(&HOST_LABELS);
         rsync.args(xattrs.map(|name| format!("--filter=-x {name}")));
-        // A trailing slash names the content of a directory.
+        // A trailing slash makes rsync copy the directory's contents.
         rsync.arg(self.source.path.join("")).arg(self.to.join(""));
-        // Else it would go on, and remove files, after this process was killed.
+        // Otherwise rsync would keep running, and deleting files, after this process was killed.
         dies_with_this_process(&mut rsync);
         Ok(rsync)
     }
@@ -245,18 +252,20 @@ impl Migration {
         };
         let mut status = run()?;
         if status.code() == Some(PARTLY) {
-            tell("some files could not be copied, perhaps because they changed: trying once more");
+            tell("some files could not be copied, possibly because they changed: retrying once");
             status = run()?;
         }
         match status.code() {
             Some(0 | VANISHED) => Ok(()),
             _ => Err(failed(format!(
-                "rsync ended with {status}: see its words above; what is copied stays, and the next try goes on from there"
+                "rsync failed with {status}: see its output above; copied files are kept, and \
+                 repeating the command resumes the migration"
             ))),
         }
     }
 
-    /// What is still different, content included.
+    /// Compares source and destination by checksum in an rsync dry run, and returns one itemized
+    /// line per differing entry.
     fn differences(&self) -> Result<Vec<String>, Failure> {
         tell("comparing the content of all files");
         let mut rsync = self.rsync()?;
@@ -265,7 +274,7 @@ impl Migration {
         if !output.status.success() {
             let words = String::from_utf8_lossy(&output.stderr);
             return Err(failed(format!(
-                "the folders could not be compared: {words}"
+                "cannot compare the source and the destination: {words}"
             )));
         }
         let differ = String::from_utf8_lossy(&output.stdout);

@@ -1,4 +1,4 @@
-//! `mortar peer …` and `mortar pool …`.
+//! The `mortar peer` and `mortar pool` commands.
 
 use std::fmt::Write;
 
@@ -13,10 +13,10 @@ use super::grammar::{PeerCommand, PoolCommand};
 use super::keywords::{self, Force};
 use super::{Failure, Report, finish};
 
-/// The hostname column of `pool list` is at least this wide.
+/// Minimum width of the hostname column in `pool list`.
 const HOST_WIDTH_MIN: usize = 8;
 
-/// Runs `mortar peer …`.
+/// Runs a `mortar peer` subcommand: `probe`, `detach` or `status`.
 pub async fn run(command: PeerCommand, session: &Session<'_>) -> Result<Report, Failure> {
     match command {
         PeerCommand::Probe { peer } => {
@@ -45,7 +45,7 @@ pub async fn run(command: PeerCommand, session: &Session<'_>) -> Result<Report, 
     }
 }
 
-/// Runs `mortar pool …`.
+/// Runs a `mortar pool` subcommand: `list` or `admin-allow`.
 pub async fn pool(command: PoolCommand, session: &Session<'_>) -> Result<Report, Failure> {
     match command {
         PoolCommand::List => {
@@ -124,7 +124,8 @@ fn pool_text(reply: &PeerStatusReply) -> String {
     text
 }
 
-/// `{"peers": [{id, uuid, host, port, other_names, state, connected, local}]}`
+/// Formats the peer list as `{"peers": [{id, uuid, host, port, other_names, state, connected,
+/// local}]}`.
 fn to_json(reply: &PeerStatusReply) -> Value {
     let peers = reply.peers.iter().map(|state| {
         let peer = state.peer.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `mortar volume profile`: how long operations take in each brick.
+//! `mortar volume profile`: per-brick operation latencies.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use super::volume::{brick_name, check_name};
 use super::volume_status::{ask, operations_json};
 use super::{Failure, Report};
 
-/// What `info incremental` looks at.
+/// Sampling period of `info incremental`.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs `volume profile V WORDS`.
+/// Runs `mortar volume profile`: reports each brick's operation latencies, either cumulative or
+/// over the next few seconds. `start` and `stop` are no-ops, because profiling is always on.
 pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     check_name("volume profile", name)?;
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -25,12 +26,14 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         ["start" | "stop"] => {
             ask(Some(name), session).await?;
             return Ok(Report::words(format!(
-                "volume profile: {name}: success: bricks always measure; 'mortar volume profile {name} info' shows it"
+                "volume profile: {name}: success: profiling is always on; 'mortar volume profile \
+                 {name} info' shows the results"
             )));
         }
         _ => {
             return Err(Failure(format!(
-                "volume profile: {name}: failed: say info, info incremental, start or stop"
+                "volume profile: {name}: failed: expected 'info', 'info incremental', 'start' or \
+                 'stop'"
             )));
         }
     };
@@ -63,7 +66,8 @@ async fn bricks(name: &str, session: &Session<'_>) -> Result<Vec<BrickState>, Fa
     Ok(replies.into_iter().flat_map(|reply| reply.bricks).collect())
 }
 
-/// What a brick has done since then.
+/// Returns the brick state `now` with its byte and operation counters reduced to the increase since
+/// the earlier sample.
 pub(super) fn difference(now: &BrickState, then: &BrickState) -> BrickState {
     BrickState {
         bytes_read: now.bytes_read.saturating_sub(then.bytes_read),
@@ -73,7 +77,8 @@ pub(super) fn difference(now: &BrickState, then: &BrickState) -> BrickState {
     }
 }
 
-/// The operations that came since then.
+/// Returns the per-operation latency statistics accumulated between an earlier sample and `now`,
+/// omitting operations with no new calls.
 pub(super) fn times_since(now: &[OperationTimes], then: &[OperationTimes]) -> Vec<OperationTimes> {
     let since = now.iter().map(|it| {
         let before = then.iter().find(|then| then.operation == it.operation);
@@ -94,7 +99,7 @@ fn text(brick: &BrickState, of: &str) -> String {
     text
 }
 
-/// One row for each operation, the one that took most time first.
+/// Formats a latency table with one row per operation type, sorted by total time, descending.
 pub(super) fn table(operations: &[OperationTimes]) -> String {
     let row = |columns: [&str; 7]| {
         let [share, mean, median, most, longest, calls, name] = columns;
@@ -129,7 +134,7 @@ pub(super) fn table(operations: &[OperationTimes]) -> String {
     text
 }
 
-/// Microseconds for people.
+/// Formats a duration in microseconds with a readable unit: us, ms or s.
 fn time(us: u64) -> String {
     match us {
         0..=9_999 => format!("{us} us"),

@@ -1,4 +1,4 @@
-//! `mortar volume rebalance V start|status|pause|stop`.
+//! `mortar volume rebalance VOLUME start|status|pause|stop`.
 
 use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -16,7 +16,8 @@ use super::{Failure, Next, Report, finish};
 
 const IN_PROGRESS: &str = "in progress";
 
-/// Runs `volume rebalance V WORD`.
+/// Runs `mortar volume rebalance`: starts, pauses or stops the rebalance of volume `name`, or shows
+/// its status. With `watch`, the status repeats while the rebalance is in progress.
 pub async fn run(
     name: String,
     words: &[String],
@@ -29,7 +30,7 @@ pub async fn run(
         [word] if word == "status" => return show(name, watch, session).await,
         _ if watch => {
             return Err(Failure(format!(
-                "{what}: failed: '--watch' goes with 'status'"
+                "{what}: failed: '--watch' is only valid with 'status'"
             )));
         }
         [word] if word == "start" => RebalanceStatus::RebalanceRuns,
@@ -37,7 +38,8 @@ pub async fn run(
         [word] if word == "stop" => RebalanceStatus::RebalanceStopped,
         _ => {
             return Err(Failure(format!(
-                "{what}: failed: say what to do: volume rebalance <NAME> {{start|status|pause|stop}}"
+                "{what}: failed: expected an action: volume rebalance <NAME> \
+                 {{start|status|pause|stop}}"
             )));
         }
     };
@@ -76,7 +78,8 @@ async fn show(name: String, watch: bool, session: &Session<'_>) -> Result<Report
     Ok(report.and(next))
 }
 
-/// The primary of each replica set, with what it has given away.
+/// Iterates over the bricks that report rebalance statistics (the primary of each replica set),
+/// paired with those statistics.
 fn givers(reply: &VolumeStatusReply) -> impl Iterator<Item = (&BrickState, &Relocations)> {
     let bricks = reply.bricks.iter();
     bricks.filter_map(|brick| Some((brick, brick.relocations.as_ref()?)))
@@ -91,7 +94,8 @@ fn status_word(volume: &Volume, relocations: &Relocations) -> &'static str {
     }
 }
 
-/// Of the whole volume; `None` = nothing is to be evened out.
+/// Returns the rebalance status of the whole volume: "in progress", "paused" or "completed".
+/// Returns `None` if a rebalance was never started or was stopped.
 pub(super) fn status_of(volume: &Volume, reply: &VolumeStatusReply) -> Option<&'static str> {
     match volume.rebalance?.status() {
         RebalanceStatus::RebalanceStopped => None,
@@ -109,7 +113,8 @@ fn run_secs(volume: &Volume) -> u64 {
     now.map_or(0, |now| now.as_secs().saturating_sub(since_secs))
 }
 
-/// How long what is left takes at the present speed; `None` = that cannot be told.
+/// Estimates the seconds until a replica set finishes rebalancing at its current rate. Returns
+/// `None` if it is unfinished and the rate is zero.
 fn secs_left(relocations: &Relocations) -> Option<u64> {
     match (relocations.bytes_left, relocations.bytes_per_s) {
         _ if relocations.is_done => Some(0),
@@ -177,7 +182,8 @@ fn text(volume: &Volume, reply: &VolumeStatusReply) -> String {
     text
 }
 
-/// `{volume, seconds, sets: [{set, brick, status, files, bytes, skipped, detail, bytes_left, bytes_per_s}]}`
+/// Formats the rebalance status as `{volume, seconds, sets: [{set, brick, status, files, bytes,
+/// skipped, detail, bytes_left, bytes_per_s}]}`.
 fn to_json(volume: &Volume, reply: &VolumeStatusReply) -> Value {
     let sets = givers(reply).map(|(brick, relocations)| {
         json!({

@@ -1,4 +1,4 @@
-//! `mortar registry …`.
+//! The `mortar registry` commands.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -14,7 +14,7 @@ use super::grammar::RegistryCommand;
 use super::volume_status::ask;
 use super::{Failure, Report, finish};
 
-/// Runs `mortar registry …`.
+/// Runs a `mortar registry` subcommand: `status`, `backup`, `restore` or `recover`.
 pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Report, Failure> {
     match command {
         RegistryCommand::Status => {
@@ -27,8 +27,9 @@ pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Repo
         RegistryCommand::Recover { force } => {
             if !force {
                 return Err(Failure(
-                    "registry recover: failed: it begins a new pool from this peer's state alone \
-                     and forgets what only the others know: add --force if they are lost for good"
+                    "registry recover: failed: this starts a new pool from this peer's state \
+                     only, and discards changes known only to the other voters: add --force if \
+                     they are permanently lost"
                         .to_owned(),
                 ));
             }
@@ -42,7 +43,8 @@ pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Repo
     }
 }
 
-/// The file holds the view as `GetView` gives it, in JSON.
+/// Saves the registry view (the `GetView` reply) as JSON to `file`, or to standard output for `-`.
+/// Refuses to overwrite an existing file if the peer's view may be stale.
 async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     let failed = |why: String| Failure(format!("registry backup: failed: {why}"));
     let mut client = session.client().await?;
@@ -57,11 +59,13 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     let (_, note) = ask(None, session).await?;
     if !note.is_empty() && file.exists() {
         return Err(failed(format!(
-            "{note}. {} may be newer: ask another peer, or name another file",
+            "{note}. The existing backup {} may be newer: run the backup on another peer, or \
+             specify another file",
             file.display()
         )));
     }
-    // A backup that was cut off must not take the place of the last one.
+    // Write to a temporary file first, so that an interrupted backup does not replace the previous
+    // one.
     let part = part_name(file);
     let write = || {
         let mut new = std::fs::File::create(&part)?;
@@ -71,7 +75,7 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     };
     write().map_err(|error| failed(format!("{}: {error}", file.display())))?;
     Ok(Report::words(format!(
-        "registry backup: success: {} knows {} peers and {} volumes. It has no files of users",
+        "registry backup: success: {} contains {} peers and {} volumes. It contains no file data",
         file.display(),
         view.peers.len(),
         view.volumes.len()
@@ -93,10 +97,11 @@ async fn restore(file: &Path, session: &Session<'_>) -> Result<Report, Failure> 
     };
     let text = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
     let view: View = serde_json::from_slice(&text)
-        .map_err(|_| failed("this is no file of 'mortar registry backup'".to_owned()))?;
+        .map_err(|_| failed("not a valid backup: 'mortar registry backup' writes no file in this format".to_owned()))?;
     if view.pool == 0 || view.peers.is_empty() {
         return Err(failed(
-            "this is no file of 'mortar registry backup'".to_owned(),
+            "not a valid backup: 'mortar registry backup' writes no file without a pool ID and \
+             peers".to_owned(),
         ));
     }
     let mut client = session.client().await?;
@@ -160,8 +165,9 @@ fn leader(reply: &RegistryStatusReply) -> String {
     }
 }
 
-/// `{local, leader (null = nobody), term, applied, last_log, snapshot, generation, state,
-/// members: [{id, host, voter, matched, lag, reachable}]}`
+/// Formats the registry status as `{local, leader, term, applied, last_log, snapshot, generation,
+/// state, members: [{id, host, voter, matched, lag, reachable}]}`. `leader` is null if there is no
+/// leader.
 fn to_json(reply: &RegistryStatusReply) -> Value {
     let members = reply.members.iter().map(|member| {
         json!({

@@ -1,4 +1,4 @@
-//! `mortar volume remove-brick`.
+//! `mortar volume remove-brick`: removes bricks and reports the progress of their data migration.
 
 use std::fmt::Write;
 
@@ -16,18 +16,20 @@ use super::volume::{brick_name, check_name};
 use super::volume_status::{human, in_hours};
 use super::{Failure, Next, Report, finish};
 
-/// What an object costs beside its bytes, in bytes that could be copied in that time.
+/// Per-object overhead, expressed as the bytes that could be copied in the same time.
 const OBJECT_COST_BYTES: u64 = 16 << 10;
-/// The time left is told once this part of the work is done (1 = all, 1000 = a thousandth).
+/// The remaining time is estimated only once the work done exceeds the remaining work divided by
+/// this value.
 const TOLD_FROM: u64 = 1000;
 
-const FEWER_QUESTION: &str = "The bricks will not be kept up to date any more, and the volume will have fewer \
-    copies of each file. Do you want to continue?";
+const FEWER_QUESTION: &str = "The removed bricks will no longer be kept up to date, and the volume will have fewer \
+     replicas of each file. Do you want to continue?";
 
-const GIVE_UP_QUESTION: &str = "If these bricks are a replica set that is down, all its files will be given up. \
-    Do you want to continue?";
+const GIVE_UP_QUESTION: &str = "If these bricks form a replica set that is down, all its files will be lost. Do you want to \
+     continue?";
 
-/// Runs `volume remove-brick V …`.
+/// Runs `mortar volume remove-brick` on volume `name`, asking for confirmation before a forced
+/// removal. With `watch`, the status repeats until the migration completes.
 pub async fn run(
     name: String,
     words: &[String],
@@ -39,7 +41,7 @@ pub async fn run(
     let failed = |why: &str| Failure(format!("{what}: failed: {why}"));
     let request = match keywords::remove_brick(words).map_err(|failure| failed(&failure.0))? {
         RemoveBrick::Status(bricks) => return show(name, &bricks, watch, session).await,
-        RemoveBrick::Change(_) if watch => return Err(failed("'--watch' goes with 'status'")),
+        RemoveBrick::Change(_) if watch => return Err(failed("'--watch' is only valid with 'status'")),
         RemoveBrick::Change(request) => request,
     };
     let what = match request.step() {
@@ -67,21 +69,21 @@ pub async fn run(
     )
 }
 
-/// A brick to which a replica set moves.
+/// A new brick to which a replica set is migrating.
 struct Coming<'a> {
     brick: &'a BrickState,
     is_in_sync: bool,
-    /// About so much is there; `None` = all, which nobody has counted.
+    /// Approximate bytes copied so far; `None` once the brick is in sync.
     bytes: Option<u64>,
 }
 
-/// How far all of them are.
+/// The progress of a replica set's migration to its new bricks.
 struct Progress<'a> {
     coming: Vec<Coming<'a>>,
     is_done: bool,
-    /// A commit stopped an old brick, and did not come to its end.
+    /// Whether an interrupted commit left an old brick stopped.
     is_cut_off: bool,
-    /// `None` = that cannot be told yet.
+    /// Estimated remaining time; `None` if it cannot be estimated yet.
     secs_left: Option<u64>,
 }
 
@@ -108,7 +110,8 @@ async fn show(
     let (_, new) = volume.old_and_new(set);
     if new.is_empty() {
         return Err(failed(format!(
-            "replica set {} of volume {name} does not move: begin with 'start'",
+            "no remove-brick is in progress for replica set {} of volume {name}: begin one with \
+             'start'",
             set.index
         )));
     }
@@ -130,7 +133,8 @@ async fn show(
     Ok(report.and(next))
 }
 
-/// What is to be copied is taken for what the disk of an old brick holds.
+/// Estimates the progress of migrating `set` to its new bricks from the heal counters. The used
+/// space of the fullest old brick's file system stands in for the total to copy.
 fn progress_of<'a>(
     volume: &Volume,
     set: &ReplicaSet,
@@ -181,14 +185,15 @@ fn progress_of<'a>(
         is_cut_off: false,
         secs_left: match (being_filled, done) {
             (0, _) => Some(0),
-            // Where names alone were copied, the bytes so far say nothing of the rest.
+            // If only directory entries were copied so far, the rate does not predict the rest.
             (_, done) if done <= left / TOLD_FROM => None,
             (_, done) => Some((u128::from(left) * u128::from(secs) / u128::from(done)) as u64),
         },
     }
 }
 
-/// The replica set that has one of these bricks. A host may have been named otherwise than in the pool.
+/// Returns the replica set that contains one of the `named` bricks, or `None`. Falls back to
+/// matching by path only, because the user may have given a host name that the pool does not use.
 fn set_of<'a>(
     volume: &'a Volume,
     reply: &VolumeStatusReply,
@@ -203,7 +208,8 @@ fn set_of<'a>(
     volume.set_with(brick.id)
 }
 
-/// Of the whole volume, for `volume status`; `None` = no replica set moves.
+/// Returns the volume's remove-brick status for `volume status`: "in progress" or "completed".
+/// Returns `None` if no replica set is migrating to new bricks.
 pub(super) fn status_of(volume: &Volume) -> Option<&'static str> {
     let mut moving = volume
         .sets
@@ -253,16 +259,16 @@ fn text(progress: &Progress<'_>) -> String {
     }
     if progress.is_cut_off {
         text.push_str(
-            "An old brick is stopped, by a 'commit' that was cut off: say 'commit' again.\n",
+            "An interrupted 'commit' left an old brick stopped: run 'commit' again.\n",
         );
     } else if progress.is_done {
-        text.push_str("All files are there: 'commit' frees the old bricks.\n");
+        text.push_str("All files have been migrated: run 'commit' to remove the old bricks.\n");
     }
     text
 }
 
-/// `{volume, set, seconds_left, bricks: [{brick, status, bytes}]}`; `seconds_left` is null while it is not known, and
-/// `bytes` when all is there.
+/// Formats the migration progress as `{volume, set, seconds_left, bricks: [{brick, status,
+/// bytes}]}`. `seconds_left` is null while unknown, and `bytes` is null once the brick is in sync.
 fn to_json(name: &str, set: &ReplicaSet, progress: &Progress<'_>) -> Value {
     let bricks = progress.coming.iter().map(|it| {
         json!({
@@ -327,7 +333,7 @@ mod tests {
         assert_eq!(left(&[1, 2], 400), (Some(20), false));
         assert_eq!(left(&[1, 2, 4], 200), (Some(20), false));
         assert_eq!(left(&[1, 2, 3, 4], 0), (Some(0), true));
-        // Many empty files: a quarter of them is there.
+        // Many empty files, a quarter of which have been copied.
         let bricks = bricks.clone().map(|brick| BrickState {
             inodes: 9_000,
             inodes_free: 1_000,
@@ -339,7 +345,7 @@ mod tests {
         };
         let progress = progress_of(&volume, &set(&[1, 2]), &bricks, std::slice::from_ref(&heal));
         assert_eq!(progress.secs_left, Some(30));
-        // Names alone are there, and of the objects nothing but a few bytes.
+        // Only directory entries and a few bytes of data have been copied.
         let bricks = bricks.map(|brick| BrickState {
             bytes_total: 1 << 30,
             ..brick

@@ -1,15 +1,17 @@
-//! Replica sets in reports: bricks stand in the order of `volume create`, so each set is told where it begins.
+//! Replica set headings in reports. Bricks are listed in `volume create` order, so each set's
+//! bricks are contiguous.
 
 use std::fmt::Write;
 
-/// Writes a line before the first brick of each replica set of a volume that has several.
+/// Writes a heading before the first brick of each replica set, if the volume has several sets.
 pub struct Headings {
     several: bool,
     last: Option<u32>,
 }
 
 impl Headings {
-    /// For a report about bricks of these sets, one for each brick. Sets of one brick need no line.
+    /// Creates the heading writer for a report; `sets` yields each listed brick's replica set
+    /// index. Headings are omitted if there is only one set, or if every set has a single brick.
     pub fn of(sets: impl Iterator<Item = u32>) -> Self {
         let sets: Vec<u32> = sets.collect();
         let has_copies = sets.windows(2).any(|pair| pair[0] == pair[1]);
@@ -19,7 +21,8 @@ impl Headings {
         }
     }
 
-    /// The next brick is of this set.
+    /// Appends a "Replica set N:" heading to `text` if headings are enabled and the next brick,
+    /// which belongs to `set`, is the first of that set.
     pub fn before(&mut self, text: &mut String, set: u32) {
         if self.several && self.last.replace(set) != Some(set) {
             let _ = writeln!(text, "Replica set {set}:");

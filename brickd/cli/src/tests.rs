@@ -1,4 +1,4 @@
-//! The grammar, in process: what is understood, what is refused and in which words.
+//! In-process tests of argument parsing: accepted input, rejected input and error messages.
 
 use clap::{CommandFactory, Parser};
 use mortar_proto::control::{HealAction, RemoveBrickStep, ResetBrickStep};
@@ -262,7 +262,7 @@ fn copies_are_added_and_removed_with_glusters_keywords() {
     let RemoveBrick::Change(remove) =
         keywords::remove_brick(&words("replica 1 a:/b force")).unwrap()
     else {
-        panic!("no change")
+        panic!("not parsed as a change request")
     };
     assert_eq!(
         (remove.replica, &remove.bricks[..]),
@@ -292,7 +292,7 @@ fn copies_are_added_and_removed_with_glusters_keywords() {
     ] {
         let line = words(&format!("a:/b c:/d {word}"));
         let Ok(RemoveBrick::Change(change)) = keywords::remove_brick(&line) else {
-            panic!("{word} is no change")
+            panic!("{word} was not parsed as a change request")
         };
         assert_eq!((change.step(), change.bricks.len()), (step, 2));
     }
@@ -318,7 +318,7 @@ fn a_command_of_glusterfs_that_is_missing_names_what_to_use() {
     ] {
         assert!(
             Cli::try_parse_from(["mortar"].into_iter().chain(line.split_whitespace())).is_err(),
-            "{line} is a command"
+            "{line} is a valid Mortar command"
         );
         let said = gluster::missing(&words(line)).expect(line).0;
         assert!(said.contains(part), "{line}: {said}");

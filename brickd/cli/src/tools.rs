@@ -1,4 +1,4 @@
-//! Commands that need no brickd: mounting, completions, manual pages.
+//! Commands that need no admin connection: mounting, running brickd, completions and manual pages.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -12,19 +12,21 @@ use super::{Failure, Report};
 use brickd::daemon::Config;
 use fuse_client::options::CommandLine;
 
-/// What `mount -t mortar` runs.
+/// The mount helper that `mount -t mortar` runs.
 const HELPER: &str = "mount.mortar";
-/// What `mount -o remount` runs.
+/// The mount helper that `mount -o remount` runs.
 const REMOUNT_HELPER: &str = "mount.fuse.mortar";
 
-/// Whether mount(8) runs this program, by a link that has the name of its helper.
+/// Returns whether this program was invoked as a mount(8) helper, through a link named
+/// `mount.mortar` or `mount.fuse.mortar`.
 pub fn is_mount_helper() -> bool {
     let called = std::env::args_os().next().unwrap_or_default();
     let name = Path::new(&called).file_name();
     name.is_some_and(|name| name == HELPER || name == REMOUNT_HELPER)
 }
 
-/// Mounts in this process: the very program that `mount -t mortar` runs.
+/// Mounts a volume by running the `mount.mortar` entry point in this process, and returns its exit
+/// status.
 pub fn mount(mount: &Mount) -> ExitCode {
     let mut arguments: Vec<OsString> = vec![HELPER.into()];
     arguments.push(mount.source.clone().into());
@@ -36,7 +38,7 @@ pub fn mount(mount: &Mount) -> ExitCode {
     fuse_client::mount::main_from(arguments)
 }
 
-/// Runs a brickd in this process until it is told to stop.
+/// Runs brickd in this process with the command-line `options`, and returns when it shuts down.
 pub fn daemon(options: Vec<std::ffi::OsString>) -> Result<Report, Failure> {
     let named = std::iter::once("brickd".into()).chain(options);
     let config = Config::try_parse_from(named).map_err(|error| Failure(error.to_string()))?;
@@ -46,7 +48,7 @@ pub fn daemon(options: Vec<std::ffi::OsString>) -> Result<Report, Failure> {
     Ok(Report::words(""))
 }
 
-/// The completions of a shell.
+/// Generates the `mortar` completion script for `shell`.
 pub fn completions(shell: Shell) -> Report {
     let generator = match shell {
         Shell::Bash => Generator::Bash,
@@ -58,7 +60,8 @@ pub fn completions(shell: Shell) -> Report {
     Report::words(String::from_utf8_lossy(&script).into_owned())
 }
 
-/// Writes `mortar.1`, one page for each command, `brickd.8` and `mount.mortar.8` into `dir`, which is made if missing.
+/// Writes the manual pages into `dir`, creating it if missing: `mortar.1`, one page per subcommand,
+/// `brickd.8` and `mount.mortar.8`.
 pub fn man(dir: &Path) -> Result<Report, Failure> {
     let failed = |error: std::io::Error| {
         Failure(format!(

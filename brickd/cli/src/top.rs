@@ -1,4 +1,4 @@
-//! `mortar top`: what programs do with the volumes just now.
+//! `mortar top`: live throughput and latency of volumes and their clients.
 
 use std::fmt::Write;
 use std::io::IsTerminal;
@@ -12,19 +12,20 @@ use super::profile::{difference, table, times_since};
 use super::volume_status::{ask, human, operations_json};
 use super::{Failure, Next, Report};
 
-/// What one picture shows.
+/// Sampling period of one report.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Puts what comes at the top of an empty screen.
+/// Escape sequence that clears the screen and moves the cursor to the top.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// What happened to one volume in one second.
+/// The activity of one volume during one sampling period.
 struct Work {
     volume: String,
     bricks: Vec<BrickState>,
     clients: Vec<ClientState>,
 }
 
-/// Runs `top [V]`.
+/// Runs `mortar top`: samples volume `name` (all volumes if `None`) for one second and reports
+/// throughput and latency. The report repeats unless `once` is set.
 pub async fn run(name: Option<&str>, once: bool, session: &Session<'_>) -> Result<Report, Failure> {
     let (before, _) = ask(name, session).await?;
     let began = Instant::now();
@@ -58,7 +59,7 @@ fn since(now: &VolumeStatusReply, before: &[VolumeStatusReply]) -> Option<Work> 
     let mut bricks = Vec::new();
     for brick in serving.filter(|it| it.role() == CopyRole::CopyPrimary) {
         let same = |it: &&BrickState| it.incarnation == brick.incarnation;
-        // One that became primary in this second has no rate yet.
+        // A brick that became primary during this period has no earlier sample.
         let Some(then) = then.bricks.iter().find(same) else {
             continue;
         };
@@ -79,7 +80,8 @@ fn since(now: &VolumeStatusReply, before: &[VolumeStatusReply]) -> Option<Work> 
     })
 }
 
-/// A mount has a session with each replica set, and is shown once.
+/// Adds one session's byte counters to the entry for the same mount in `clients`, or appends a new
+/// entry. A mount has a session with each replica set, but is shown once.
 fn add(clients: &mut Vec<ClientState>, one: ClientState) {
     let mount = |it: &ClientState| (it.host.clone(), it.pid, it.mount_point.clone());
     match clients.iter_mut().find(|it| mount(it) == mount(&one)) {
@@ -147,8 +149,8 @@ fn show(text: &mut String, work: &Work, secs: f64) {
     text.push('\n');
 }
 
-/// `{name, seconds, bytes_read, bytes_written, operations, clients: [{host, pid, mount_point, bytes_read,
-/// bytes_written}]}`
+/// Formats a volume's activity over `secs` seconds as `{name, seconds, bytes_read, bytes_written,
+/// operations, clients: [{host, pid, mount_point, bytes_read, bytes_written}]}`.
 fn to_json(work: &Work, secs: f64) -> Value {
     let clients = work.clients.iter().map(|it| {
         json!({

@@ -1,4 +1,5 @@
-//! `mortar volume …`, but for status, heal and check.
+//! The `mortar volume` commands. Status, heal, check, profile, rebalance and remove-brick have
+//! their own modules.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -26,14 +27,14 @@ const STOP_QUESTION: &str =
     "Stopping volume will make its data inaccessible. Do you want to continue?";
 const DELETE_QUESTION: &str =
     "Deleting volume will erase all information about the volume. Do you want to continue?";
-const TWO_VOTERS_QUESTION: &str = "Replica 2 volumes in a pool of two voters are prone to \
-    split-brain: if the two hosts lose sight of each other, each may go on alone. A third peer as \
-    witness prevents this; it needs no brick ('mortar peer probe HOST'). Do you still want to \
-    continue?";
-/// With this many voters or more, one of them can break the tie.
+const TWO_VOTERS_QUESTION: &str = "Replica 2 volumes in a pool of two voters are prone to split-brain: during a network \
+     partition between the two hosts, each may continue standalone, without quorum. A third peer \
+     as witness prevents this; it needs no brick ('mortar peer probe HOST'). Do you still want to \
+     continue?";
+/// Minimum number of voters with which one can break a tie.
 const VOTERS_SAFE: usize = 3;
 
-/// Runs `mortar volume …`.
+/// Dispatches a `mortar volume` subcommand and returns its report.
 pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report, Failure> {
     match command {
         VolumeCommand::Create { name, words } => create(&name, &words, session).await,
@@ -64,7 +65,8 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
     }
 }
 
-/// Refuses what cannot be a volume's name before anybody is asked.
+/// Validates a volume name locally, before brickd is contacted. `what` is the command name that
+/// prefixes the error message.
 pub(super) fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     match volume_name_refusal(name) {
         Some(refusal) => Err(Failure(format!("{what}: failed: {refusal}"))),
@@ -72,7 +74,7 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     }
 }
 
-/// The status as gluster names it.
+/// Returns the volume's status in gluster's wording: "Created", "Started" or "Stopped".
 pub(super) fn status_word(volume: &Volume) -> &'static str {
     match volume.status() {
         VolumeStatus::VolumeCreated => "Created",
@@ -192,7 +194,7 @@ fn find<'a>(view: &'a View, name: &str) -> Result<&'a Volume, Failure> {
 
 fn info_text(view: &View, volume: &Volume) -> String {
     let sets = volume.sets.len();
-    // Not those to which a set is moving.
+    // The count excludes new bricks to which a replica set is migrating.
     let shape = match volume.replica {
         0 | 1 => sets.to_string(),
         replica => format!("{sets} x {replica} = {}", sets * replica as usize),
@@ -231,9 +233,10 @@ fn info_text(view: &View, volume: &Volume) -> String {
     text
 }
 
-/// `{"volumes": [{name, id, type, status, replica, transport, bricks: [{id, name, host, path,
-/// set, status}], options: {}, sets: [{index, bricks, epoch: {number, id, primary, in_sync: [{brick,
-/// incarnation}]}}]}]}`; ids are hexadecimal text, primary is null when nobody serves.
+/// Formats one volume for `volume info` as `{name, id, type, status, replica, transport, bricks:
+/// [{id, name, host, path, set, status}], options: {}, sets: [{index, bricks, epoch: {number, id,
+/// primary, in_sync: [{brick, incarnation}]}}]}`. IDs are hexadecimal strings, and `primary` is
+/// null if the set has none.
 fn info_json(view: &View, volume: &Volume) -> Value {
     let bricks = volume.bricks.iter().map(|brick| {
         let host = host_of(view, brick.peer);
@@ -307,7 +310,7 @@ async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Result<Re
     let failed = |why: String| Failure(format!("{what}: failed: {why}"));
     if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
         return Err(failed(
-            "give KEY VALUE pairs: volume set <NAME> <KEY> <VALUE>...".to_owned(),
+            "expected KEY VALUE pairs: volume set <NAME> <KEY> <VALUE>...".to_owned(),
         ));
     }
     let mut options = HashMap::new();
@@ -318,7 +321,7 @@ async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Result<Re
             .insert(spec.key.to_owned(), pair[1].clone())
             .is_some()
         {
-            return Err(failed(format!("{} is given twice", spec.key)));
+            return Err(failed(format!("option {} is given twice", spec.key)));
         }
     }
     let mut client = session.client().await?;
@@ -329,7 +332,8 @@ async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Result<Re
     finish(what, session.call(client.volume_set(request)).await?)
 }
 
-/// JSON: `{"options": [{key, unit, range, default, description}]}`.
+/// Builds the output of `volume set help`, which describes every volume option. The JSON is
+/// `{"options": [{key, unit, range, default, description}]}`.
 fn set_help() -> Report {
     let mut text = String::new();
     for spec in TABLE {
@@ -355,7 +359,9 @@ fn set_help() -> Report {
     Report::new(text, json!({ "options": json.collect::<Vec<Value>>() }))
 }
 
-/// JSON: `{"volume", "options": {KEY: {value, default}}}`, default = whether it is the default.
+/// Runs `volume get`: reports the value of option `key`, or of every option for `all`. The JSON is
+/// `{"volume", "options": {KEY: {value, default}}}`, where `default` is true if the option is not
+/// set explicitly.
 async fn get(name: &str, key: &str, session: &Session<'_>) -> Result<Report, Failure> {
     let what = "volume get";
     check_name(what, name)?;

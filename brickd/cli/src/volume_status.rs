@@ -1,4 +1,4 @@
-//! `mortar volume status`.
+//! `mortar volume status`: the summary table, and the detail and client views.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -22,13 +22,14 @@ use super::{Failure, Report, rebalance, remove_brick};
 use brickd::admin::troubles::role_word;
 use brickd::options::{Options, SelfHeal};
 
-/// Width of a row's first column; longer names go over several lines.
+/// Width of the first column. Longer names wrap over several lines.
 const NAME_WIDTH: usize = 43;
 const DASHES: &str =
     "------------------------------------------------------------------------------";
 const CLIENT_DASHES: &str = "----------------------------------------------";
 
-/// Runs `volume status [V|all] [detail|clients]`.
+/// Runs `mortar volume status [VOLUME|all] [detail|clients]`, which reports the state of each
+/// brick.
 pub async fn run(words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     let (name, view) = keywords::status(words)?;
     let (replies, note) = ask(name, session).await?;
@@ -46,7 +47,9 @@ pub async fn run(words: &[String], session: &Session<'_>) -> Result<Report, Fail
     Ok(Report::new(text, json!({ "note": note, "volumes": json })))
 }
 
-/// What is known of one volume, or of all, and why it may be old.
+/// Queries brickd for the status of volume `name`, or of all volumes if `None`. Also returns a
+/// warning that the status may be stale, or an empty string. Fails if the named volume does not
+/// exist or is not started.
 pub(super) async fn ask(
     name: Option<&str>,
     session: &Session<'_>,
@@ -133,7 +136,8 @@ fn headings(volume: &Volume, reply: &VolumeStatusReply) -> Headings {
     Headings::of(bricks.map(|brick| volume.set_of(brick.id)))
 }
 
-/// Healing is done by the brickd of each brick's host: one row a host, pid 0 = it does not answer.
+/// Maps each brick host to the PID of its brickd, or 0 if it is unreachable, for the "Self-heal
+/// Daemon" rows. Healing runs inside brickd.
 fn healers(bricks: &[BrickState]) -> BTreeMap<&str, u32> {
     let mut hosts = BTreeMap::new();
     for brick in bricks {
@@ -143,7 +147,8 @@ fn healers(bricks: &[BrickState]) -> BTreeMap<&str, u32> {
     hosts
 }
 
-/// One row; port 0 = it has none.
+/// Appends one row of the `volume status` table to `text`, wrapping a long `label`. A `port` of 0
+/// prints as N/A.
 fn row(text: &mut String, label: &str, online: bool, port: u32, pid: u32) {
     let mut rest: Vec<char> = label.chars().collect();
     while rest.len() > NAME_WIDTH {
@@ -256,10 +261,11 @@ fn clients(reply: &VolumeStatusReply) -> String {
     text
 }
 
-/// `{"note", "volumes": [{name, status, problem, bricks: [{id, name, host, path, set, port, online, pid,
-/// role, detail, epoch, incarnation, file_system, device, mount_options, inode_bytes, bytes_free,
-/// bytes_total, inodes, inodes_free, bytes_read, bytes_written, operations, clients: [{host, pid, mount_point,
-/// bytes_read, bytes_written, session, release, operations}]}]}]}`
+/// Formats one volume's status as `{name, status, problem, bricks: [{id, name, host, path, set,
+/// port, online, pid, role, detail, epoch, incarnation, file_system, device, mount_options,
+/// inode_bytes, bytes_free, bytes_total, inodes, inodes_free, bytes_read, bytes_written,
+/// operations, clients: [{host, pid, mount_point, bytes_read, bytes_written, session, release,
+/// operations}]}]}`. The command wraps these in `{"note", "volumes": [...]}`.
 fn to_json(reply: &VolumeStatusReply) -> Value {
     let volume = reply.volume.as_ref();
     let set = |brick: &BrickState| volume.map_or(0, |volume| volume.set_of(brick.id));
@@ -313,7 +319,8 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
     })
 }
 
-/// `[{operation, count, total_us, median_us, p99_us, longest_us}]`
+/// Formats per-operation latency statistics as `[{operation, count, total_us, median_us, p99_us,
+/// longest_us}]`.
 pub(super) fn operations_json(times: &[OperationTimes]) -> Vec<Value> {
     let one = |it: &OperationTimes| {
         json!({
@@ -328,8 +335,9 @@ pub(super) fn operations_json(times: &[OperationTimes]) -> Vec<Value> {
     times.iter().map(one).collect()
 }
 
-/// Whether a brick takes part: it serves, or follows, or is being healed. One that waits for others, or for the
-/// administrator, or was put out, has nobody's changes.
+/// Returns whether `volume status` shows the brick as online: it is running, and is a primary, a
+/// backup or being healed. A brick that is starting, evicted, or waiting for other replicas or the
+/// administrator receives no changes and counts as offline.
 fn is_online(brick: &BrickState) -> bool {
     let takes_part = match brick.role() {
         CopyRole::CopyPrimary | CopyRole::CopyBackup | CopyRole::CopySyncing => true,
@@ -360,12 +368,12 @@ fn or_none(text: &str) -> String {
     }
 }
 
-/// A time as `h:mm:ss`.
+/// Formats a duration in seconds as `h:mm:ss`.
 pub(super) fn in_hours(secs: u64) -> String {
     format!("{}:{:02}:{:02}", secs / 3600, secs / 60 % 60, secs % 60)
 }
 
-/// Bytes as gluster prints them: one decimal, binary units.
+/// Formats a byte count as gluster does: binary units with one decimal, such as `1.5KB`.
 pub(super) fn human(bytes: u64) -> String {
     let units = [(50, "PB"), (40, "TB"), (30, "GB"), (20, "MB"), (10, "KB")];
     match units.iter().find(|(shift, _)| bytes >> shift > 0) {

@@ -1,5 +1,5 @@
-//! The program `mortar` as it is run, against a brickd that answers from a script: what it prints,
-//! as text and as JSON, its exit status, and each kind of bad input.
+//! Tests of the `mortar` executable against a mock brickd: text and JSON output, exit status, and
+//! each kind of invalid input.
 
 #[path = "cli/fixture.rs"]
 mod fixture;
@@ -282,11 +282,11 @@ fn mount_is_the_very_program_that_mounts() {
     let dir = tempfile::tempdir().unwrap();
     let at = dir.path().display();
     let ran = mortar(&format!("mount gfs01:/v01 {at} -o ro,no-such-option"));
-    assert_eq!(ran.code, Some(1), "wrong usage, as mount(8) has it");
+    assert_eq!(ran.code, Some(1), "mount(8) exit status for a usage error");
     assert!(ran.err.contains("no-such-option"), "{}", ran.err);
     let ran = mortar(&format!(
         "mount no-such-host.invalid:/v01 {at} -o log-file={at}/log"
     ));
-    assert_eq!(ran.code, Some(32), "the mount failed, as mount(8) has it");
+    assert_eq!(ran.code, Some(32), "mount(8) exit status for a failed mount");
     assert!(ran.err.contains("no-such-host.invalid"), "{}", ran.err);
 }

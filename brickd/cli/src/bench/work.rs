@@ -1,4 +1,4 @@
-//! The work that is measured, and the folder in which it is done.
+//! The benchmark workloads and the scratch directory they run in.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{Advice, fadvise};
 
-/// Of a small file, and of one append.
+/// Payload of one small file or one append.
 const SMALL: [u8; 4096] = [7; 4096];
-/// Of a stream, in one call.
+/// Size of each sequential read or write.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Files and bytes of one kind of work at most: a fast disk is not filled.
+/// Limits on the files and bytes that one workload creates, so that a fast disk does not fill up.
 const FILES_MAX: usize = 200_000;
 const STREAM_BYTES_MAX: u64 = 4 << 30;
 
-/// One kind of work.
+/// A benchmark workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Create,
@@ -31,7 +31,7 @@ pub enum Kind {
     ReadStream,
 }
 
-/// All of them: each finds what the one before has left.
+/// All workloads in execution order. Later ones use the files that earlier ones leave.
 pub const KINDS: [Kind; 11] = [
     Kind::Create,
     Kind::Stat,
@@ -63,13 +63,14 @@ impl Kind {
         }
     }
 
-    /// Whether bytes are counted.
+    /// Returns whether the workload is sequential I/O, measured in bytes instead of operations per
+    /// second.
     pub fn is_stream(self) -> bool {
         matches!(self, Kind::WriteStream | Kind::ReadStream)
     }
 }
 
-/// A folder of its own, which is removed in the end.
+/// A scratch directory for the benchmark, removed on drop.
 pub struct Bench {
     of: PathBuf,
     folder: PathBuf,
@@ -77,7 +78,7 @@ pub struct Bench {
 
 impl Drop for Bench {
     fn drop(&mut self) {
-        // What stays has a name that says what it is.
+        // If removal fails, the directory's name identifies it as a benchmark leftover.
         let _ = fs::remove_dir_all(&self.folder);
     }
 }
@@ -85,7 +86,7 @@ impl Drop for Bench {
 impl Bench {
     pub fn begin(of: &Path, number: usize) -> Result<Self, String> {
         let folder = of.join(format!(".mortar-bench-{}-{number}", std::process::id()));
-        let why = |error| format!("cannot make a folder in {}: {error}", of.display());
+        let why = |error| format!("cannot create a scratch directory in {}: {error}", of.display());
         fs::create_dir(&folder).map_err(why)?;
         Ok(Bench {
             of: of.to_owned(),
@@ -93,17 +94,18 @@ impl Bench {
         })
     }
 
-    /// The folder in which it lies.
+    /// Returns the directory being benchmarked, which is the parent of the scratch directory.
     pub fn place(&self) -> &Path {
         &self.of
     }
 
-    /// Operations or bytes a second.
+    /// Runs one workload with a time budget of `time`, and returns its rate per second: bytes for
+    /// sequential I/O, otherwise operations.
     pub fn measure(&self, kind: Kind, time: Duration) -> Result<f64, String> {
         let began = Instant::now();
         let count = self.work(kind, began + time);
         let count = count
-            .map_err(|error| format!("cannot {} in {}: {error}", kind.name(), self.of.display()))?;
+            .map_err(|error| format!("workload '{}' failed in {}: {error}", kind.name(), self.of.display()))?;
         Ok(count as f64 / began.elapsed().as_secs_f64())
     }
 
@@ -122,7 +124,7 @@ impl Bench {
                 let opened = OpenOptions::new().write(true).open(file(at));
                 exists(opened.and_then(|mut file| file.write_all(&SMALL)))
             }),
-            // All of them: the next kind removes what is there.
+            // No time limit: the next workload expects every file to be renamed.
             Kind::Rename => each(far(), |at| exists(fs::rename(file(at), renamed(at)))),
             Kind::Remove => each(far(), |at| exists(fs::remove_file(renamed(at)))),
             Kind::MakeDirectories => each(until, |at| {
@@ -150,7 +152,7 @@ impl Bench {
             }
             Kind::ReadStream => {
                 let mut stream = File::open(self.stream())?;
-                // What this host has in memory is not what is to be measured.
+                // Drop the local page cache so that the reads reach the storage.
                 fadvise(&stream, 0, None, Advice::DontNeed)?;
                 let (mut chunk, mut bytes) = (vec![0; CHUNK_BYTES], 0);
                 each(until, |_| {
@@ -172,7 +174,8 @@ impl Bench {
     }
 }
 
-/// Does it again and again until it says that there is no more, or the time is over. Returns how often.
+/// Calls `work` with increasing indexes, at least once, until it returns `false` or the deadline
+/// `until` passes. Returns the number of calls that returned `true`.
 fn each(until: Instant, mut work: impl FnMut(usize) -> io::Result<bool>) -> io::Result<u64> {
     let mut done = 0;
     while (done == 0 || Instant::now() < until) && work(done)? {
@@ -181,12 +184,13 @@ fn each(until: Instant, mut work: impl FnMut(usize) -> io::Result<bool>) -> io::
     Ok(done as u64)
 }
 
-/// Longer than any of this takes.
+/// Returns a deadline one hour ahead, for workloads that must run to completion.
 fn far() -> Instant {
     Instant::now() + Duration::from_secs(3600)
 }
 
-/// Whether there was such a file; those that were made before are numbered without a gap.
+/// Converts the result of a file operation to whether the file existed: `NotFound` becomes `false`.
+/// Benchmark files are numbered consecutively, so the first missing one ends a workload.
 fn exists<T>(done: io::Result<T>) -> io::Result<bool> {
     match done {
         Ok(_) => Ok(true),

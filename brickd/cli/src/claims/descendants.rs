@@ -1,7 +1,7 @@
-//! Finds and signals the descendants of this process, whatever their group or session.
+//! Finds and signals the descendants of this process, regardless of process group or session.
 //!
-//! Process ids are those of `/proc`, which may belong to an outer PID namespace. So a process is
-//! signalled through its directory there.
+//! PIDs come from `/proc`, which may belong to an outer PID namespace, so each process is signalled
+//! through its `/proc` directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,7 +9,7 @@ use std::io;
 
 use rustix::process::{Signal, pidfd_send_signal};
 
-/// A process, as `/proc/PID/stat` shows it.
+/// A process as described by `/proc/PID/stat`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Process {
     pub pid: i32,
@@ -19,7 +19,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// A process that has exited needs no signal, and one of another user cannot get it.
+    /// Sends `signal` to the process. Errors are ignored: the process has either exited or belongs
+    /// to another user.
     pub fn signal(self, signal: Signal) {
         if let Ok(directory) = fs::File::open(format!("/proc/{}", self.pid)) {
             let _ = pidfd_send_signal(directory, signal);
@@ -31,7 +32,8 @@ impl Process {
         Self::parse(&String::from_utf8_lossy(&stat)).ok_or(io::ErrorKind::InvalidData.into())
     }
 
-    /// The command name is in parentheses, and may contain any byte.
+    /// Parses the contents of `/proc/PID/stat`, returning `None` if malformed. The command name is
+    /// in parentheses and may contain any byte.
     fn parse(stat: &str) -> Option<Self> {
         let mut fields = stat.rsplit_once(") ")?.1.split(' ');
         Some(Process {
@@ -64,13 +66,14 @@ impl Descendants {
         Ok(Descendants { this, by_parent })
     }
 
-    /// The direct children, including adopted orphans.
+    /// Returns the direct children of the calling process, including adopted orphans.
     pub fn children(&self) -> &[Process] {
         self.by_parent.get(&self.this).map_or(&[], Vec::as_slice)
     }
 
-    /// Sends SIGKILL to all but the subtrees of `spared`. Returns how many were still alive. A
-    /// process can fork meanwhile, so the caller repeats this until none is left.
+    /// Sends SIGKILL to all descendants except the subtrees rooted at the PIDs in `spared`, and
+    /// returns how many were not yet zombies. A process can fork after the snapshot, so the caller
+    /// must repeat with new snapshots until the count is 0.
     pub fn kill(mut self, spared: &BTreeSet<i32>) -> usize {
         let mut alive = 0;
         let mut pending = vec![self.this];

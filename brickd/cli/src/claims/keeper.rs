@@ -1,4 +1,4 @@
-//! Takes claims and renews them, at whichever peer answers.
+//! Acquires and renews claims (leased names in the registry), failing over between peers.
 
 use std::time::Duration;
 
@@ -14,45 +14,48 @@ use super::super::Failure;
 use super::super::connect::{Place, unreachable};
 use super::super::grammar::Global;
 
-/// Longest wait for a peer to take a connection.
+/// Timeout for connecting to a peer.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
-/// Longest wait for its answer: it may have to find out who leads the registry.
+/// Timeout for a peer's reply. The peer may first have to find the registry leader.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
-/// Longest wait for the answer to a renewal: a peer needs a second to find out that no other one answers.
+/// Timeout for the reply to a renewal. A peer needs one second to detect that no other peer
+/// responds.
 const RENEWAL_MAX: Duration = Duration::from_millis(1500);
-/// After a renewal that nobody answered.
+/// Delay before retrying a failed renewal.
 const AGAIN_PAUSE: Duration = Duration::from_millis(200);
-/// A claim is renewed so many times in its time to live.
+/// Number of renewals per TTL.
 const RENEWALS: u32 = 5;
 
-/// Since the host was started, also while it slept: what others have waited counts.
+/// Returns the time since boot, including suspend (`CLOCK_BOOTTIME`), because a lease keeps
+/// expiring on other hosts while this one is suspended.
 pub fn now() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
-/// A claim that the registry has.
+/// A claim that the registry has granted.
 pub struct Taken {
     pub id: u64,
-    /// Its time to live counts from here: before the registry was asked.
+    /// Time just before the request was sent; the TTL counts from here.
     asked: Duration,
 }
 
-/// The peers of the pool, as far as they are known.
+/// A client for the claims service that fails over between the known peers.
 #[derive(Clone)]
 pub struct Pool {
-    /// Those that were named come first.
+    /// Peer addresses, starting with those given on the command line.
     places: Vec<Place>,
-    /// The one that answered last.
+    /// Index of the peer that replied last.
     at: usize,
     client: Option<ClaimsClient<Channel>>,
-    /// A claim that was asked for, as long as it is not known whether the registry has it.
+    /// ID of a requested claim whose outcome is still unknown.
     asked: Option<u64>,
     patience: Duration,
 }
 
 impl Pool {
-    /// The peers that these flags name: `--host` takes several, separated by commas.
+    /// Creates a client for the peers in `--host` (comma-separated), or for the local admin socket.
+    /// Does not connect yet.
     pub fn new(global: &Global) -> Self {
         let places = match Place::of(global) {
             Place::Host(hosts) => hosts
@@ -70,7 +73,8 @@ impl Pool {
         }
     }
 
-    /// Takes a claim; the inner error says who has it.
+    /// Tries to acquire `claim` in the registry. The inner `Err` means that someone else holds it,
+    /// and names the holder; the outer `Err` is any other failure.
     pub async fn take(&mut self, claim: Claim) -> Result<Result<Taken, String>, Failure> {
         let (id, asked) = (claim.id, now());
         self.asked = Some(id);
@@ -84,21 +88,24 @@ impl Pool {
         }
     }
 
-    /// Gives back what was asked for when it did not matter any more.
+    /// Releases the claim of an interrupted acquire request, if any, since the registry may have
+    /// granted it.
     pub async fn take_nothing(&mut self) {
         if let Some(id) = self.asked.take() {
             self.release(id).await;
         }
     }
 
-    /// Gives a claim back. If nobody answers it ends by itself.
+    /// Releases the claim `id`. Errors are ignored, because an unreleased claim expires after its
+    /// TTL.
     pub async fn release(&mut self, id: u64) {
         let release =
             async |client: &mut ClaimsClient<Channel>| client.release(ClaimId { id }).await;
         drop(self.ask(release).await);
     }
 
-    /// All claims; also learns which peers there are.
+    /// Lists all claims in the registry, and adds the peers named in the reply to the failover
+    /// list.
     pub async fn list(&mut self) -> Result<ClaimList, Failure> {
         let list = async |client: &mut ClaimsClient<Channel>| client.list(Empty {}).await;
         let list = self.ask(list).await?;
@@ -116,7 +123,8 @@ impl Pool {
         self.ask(renew).await
     }
 
-    /// Asks one peer after the other, beginning with the one that answered last.
+    /// Sends a request to each known peer in turn, starting with the one that replied last, until
+    /// one succeeds or returns a non-retryable error. If all peers fail, returns the first error.
     async fn ask<T>(
         &mut self,
         ask: impl AsyncFn(&mut ClaimsClient<Channel>) -> Result<Response<T>, Status>,
@@ -131,7 +139,7 @@ impl Pool {
             self.client = None;
             self.at = (self.at + 1) % self.places.len();
         }
-        Err(first.unwrap_or_else(|| Failure("no peer is known".to_owned())))
+        Err(first.unwrap_or_else(|| Failure("no peer address is known".to_owned())))
     }
 
     async fn ask_one<T>(
@@ -151,12 +159,12 @@ impl Pool {
             }
         };
         match tokio::time::timeout(self.patience, ask(client)).await {
-            Err(_) => Err(lost("it does not answer")),
+            Err(_) => Err(lost("the request timed out")),
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(match status.code() {
                 Code::Unimplemented => (
                     Failure(
-                        "brickd does not know this command: it is of another version".to_owned(),
+                        "brickd does not support this command: it runs a different version".to_owned(),
                     ),
                     IsFinal::Yes,
                 ),
@@ -170,13 +178,13 @@ impl Pool {
     }
 }
 
-/// Whether other peers would say the same.
+/// Whether an error is final, meaning that other peers would return it too.
 enum IsFinal {
     Yes,
     No,
 }
 
-/// Renews a claim for as long as it lives.
+/// Renews a claim in the background until dropped.
 pub struct Keeper {
     id: u64,
     ttl: Duration,
@@ -187,14 +195,14 @@ pub struct Keeper {
 
 #[derive(Clone)]
 enum State {
-    /// The last renewal that counted was asked for then.
+    /// The claim is held; contains the send time of the last successful request.
     Held(Duration),
-    /// The pool has ended it: why.
+    /// The registry has ended the claim; contains the reason.
     Lost(String),
 }
 
 impl Keeper {
-    /// Renews from now on.
+    /// Spawns a local task that periodically renews the acquired claim.
     pub fn start(pool: Pool, taken: Taken, ttl: Duration) -> Self {
         let (tell, state) = watch::channel(State::Held(taken.asked));
         let task = tokio::task::spawn_local(renew(pool.clone(), taken.id, ttl, tell));
@@ -207,7 +215,8 @@ impl Keeper {
         }
     }
 
-    /// The share of its time to live that has passed since the last renewal, in percent.
+    /// Returns the percentage of the claim's TTL that has elapsed since the last successful
+    /// renewal, or 100 if the claim is lost.
     pub fn spent_percent(&self) -> u128 {
         match &*self.state.borrow() {
             State::Held(last) => {
@@ -218,16 +227,16 @@ impl Keeper {
         }
     }
 
-    /// Waits until the pool says that the claim has ended, and why.
+    /// Waits until the registry reports that the claim has ended, and returns the reason.
     pub async fn lost(&mut self) -> String {
         let lost = self.state.wait_for(|state| matches!(state, State::Lost(_)));
         match lost.await.as_deref() {
             Ok(State::Lost(why)) => why.clone(),
-            Ok(State::Held(_)) | Err(_) => "it is not renewed any more".to_owned(),
+            Ok(State::Held(_)) | Err(_) => "the claim is no longer being renewed".to_owned(),
         }
     }
 
-    /// Gives the claim back.
+    /// Stops renewing the claim and releases it in the registry.
     pub async fn release(&mut self) {
         self.task.abort();
         self.pool.release(self.id).await;
@@ -241,7 +250,7 @@ impl Drop for Keeper {
 }
 
 async fn renew(mut pool: Pool, id: u64, ttl: Duration, tell: watch::Sender<State>) {
-    // To know all peers before the one that was named goes.
+    // Learn all peer addresses now, in case the peer given on the command line fails.
     drop(pool.list().await);
     pool.patience = RENEWAL_MAX;
     loop {

@@ -1,4 +1,4 @@
-//! Starts a command, forwards signals to it, and reports its exit status as a shell does.
+//! Spawns a command, forwards signals to it, and reports its exit status as a shell does.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
@@ -14,15 +14,16 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::super::Failure;
 
-/// A shell's exit status for a command that there is not, and for one that cannot be run.
+/// Shell exit statuses for a command that is not found, and for one that cannot be executed.
 const NOT_FOUND: u8 = 127;
 const NOT_RUN: u8 = 126;
 
-/// The signals that end this process, or are handed on.
+/// Listeners for the signals that terminate this process or are forwarded to the command.
 pub struct Signals(Vec<(Signal, tokio::signal::unix::Signal)>);
 
-/// The signals that terminate a process by default, except SIGKILL and those of faults. Under
-/// nohup(1) SIGHUP stays ignored, so that the command inherits that.
+/// Returns the signals to forward to a child command: TERM, INT, QUIT, USR1, USR2, ALRM and HUP.
+/// HUP is omitted if it is ignored, as under nohup(1), so that the command inherits that
+/// disposition.
 pub fn forwarded_signals() -> impl Iterator<Item = Signal> {
     let hangup = (!is_ignored(Signal::HUP)).then_some(Signal::HUP);
     let others = [
@@ -46,17 +47,17 @@ fn is_ignored(signal: Signal) -> bool {
 }
 
 impl Signals {
-    /// From now on they are told here.
+    /// Installs handlers for all forwarded signals, replacing their default action.
     pub fn listen() -> Result<Self, Failure> {
         let listen = |kind: Signal| {
             let listening = signal(SignalKind::from_raw(kind.as_raw())).map(|it| (kind, it));
-            listening.map_err(|error| Failure(format!("cannot listen for signals: {error}")))
+            listening.map_err(|error| Failure(format!("cannot install signal handlers: {error}")))
         };
         let all: Result<Vec<_>, Failure> = forwarded_signals().map(listen).collect();
         all.map(Signals)
     }
 
-    /// The next one.
+    /// Waits for the next signal and returns it.
     pub async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
             for (kind, signal) in &mut self.0 {
@@ -70,17 +71,17 @@ impl Signals {
     }
 }
 
-/// What a shell says of a process that a signal ended.
+/// Returns the shell exit status of a process killed by `signal`: 128 plus the signal number.
 pub fn status_of(signal: Signal) -> ExitCode {
     ExitCode::from(128 + signal.as_raw() as u8)
 }
 
-/// The process group of a command.
+/// The process group that a command runs in.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Group {
-    /// Signals reach whatever it has started.
+    /// A new group, so that signals also reach the command's children.
     Own,
-    /// It reads from a terminal, which it may do only in the foreground group.
+    /// The caller's group. A command can read from a terminal only in the foreground group.
     Shared,
 }
 
@@ -92,12 +93,14 @@ impl Group {
         }
     }
 
-    /// A terminal signals its whole foreground group by itself.
+    /// Returns whether `signal` must be forwarded to the command. SIGINT and SIGQUIT need not be in
+    /// a shared process group, because the terminal signals the whole foreground group.
     pub fn needs_forwarding(self, signal: Signal) -> bool {
         self == Group::Own || !matches!(signal, Signal::INT | Signal::QUIT)
     }
 
-    /// A command that has exited needs no signal.
+    /// Sends `signal` to the command's process group if it has its own, otherwise to the command
+    /// only. Errors are ignored, since the command may have exited.
     pub fn signal(self, command: Pid, signal: Signal) {
         let _ = match self {
             Group::Own => kill_process_group(command, signal),
@@ -106,17 +109,18 @@ impl Group {
     }
 }
 
-/// Starts a command that dies with this process.
+/// Spawns a command line (program and arguments) through the `spawn` callback. The child is killed
+/// when this process exits.
 ///
 /// # Errors
-/// Why it cannot, with the exit status that a shell gives.
+/// Returns the error message and the exit status that a shell would give.
 pub fn spawn<T>(
     words: &[OsString],
     group: Group,
     spawn: impl FnOnce(Command) -> io::Result<T>,
 ) -> Result<T, (Failure, ExitCode)> {
     let [name, arguments @ ..] = words else {
-        let words = "say which command to run".to_owned();
+        let words = "no command given".to_owned();
         return Err((Failure(words), ExitCode::FAILURE));
     };
     let mut command = Command::new(name);
@@ -135,14 +139,15 @@ pub fn spawn<T>(
     })
 }
 
-/// The command of `mortar member join`.
+/// The child command of `mortar member join`.
 pub struct Program {
     child: Child,
     group: Group,
 }
 
 impl Program {
-    /// Starts it; the errors are those of [`spawn`].
+    /// Spawns a command line (program and arguments) as a child that is killed when this process
+    /// exits. Fails like [`spawn`].
     pub fn start(words: &[OsString]) -> Result<Self, (Failure, ExitCode)> {
         let group = Group::for_stdin();
         let start = |command| tokio::process::Command::from(command).spawn();
@@ -164,22 +169,24 @@ impl Program {
     }
 }
 
-/// The command is killed when this process ends, however that is. To be started by the first thread.
+/// Arranges for `command` to receive SIGKILL when this process exits for any reason. Spawn it from
+/// the main thread, because the parent-death signal is tied to the spawning thread.
 pub fn dies_with_this_process(command: &mut Command) {
     let parent = getpid();
     let dies_with_parent = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
         match getppid() {
             Some(now) if now == parent => Ok(()),
-            _ => Err(io::Error::other("the process that started it is gone")),
+            _ => Err(io::Error::other("the parent process has exited")),
         }
     };
-    // SAFETY: between fork and exec it makes two system calls and takes no lock; the error that allocates is made only
-    // when the parent is gone.
+    // SAFETY: between fork and exec the closure makes two system calls and takes no lock. It
+    // allocates an error only if the parent has exited.
     unsafe { command.pre_exec(dies_with_parent) };
 }
 
-/// The end of a command, or, without one, of this process.
+/// Waits for the child command to exit, forwarding signals to it, and returns its exit status. If
+/// there is no child, waits for a signal and returns success.
 pub async fn end_of(program: &mut Option<Program>, signals: &mut Signals) -> ExitCode {
     match program {
         Some(program) => program.wait(signals).await,
@@ -190,12 +197,12 @@ pub async fn end_of(program: &mut Option<Program>, signals: &mut Signals) -> Exi
     }
 }
 
-/// The shell's status for a child that was waited for.
+/// Converts the result of waiting for a child to a shell exit status. A failed wait yields 1.
 pub fn code_of(status: io::Result<ExitStatus>) -> ExitCode {
     status.map_or(ExitCode::FAILURE, |it| exit_code(it.code(), it.signal()))
 }
 
-/// The shell's status for a process that exited with `code`, or was killed by `signal`.
+/// Returns the shell exit status of a process that exited with `code` or was killed by `signal`.
 pub fn exit_code(code: Option<i32>, signal: Option<i32>) -> ExitCode {
     let code = code.or(signal.map(|signal| 128 + signal));
     ExitCode::from(code.unwrap_or(1) as u8)

@@ -1,4 +1,4 @@
-//! The command of `mortar lock` with all its descendants, as seen from the holder of the lock.
+//! The lock holder's handle on a service: the command of `mortar lock` and all its descendants.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -16,19 +16,19 @@ use super::keeper::Keeper;
 use super::program::{Signals, code_of};
 use super::supervisor::{self, HEARTBEAT};
 
-/// Between two heartbeats, and between two checks of the lease.
+/// Interval between heartbeats, and between lease checks.
 const TICK: Duration = Duration::from_millis(100);
-/// The supervisor kills the service after this fraction of the time to live without a heartbeat.
+/// The supervisor kills the service after the TTL divided by this value passes without a heartbeat.
 const SILENCES: u32 = 4;
-/// The service gets SIGTERM at this percentage of the time to live …
+/// Percentage of the TTL without a renewal at which the service gets SIGTERM.
 const STOP_PERCENT: u128 = 60;
-/// … and SIGKILL at this one.
+/// Percentage of the TTL without a renewal at which the service gets SIGKILL.
 const KILL_PERCENT: u128 = 85;
 
 /// Why the last process of a service ended.
 pub enum Ended {
     ByItself(ExitCode),
-    /// It was stopped, because another host may run it from now on.
+    /// The service was stopped because the lock was lost or about to expire; contains the reason.
     WithoutLock(String),
 }
 
@@ -36,12 +36,14 @@ pub enum Ended {
 pub struct Service {
     supervisor: Child,
     pipe: PipeWriter,
-    /// Children that this process had before, as after `daemon & exec mortar lock`.
+    /// Children that predate the service and must not be killed, as after `daemon & exec mortar
+    /// lock`.
     unrelated: BTreeSet<i32>,
 }
 
 impl Service {
-    /// Starts the command under a supervisor.
+    /// Starts a command line under a supervisor process, which kills it if heartbeats stop for a
+    /// quarter of the lock's `ttl`.
     pub fn start(words: &[OsString], ttl: Duration) -> io::Result<Self> {
         // If the supervisor is killed, this process inherits its children.
         set_child_subreaper(Some(getpid()))?;
@@ -55,7 +57,8 @@ impl Service {
         command.arg(supervisor::COMMAND);
         command.arg(reader.as_raw_fd().to_string());
         command.arg((ttl / SILENCES).as_millis().to_string());
-        // It must keep running when this process group is stopped or killed.
+        // Use a separate process group: the supervisor must keep running when this group is stopped
+        // or killed.
         let supervisor = command.arg("--").args(words).process_group(0).spawn()?;
         Ok(Service {
             supervisor,
@@ -64,7 +67,8 @@ impl Service {
         })
     }
 
-    /// Returns when no process of the service is left.
+    /// Runs the service until it exits or the lock is lost or about to expire, forwarding signals
+    /// to it. Then kills its remaining processes, and returns why it ended once none is left.
     pub async fn run(mut self, signals: &mut Signals, keeper: &mut Keeper) -> Ended {
         let ended = self.run_while_held(signals, keeper).await;
         self.send(Signal::KILL.as_raw() as u8);
@@ -97,11 +101,12 @@ impl Service {
                 break;
             }
         }
-        let why = "the pool could not be reached, and others may take over soon";
+        let why = "the pool is unreachable and the lock is about to expire";
         Ended::WithoutLock(why.to_owned())
     }
 
-    /// A supervisor that has exited needs no message.
+    /// Sends a heartbeat or a signal number to the supervisor. Errors are ignored, since the
+    /// supervisor may have exited.
     fn send(&mut self, byte: u8) {
         let _ = self.pipe.write(&[byte]);
     }

@@ -1,6 +1,6 @@
-//! The process between `mortar lock` and its command.
+//! The supervisor process between `mortar lock` and its command.
 //!
-//! It is a subreaper: it adopts whatever the command leaves behind, and exits only after the last
+//! The supervisor is a subreaper: it adopts the command's orphans and exits only after the last
 //! descendant. `mortar lock` sends it heartbeats and signals through a pipe. When the heartbeats
 //! stop, it kills all descendants before the lock can expire.
 
@@ -22,21 +22,21 @@ use super::descendants::Descendants;
 use super::keeper::now;
 use super::program::{self, Group, forwarded_signals};
 
-/// The hidden command that runs it.
+/// The hidden `mortar` subcommand that runs the supervisor.
 pub const COMMAND: &str = "supervise";
-/// On the pipe: the lock is still held. Any other byte is the number of a signal.
+/// Pipe message meaning that the lock is still held. Any other byte is a signal number.
 pub const HEARTBEAT: u8 = 0;
-/// The longest sleep between two checks.
+/// Maximum sleep between checks.
 const TICK: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 100_000_000,
 };
 
-/// What the supervisor does with the descendants.
+/// The supervisor's current handling of the command's descendants.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// Orphans get this signal when they are adopted: their parent died before forwarding it.
+    /// Newly adopted orphans get this signal, because their parent died before forwarding it.
     Stopping(Signal),
     Killing,
 }
@@ -47,11 +47,12 @@ struct Supervisor {
     /// The command's exit status, once it has been reaped.
     status: Option<ExitCode>,
     phase: Phase,
-    /// Children that have had the last signal.
+    /// Children that have already received the latest signal.
     signalled: BTreeSet<i32>,
 }
 
-/// Runs the command and all its descendants to their end. Returns the command's exit status.
+/// Runs a command until it and all its descendants have exited, and returns the command's exit
+/// status. Kills them all if the heartbeat `pipe` closes or stays silent for the given timeout.
 pub fn run(pipe: RawFd, silence: Duration, words: &[OsString]) -> Result<ExitCode, Failure> {
     let failed = |error: io::Error| Failure(format!("cannot supervise the command: {error}"));
     let (pipe, wakeups) = prepare(pipe).map_err(failed)?;
@@ -81,10 +82,11 @@ pub fn run(pipe: RawFd, silence: Duration, words: &[OsString]) -> Result<ExitCod
     Ok(supervisor.supervise(&pipe, &wakeups, silence))
 }
 
-/// Returns the pipe from `mortar lock`, and a socket that is readable after any signal.
+/// Makes this process a subreaper and installs its signal handlers. Returns the pipe inherited from
+/// `mortar lock`, and a socket that becomes readable on any handled signal.
 fn prepare(pipe: RawFd) -> io::Result<(OwnedFd, UnixStream)> {
     std::fs::symlink_metadata(format!("/proc/self/fd/{pipe}"))?;
-    // SAFETY: the descriptor is open, and was inherited for this function alone.
+    // SAFETY: the descriptor is open, and was inherited for use by this function only.
     let pipe = unsafe { OwnedFd::from_raw_fd(pipe) };
     fcntl_setfd(&pipe, FdFlags::CLOEXEC)?;
     set_child_subreaper(Some(getpid()))?;
@@ -143,7 +145,8 @@ impl Supervisor {
         }
     }
 
-    /// Reaps the children that have exited. Returns the command's status when none is left.
+    /// Reaps exited children. Returns the command's exit status once no child remains, otherwise
+    /// `None`.
     fn reap(&mut self) -> Option<ExitCode> {
         loop {
             match wait(WaitOptions::NOHANG) {
@@ -173,8 +176,8 @@ impl Supervisor {
         self.signal_orphans(signal);
     }
 
-    /// A group keeps its id only while it has members, so it is signalled only while its leader is
-    /// not reaped or another member is a child.
+    /// Sends `signal` to the supervised command or its process group. Does nothing once the command
+    /// is reaped and no child remains in its group, because the ID may have been reused.
     fn signal_command(&self, signal: Signal) {
         let id = self.command.as_raw_nonzero().get();
         let has_member = |all: Descendants| all.children().iter().any(|child| child.group == id);
@@ -184,7 +187,8 @@ impl Supervisor {
         }
     }
 
-    /// Signals the children that a signal to the command does not reach, once each.
+    /// Sends `signal` to each adopted child outside the command's process group that has not
+    /// received it yet.
     fn signal_orphans(&mut self, signal: Signal) {
         let Ok(all) = Descendants::find() else { return };
         let id = self.command.as_raw_nonzero().get();

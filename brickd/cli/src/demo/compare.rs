@@ -1,4 +1,4 @@
-//! Compares two brick folders as plain files.
+//! Compares two brick directories as plain file trees.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -10,26 +10,27 @@ use mortar_common::name::PRIVATE_DIR;
 
 use super::work::Amount;
 
-/// What a comparison found.
+/// The result of comparing two bricks.
 pub enum Comparison {
-    /// No difference.
+    /// The bricks are identical; contains the file and byte counts.
     Equal(Amount),
-    /// The first difference, in words.
+    /// A description of the first difference.
     Different(String),
 }
 
-/// Compares names, types, owners, modes, times, symlink texts and contents of two bricks.
+/// Compares two brick directories by names, types, owners, modes, mtimes, symlink targets and file
+/// contents, stopping at the first difference.
 pub fn folders(one: &Path, two: &Path) -> Result<Comparison, String> {
     let (left, right) = (entries(one)?, entries(two)?);
     if let Some(missing) = left.keys().find(|name| !right.contains_key(*name)) {
         return Ok(Comparison::Different(format!(
-            "{} is on one brick only",
+            "{} exists on only one brick",
             missing.display()
         )));
     }
     if let Some(missing) = right.keys().find(|name| !left.contains_key(*name)) {
         return Ok(Comparison::Different(format!(
-            "{} is on one brick only",
+            "{} exists on only one brick",
             missing.display()
         )));
     }
@@ -47,7 +48,7 @@ pub fn folders(one: &Path, two: &Path) -> Result<Comparison, String> {
         }
         if a.is_symlink() && targets_differ(&one.join(name), &two.join(name)) {
             return Ok(Comparison::Different(format!(
-                "text of the symlink {}",
+                "target of the symlink {}",
                 name.display()
             )));
         }
@@ -65,7 +66,8 @@ pub fn folders(one: &Path, two: &Path) -> Result<Comparison, String> {
     Ok(Comparison::Equal(Amount { files, bytes }))
 }
 
-/// All that a brick holds, but for its private folder.
+/// Returns the metadata of every entry under the brick directory `root`, keyed by relative path.
+/// Mortar's private metadata directory is skipped.
 pub fn entries(root: &Path) -> Result<BTreeMap<PathBuf, fs::Metadata>, String> {
     let failed = |error: std::io::Error| format!("{}: {error}", root.display());
     let mut found = BTreeMap::new();

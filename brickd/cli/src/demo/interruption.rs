@@ -1,4 +1,4 @@
-//! Ctrl-C, or another request to end: whatever the demo waits for, it notices at once.
+//! Termination signals such as Ctrl-C, which interrupt the demo's waits immediately.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,7 +8,7 @@ use mortar_common::Signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// Whether the demo was told to end.
+/// Tracks whether the demo has received a termination signal.
 #[derive(Debug, Default)]
 pub struct Interruption {
     state: Mutex<State>,
@@ -23,7 +23,8 @@ enum State {
 }
 
 impl Interruption {
-    /// From now on SIGINT, SIGTERM and SIGHUP end the demo in its own way.
+    /// Spawns a thread that records SIGINT, SIGTERM and SIGHUP in the returned handle, so that the
+    /// demo can clean up before it exits.
     pub fn watch() -> io::Result<Arc<Self>> {
         let interruption = Arc::new(Interruption::default());
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])?;
@@ -37,16 +38,18 @@ impl Interruption {
         Ok(interruption)
     }
 
+    /// Checks for a termination signal without blocking.
+    ///
     /// # Errors
-    /// When the demo is to end.
+    /// Fails if the demo has been interrupted.
     pub fn check(&self) -> Result<(), String> {
         self.wait(Duration::ZERO)
     }
 
-    /// Sleeps for `time`, or until the demo is to end.
+    /// Sleeps for `time`, waking early on a termination signal.
     ///
     /// # Errors
-    /// When it is.
+    /// Fails if the demo has been interrupted.
     pub fn wait(&self, time: Duration) -> Result<(), String> {
         let goes_on = |state: &mut State| *state == State::GoOn;
         let state = self.changed.wait_timeout_while(self.lock(), time, goes_on);
@@ -56,7 +59,7 @@ impl Interruption {
         }
     }
 
-    /// Sleeps until the demo is to end.
+    /// Blocks until the demo receives a termination signal.
     pub fn wait_for_it(&self) {
         drop(
             self.changed

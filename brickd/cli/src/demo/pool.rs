@@ -1,4 +1,4 @@
-//! The demo's processes: three brickd and a mount, each this same executable.
+//! The demo's processes: three brickd and a FUSE client, all started from this executable.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -18,30 +18,31 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use super::interruption::Interruption;
 use brickd::daemon::DEFAULT_PORT;
 
-/// How long a process may take to come up or to end.
+/// Timeout for a process to start or exit.
 const PROCESS_DEADLINE: Duration = Duration::from_secs(15);
-/// Between two looks whether a process has come up.
+/// Interval between polls for a starting process.
 const LOOK: Duration = Duration::from_millis(20);
-/// Where the volume is mounted, below the demo's folder.
+/// The mount point, relative to the demo directory.
 const MOUNT_POINT: &str = "mnt";
-/// What waits for the mount may go on waiting for this long after Ctrl-C.
+/// Grace period after Ctrl-C before I/O blocked on the mount is aborted.
 const HANG_GRACE: Duration = Duration::from_secs(3);
 
-/// Three peers and a mount under one folder.
+/// Three peers and a mount under one directory.
 pub struct Pool {
     folder: PathBuf,
     network: Network,
     peers: [Option<Child>; 3],
-    /// Replica sets of the volume.
+    /// Number of replica sets in the volume.
     sets: usize,
-    /// The mount's client, once it was started.
+    /// The FUSE client process, once started.
     client: Option<Child>,
     kept: bool,
     interruption: Arc<Interruption>,
 }
 
 impl Pool {
-    /// Makes the folder and finds three free loopback addresses; nothing runs yet.
+    /// Creates the demo directory (a temporary one if `None`) and reserves three loopback
+    /// addresses. Starts no process yet.
     pub fn new(folder: Option<&Path>, sets: usize) -> Result<Self, String> {
         let folder = folder.map_or_else(
             || std::env::temp_dir().join(format!("mortar-demo-{}", std::process::id())),
@@ -64,7 +65,8 @@ impl Pool {
         Ok(pool)
     }
 
-    /// After Ctrl-C, whoever still waits for the mount gets errors: the demo must be able to end.
+    /// Spawns a thread that force-unmounts the volume shortly after Ctrl-C, so that blocked I/O
+    /// fails and the demo can exit.
     fn watch_for_hangs(&self) {
         let (interruption, mount_point) = (Arc::clone(&self.interruption), self.mount_point());
         std::thread::spawn(move || {
@@ -74,27 +76,27 @@ impl Pool {
         });
     }
 
-    /// Ctrl-C.
+    /// Returns the handle that reports termination signals such as Ctrl-C.
     pub fn interruption(&self) -> &Interruption {
         &self.interruption
     }
 
-    /// Addresses of the peers.
+    /// Returns the loopback addresses of the three peers.
     pub fn hosts(&self) -> Vec<String> {
         (0..3).map(|peer| self.network.address(peer)).collect()
     }
 
-    /// Where the volume is mounted.
+    /// Returns the mount point of the demo volume.
     pub fn mount_point(&self) -> PathBuf {
         self.folder.join(MOUNT_POINT)
     }
 
-    /// Replica sets of the volume.
+    /// Returns the number of replica sets in the demo volume.
     pub fn sets(&self) -> usize {
         self.sets
     }
 
-    /// The folder of a peer's brick of a set.
+    /// Returns the directory of the brick that `peer` hosts for replica set `set`.
     pub fn brick_path(&self, peer: usize, set: usize) -> PathBuf {
         let brick = match set {
             0 => "brick".to_owned(),
@@ -103,7 +105,7 @@ impl Pool {
         self.folder.join(format!("peer{}", peer + 1)).join(brick)
     }
 
-    /// A peer's brick of a set as the command line names it.
+    /// Returns the `HOST:/PATH` name of the brick that `peer` hosts for replica set `set`.
     pub fn brick_spec(&self, peer: usize, set: usize) -> String {
         format!(
             "{}:{}",
@@ -112,7 +114,7 @@ impl Pool {
         )
     }
 
-    /// Starts a peer's brickd and waits until it answers.
+    /// Starts the brickd of `peer` and waits until it responds to admin requests.
     pub fn start_peer(&mut self, peer: usize) -> Result<(), String> {
         let data_dir = self.folder.join(format!("peer{}", peer + 1));
         fs::create_dir_all(&data_dir).map_err(|error| error.to_string())?;
@@ -135,21 +137,21 @@ impl Pool {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
-            .process_group(0) // Ctrl-C is for this process; it ends the others itself.
+            .process_group(0) // Ctrl-C must reach only the demo, which stops the others.
             .spawn()
-            .map_err(|error| format!("brickd could not be started: {error}"))?;
+            .map_err(|error| format!("cannot start brickd: {error}"))?;
         self.peers[peer] = Some(child);
         let began = Instant::now();
         while self.mortar_of(peer, &["peer", "status"]).is_err() {
             if began.elapsed() > PROCESS_DEADLINE {
-                return Err(format!("brickd on {host} does not answer"));
+                return Err(format!("brickd on {host} did not respond after starting"));
             }
             self.interruption.wait(LOOK)?;
         }
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Kills the brickd of `peer` with SIGKILL and reaps it. Does nothing if it is not running.
     pub fn kill_peer(&mut self, peer: usize) -> Result<(), String> {
         if let Some(mut child) = self.peers[peer].take() {
             child
@@ -160,7 +162,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Runs a command of this command line against a peer that lives.
+    /// Runs `mortar` with `args` in script mode against the first running peer, and returns its
+    /// standard output.
     pub fn mortar(&self, args: &[&str]) -> Result<String, String> {
         let alive = self.peers.iter().position(Option::is_some).unwrap_or(0);
         self.mortar_of(alive, args)
@@ -185,7 +188,8 @@ impl Pool {
         Err(format!("mortar {}: {}", args.join(" "), words.trim()))
     }
 
-    /// Mounts the volume. The client stays a child of this process, which so knows when it has ended.
+    /// Mounts the demo volume and waits for the mount to appear. The FUSE client stays a child
+    /// process, so that the demo can detect its exit.
     pub fn mount(&mut self) -> Result<(), String> {
         let log = self.folder.join("mount.log");
         let words = self.folder.join("mount.words");
@@ -200,21 +204,21 @@ impl Pool {
             .stderr(stderr)
             .process_group(0)
             .spawn()
-            .map_err(|error| format!("the mount could not be started: {error}"))?;
+            .map_err(|error| format!("cannot start the FUSE client: {error}"))?;
         let client = self.client.insert(client);
         let deadline = Instant::now() + PROCESS_DEADLINE;
         let mount_point = self.folder.join(MOUNT_POINT);
         while mounts::at(&mount_point).is_ok_and(|mount| mount.is_none()) {
             if !matches!(client.try_wait(), Ok(None)) || Instant::now() > deadline {
                 let said = fs::read_to_string(&words).unwrap_or_default();
-                return Err(format!("the volume is not mounted: {}", said.trim()));
+                return Err(format!("cannot mount the volume: {}", said.trim()));
             }
             self.interruption.wait(LOOK)?;
         }
         Ok(())
     }
 
-    /// Which peer's brick is primary.
+    /// Returns the index of the peer that hosts the first primary brick listed by `volume status`.
     pub fn primary(&self) -> Result<usize, String> {
         let status = self.json(&["volume", "status", "v01"])?;
         let text = status.to_string();
@@ -222,14 +226,15 @@ impl Pool {
         let primary = bricks.iter().find(|(_, role)| role == "primary");
         let host = primary
             .map(|(host, _)| host.clone())
-            .ok_or(format!("no primary in {text}"))?;
+            .ok_or(format!("volume status lists no primary brick: {text}"))?;
         self.hosts()
             .iter()
             .position(|known| *known == host)
-            .ok_or(format!("{host} is unknown"))
+            .ok_or(format!("the primary's host {host} is not a peer of the demo"))
     }
 
-    /// Entries that still wait to be healed, over all bricks; a brick that is not in sync counts.
+    /// Returns the number of bricks that are not in sync yet, meaning neither primary nor backup in
+    /// `volume status`.
     pub fn pending_heals(&self) -> Result<u64, String> {
         let status = self.json(&["volume", "status", "v01"])?;
         let serving = find_bricks(&status)
@@ -245,10 +250,11 @@ impl Pool {
         serde_json::from_str(&self.mortar(&all)?).map_err(|error| error.to_string())
     }
 
-    /// Leaves everything running and says how to play with it.
+    /// Disables cleanup so that the demo pool keeps running, and prints commands to try it and to
+    /// stop it.
     ///
     /// # Errors
-    /// When this executable cannot be found; then nothing is left running.
+    /// Fails if the path of this executable is unknown; cleanup then stays enabled.
     pub fn keep(&mut self) -> Result<(), String> {
         let mortar = format!(
             "{} --socket {}",
@@ -262,15 +268,16 @@ impl Pool {
             pids.join(" ")
         };
         let (peers, client) = (pids(&self.peers), pids(std::slice::from_ref(&self.client)));
-        println!("\nIt goes on running, mounted on {}", mount.display());
-        println!("To play with it:");
+        println!("\nThe pool is still running, with the volume mounted on {}", mount.display());
+        println!("Commands to try:");
         println!("  {mortar} volume status v01");
         println!("  {mortar} --mode=script brick stop {brick}");
         println!("  {mortar} volume heal v01 info");
         println!("  {mortar} brick start {brick}");
-        println!("To end it:");
+        println!("To stop the demo and clean up:");
         println!("  umount {}", mount.display());
-        // Not `kill -0`: where nobody waits for orphans, as in a container, they stay as zombies.
+        // Not `kill -0`: without an init that reaps orphans, as in a container, they remain as
+        // zombies.
         println!(
             "  kill {peers} && for pid in {client} {peers}; do while [ -e /proc/$pid/exe ]; do sleep 0.1; done; \
              done && rm -r {}",
@@ -280,7 +287,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Prints the last lines of the logs, after a failure.
+    /// Prints the last ten lines of each brickd log and of the mount log to standard error, to
+    /// diagnose a failure.
     pub fn show_logs(&self) {
         let logs = (1..=3).map(|peer| self.folder.join(format!("peer{peer}/brickd.log")));
         for log in logs.chain([self.folder.join("mount.log")]) {
@@ -303,10 +311,11 @@ impl Drop for Pool {
         }
         let mount_point = self.mount_point();
         if let Some(client) = &mut self.client {
-            // By force: a writer that waits for bricks that are gone would keep this process.
+            // Force the unmount: a writer blocked on dead bricks would keep this process from
+            // exiting.
             let flags = UnmountFlags::DETACH | UnmountFlags::FORCE;
             let _ = unmount(mount_point, flags);
-            // Before the bricks: it tells them that its session is over.
+            // Stop the client before the bricks, so that it can close its session with them.
             terminate(client);
             wait_for_end(client, Instant::now() + PROCESS_DEADLINE);
         }
@@ -316,7 +325,7 @@ impl Drop for Pool {
             wait_for_end(child, deadline);
         }
         if let Err(error) = fs::remove_dir_all(&self.folder) {
-            eprintln!("{} could not be removed: {error}", self.folder.display());
+            eprintln!("cannot remove the demo directory {}: {error}", self.folder.display());
         }
     }
 }
@@ -331,7 +340,7 @@ fn terminate(child: &Child) {
     }
 }
 
-/// Waits for the end of a process, and kills it at the deadline.
+/// Waits for `child` to exit, and kills it if it is still running at `deadline`.
 fn wait_for_end(child: &mut Child, deadline: Instant) {
     if let Some(process) = pid_of(child).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -344,10 +353,10 @@ fn wait_for_end(child: &mut Child, deadline: Instant) {
     }
 }
 
-/// Three loopback addresses, 127.77.N.1 to 3, that belong to this demo.
+/// Three loopback addresses, 127.77.N.1 to 127.77.N.3, reserved for this demo.
 struct Network {
     number: u8,
-    /// While this is open, no other demo takes the addresses, also when no brickd listens there yet.
+    /// Keeps other demos from using the addresses, even before a brickd listens on them.
     _claim: UnixDatagram,
 }
 
@@ -356,10 +365,11 @@ impl Network {
         (1..=250)
             .filter_map(Self::claim)
             .find(|network| (0..3).all(|peer| is_free(&network.address(peer))))
-            .ok_or_else(|| format!("port {DEFAULT_PORT} is taken on every loopback network"))
+            .ok_or_else(|| format!("port {DEFAULT_PORT} is in use on every loopback network that the demo can use"))
     }
 
-    /// Nothing when another demo has it. An abstract name goes with the process that holds it.
+    /// Reserves the loopback network 127.77.`number`.0 by binding an abstract Unix socket, which is
+    /// released when the process exits. Returns `None` if another demo holds the network.
     fn claim(number: u8) -> Option<Self> {
         let name = SocketAddr::from_abstract_name(format!("mortar-demo-{number}")).ok()?;
         let claim = UnixDatagram::bind_addr(&name).ok()?;
@@ -379,10 +389,11 @@ fn is_free(host: &str) -> bool {
 }
 
 fn this_executable() -> Result<PathBuf, String> {
-    std::env::current_exe().map_err(|error| format!("this executable cannot be found: {error}"))
+    std::env::current_exe().map_err(|error| format!("cannot find the path of the mortar executable: {error}"))
 }
 
-/// (host, role) of every brick in what `volume status --json` prints, however deep.
+/// Recursively collects the (host, role) pair of every brick in the output of `volume status
+/// --json`.
 fn find_bricks(value: &serde_json::Value) -> Vec<(String, String)> {
     match value {
         serde_json::Value::Array(items) => items.iter().flat_map(find_bricks).collect(),

@@ -1,4 +1,4 @@
-//! The work done on the demo's mount: copying a tree, reading it, and a writer that times itself.
+//! The demo's workloads: copying a tree, reading it back, and a writer that measures its latency.
 
 use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{Read, Write};
@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 
 use super::interruption::Interruption;
 
-/// The demo copies at most so many files.
+/// Maximum number of files copied per tree.
 const FILES_MAX: u64 = 5_000;
-/// The writer's pace.
+/// Delay between the writer's records.
 const PACE: Duration = Duration::from_millis(2);
 
-/// What was copied or read.
+/// File and byte counts of a copy or read.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Amount {
-    /// Regular files.
+    /// Number of regular files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of those files.
     pub bytes: u64,
 }
 
@@ -31,7 +31,7 @@ impl AddAssign for Amount {
     }
 }
 
-/// The folders in one that are worth a copy.
+/// Returns the immediate subdirectories of a directory, except `target` and `.git`.
 pub fn folders(of: &Path) -> Result<Vec<PathBuf>, String> {
     let entries = fs::read_dir(of).map_err(|error| format!("{}: {error}", of.display()))?;
     let entries = entries.flatten().filter(|entry| !is_left_out(entry));
@@ -39,12 +39,14 @@ pub fn folders(of: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(folders.map(|entry| entry.path()).collect())
 }
 
-/// Build output and version control.
+/// Returns whether `entry` is build output (`target`) or version control data (`.git`), which the
+/// demo does not copy.
 fn is_left_out(entry: &DirEntry) -> bool {
     matches!(entry.file_name().to_str(), Some("target" | ".git"))
 }
 
-/// A source tree that is at hand: the one the demo is run in, else the system's headers.
+/// Picks the tree that the demo copies: the current directory if it has a `Cargo.toml`, otherwise a
+/// system directory such as `/usr/include`.
 pub fn source_tree() -> PathBuf {
     let here = std::env::current_dir().unwrap_or_default();
     if here.join("Cargo.toml").exists() {
@@ -58,7 +60,8 @@ pub fn source_tree() -> PathBuf {
         .unwrap_or(here)
 }
 
-/// Copies regular files, folders and symlinks; build output and version control are left out.
+/// Recursively copies regular files, directories and symlinks, skipping `target` and `.git`, up to
+/// `FILES_MAX` files. Returns the file and byte counts.
 pub fn copy_tree(from: &Path, to: &Path, interruption: &Interruption) -> Result<Amount, String> {
     let mut amount = Amount::default();
     copy_folder(from, to, interruption, &mut amount)?;
@@ -94,7 +97,7 @@ fn copy_folder(
     Ok(())
 }
 
-/// Reads every file of a tree to its end.
+/// Reads every regular file under `root` in full, and returns the file and byte counts.
 pub fn read_tree(root: &Path, interruption: &Interruption) -> Result<Amount, String> {
     let mut amount = Amount::default();
     let mut folders = vec![root.to_owned()];
@@ -120,26 +123,27 @@ pub fn read_tree(root: &Path, interruption: &Interruption) -> Result<Amount, Str
     Ok(amount)
 }
 
-/// What a writer that times itself saw.
+/// Statistics of the latency-measuring writer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stall {
-    /// The longest time one record took.
+    /// Maximum latency of writing and syncing one record.
     pub longest: Duration,
-    /// Records that failed.
+    /// Number of records that failed.
     pub errors: u64,
-    /// Records written and synced.
+    /// Number of records written and synced.
     pub records: u64,
 }
 
-/// A thread that appends to a file and syncs it, in a loop.
+/// A thread that repeatedly appends to a file and syncs it, measuring the latency.
 pub struct Meter {
-    /// Dropping it ends the thread.
+    /// Dropping this sender stops the thread.
     go_on: Sender<()>,
     thread: JoinHandle<Stall>,
 }
 
 impl Meter {
-    /// Starts it on a new file.
+    /// Spawns a thread that appends and syncs records to the file at `path`, created if missing,
+    /// and measures their latency.
     pub fn start(path: &Path) -> Result<Meter, String> {
         let mut file = OpenOptions::new()
             .create(true)
@@ -162,11 +166,11 @@ impl Meter {
         Ok(Meter { go_on, thread })
     }
 
-    /// Ends it; what it saw.
+    /// Stops the writer thread and returns its latency and error statistics.
     pub fn stop(self) -> Result<Stall, String> {
         drop(self.go_on);
         self.thread
             .join()
-            .map_err(|_| "the writer panicked".to_owned())
+            .map_err(|_| "the demo's writer thread panicked".to_owned())
     }
 }

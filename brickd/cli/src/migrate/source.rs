@@ -1,4 +1,5 @@
-//! The source of a migration: which file system it is on, and whether it shows all its files.
+//! The source of a migration: identifies its file system, and verifies that it exposes all its
+//! data.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -10,10 +11,11 @@ use rustix::io::Errno;
 
 use super::{Failure, failed};
 
-/// GlusterFS's own directories at the top of a brick or a volume.
+/// GlusterFS's internal directories in the root of a brick or volume.
 pub const INTERNAL: [&str; 2] = [".glusterfs", ".trashcan"];
 const GLUSTER_MOUNT: &str = "fuse.glusterfs";
-/// The hash range of a brick's directory ends with its first and last hash, big-endian.
+/// The DHT layout xattr of a brick directory. Its value ends with the first and last hash,
+/// big-endian.
 const HASH_RANGE: &str = "trusted.glusterfs.dht";
 const ALL_HASHES: [u8; 8] = [0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
 /// The mode of a DHT link file: a regular file with only the sticky bit.
@@ -23,12 +25,13 @@ const LINK_FILE_MODE: u32 = 0o101_000;
 pub struct Source {
     pub path: PathBuf,
     mount: Mount,
-    /// Also keeps the mount busy.
+    /// The open directory, which also keeps the mount busy.
     directory: fs::File,
 }
 
 impl Source {
-    /// Opens a canonical path, and refuses it if a copy would silently lack data.
+    /// Opens the migration source at the canonical `path`. Fails if a copy would silently lose
+    /// data: the source is empty, hides ACLs, or is a partial GlusterFS brick.
     pub fn open(path: PathBuf) -> Result<Self, Failure> {
         let unreadable = |error| unreadable(&path, &error);
         let source = Source {
@@ -42,8 +45,9 @@ impl Source {
         Ok(source)
     }
 
-    /// Identifies the file system across reboots. Device names and server names can change, so
-    /// only the export of a network file system counts.
+    /// Returns a description of the source's file system that is stable across reboots: type,
+    /// network export if any, and mount point. Device and server names are omitted because they can
+    /// change.
     pub fn file_system(&self) -> String {
         let Mount { fs_type, point, .. } = &self.mount;
         match self.mount.source.rsplit_once(':') {
@@ -55,7 +59,8 @@ impl Source {
         }
     }
 
-    /// Refuses a source that is empty or was replaced. rsync would delete the copy.
+    /// Fails if the source directory is empty or has been unmounted or replaced, because rsync
+    /// would then delete the destination's files.
     pub fn check_present(&self) -> Result<(), Failure> {
         let unreadable = |error| unreadable(&self.path, &error);
         check_in_place(&self.directory, &self.path)?;
@@ -66,12 +71,13 @@ impl Source {
             }
         }
         Err(failed(format!(
-            "{} is empty: mount the old volume there",
+            "the source {} is empty: mount the old volume there",
             self.path.display()
         )))
     }
 
-    /// The other file systems below the source, which rsync copies as empty directories.
+    /// Returns the mount points and btrfs subvolumes below the source directory, which rsync copies
+    /// as empty directories.
     pub fn submounts(&self) -> Result<Vec<PathBuf>, Failure> {
         let unreadable = |error| unreadable(&self.path, &error);
         let device = self.directory.metadata().map_err(unreadable)?.dev();
@@ -95,20 +101,22 @@ impl Source {
         Ok(found)
     }
 
-    /// Without `-o acl` a GlusterFS mount hides ACLs, and shows their mask as the group's bits.
+    /// Fails if the source is a GlusterFS mount without `-o acl`. Such a mount hides ACLs and shows
+    /// their mask as the group permission bits.
     fn check_acls(&self) -> Result<(), Failure> {
         let hides_acls = || xattr(&self.path, "system.posix_acl_access") == Err(Errno::NOTSUP);
         if self.mount.fs_type == GLUSTER_MOUNT && hides_acls() {
             return Err(failed(format!(
-                "the GlusterFS mount at {} hides ACLs, so the copy would have other permissions: \
-                 mount it with '-o acl'",
+                "the GlusterFS mount at {} hides ACLs, so the copied files would have different \
+                 permissions: mount it with '-o acl'",
                 self.mount.point.display()
             )));
         }
         Ok(())
     }
 
-    /// A GlusterFS brick is a valid source only if it is a whole replica of its volume.
+    /// Fails if the source is inside a GlusterFS brick that is not a complete replica of its
+    /// volume.
     fn check_brick(&self) -> Result<(), Failure> {
         let is_brick = |path: &&Path| {
             xattr(path, "trusted.glusterfs.volume-id").is_ok() || path.join(INTERNAL[0]).is_dir()
@@ -134,7 +142,7 @@ impl Source {
             return Ok(Some("holds files in shards"));
         }
         if xattr(root, HASH_RANGE).is_ok_and(|range| !range.ends_with(&ALL_HASHES)) {
-            return Ok(Some("holds only its share of a distributed volume"));
+            return Ok(Some("holds only part of a distributed volume"));
         }
         if xattr(root, "trusted.ec.version").is_ok() {
             return Ok(Some("holds only fragments of a dispersed volume"));
@@ -156,7 +164,8 @@ impl Source {
         })
     }
 
-    /// Visits every entry on the source's own file system, and the roots of the others.
+    /// Recursively calls `visit` for every entry below the source directory, without descending
+    /// into other file systems or GlusterFS's internal directories.
     fn walk(&self, visit: &mut dyn FnMut(&Path, &Metadata)) -> Result<(), Failure> {
         let mut walk = || -> io::Result<()> {
             let device = self.directory.metadata()?.dev();
@@ -184,7 +193,7 @@ impl Source {
     }
 }
 
-/// Refuses when `path` no longer leads to the open directory, as after `umount -l`.
+/// Fails if `path` no longer resolves to the open `directory`, as after `umount -l`.
 pub fn check_in_place(directory: &fs::File, path: &Path) -> Result<(), Failure> {
     let identity = |metadata: io::Result<Metadata>| {
         let identity = metadata.map(|it| (it.dev(), it.ino()));
@@ -199,7 +208,8 @@ pub fn check_in_place(directory: &fs::File, path: &Path) -> Result<(), Failure> 
     )))
 }
 
-/// Programs still delete files while the source is walked.
+/// Maps `NotFound` to `Ok(None)`, because applications may delete files while the source is being
+/// walked.
 fn unless_vanished<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

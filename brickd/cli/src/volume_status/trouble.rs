@@ -1,4 +1,5 @@
-//! `mortar volume status --check`: only what is wrong, for scripts and monitoring.
+//! `mortar volume status --check`: a health check that prints only problems, for scripts and
+//! monitoring.
 
 use brickd::admin::troubles;
 use mortar_proto::control::{Empty, HealAction, VolumeHealRequest};
@@ -9,11 +10,12 @@ use crate::connect::Session;
 use crate::keywords::{self, StatusView};
 use crate::{Failure, Report};
 
-/// Runs `volume status [V|all] --check`. The report is of trouble when there is any.
+/// Runs `mortar volume status [VOLUME|all] --check`: reports problems of the peers and started
+/// volumes, one per line. The exit status is nonzero if there are any.
 pub async fn check(words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     let (name, view) = keywords::status(words)?;
     if view != StatusView::Table {
-        let why = "'--check' goes with a volume's name or with all";
+        let why = "'--check' accepts only a volume name or 'all', not 'detail' or 'clients'";
         return Err(Failure(format!("volume status: failed: {why}")));
     }
     let (replies, note) = ask(name, session).await?;
@@ -23,11 +25,11 @@ pub async fn check(words: &[String], session: &Session<'_>) -> Result<Report, Fa
     let peers = session.call(client.peer_status(Empty {})).await?.peers;
     if peers.is_empty() {
         let why =
-            "this host is in no pool, and knows of no volume: 'mortar doctor' says what to do";
+            "this host is in no pool and has no volumes: run 'mortar doctor' for advice";
         found.push(why.to_owned());
     }
     found.extend(peers.iter().filter_map(troubles::of_peer));
-    // One that was stopped on purpose is as it should be.
+    // A volume that was stopped deliberately is not a problem.
     for reply in replies.iter() {
         let Some(volume) = started(reply) else {
             continue;

@@ -1,4 +1,5 @@
-//! A brickd that answers from a script on a unix socket, and the program run against it.
+//! A mock brickd that serves canned replies on a Unix socket, and helpers that run `mortar` against
+//! it.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -17,7 +18,7 @@ use mortar_proto::registry::View;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
-/// What the brickd answers.
+/// The mock brickd's canned replies.
 #[derive(Default)]
 pub struct Script {
     pub view: View,
@@ -26,19 +27,19 @@ pub struct Script {
     pub heal: VolumeHealReply,
     pub check: Vec<VolumeCheckReply>,
     pub registry: RegistryStatusReply,
-    /// The answer to the next change; then plain success again.
+    /// The reply to the next mutating request. Later ones get plain success.
     done: Done,
     asked: Vec<String>,
 }
 
-/// A running brickd; gone when dropped.
+/// A running mock brickd, stopped on drop.
 pub struct Fake {
     script: Arc<Mutex<Script>>,
     dir: tempfile::TempDir,
     _runtime: tokio::runtime::Runtime,
 }
 
-/// What a run of `mortar` left.
+/// The exit code and output of one `mortar` run.
 #[derive(Debug)]
 pub struct Ran {
     pub code: Option<i32>,
@@ -47,7 +48,8 @@ pub struct Ran {
 }
 
 impl Ran {
-    /// Its output, if it succeeded and said nothing on standard error but questions.
+    /// Asserts that the command succeeded, with standard error empty or ending in a confirmation
+    /// prompt, and returns its standard output.
     pub fn ok(self) -> String {
         assert_eq!(self.code, Some(0), "{self:?}");
         assert!(
@@ -57,7 +59,8 @@ impl Ran {
         self.out
     }
 
-    /// What it said on standard error, if it failed and printed nothing else.
+    /// Asserts that the command exited with status 1 and no standard output, and returns its
+    /// standard error.
     pub fn failed(self) -> String {
         assert_eq!(self.code, Some(1), "{self:?}");
         assert!(self.out.is_empty(), "{self:?}");
@@ -76,7 +79,7 @@ impl Fake {
             .enable_all()
             .build()
             .unwrap();
-        // Bound before this returns, so that a run finds it listening.
+        // Bind before returning, so that the socket is listening when `mortar` runs.
         let _in_runtime = runtime.enter();
         let listener = tokio::net::UnixListener::bind(dir.path().join("admin.sock")).unwrap();
         let service = AdminServer::new(Scripted(script.clone()));
@@ -93,7 +96,7 @@ impl Fake {
         }
     }
 
-    /// Words of success for the next change.
+    /// Makes the mock brickd reply to the next mutating request with success and the given message.
     pub fn answer(&self, words: &str) {
         self.script.lock().unwrap().done = Done {
             failed: false,
@@ -101,7 +104,7 @@ impl Fake {
         };
     }
 
-    /// Refuses the next change.
+    /// Makes the mock brickd reject the next mutating request with the reason `why`.
     pub fn refuse(&self, why: &str) {
         self.script.lock().unwrap().done = Done {
             failed: true,
@@ -109,7 +112,7 @@ impl Fake {
         };
     }
 
-    /// Every change asked for so far.
+    /// Returns a one-line summary of each mutating request received so far, in order.
     pub fn asked(&self) -> Vec<String> {
         self.script.lock().unwrap().asked.clone()
     }
@@ -127,13 +130,14 @@ impl Fake {
     }
 }
 
-/// Runs `mortar` where no brickd is.
+/// Runs `mortar` with whitespace-separated arguments and an admin socket path that does not exist.
 pub fn mortar(words: &str) -> Ran {
     let words: Vec<&str> = words.split_whitespace().collect();
     mortar_args(&words, "")
 }
 
-/// The same with arguments that hold spaces or nothing.
+/// Runs `mortar` without a brickd, passing the arguments verbatim (they may be empty or contain
+/// spaces) and `input` on standard input.
 pub fn mortar_args(words: &[&str], input: &str) -> Ran {
     run(&mut command(words), input)
 }
@@ -154,7 +158,7 @@ fn run(command: &mut Command, input: &str) -> Ran {
         .spawn()
         .unwrap();
     let mut stdin = child.stdin.take().unwrap();
-    // A program that refuses before it reads has closed its end already.
+    // A process that fails before reading has already closed the pipe.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let output = child.wait_with_output().unwrap();

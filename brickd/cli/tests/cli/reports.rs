@@ -1,4 +1,4 @@
-//! `volume status`, `volume heal` and `volume check`.
+//! Tests of the output of `volume status`, `rebalance`, `heal` and `check`.
 
 use mortar_proto::control::{
     BrickHeal, BrickState, CheckFinding, CheckedBrick, ClientState, CopyRole, Done, HealEntry,
@@ -149,7 +149,7 @@ fn volume_rebalance_tells_what_moved() {
         "{tasks}"
     );
     let fake = Fake::start(|script| script.status = reply(RebalanceStatus::RebalancePaused));
-    // There is nothing to wait for.
+    // `--watch` exits immediately when the rebalance is paused.
     let said = fake.run("volume rebalance gv0 status --watch").ok();
     assert!(said.contains("paused"), "{said}");
     let said = fake.run("volume rebalance gv0 start --watch").failed();
@@ -239,7 +239,7 @@ fn volume_check_tells_what_is_wrong_and_its_exit_status_says_so() {
     assert_eq!((ran.code, &json["ok"]), (Some(1), &json!(false)));
     assert_eq!(json["findings"][1]["what"], "stale mark: m");
 
-    // It ends before it has told.
+    // The stream ends before the final result.
     let fake = Fake::start(|script| script.check = vec![so_far.clone()]);
     let failed = fake.run("volume check gv0").failed();
     assert!(failed.contains("brickd ended before"), "{failed}");
@@ -381,7 +381,8 @@ fn heal_is_launched_and_switched() {
     );
 }
 
-/// What is printed of a volume of two sets has a line before each of them, and the set of each brick in JSON.
+/// For a volume with two replica sets, text output has a heading before each set, and JSON gives
+/// each brick's set.
 #[test]
 fn every_report_names_the_replica_sets_where_there_are_several() {
     let fake = Fake::start(|script| {

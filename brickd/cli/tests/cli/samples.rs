@@ -1,4 +1,4 @@
-//! What the scripted brickd has to tell.
+//! Sample data for the mock brickd.
 
 use mortar_common::placement::Layout;
 use mortar_proto::layout::to_ranges;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::fixture::{Fake, Ran};
 
-/// A peer as the registry holds it.
+/// Builds a registry peer record with the given ID and host name.
 pub fn peer(id: u64, host: &str) -> Peer {
     Peer {
         id,
@@ -20,7 +20,7 @@ pub fn peer(id: u64, host: &str) -> Peer {
     }
 }
 
-/// A started replica-2 volume over peers 1 and 2.
+/// Builds a started replica-2 volume with bricks on peers 1 and 2.
 pub fn volume(name: &str) -> Volume {
     let brick = |id: u64, peer| Brick {
         id,
@@ -54,7 +54,7 @@ pub fn volume(name: &str) -> Volume {
     }
 }
 
-/// The same with a second replica set, in `/more`.
+/// Builds a started replica-2 volume with two replica sets; the second set's bricks are at `/more`.
 pub fn volume_of_two_sets(name: &str) -> Volume {
     let mut volume = volume(name);
     for (id, peer) in [(13, 1), (14, 2)] {
@@ -73,7 +73,7 @@ pub fn volume_of_two_sets(name: &str) -> Volume {
     volume
 }
 
-/// Two peers, gfs01 (asked) and gfs02, and the volume gv0.
+/// Starts a mock brickd whose pool has the peers gfs01 and gfs02 and the volume gv0.
 pub fn two_peers() -> Fake {
     let view = View {
         peers: [(1, peer(1, "gfs01")), (2, peer(2, "gfs02"))].into(),
@@ -83,7 +83,7 @@ pub fn two_peers() -> Fake {
     Fake::start(move |script| script.view = view.clone())
 }
 
-/// What a run with --json printed.
+/// Parses the standard output of a `mortar --json` run, and panics if it is not valid JSON.
 pub fn json_of(ran: &Ran) -> Value {
     serde_json::from_str(&ran.out).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
 }

@@ -1,4 +1,4 @@
-//! The life and the options of volumes.
+//! Tests of volume lifecycle and option commands.
 
 use serde_json::json;
 
@@ -42,7 +42,7 @@ fn replica_2_with_two_voters_asks_and_names_the_cure() {
         asked.err.contains("Do you still want to continue? (y/n) "),
         "{asked:?}"
     );
-    assert!(fake.asked().is_empty(), "nothing was created");
+    assert!(fake.asked().is_empty(), "no volume was created");
     fake.run_with_input(&format!("--mode=interactive {typed}"), "y\n")
         .ok();
     fake.run(&format!("--mode=script {typed}")).ok();
@@ -159,7 +159,7 @@ fn volume_info_and_list() {
         (&json!("gv0"), &json!("Started"))
     );
     assert_eq!(gv0["bricks"][1]["name"], "gfs02:/data/gv0");
-    // 64-bit ids are text: a reader that keeps numbers as doubles would change them.
+    // 64-bit IDs are strings, because a parser that stores numbers as doubles would corrupt them.
     assert_eq!(gv0["sets"][0]["epoch"]["id"], "ffffffffffffffff");
     assert_eq!(gv0["sets"][0]["epoch"]["primary"], "000000000000000b");
 }

@@ -1,4 +1,4 @@
-//! One brickd process: its configuration, its start and its orderly stop.
+//! The brickd process: configuration, startup and graceful shutdown.
 
 mod connections;
 mod guard;
@@ -23,18 +23,18 @@ use crate::host::BrickHost;
 use crate::registry::{self, ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
 use crate::{admin, link, web};
 
-/// Threads of the control plane (views, administration); Raft has its own.
+/// Worker threads of the control plane (registry views, administration). Raft has its own.
 const CONTROL_THREADS: usize = 2;
-/// From this version of Linux on syncfs(2) reports errors.
+/// First Linux version in which syncfs(2) reports writeback errors.
 const SYNCFS_TELLS: (u32, u32) = (5, 8);
-/// The port of every peer, unless told otherwise.
+/// Default TCP port of a peer.
 pub const DEFAULT_PORT: u16 = admin::PORT;
 
-/// How a brickd is started.
+/// Command-line options of brickd.
 #[derive(Clone, Debug, clap::Parser)]
-#[command(name = "brickd", version, about = "Mortar's server, one a host")]
+#[command(name = "brickd", version, about = "Mortar storage server (run one per host)")]
 pub struct Config {
-    /// Folder of the registry and of this peer's identity
+    /// Directory that stores the registry and this peer's identity
     #[arg(long, env = "MORTAR_DATA_DIR", default_value = "/var/lib/mortar")]
     pub data_dir: PathBuf,
     /// Address and port to listen on
@@ -45,13 +45,15 @@ pub struct Config {
         value_name = "IP:PORT"
     )]
     pub listen: SocketAddr,
-    /// Name or address under which other peers reach this one [default: as it is probed]
+    /// Host name or address that other peers use to reach this peer [default: the name given to
+    /// 'peer probe']
     #[arg(long, env = "MORTAR_ADVERTISE", value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
-    /// The admin socket, for root only [default: admin.sock in the data folder]
+    /// Path of the root-only admin socket [default: admin.sock in the data directory]
     #[arg(long, env = "MORTAR_SOCKET", value_name = "PATH")]
     pub socket: Option<PathBuf>,
-    /// low: idle CPUs of this host do not sleep deeply while requests come; any: they may
+    /// low: keep this host's CPUs out of deep idle states while serving requests; any: allow all
+    /// idle states
     #[arg(
         long,
         env = "MORTAR_CPU_LATENCY",
@@ -59,7 +61,7 @@ pub struct Config {
         value_name = "low|any"
     )]
     pub cpu_latency: CpuLatency,
-    /// error, warn, info, debug, trace, or a filter
+    /// Log level (error, warn, info, debug, trace) or a filter expression
     #[arg(
         long,
         env = "MORTAR_LOG_LEVEL",
@@ -73,7 +75,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Where the CLI finds this brickd.
+    /// Returns the path of the admin socket that the CLI connects to.
     pub fn socket_path(&self) -> PathBuf {
         self.socket
             .clone()
@@ -87,7 +89,7 @@ impl Config {
         match text.rsplit_once(':') {
             Some((host, port)) if !host.contains(':') => {
                 let port = port.parse().map_err(|_| {
-                    DaemonError::Config(format!("--advertise {text}: '{port}' is no port"))
+                    DaemonError::Config(format!("--advertise {text}: '{port}' is not a valid port"))
                 })?;
                 Ok((host.to_owned(), port))
             }
@@ -96,36 +98,36 @@ impl Config {
     }
 }
 
-/// Why brickd does not run; each is one sentence for the administrator.
+/// Reasons why brickd fails to start. The messages are shown to the administrator.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs)] // Each variant is its sentence.
+#[allow(missing_docs)] // The error messages document the variants.
 pub enum DaemonError {
     #[error("{0}")]
     Config(String),
-    #[error("the data folder {path} cannot be used: {source}")]
+    #[error("cannot use data directory {path}: {source}")]
     DataDir {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("another brickd (pid {pid}) already runs on the data folder {path}")]
+    #[error("another brickd (pid {pid}) is already using data directory {path}")]
     AlreadyRunning { path: PathBuf, pid: String },
     #[error("cannot listen on {address}: {source}")]
     Listen {
         address: SocketAddr,
         source: std::io::Error,
     },
-    #[error("the registry cannot start: {0}")]
+    #[error("cannot start the registry: {0}")]
     Registry(String),
-    #[error("the admin socket cannot be served: {0}")]
+    #[error("cannot serve the admin socket: {0}")]
     Admin(String),
     #[error("{0}")]
     System(#[from] std::io::Error),
 }
 
-/// Runs a brickd until SIGTERM or SIGINT.
+/// Runs the server until it receives SIGTERM or SIGINT, then shuts it down gracefully.
 ///
 /// # Errors
-/// When it cannot start; a running one ends without an error.
+/// Fails only during startup.
 pub fn run(config: &Config) -> Result<(), DaemonError> {
     rustix::process::umask(rustix::fs::Mode::empty());
     raise_descriptor_limit();
@@ -175,8 +177,8 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     Ok(())
 }
 
-/// Bricks keep files open, and every client thread has a connection: the soft limit of 1024 that
-/// most systems give is far too low, the hard one is for this.
+/// Raises the soft limit on open files (`RLIMIT_NOFILE`) to the hard limit. Bricks keep files open
+/// and every client thread has its own connection, so the usual 1024 is far too low.
 fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
@@ -185,7 +187,7 @@ fn raise_descriptor_limit() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        info!(%error, "the limit of open files stays as it is");
+        info!(%error, "cannot raise the limit on open files (RLIMIT_NOFILE)");
     }
 }
 
@@ -228,7 +230,7 @@ fn serve_control(
             })
             .await;
         if let Err(error) = served {
-            tracing::error!(%error, "the control plane ended");
+            tracing::error!(%error, "the control plane server (gRPC and HTTP) failed");
         }
     });
     let socket = config.socket_path();
@@ -238,12 +240,12 @@ fn serve_control(
             let _ = ended.wait_for(|stop| *stop).await;
         };
         if let Err(error) = admin::serve_socket(&socket, local_services, until).await {
-            tracing::error!(%error, "the admin socket is not served");
+            tracing::error!(%error, "cannot serve the admin socket");
         }
     });
 }
 
-/// States in one line what this is, where it listens and what it serves.
+/// Logs the startup line: version, peer UUID, addresses, data directory, socket and local bricks.
 fn announce(config: &Config, registry: &Registry, host: &str, port: u16) {
     let view = registry.view();
     let me = registry.local();
@@ -255,16 +257,17 @@ fn announce(config: &Config, registry: &Registry, host: &str, port: u16) {
                 .bricks
                 .iter()
                 .filter(|brick| brick.peer == me.id)
-                .map(|brick| format!("{} of {}", brick.path, volume.name))
+                .map(|brick| format!("{} (volume {})", brick.path, volume.name))
         })
         .collect();
     let serves = if bricks.is_empty() {
-        "no bricks yet".to_owned()
+        "none".to_owned()
     } else {
         bricks.join(", ")
     };
     info!(
-        "brickd {} of peer {} ({host}:{port}) listens on {}, data in {}, socket {}; serves {serves}",
+        "brickd {} started as peer {} ({host}:{port}): listening on {}, data directory {}, admin \
+         socket {}; bricks: {serves}",
         env!("CARGO_PKG_VERSION"),
         me.uuid,
         config.listen,
@@ -273,7 +276,8 @@ fn announce(config: &Config, registry: &Registry, host: &str, port: u16) {
     );
 }
 
-/// Before Linux 5.8 syncfs(2) does not tell of data that the disk lost.
+/// Logs a warning if the kernel is older than Linux 5.8, whose syncfs(2) is the first to report
+/// writeback errors.
 fn warn_of_an_old_kernel() {
     let release = rustix::system::uname()
         .release()
@@ -281,22 +285,23 @@ fn warn_of_an_old_kernel() {
         .into_owned();
     if kernel_version(&release).is_some_and(|version| version < SYNCFS_TELLS) {
         tracing::warn!(
-            "Linux {release} does not tell brickd when a disk fails to write data; install Linux \
-             5.8 or later"
+            "Linux {release} does not report disk writeback errors to brickd through syncfs(2); \
+             install Linux 5.8 or later"
         );
     }
 }
 
-/// Major and minor number of `5.10.0-35-amd64`.
+/// Parses the major and minor version from a kernel release string such as `5.10.0-35-amd64`.
 fn kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(['.', '-']).map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-/// Units that wait for brickd go on when it is ready. Started by anybody else it tells nobody.
+/// Sends `state` to systemd with sd_notify, so that dependent units start once brickd is ready.
+/// Does nothing if systemd did not start the process.
 fn tell_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!("systemd cannot be told: {error}");
+        tracing::warn!("cannot notify systemd: {error}");
     }
 }
 
@@ -317,7 +322,7 @@ fn default_host(listen: SocketAddr) -> String {
     name.nodename().to_string_lossy().into_owned()
 }
 
-/// Kept here so that the links' timeouts and the listener's agree.
+/// Time allowed for a new connection's Hello. Equals the connect timeout of peer links.
 pub(crate) const HELLO_TIMEOUT: Duration = link::CONNECT_TIMEOUT;
 
 #[cfg(test)]

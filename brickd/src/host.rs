@@ -1,4 +1,5 @@
-//! All bricks of this host: starts and stops them as the registry says, and answers for them.
+//! Manages the bricks on this host: starts and stops them to match the registry, and reports their
+//! state.
 
 mod admission;
 mod definitions;
@@ -51,58 +52,61 @@ pub use self::admission::{NotAdmitted, Wants};
 pub use self::overload::Overload;
 pub use self::root_names::FOLDER as ROOT_NAMES;
 
-/// A brick that could not be started is tried again after this.
+/// Delay before retrying a brick that failed to start.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// A brick that is to start while its last life still comes to an end is looked at again after
-/// this.
+/// Polling interval while waiting for a brick's previous incarnation to finish shutting down.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// All bricks of this host.
+/// Runs all bricks on this host.
 pub struct BrickHost {
-    /// Itself, for its threads.
+    /// Weak self-reference for spawned threads.
     this: Weak<BrickHost>,
     registry: Registry,
     control: tokio::runtime::Handle,
     links: OnceLock<Arc<Links>>,
     running: Mutex<HashMap<BrickId, Arc<Replica>>>,
     problems: Mutex<HashMap<BrickId, Problem>>,
-    /// What each brick opened here holds of its folder; after its stop that takes a while to end.
+    /// Liveness token of each opened brick. It expires when the brick releases its directory, some
+    /// time after the brick is stopped.
     holds: Mutex<HashMap<BrickId, Weak<()>>>,
-    /// The folders of the bricks that run, for `volume check`.
+    /// Storage handles of the running bricks, for `volume check`.
     bricks: Mutex<HashMap<BrickId, OpenBrick>>,
-    /// Which start of a brick of this process is the next.
+    /// Sequence number of the next brick start in this process.
     starts: AtomicU32,
-    /// Which process each peer last showed, so that its goodbye can be told from an older one's.
+    /// Last known process incarnation of each peer, to distinguish its goodbye from that of an
+    /// older process.
     processes: Mutex<HashMap<PeerId, Incarnation>>,
-    /// Connections that were refused lately.
+    /// Recently logged access denials.
     refused: Refused,
     overload: Overload,
     fences: fence::Fences,
     scrubs: Mutex<scrub::Schedule>,
     storing_definition: Mutex<()>,
     peer_addresses: PeerAddresses,
-    /// A thread looks for clients that may not mount their volume any more.
+    /// Set while a thread is disconnecting clients that are no longer allowed to mount their
+    /// volume.
     parts: AtomicBool,
-    /// Bricks that merge what they changed alone.
+    /// Bricks with a split-brain merge in progress.
     merging: Mutex<HashSet<BrickId>>,
-    /// Why the last merge of a brick was cut off.
+    /// Reason why each brick's last split-brain merge was aborted.
     unmerged: Mutex<HashMap<BrickId, String>>,
-    /// Sessions with volumes of which this host has a set that asks others.
+    /// Client sessions for requests from local replicas to other replica sets of their volume.
     routers: others::Routers,
-    /// The names in the roots of such volumes.
+    /// Cached root directory listings of volumes with several replica sets.
     roots: root_names::KnownRoots,
     stop: crate::link::Stop,
-    /// Wakes the thread that follows the registry, to end.
+    /// Wakes the registry watcher thread at shutdown.
     wake: tokio::sync::Notify,
     follower: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
-/// How far the running bricks are what the registry wants.
+/// Result of reconciling the running bricks with the registry.
 enum Adopted {
-    /// But for those that have a problem.
+    /// All bricks match the registry, except those that failed to start.
     All,
-    /// A brick waits for the end of its last life, or all wait for what other peers say of the pool.
+    /// A brick is waiting for its previous incarnation to shut down, or all bricks are waiting for
+    /// other peers to report the pool generation.
     SomeWait,
 }
 
@@ -112,7 +116,8 @@ struct Problem {
 }
 
 impl BrickHost {
-    /// Starts following the registry; bricks that should run are started from a thread of its own.
+    /// Creates the brick host and spawns its background threads, including the one that watches the
+    /// registry and starts the local bricks. `process` identifies this run of brickd.
     pub fn start(
         registry: Registry,
         control: tokio::runtime::Handle,
@@ -153,7 +158,7 @@ impl BrickHost {
             .spawn(move || follower.follow_registry());
         match spawned {
             Ok(thread) => *lock(&host.follower) = Some(thread),
-            Err(error) => error!(%error, "no thread to follow the registry"),
+            Err(error) => error!(%error, "cannot spawn the registry watcher thread"),
         }
         let tasks = [
             ("roots", Self::follow_roots as fn(&Self)),
@@ -162,52 +167,54 @@ impl BrickHost {
         for (name, task) in tasks {
             let (host, thread) = (Arc::clone(&host), std::thread::Builder::new());
             if let Err(error) = thread.name(name.to_owned()).spawn(move || task(&host)) {
-                error!(name, %error, "a thread cannot be started");
+                error!(name, %error, "cannot spawn a background thread");
             }
         }
         host
     }
 
-    /// This peer. One that leaves its pool is another one from then on.
+    /// Returns this peer's ID. The ID changes when the peer leaves its pool.
     pub fn me(&self) -> PeerId {
         self.registry.id()
     }
 
-    /// This host, as the pool knows it.
+    /// Returns this peer's host name as recorded in the registry.
     pub fn name(&self) -> String {
         self.registry.local().host
     }
 
-    /// The connections that were refused for lack of resources.
+    /// Returns the counter of connections refused for lack of file descriptors or threads.
     pub fn overload(&self) -> &Overload {
         &self.overload
     }
 
-    /// The links to other peers.
+    /// Returns the connections used to message and monitor the other peers.
     ///
     /// # Panics
-    /// Never: they are made before the host is handed out.
+    /// Never: the links are initialized before `start` returns.
     pub fn links(&self) -> &Arc<Links> {
         self.links
             .get_or_init(|| unreachable!("links are set in start"))
     }
 
-    /// The running replica a connection is meant for, or the sentence that refuses it.
+    /// Returns the running local replica that `hello` addresses, or a refusal message if that brick
+    /// is not running here or belongs to another volume.
     pub fn replica(&self, hello: &Hello) -> Result<Arc<Replica>, String> {
         let brick = BrickId(hello.to_brick);
         let replica = self
             .lock_running()
             .get(&brick)
             .cloned()
-            .ok_or_else(|| format!("brick {brick} does not run on this host"))?;
+            .ok_or_else(|| format!("brick {brick} is not running on this host"))?;
         if replica.setting().volume.0 != hello.volume[..] {
             return Err(format!("brick {brick} belongs to another volume"));
         }
         Ok(replica)
     }
 
-    /// The peer of a brick that a client names and that does not run here, if another brick of its
-    /// set does: then the client is connected through this host.
+    /// Returns the peer to relay a client's connection to, when `hello` addresses a brick on
+    /// another host and a brick of the same replica set runs here. Returns `None` otherwise, or if
+    /// the connection is already relayed.
     pub fn way_around(&self, hello: &Hello) -> Option<Hail> {
         if hello.role() != Role::Client || hello.relayed {
             return None;
@@ -244,20 +251,22 @@ impl BrickHost {
         })
     }
 
-    /// Runs `work` inside a tokio context, for what must be registered with one.
+    /// Runs `work` on the calling thread inside the control plane's tokio context, so that it can
+    /// register sockets and timers.
     pub fn on_control<T>(&self, work: impl FnOnce() -> T) -> T {
         let _entered = self.control.enter();
         work()
     }
 
-    /// Halts every brick: nothing is answered any more.
+    /// Begins shutdown: stops watching the registry and halts all local replicas, so that they
+    /// serve no more requests. Returns the halted replicas for [`Self::leave`].
     pub fn halt(&self) -> Vec<Arc<Replica>> {
         self.stop.stop();
         self.wake.notify_one();
         if let Some(thread) = lock(&self.follower).take()
             && thread.join().is_err()
         {
-            error!("the thread that follows the registry panicked");
+            error!("the registry watcher thread panicked");
         }
         self.routers.keep(&View::default());
         let running: Vec<Arc<Replica>> = self.lock_running().drain().map(|(_, r)| r).collect();
@@ -267,8 +276,10 @@ impl BrickHost {
         running
     }
 
-    /// Says goodbye, so that other copies take over at once, and brings the bricks to an end. The
-    /// registry of this process must have stopped: its vote is counted as gone.
+    /// Completes shutdown: notifies the other peers so that their replicas take over immediately,
+    /// then stops the `halted` replicas and waits for their bricks to close.
+    ///
+    /// The local registry must already be stopped, because the peers treat its vote as gone.
     pub fn leave(&self, halted: Vec<Arc<Replica>>) {
         self.links().goodbye(Goodbye {
             brick: 0,
@@ -301,7 +312,7 @@ impl BrickHost {
         }
     }
 
-    /// Makes the running bricks be what the registry wants.
+    /// Starts, stops and reconfigures the local bricks to match the registry `view`.
     fn adopt(self: &Arc<Self>, view: &View) -> Adopted {
         self.links()
             .set_peers(self.me(), view.peers.values().cloned());
@@ -309,7 +320,7 @@ impl BrickHost {
         self.part_with_clients(view);
         self.lift_abandoned_fences(view);
         let wanted = match self.registry.standing() {
-            // A brick that runs beside a newer history of its volume would answer with the old one.
+            // If the pool has a newer generation, a brick started now would serve stale data.
             Standing::Unknown => return Adopted::SomeWait,
             Standing::LeftBehind(_) => Vec::new(),
             Standing::Newest => self.wanted(view),
@@ -355,7 +366,8 @@ impl BrickHost {
         adopted
     }
 
-    /// This host's bricks that should run.
+    /// Returns the bricks that should be running on this host according to `view`, each with its
+    /// volume.
     fn wanted<'a>(&self, view: &'a View) -> Vec<(&'a Volume, &'a reg::Brick)> {
         let started = view
             .volumes
@@ -370,14 +382,14 @@ impl BrickHost {
 
     fn stop_brick(&self, replica: &Arc<Replica>) {
         let setting = replica.setting();
-        info!(volume = setting.volume_name, brick = %setting.folder.display(), "the brick stops");
+        info!(volume = setting.volume_name, brick = %setting.folder.display(), "stopping brick");
         replica.halt();
         let goodbye = Goodbye {
             brick: setting.me.0,
             incarnation: setting.incarnation.0,
         };
         self.links().goodbye(goodbye);
-        self.partner_said_goodbye(goodbye); // No link reaches the partners on this host.
+        self.partner_said_goodbye(goodbye); // Replicas on this host are not reached by any link.
         replica.finish_stop();
     }
 
@@ -409,7 +421,7 @@ impl BrickHost {
             return;
         };
         self.lock_problems().remove(&id);
-        info!(volume = volume.name, path = brick.path, "the brick starts");
+        info!(volume = volume.name, path = brick.path, "starting brick");
         let setting = Setting {
             me: id,
             incarnation: Incarnation::of_start(
@@ -435,7 +447,8 @@ impl BrickHost {
         self.lock_running().insert(id, replica);
     }
 
-    /// What holds for a running brick too.
+    /// Applies the volume options that can change at run time (self-heal, scrub interval, readdir
+    /// memory) to `replica`, and starts a scrub if one is due.
     fn set_options(&self, volume: &Volume, replica: &Arc<Replica>) {
         let options = Options::of(volume);
         replica.enable_heal(options.self_heal);
@@ -448,7 +461,8 @@ impl BrickHost {
         }
     }
 
-    /// Opens a brick's folder; why it does not is noted and logged once.
+    /// Opens a brick's storage directory. On failure, records the error for `volume status`, logs
+    /// it once and returns `None`.
     fn open_brick(
         &self,
         volume: &Volume,
@@ -483,7 +497,7 @@ impl BrickHost {
                 volume = volume.name,
                 path = brick.path,
                 words,
-                "a brick does not start"
+                "cannot start brick"
             );
         }
     }
@@ -531,7 +545,7 @@ impl LocalBricks for BrickHost {
         let replica = self.lock_running().get(&id).cloned();
         let (Some(brick), Some(replica)) = (brick, replica) else {
             return CheckPage {
-                refusal: format!("brick {id} does not run on this host"),
+                refusal: format!("brick {id} is not running on this host"),
                 ..CheckPage::default()
             };
         };

@@ -1,8 +1,10 @@
-//! Mortar's server.
+//! Mortar's storage server.
 //!
-//! Layers, lowest first: [`steps`] (what each kind of change does), [`brick`] (one folder on one disk), [`replica`] (order, sessions,
-//! failover), [`heal`], [`check`], [`split`] (two sides that both went on alone), [`link`] (what peers know of each other), [`registry`] (who and what is in
-//! the pool), [`options`] (of a volume), [`host`] (all bricks of this host), [`admin`] (commands).
+//! Layers, lowest first: [`steps`] (the effect of each kind of change), [`brick`] (one directory on
+//! one disk), [`replica`] (ordering, sessions, failover), [`heal`], [`check`], [`split`]
+//! (split-brain merge), [`link`] (peer messaging and failure detection), [`registry`] (the pool's
+//! peers and volumes), [`options`] (volume options), [`host`] (all bricks on this host), [`admin`]
+//! (commands).
 
 pub mod admin;
 pub mod brick;

@@ -1,10 +1,11 @@
-//! What peers know of each other: a link for small messages and a watch that can prove a death.
+//! Peer messaging and failure detection.
 //!
-//! Every peer opens two connections to every other. On the *link* it sends (beacons, queries,
-//! goodbyes) and the other listens. On the *watch* only the watched side sends, a byte every
-//! [`HEARTBEAT_MS`]; so the kernel of a host whose brickd was killed closes it with FIN, which a
-//! firewall, making RSTs and silence, does not do. FIN and then a refused connect, or a new
-//! process in the old one's place, is proof of death; everything else is only "unreachable".
+//! Every peer opens two connections to every other peer. On the *link* it sends small messages
+//! (heartbeats, queries, goodbyes) and the other peer only receives. On the *watch* only the
+//! watched peer sends, one byte every [`HEARTBEAT_MS`]. The kernel therefore closes the watch of a
+//! killed brickd with a FIN, whereas a firewall produces RSTs or silence. A FIN followed by a
+//! refused connect, or a new process in place of the old one, is proof of death. Anything else only
+//! means "unreachable".
 
 mod connect;
 mod outgoing;
@@ -23,27 +24,29 @@ use tracing::debug;
 
 pub use connect::{CONNECT_TIMEOUT, Hail, Stop, open, open_at};
 
-/// A watched process sends one byte this often.
+/// Interval at which a watched process sends one byte.
 pub const HEARTBEAT_MS: u64 = 500;
-/// A watch that hears nothing for this long is reported as unreachable.
+/// Time without data on a watch after which the peer is reported unreachable.
 pub const SILENCE_MS: u64 = 2_000;
-/// Messages waiting for one link; more are dropped, as a lost one would be (all are repeated).
+/// Capacity of a link's send queue. Excess messages are dropped, which is safe because all messages
+/// are repeated.
 const QUEUE_MAX: usize = 1024;
 
-/// What happens to other peers, reported from the links' own threads. Do not block.
+/// Callbacks for messages and liveness changes of other peers. They run on the link threads and
+/// must not block.
 pub trait Events: Send + Sync {
-    /// A message of another peer's.
+    /// Handles a message received from another peer.
     fn message(&self, message: LinkMessage);
-    /// The peer answers (again); this process of it.
+    /// Called when `peer` becomes reachable. `process` is the incarnation of its brickd.
     fn reachable(&self, peer: PeerId, process: Incarnation);
-    /// No word from it, and no proof of anything.
+    /// Called when `peer` stops responding without proof that its brickd has died.
     fn unreachable(&self, peer: PeerId);
-    /// The process is dead for certain. `replaced`: another one runs in its place already, so the
-    /// peer's registry vote lives.
+    /// Called when the brickd `process` on `peer` is proven dead. `replaced` is true if a new
+    /// process already runs there, so the peer still votes in the registry.
     fn died(&self, peer: PeerId, process: Incarnation, replaced: bool);
 }
 
-/// All links of this process.
+/// Link and watch connections to all other peers.
 pub struct Links {
     process: Incarnation,
     events: Arc<dyn Events>,
@@ -51,7 +54,7 @@ pub struct Links {
 }
 
 struct Entry {
-    /// As whom this process introduced itself.
+    /// Local peer ID with which the connections were opened.
     me: PeerId,
     address: (String, u32),
     queue: SyncSender<LinkMessage>,
@@ -59,7 +62,8 @@ struct Entry {
 }
 
 impl Links {
-    /// Links of this `process`; nobody is linked yet.
+    /// Creates an empty set of peer links for the local brickd `process`, which reports to
+    /// `events`.
     pub fn new(process: Incarnation, events: Arc<dyn Events>) -> Arc<Self> {
         Arc::new(Links {
             process,
@@ -68,12 +72,13 @@ impl Links {
         })
     }
 
-    /// This process's own incarnation, as its Hello answers give it.
+    /// Returns the incarnation of this brickd process, as sent in its Hello replies.
     pub fn process(&self) -> Incarnation {
         self.process
     }
 
-    /// Links the peer `me` with exactly these peers (others than itself), at their present addresses.
+    /// Updates the links to match `peers`: connects to new peers, drops removed ones, and
+    /// reconnects if a peer's address or the local ID `me` has changed. `me` itself is skipped.
     pub fn set_peers(&self, me: PeerId, peers: impl IntoIterator<Item = Peer>) {
         let mut wanted: HashMap<PeerId, Peer> = peers
             .into_iter()
@@ -96,7 +101,8 @@ impl Links {
         }
     }
 
-    /// Sends without waiting; a message to a peer that cannot be reached is dropped.
+    /// Queues `message` for the peer `to` without blocking. The message is dropped if the peer is
+    /// unknown or unreachable, or its queue is full.
     pub fn send(&self, to: PeerId, message: link_message::What) {
         let linked = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = linked.get(&to) {
@@ -105,13 +111,14 @@ impl Links {
             }) {
                 Ok(()) => {}
                 Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
-                    debug!(peer = %to, "a link message was dropped: the peer takes none");
+                    debug!(peer = %to, "dropped a message to a peer: the link's send queue is full or closed");
                 }
             }
         }
     }
 
-    /// Tells every peer that a brick (or, with brick 0, this process) stops in order.
+    /// Notifies all peers that a local brick is shutting down cleanly. Brick ID 0 means the whole
+    /// process.
     pub fn goodbye(&self, goodbye: Goodbye) {
         let ids: Vec<PeerId> = {
             let linked = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -122,7 +129,8 @@ impl Links {
         }
     }
 
-    /// Serves an incoming link in the calling thread until it ends.
+    /// Receives messages on an incoming peer link and passes them to the event handler. Blocks
+    /// until the connection ends.
     pub fn serve_link(&self, mut connection: TcpStream) -> Result<(), FrameError> {
         loop {
             let frame = frame::receive(&mut connection)?;
@@ -130,12 +138,13 @@ impl Links {
         }
     }
 
-    /// Serves an incoming watch in the calling thread until the watcher goes.
+    /// Sends heartbeats on an incoming failure detection (watch) connection. Blocks until the
+    /// watching peer disconnects.
     pub fn serve_watch(&self, connection: TcpStream) -> Result<(), FrameError> {
         watch::serve(connection)
     }
 
-    /// Ends every link.
+    /// Signals the link and watch threads of all peers to stop.
     pub fn stop(&self) {
         for (_, entry) in self
             .peers

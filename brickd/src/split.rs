@@ -1,45 +1,51 @@
-//! Two sides that both went on alone, made one again.
+//! Split-brain merge: reconciles two replicas that both continued standalone.
 //!
-//! With two voters that can happen: the link between two hosts is cut and each has clients. When they meet, one
-//! side goes on (the *base*), the other is closed as it is. Its brick then merges: as an ordinary client of the
-//! volume it brings what it changed alone to the base, as ordinary requests, while the base serves.
+//! With two voters, a split-brain occurs when the network between the two hosts is partitioned and
+//! each has clients. When the hosts reconnect, one replica keeps serving (the *surviving replica*,
+//! or survivor) and the other is fenced with its data intact. The fenced replica then acts as an
+//! ordinary client of the volume and applies its standalone changes to the survivor through
+//! ordinary requests, while the survivor stays online.
 //!
-//! - What the base did not change too is simply brought. A file is made whole and durable in the folder of
-//!   versions (`/.split-brain`) first and then renamed to its place, so no reader ever sees half of it.
-//! - What was appended is appended, and a small file that a program of the closed side has open is overwritten. Both
-//!   keep the file's id: the program goes on with it. Who has another replaced file open gets EIO, so that nobody
-//!   writes to what nobody sees.
-//! - Clients of the closed side wait at the base until the merge is done (`replica/split/returning.rs`).
-//! - What both changed is a conflict: the other side's version stays in the folder of versions, under a name
-//!   that says of which file and from which brick ([`version`]). That entry *is* the conflict; while it is
-//!   there, the file answers EIO. It is an ordinary file: it is replicated, healed, and outlives failovers. A
-//!   decision is one rename over the file, or one unlink.
-//! - Nothing is taken away that the base changed: the base itself refuses that, under the locks of the request
-//!   ([`crate::heal::Marks::would_lose`], EREMCHG). Adding is never refused. Directories are joined, and
-//!   removed only when they are empty; what one side removed and the other changed stays.
+//! - A file that only the fenced replica changed is copied. It is first made complete and durable
+//!   in the *versions directory* (`/.split-brain`) and then renamed into place, so no reader sees a
+//!   partial file.
+//! - Appended data is appended, and a small file that an application has open on the fenced replica
+//!   is overwritten in place. Both keep the gfid, so the application can continue. Open handles of
+//!   any other replaced file return EIO, so that nothing is written to an unreachable file.
+//! - Clients of the fenced replica block at the survivor until the merge is complete
+//!   (`replica/split/returning.rs`).
+//! - A file that both replicas changed is a conflict. The fenced replica's version stays in the
+//!   versions directory, under a name that identifies the file and the brick ([`version`]). That
+//!   entry *is* the conflict: while it exists, the file returns EIO. It is an ordinary file, so it
+//!   is replicated and healed and survives failovers. Resolving a conflict takes one rename over
+//!   the file, or one unlink.
+//! - No change of the survivor is lost: the survivor itself rejects such a request, under the
+//!   request's locks ([`crate::heal::Marks::would_lose`], EREMCHG). Additions are never rejected.
+//!   Directories are merged, and removed only when empty. An object that one replica removed and
+//!   the other changed is kept.
+//! - A request that a client retried on the second replica after getting no reply from the first
+//!   does not count as a one-sided change. The replicas exchange such requests before the merge
+//!   (`replica/absent/resent.rs`).
 //!
-//! - A request that a client sent to both sides, as it had no answer from the first, is no change of one side.
-//!   The copies tell each other of such requests before they merge (`replica/absent/resent.rs`).
+//! Only when all of this is durable on the survivor does the fenced brick count as an ancestor and
+//! get overwritten by a heal. It then hands over its log of standalone changes, which are marked
+//! dirty too, and keeps that log until it is in sync.
 //!
-//! Only when all of that is durable at the base does the other brick count as an ancestor, and is healed over.
-//! Then it hands over the list of what it changed alone, which is marked too, and keeps that list until it is
-//! in sync.
+//! A merge can be interrupted at any point:
+//! - Copying does not modify the fenced brick. The merge restarts and recognizes the objects
+//!   already copied, because their gfids are derived from the epoch.
+//! - If the survivor loses power, unsynced data is copied again. The end of a merge is valid only
+//!   in the survivor's incarnation in which the merge began (`MergeEnd.incarnation`).
+//! - If the survivor's next epoch is not committed, the merge restarts and finds nothing to do.
+//! - An interrupted heal restarts with the same log.
 //!
-//! A merge may be cut off anywhere:
-//! - While it brings something, the closed brick is not touched. The merge begins anew, and finds in place what
-//!   is there already, because the ids of what is brought follow from the epoch.
-//! - If the base loses its power, what it had not synced is brought again. The end of a merge counts only in
-//!   the life of the base in which the merge began (`MergeEnd.incarnation`).
-//! - If the base's next epoch is not committed, the merge begins anew and finds nothing to do.
-//! - If the heal is cut off, it begins anew, with the same list.
+//! The log of standalone changes is not trusted after a reboot of the host or a remount of the
+//! brick's file system, which includes every start in a new container. Everything that the replica
+//! has touched then counts as changed, and any difference there is a conflict.
 //!
-//! The list of what was changed alone is not believed after the host, or the mount that holds the brick, was
-//! started anew. That is so at each start in a new container. Then all that the copy has touched counts as
-//! changed, and what differs there is a conflict.
-//!
-//! Nothing is merged with `cluster.split-unit volume`, with three copies, or when the operator names a
-//! `source-brick` without a file before the merge. Then the brick that is named goes on, and the other one is
-//! healed from it.
+//! No merge takes place with `cluster.split-unit volume`, with three replicas, or if the
+//! administrator names a `source-brick` without a file before the merge. The named brick then
+//! survives and the other is healed from it.
 
 pub mod base;
 pub mod decide;

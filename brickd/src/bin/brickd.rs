@@ -1,4 +1,4 @@
-//! The server's entry point.
+//! Entry point of the `brickd` server.
 
 use std::process::ExitCode;
 

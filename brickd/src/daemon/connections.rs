@@ -1,4 +1,4 @@
-//! Bounds the connections on the port, so that they leave descriptors for the bricks.
+//! Limits incoming connections, so that file descriptors remain available for the bricks.
 
 use std::io;
 use std::pin::Pin;
@@ -13,14 +13,14 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// Connections with a thread of their own.
+/// Maximum number of connections that have a dedicated thread.
 const THREADS_MAX: usize = 4096;
-/// HTTP/1 connections, of browsers and of Prometheus.
+/// Maximum number of HTTP/1 connections (browsers and Prometheus).
 const PAGES_MAX: usize = 128;
-/// An HTTP/1 connection is closed when it has sent nothing for this long.
+/// Idle timeout of an HTTP/1 connection.
 const PAGE_IDLE_MAX: Duration = Duration::from_secs(90);
 
-/// The connections that are open, by what they use.
+/// Counts open connections by the resource they use.
 #[derive(Default)]
 pub struct Open {
     all: Arc<AtomicUsize>,
@@ -29,7 +29,8 @@ pub struct Open {
 }
 
 impl Open {
-    /// All connections together get three quarters of the process's descriptors.
+    /// Reserves a file descriptor for a new connection. Returns `None` if connections already use
+    /// three quarters of the process's descriptor limit.
     pub fn descriptor(&self) -> Option<Permit> {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Permit::take(&self.all, (limit / 4 * 3) as usize)
@@ -44,7 +45,7 @@ impl Open {
     }
 }
 
-/// Counts a connection until it is dropped.
+/// One unit of a connection limit, released on drop.
 pub struct Permit(Arc<AtomicUsize>);
 
 impl Permit {
@@ -60,16 +61,17 @@ impl Drop for Permit {
     }
 }
 
-/// A gRPC or HTTP/1 connection, with its permits.
+/// A gRPC or HTTP/1 connection together with the permits it holds.
 pub struct ControlConnection {
     stream: TcpStream,
     _descriptor: Permit,
-    /// Of HTTP/1: its permit, and its idle timer.
+    /// Permit and idle timer of an HTTP/1 connection; `None` for gRPC.
     page: Option<(Permit, Pin<Box<Sleep>>)>,
 }
 
 impl ControlConnection {
-    /// Needs the context of a runtime.
+    /// Wraps an accepted socket for async I/O. `page` is the permit of an HTTP/1 connection and
+    /// enables the idle timeout; it is `None` for gRPC. Must be called in a tokio runtime context.
     pub fn new(
         stream: std::net::TcpStream,
         descriptor: Permit,

@@ -13,12 +13,12 @@ use tonic::transport::server::TcpConnectInfo;
 
 use crate::host::{BrickHost, Wants};
 
-/// Methods of `Pool` that change nothing and are open to all. Clients and hosts outside the pool
-/// need them. `GetRootNames` checks `auth.allow` itself.
+/// Read-only `Pool` methods that any host may call, because clients and hosts outside the pool need
+/// them. `GetRootNames` checks `auth.allow` itself.
 const OPEN_METHODS: [&str; 4] = ["WatchView", "GetRootNames", "Identify", "Recall"];
 
-/// The right that a gRPC path needs. Every method that is not listed needs the administrator's,
-/// which peers have too.
+/// Returns the access right required to call the gRPC method at `path`, or `None` if the method is
+/// public. Unlisted methods require administrator access, which peers also have.
 fn right_for(path: &str) -> Option<Wants<'static>> {
     match path.trim_start_matches('/').split_once('/') {
         Some((pool_server::SERVICE_NAME, method)) if OPEN_METHODS.contains(&method) => None,
@@ -27,7 +27,7 @@ fn right_for(path: &str) -> Option<Wants<'static>> {
     }
 }
 
-/// Passes a call on, or refuses it with a sentence.
+/// Middleware that forwards an authorized gRPC call and rejects any other with `PERMISSION_DENIED`.
 pub async fn guard(State(host): State<Arc<BrickHost>>, request: Request, next: Next) -> Response {
     let Some(wants) = right_for(request.uri().path()) else {
         return next.run(request).await;
@@ -38,7 +38,8 @@ pub async fn guard(State(host): State<Arc<BrickHost>>, request: Request, next: N
     }
 }
 
-/// Shows the pool to those who may administer it.
+/// Middleware that restricts the status page to hosts allowed to administer the pool. Others get
+/// HTTP 403.
 pub async fn guard_page(
     State(host): State<Arc<BrickHost>>,
     request: Request,
@@ -50,7 +51,7 @@ pub async fn guard_page(
     }
 }
 
-/// The addresses of a request's connection: of who asks, and ours.
+/// Returns the remote and local IP addresses of the request's connection, if known.
 fn ends_of(request: &Request) -> Option<(IpAddr, IpAddr)> {
     let connection = request.extensions().get::<TcpConnectInfo>()?;
     Some((
@@ -67,7 +68,7 @@ async fn admit(
     if host.is_open_to_all() {
         return Ok(());
     }
-    let ends = ends.ok_or("nobody knows where this comes from")?;
+    let ends = ends.ok_or("cannot determine the source address of the request")?;
     let admitted = tokio::task::spawn_blocking(move || host.admit_command(wants, ends));
     match admitted.await {
         Ok(admitted) => admitted.map_err(|refusal| refusal.to_string()),

@@ -1,5 +1,6 @@
-//! The one port: control connections and browsers go to the HTTP server, data connections are served by
-//! a thread each. The first four bytes tell them apart.
+//! Listener for brickd's single TCP port. The first four bytes of a connection identify its
+//! protocol: gRPC and HTTP/1 go to the control plane server, and each data connection gets its own
+//! thread.
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -17,23 +18,24 @@ use super::connections::{ControlConnection, Open, Permit};
 use super::{HELLO_TIMEOUT, relay};
 use crate::host::{BrickHost, NotAdmitted};
 
-/// After a connection could not be accepted, most likely for want of descriptors: nothing tells when
-/// there are some again.
+/// Delay after a failed accept. The likely cause is descriptor exhaustion, and no event signals
+/// when descriptors become available.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Between two looks at a connection whose first bytes have come in part: it is readable all the
-/// time, so nothing tells when the rest is there.
+/// Polling interval while only part of the four-byte prefix has arrived. The socket stays readable,
+/// so no event signals the rest.
 const PEEK_PAUSE: Duration = Duration::from_millis(1);
-/// A connection that was silent for this long is probed, so often.
+/// Idle time before the first TCP keepalive probe, and the interval between probes.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// gRPC connections waiting to be taken by the control plane.
+/// Maximum number of accepted connections queued for the control plane.
 const GRPC_WAITING_MAX: usize = 64;
-/// How a connection may begin: one of data, of gRPC, of whoever reads a page.
+/// Valid first four bytes of a connection: data protocol, gRPC, or an HTTP/1 request.
 const BEGINNINGS: [&[u8; 4]; 4] = [&MAGIC, GRPC, b"GET ", b"HEAD"];
 const GRPC: &[u8; 4] = b"PRI ";
-/// Stack of a thread that serves a data connection.
+/// Stack size of a thread that serves a data connection.
 const STACK_BYTES: usize = 512 << 10;
 
-/// Accepts connections until told to stop; gives the gRPC ones.
+/// Spawns the thread that accepts connections until `stopping` is set. Returns the channel that
+/// delivers gRPC and HTTP/1 connections to the control plane.
 pub fn start(
     listener: TcpListener,
     host: Arc<BrickHost>,
@@ -76,15 +78,15 @@ fn accept(connection: TcpStream, host: &Arc<BrickHost>, grpc: &Grpc, open: &Arc<
                 .map_or_else(|_| "?".to_owned(), |a| a.to_string());
             if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &open) {
                 match error {
-                    FrameError::Closed => debug!(from, "a connection was closed"),
-                    FrameError::Io(error) => debug!(from, %error, "a connection ended"),
-                    malformed => info!(from, %malformed, "a connection is closed"),
+                    FrameError::Closed => debug!(from, "connection closed by the remote end"),
+                    FrameError::Io(error) => debug!(from, %error, "connection ended with an I/O error"),
+                    malformed => info!(from, %malformed, "closing connection after a protocol error"),
                 }
             }
             drop(thread);
         });
     if let Err(error) = spawned {
-        host.overload().refused(&format!("no thread: {error}"));
+        host.overload().refused(&format!("cannot spawn a connection thread: {error}"));
     }
 }
 
@@ -96,7 +98,8 @@ fn serve(
     open: &Open,
 ) -> Result<(), FrameError> {
     connection.set_nodelay(true)?;
-    // A host that lost its power says nothing: without this its threads would stay for ever.
+    // A host that loses power never closes its connections. Without keepalive their threads would
+    // leak.
     let alive = TcpKeepalive::new()
         .with_time(KEEPALIVE)
         .with_interval(KEEPALIVE)
@@ -133,7 +136,7 @@ fn serve(
         return refuse(&mut connection, host, refusal);
     }
     if let Err(refusal) = host.admit(&hello, &connection) {
-        debug!(%refusal, "a connection is refused");
+        debug!(%refusal, "connection refused by access control");
         let answer = Hello {
             not_allowed: matches!(refusal, NotAdmitted::NotAllowed(_)),
             ..greeting(host, refusal.to_string())
@@ -143,10 +146,11 @@ fn serve(
     dispatch(connection, hello, host)
 }
 
-/// Looks at the first four bytes and leaves them there: the HTTP server reads them again.
+/// Peeks at the first four bytes of a connection to identify its protocol, leaving them in the
+/// socket for the server that handles it. Fails if they match no known protocol.
 ///
-/// A peek gives what is there at once, so the socket's own timeout never ends the wait for the
-/// rest: a deadline does.
+/// A peek returns partial data immediately, so the socket's read timeout cannot bound the wait for
+/// the rest. An explicit deadline does.
 fn first_bytes(connection: &TcpStream) -> Result<[u8; 4], FrameError> {
     let give_up = Instant::now() + HELLO_TIMEOUT;
     let mut first = [0; 4];
@@ -177,7 +181,7 @@ fn dispatch(
     host: &Arc<BrickHost>,
 ) -> Result<(), FrameError> {
     match hello.role() {
-        // Nobody may open it.
+        // Already rejected by access control.
         Role::Unspecified => Ok(()),
         Role::Link | Role::Watch => {
             greet(&mut connection, host, String::new())?;
@@ -210,7 +214,7 @@ fn refuse(
     host: &Arc<BrickHost>,
     refusal: String,
 ) -> Result<(), FrameError> {
-    debug!(refusal, "a connection is refused");
+    debug!(refusal, "data connection refused");
     greet(connection, host, refusal)
 }
 

@@ -1,4 +1,4 @@
-//! One brickd a data folder.
+//! Lock file that allows only one brickd per data directory.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read, Seek, Write};
@@ -11,12 +11,13 @@ use crate::{host, registry};
 
 const LOCK: &str = "brickd.lock";
 
-/// The right to use a data folder, for the life of this process.
+/// Exclusive lock on the data directory, held for the lifetime of the process.
 pub struct DataDirLock {
     _file: File,
 }
 
-/// Makes the data folder if it is absent and locks it.
+/// Creates the data directory if needed, locks it exclusively and writes this process's PID to the
+/// lock file. Fails if another brickd holds the lock.
 pub fn take(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
     let failed = |source| DaemonError::DataDir {
         path: data_dir.to_owned(),
@@ -48,8 +49,9 @@ pub fn take(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
     Ok(DataDirLock { _file: file })
 }
 
-/// Releases up to 0.2.0 left these writable by everybody. The directory can also hold bricks, so
-/// only brickd's own files are changed.
+/// Tightens the permissions of the data directory and of brickd's own files in it, which releases
+/// up to 0.2.0 left world-writable. Other files are not changed, because the directory can also
+/// hold bricks.
 fn restrict(data_dir: &Path) -> std::io::Result<()> {
     private::restrict(data_dir)?;
     for name in registry::FILES.into_iter().chain([LOCK, host::ROOT_NAMES]) {

@@ -1,7 +1,9 @@
-//! A client that cannot reach a brick, but another of its set, is connected through that one.
+//! Relays a client's connection to a brick that it cannot reach directly, through the host of
+//! another brick in the same replica set.
 //!
-//! Only bytes are passed on, under the client's own Hello: the session, its slots and every promise
-//! are between the client and the brick, as over a connection of their own. It ends with either side.
+//! The relay only forwards bytes, starting with the client's own Hello. The session, its slots and
+//! all guarantees remain between the client and the brick, as on a direct connection. The relay
+//! ends when either side closes.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -12,28 +14,29 @@ use tracing::{debug, info};
 
 use crate::link::{self, Hail};
 
-/// Bytes taken at a time from one side.
+/// Size of the copy buffer in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Stack of the thread for the way back.
+/// Stack size of the thread that forwards from the brick to the client.
 const STACK_BYTES: usize = 256 << 10;
 
-/// Connects to the brick that a client's Hello names and greets it in the client's name; gives its
-/// answer too.
+/// Connects to a brick's host on behalf of a relayed client and forwards the client's Hello.
+/// Returns the connection and the brick's Hello reply.
 ///
 /// # Errors
-/// In words, when it cannot be reached from here either.
+/// Returns a message if the brick is unreachable from this host too.
 pub fn open(hello: &Hello, hail: &Hail) -> Result<(TcpStream, Hello), String> {
     let onward = Hello {
         relayed: true,
         ..hello.clone()
     };
-    link::open(hail, &onward).map_err(|error| format!("{} cannot be reached: {error}", hail.host))
+    link::open(hail, &onward).map_err(|error| format!("cannot relay the connection to {}: {error}", hail.host))
 }
 
-/// Passes on what the two say to each other until one of them ends.
+/// Sends the brick's Hello reply to the client, then forwards bytes in both directions until either
+/// side closes.
 ///
 /// # Errors
-/// When the answer does not reach the client or there is no thread.
+/// Fails if the reply cannot be sent or the forwarding thread cannot be spawned.
 pub fn serve(
     mut client: TcpStream,
     (mut brick, answer): (TcpStream, Hello),
@@ -47,7 +50,7 @@ pub fn serve(
     info!(
         client = client_address.unwrap_or_default(),
         brick = brick_address.unwrap_or_default(),
-        "a client that cannot reach a brick is connected through this host"
+        "relaying a client connection to a brick that the client cannot reach directly"
     );
     let (mut from_brick, mut to_client) = (brick.try_clone()?, client.try_clone()?);
     let back = std::thread::Builder::new()
@@ -56,12 +59,12 @@ pub fn serve(
         .spawn(move || pass_on(&mut from_brick, &mut to_client))?;
     pass_on(&mut client, &mut brick);
     if back.join().is_err() {
-        debug!("the thread of a relay panicked");
+        debug!("connection relay thread panicked");
     }
     Ok(())
 }
 
-/// Passes bytes on until one side ends, and ends the other.
+/// Copies bytes from `from` to `to` until EOF or an error, then shuts down both sockets.
 fn pass_on(from: &mut TcpStream, to: &mut TcpStream) {
     let mut buffer = vec![0; BUFFER_BYTES];
     let outcome: io::Result<()> = loop {
@@ -77,9 +80,9 @@ fn pass_on(from: &mut TcpStream, to: &mut TcpStream) {
         }
     };
     if let Err(error) = outcome {
-        debug!(%error, "a relay ends");
+        debug!(%error, "relayed client connection ended with an I/O error");
     }
-    // Either may be gone already.
+    // Either socket may already be closed.
     let _ = from.shutdown(Shutdown::Both);
     let _ = to.shutdown(Shutdown::Both);
 }

@@ -1,4 +1,4 @@
-//! The registry as the admin service sees it.
+//! Adapters that connect the admin service to the registry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 use crate::admin::{self, BoxFuture, Invited, Peers, ProposeError, Refusal};
 use crate::registry::{self, Registry, RegistryError, Standing};
 
-/// This process's registry, for the admin service.
+/// Implements the admin service's registry interface on the local registry.
 pub(super) struct AdminRegistry(pub(super) Registry);
 
 impl AdminRegistry {
@@ -21,8 +21,8 @@ impl AdminRegistry {
             RegistryError::NoQuorum { .. } => ProposeError::NotMade(match self.0.standing() {
                 Standing::LeftBehind(newer) => newer.advice(&self.0.local().host),
                 Standing::Newest | Standing::Unknown => format!(
-                    "{error}. If the others are lost for good, 'mortar registry recover --force' goes \
-                     on without them"
+                    "{error}. If the other peers are permanently lost, 'mortar registry recover \
+                     --force' continues without them"
                 ),
             }),
             RegistryError::NoLeader { .. }
@@ -103,14 +103,15 @@ impl admin::Registry for AdminRegistry {
         Box::pin(async move {
             self.0.recover(true).await.map_err(Refusal::new)?;
             Ok(
-                "a new generation of the pool begins with this peer; probe the others again"
+                "registry recovered as a new pool generation with only this peer; probe the \
+                 other peers again"
                     .to_owned(),
             )
         })
     }
 }
 
-/// Channels to other peers: the registry keeps them.
+/// Provides the admin service with the registry's gRPC channels to other peers.
 pub(super) struct AdminPeers(pub(super) Registry);
 
 impl Peers for AdminPeers {

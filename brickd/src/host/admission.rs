@@ -1,7 +1,7 @@
-//! Who may open which kind of data connection, and who may administer the pool over the network.
+//! Access control for data connections and for remote administration of the pool.
 //!
-//! Peers are believed what their greeting says: there are no certificates yet. Addresses are looked at only where an
-//! administrator has restricted them.
+//! The identity in a peer's Hello is trusted, because there are no certificates. Source addresses
+//! are checked only where an administrator has restricted them.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,23 +20,23 @@ use super::BrickHost;
 use crate::options::{Clients, HostList, squashes_root};
 use crate::replica::Replica;
 
-/// A refusal of one peer is logged again after this.
+/// Minimum interval between log lines about denials for the same caller.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
-/// Peers whose last refusal is remembered; beyond them all are forgotten.
+/// Maximum number of callers tracked for log rate limiting. The table is cleared when it is full.
 const REFUSED_MAX: usize = 256;
 
-/// Who asks.
+/// Identity that a caller claims in its Hello.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Who {
-    /// 0 of a client. A peer's is random and new with every pool that it joins, so it names the pool
-    /// as well.
+    /// Peer ID, or 0 for a client. A peer gets a new random ID in each pool it joins, so the ID
+    /// also identifies the pool.
     pub peer: PeerId,
-    /// The brick that it speaks for; 0 = none.
+    /// Brick that the caller acts for, or 0 for none.
     pub brick: BrickId,
 }
 
 impl Who {
-    /// As the greeting says.
+    /// Returns the peer and brick IDs that the sender of `hello` claims.
     pub fn of(hello: &Hello) -> Self {
         Who {
             peer: PeerId(hello.from_peer),
@@ -45,42 +45,43 @@ impl Who {
     }
 }
 
-/// What somebody wants.
+/// Kind of access that a caller requests.
 #[derive(Clone, Copy, Debug)]
 pub enum Wants<'a> {
-    /// A data connection of this role, with bricks of the volume that has this id.
+    /// A data connection with the given role to bricks of the volume with the given ID.
     Data(Role, &'a [u8]),
-    /// To administer the pool over the network.
+    /// Remote administration of the pool.
     Administration,
-    /// To hold locks, and to be a member of groups.
+    /// Claims in the registry: named locks and group membership.
     Claims,
 }
 
-/// Where somebody asks from.
+/// Network origin of a request.
 pub struct Origin<'a> {
-    /// The address.
+    /// Source IP address.
     pub address: IpAddr,
-    /// The addresses of a name. May wait for them to be looked up.
+    /// Resolves a host name. May block on DNS.
     pub resolve: &'a dyn Fn(&str) -> Vec<IpAddr>,
-    /// Whether it is this host, or another one of the pool. May wait for names to be looked up.
+    /// Returns whether the source is this host or another peer of the pool. May block on DNS.
     pub is_of_pool: &'a dyn Fn() -> bool,
 }
 
-/// Why somebody may not.
+/// Reason why access was denied.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotAdmitted {
-    /// It is not what it says, or is not known yet.
+    /// The caller's claimed identity is wrong or not yet known.
     #[error("{0}")]
     Stranger(String),
-    /// An administrator has decided so.
+    /// An access list set by the administrator excludes the caller.
     #[error("{0}")]
     NotAllowed(String),
 }
 
-/// Whether `who` may have what it wants. `view` is what this peer knows of its pool.
+/// Checks whether the caller `who`, connecting from `from`, is allowed the requested access
+/// according to the registry `view`.
 ///
 /// # Errors
-/// The sentence that refuses it.
+/// Returns the reason for the denial.
 pub fn may(wants: Wants<'_>, who: Who, from: &Origin<'_>, view: &View) -> Result<(), NotAdmitted> {
     let stranger = |words: &str| Err(NotAdmitted::Stranger(words.to_owned()));
     let (role, volume) = match wants {
@@ -90,15 +91,15 @@ pub fn may(wants: Wants<'_>, who: Who, from: &Origin<'_>, view: &View) -> Result
     };
     let is_member = view.peers.contains_key(&who.peer.0);
     match role {
-        Role::Unspecified => stranger("a connection needs a role"),
+        Role::Unspecified => stranger("the connection handshake specifies no role"),
         Role::Client => may_mount(volume, from, view),
-        _ if !is_member => stranger("this pool knows no such peer"),
+        _ if !is_member => stranger("the connecting peer is not a member of this pool"),
         Role::Link | Role::Watch => Ok(()),
         Role::Stream | Role::Tail | Role::Peer => {
             let mut bricks = view.volumes.values().flat_map(|volume| &volume.bricks);
             match bricks.any(|brick| brick.id == who.brick.0 && brick.peer == who.peer.0) {
                 true => Ok(()),
-                false => stranger(&format!("brick {} is not on that peer", who.brick)),
+                false => stranger(&format!("brick {} does not belong to the connecting peer", who.brick)),
             }
         }
     }
@@ -114,7 +115,7 @@ fn may_mount(volume: &[u8], from: &Origin<'_>, view: &View) -> Result<(), NotAdm
         return Ok(());
     }
     Err(NotAdmitted::NotAllowed(format!(
-        "{} may not mount {}: see its options auth.allow and auth.reject",
+        "{} is not allowed to mount volume {}: check the volume options auth.allow and auth.reject",
         from.address.to_canonical(),
         volume.name
     )))
@@ -129,13 +130,15 @@ fn may_administer(from: &Origin<'_>, view: &View) -> Result<(), NotAdmitted> {
         return Ok(());
     }
     Err(NotAdmitted::NotAllowed(format!(
-        "{} may not administer this pool: type the command on a host of the pool, or see 'mortar pool admin-allow' \
-         there",
+        "{} may not administer this pool: run the command on a host in the pool, or check \
+         'mortar pool admin-allow' there",
         from.address.to_canonical()
     )))
 }
 
-/// Services run where a volume is mounted.
+/// Checks whether a host may use claims (named locks and groups in the registry). Administrators
+/// may, and so may any host allowed to mount a volume, because services run where volumes are
+/// mounted.
 fn may_claim(from: &Origin<'_>, view: &View) -> Result<(), NotAdmitted> {
     let mut volumes = view.volumes.values();
     if volumes.any(|it| may_mount(&it.id, from, view).is_ok()) {
@@ -145,10 +148,11 @@ fn may_claim(from: &Origin<'_>, view: &View) -> Result<(), NotAdmitted> {
 }
 
 impl BrickHost {
-    /// Whether who greets so may open a connection of its role. A refusal is logged once.
+    /// Checks whether the sender of `hello` may open a data connection with the requested role.
+    /// Denials are logged with rate limiting.
     ///
     /// # Errors
-    /// The sentence that refuses it.
+    /// Returns the reason for the denial.
     pub fn admit(&self, hello: &Hello, connection: &TcpStream) -> Result<(), NotAdmitted> {
         let (role, who) = (hello.role(), Who::of(hello));
         let view = self.registry.view();
@@ -156,21 +160,22 @@ impl BrickHost {
         let wants = Wants::Data(role, &hello.volume);
         let admitted = self.may(wants, who, ends, &view);
         let admitted = admitted.and_then(|()| self.heeds_options(hello, ends, &view));
-        // Who has just joined a pool knows nobody yet: the others come again.
+        // A peer that has just joined knows no other peers yet. They will retry, so do not log.
         let knows_others = !view.peers.is_empty();
         match &admitted {
             Ok(()) if matches!(role, Role::Link | Role::Watch) => {
                 self.peer_addresses.hear(who.peer, ends.0);
             }
             Err(refusal) if knows_others && self.refused.is_news(role, who) => {
-                info!(address = %ends.0, peer = %who.peer, ?role, %refusal, "a connection is refused");
+                info!(address = %ends.0, peer = %who.peer, ?role, %refusal, "connection refused by access control");
             }
             Ok(()) | Err(_) => {}
         }
         admitted
     }
 
-    /// Root of an older client would do what he may not.
+    /// Rejects a client that is too old to enforce `server.root-squash` if the volume has that
+    /// option set. Clients on hosts of the pool are exempt.
     fn heeds_options(
         &self,
         hello: &Hello,
@@ -186,16 +191,17 @@ impl BrickHost {
             return Ok(());
         }
         Err(NotAdmitted::Stranger(
-            "this volume has server.root-squash, which this client does not know: upgrade Mortar on the client"
+            "this volume has server.root-squash enabled, which this client does not support: \
+             upgrade Mortar on the client"
                 .to_owned(),
         ))
     }
 
-    /// Whether somebody with a connection between these addresses, his and ours, may have this. May wait for names to
-    /// be looked up.
+    /// Checks whether a control plane request is allowed, based only on the (remote, local) IP
+    /// addresses of its connection. May block on DNS.
     ///
     /// # Errors
-    /// The sentence that refuses it.
+    /// Returns the reason for the denial.
     pub fn admit_command(
         &self,
         wants: Wants<'_>,
@@ -204,13 +210,14 @@ impl BrickHost {
         let nobody = Who::of(&Hello::default());
         let view = self.registry.view();
         self.may(wants, nobody, ends, &view).or_else(|refusal| {
-            // A peer that was away does not know a leader that has joined since.
+            // A peer that was offline does not know a leader that joined in the meantime.
             let newer = self.registry.newer_view().ok_or(refusal)?;
             self.may(wants, nobody, ends, &newer)
         })
     }
 
-    /// Whether every host may administer the pool, as it may by default.
+    /// Returns whether any host may administer the pool, which is the default (no `admin-allow`
+    /// list).
     pub fn is_open_to_all(&self) -> bool {
         self.registry.view().admin_allow.is_empty()
     }
@@ -231,11 +238,11 @@ impl BrickHost {
         may(wants, who, &from, view)
     }
 
-    /// Ends the connections of clients that may not mount their volume any more. A thread of its own does it, because
-    /// it may wait for names to be looked up.
+    /// Disconnects clients that `auth.allow` or `auth.reject` no longer permit to mount their
+    /// volume. Runs on a background thread because it may block on DNS.
     pub(super) fn part_with_clients(self: &Arc<Self>, view: &View) {
         let is_restricted = view.volumes.values().any(|it| Clients::of(it).is_some());
-        // One that is left out now is looked at the next time.
+        // If a check is already running, the next call covers any client that it misses.
         if !is_restricted || self.parts.swap(true, Ordering::SeqCst) {
             return;
         }
@@ -251,7 +258,8 @@ impl BrickHost {
         });
         if let Err(error) = spawned {
             self.parts.store(false, Ordering::SeqCst);
-            warn!(%error, "no thread to look at the clients' addresses");
+            warn!(%error, "cannot spawn the thread that checks connected clients against auth.allow and \
+                 auth.reject");
         }
     }
 
@@ -265,17 +273,18 @@ impl BrickHost {
     }
 }
 
-/// The addresses of a connection: of who is there, and ours.
+/// Returns the remote and local IP addresses of `connection`.
 fn ends_of(connection: &TcpStream) -> io::Result<(IpAddr, IpAddr)> {
     Ok((connection.peer_addr()?.ip(), connection.local_addr()?.ip()))
 }
 
-/// Which refusals were logged lately: who is refused comes again many times a second.
+/// Rate limiter for logging access denials. A denied caller retries many times per second.
 #[derive(Default)]
 pub struct Refused(Mutex<HashMap<(Who, i32), Instant>>);
 
 impl Refused {
-    /// Whether this one is to be logged.
+    /// Returns whether a denial for this caller and role should be logged, and if so records the
+    /// time. Each pair is logged at most once a minute.
     pub fn is_news(&self, role: Role, who: Who) -> bool {
         let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -306,7 +315,7 @@ mod tests {
         Role::Peer,
     ];
 
-    /// Peers 1 and 2, of which 1 has brick 11 and 2 has brick 12.
+    /// Builds a registry view in which peer 1 owns brick 11 and peer 2 owns brick 12.
     fn view() -> View {
         let brick = |id, peer| Brick {
             id,

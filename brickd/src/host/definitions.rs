@@ -1,4 +1,5 @@
-//! Keeps the volume's definition in each brick, and brings a restored registry forward from it.
+//! Stores a copy of the volume definition in each brick, and uses it to update a registry that was
+//! restored from an older backup.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,20 +16,22 @@ use crate::brick::Brick;
 use crate::registry::definition;
 use crate::replica::Replica;
 
-/// A new layout does not wait for this: see [`BrickHost::store_before_layout`].
+/// Interval between checks of the stored definitions. A new layout is stored immediately: see
+/// [`BrickHost::store_before_layout`].
 const STORE_EVERY: Duration = Duration::from_millis(500);
 
-/// Whether the registry's definition is the one to start a brick with.
+/// Result of comparing the registry's volume definition with the one stored in a brick.
 pub(super) enum Definition {
     Current,
-    /// The brick has just replaced it. A new view follows.
+    /// The brick's newer definition has just replaced the registry's. A new view will follow.
     Replaced,
 }
 
 impl BrickHost {
-    /// Runs on a thread of its own, so that a slow disk does not delay a failover.
+    /// Keeps the volume definition stored in each running brick up to date, until shutdown. Runs on
+    /// its own thread so that a slow disk cannot delay a failover.
     pub(super) fn store_definitions(&self) {
-        // The view up to which each brick is known to be current.
+        // Registry generation and index at which each brick was last found up to date.
         let mut checked: HashMap<BrickId, (u64, u64)> = HashMap::new();
         while !self.stop.sleep(STORE_EVERY) {
             let view = self.registry.view();
@@ -42,15 +45,16 @@ impl BrickHost {
                     }
                     match self.store_definition(&volume.name, brick) {
                         Ok(()) => drop(checked.insert(id, stamp)),
-                        Err(error) => debug!(brick.path, %error, "the definition is not stored"),
+                        Err(error) => debug!(brick.path, %error, "cannot store the volume definition in the brick"),
                     }
                 }
             }
         }
     }
 
-    /// Call before a running brick adopts a layout. A new set gets objects at once, and after a restore
-    /// only the old bricks can say that it exists.
+    /// Stores the volume definition in `brick` if `replica` is about to switch to a new layout.
+    /// Must be called before the switch: a new replica set receives objects immediately, and after
+    /// a registry restore only the old bricks record that the set exists.
     pub(super) fn store_before_layout(
         &self,
         volume: &Volume,
@@ -60,17 +64,17 @@ impl BrickHost {
         if replica.layout_version() != volume.layout_version
             && let Err(error) = self.store_definition(&volume.name, brick)
         {
-            debug!(brick.path, %error, "the definition is not stored");
+            debug!(brick.path, %error, "cannot store the volume definition in the brick before a layout change");
         }
     }
 
     fn store_definition(&self, volume: &str, brick: &reg::Brick) -> io::Result<()> {
-        // Otherwise an older view could overwrite a newer one.
+        // Serialize writers, so that an older view cannot overwrite a newer one.
         let _one_at_a_time = lock(&self.storing_definition);
         let view = self.registry.view();
         let volume = view.volumes.get(volume).ok_or(io::ErrorKind::NotFound)?;
         let current = definition::of(&view, volume);
-        // The registry may be older than the brick.
+        // Do not overwrite a newer definition: the registry may be older than the brick.
         let needs_none =
             |it: View| definition::is_same(&it, &current) || definition::is_later(&it, volume);
         if stored(brick).is_ok_and(needs_none) {
@@ -84,7 +88,9 @@ impl BrickHost {
         open.store_definition(&serde_json::to_vec(&current)?)
     }
 
-    /// Call before a brick starts: with an older definition its volume would lack files.
+    /// Updates the registry from the volume definition stored in `brick`, if the volume was
+    /// restored from a backup and the brick's definition is newer. Must be called before the brick
+    /// starts, because an outdated definition would hide files.
     pub(super) fn check_definition(
         &self,
         volume: &Volume,
@@ -94,8 +100,8 @@ impl BrickHost {
             Some(Ok(stored)) if definition::is_later(&stored, volume) => stored,
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(format!(
-                    "its .mortar/definition.json cannot be read ({error}): remove that file if \
-                     'mortar volume info {}' lists all bricks",
+                    "cannot read the brick's .mortar/definition.json ({error}): remove that file \
+                     if 'mortar volume info {}' lists all bricks",
                     volume.name
                 ));
             }
@@ -107,11 +113,12 @@ impl BrickHost {
             .block_on(self.registry.propose(Command { what }));
         let refusal = outcome.map_or_else(|error| error.to_string(), |outcome| outcome.refusal);
         if !refusal.is_empty() {
-            return Err(format!("the registry is older than this brick: {refusal}"));
+            return Err(format!("the registry is older than this brick and cannot be updated from the brick's \
+                 volume definition: {refusal}"));
         }
         info!(
             volume = volume.name,
-            brick.path, "the restored volume is brought forward"
+            brick.path, "updated the restored volume from the newer definition stored in the brick"
         );
         Ok(Definition::Replaced)
     }

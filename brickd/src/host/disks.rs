@@ -1,12 +1,13 @@
-//! Which bricks of a volume lie on one disk: its room is theirs together.
+//! Tracks which bricks of a volume share a disk, and therefore its free space.
 //!
-//! This comes of `volume remove-brick V BRICK… start`, which moves a whole replica set beside the bricks of
-//! others. Files could also go one by one. But that would turn every name into a pointer, and each open file
-//! and lock would have to be handed over. The price: the set lives on, and two sets share a disk. Each of them
-//! tells half of its room (`part_of` in `replica/primary/plan/space.rs`).
+//! Sharing results from `volume remove-brick V BRICK… start`, which moves a whole replica set next
+//! to the bricks of other sets. Migrating files one by one would instead turn every directory entry
+//! into a pointer and require handing over every open file and lock. The cost is that the set
+//! continues to exist and two sets share a disk. Each reports half of the disk's space (`part_of`
+//! in `replica/primary/plan/space.rs`).
 //!
-//! Two hosts alone cannot move a set: it has four copies meanwhile, and a copy goes alone only when it has one
-//! partner.
+//! A pool of only two hosts cannot move a set: the set has four replicas during the move, and a
+//! replica can continue standalone only if it has exactly one partner.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -17,9 +18,9 @@ use mortar_common::VolumeId;
 use super::{BrickHost, lock};
 use crate::brick::{Brick, BrickIdentity, SharedDisk};
 
-/// A brick that was opened here.
+/// A brick opened by this process.
 pub(super) struct OpenBrick {
-    /// Gone when it has ended.
+    /// Expires when the brick is closed.
     pub brick: Weak<Brick>,
     volume: VolumeId,
     set: u32,
@@ -38,7 +39,7 @@ impl OpenBrick {
 }
 
 impl BrickHost {
-    /// Tells each brick how many replica sets of its volume lie on its disk.
+    /// Updates, for each open brick, the number of replica sets of its volume that share its disk.
     pub(super) fn count_sharers(&self) {
         let bricks = lock(&self.bricks);
         let open = bricks.values().filter(|it| it.brick.strong_count() > 0);

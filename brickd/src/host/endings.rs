@@ -1,4 +1,4 @@
-//! Bricks that were stopped and come to their end when the last thread that uses them has ended.
+//! Waits for stopped bricks to close. A brick closes when the last thread that uses it exits.
 
 use std::time::{Duration, Instant};
 
@@ -7,20 +7,22 @@ use tracing::warn;
 
 use super::{BrickHost, LOOK_AGAIN, lock};
 
-/// An orderly end of brickd waits this long for the threads that still use a brick.
+/// Maximum time that a graceful shutdown waits for threads that still use a brick.
 const BRICKS_END_WITHIN: Duration = Duration::from_secs(2);
 
-/// Who takes a brick's folder back waits this long for the brick to end.
+/// Maximum time to wait for a brick to close before its directory is released.
 const BRICK_FREED_WITHIN: Duration = Duration::from_secs(20);
 
 impl BrickHost {
-    /// A brick writes down that it ended in order when the last thread that uses it has ended.
+    /// Waits, with a timeout, until all stopped bricks have closed. A brick records a clean
+    /// shutdown only after the last thread that uses it exits.
     pub(super) fn wait_for_ended_bricks(&self) {
         let until = Instant::now() + BRICKS_END_WITHIN;
         while self.any_still_ends() {
             if Instant::now() > until {
                 warn!(
-                    "a brick is still in use at the end: its next start looks like one after a crash"
+                    "a brick is still in use at shutdown: its next start will be treated as \
+                     crash recovery"
                 );
                 return;
             }
@@ -28,7 +30,8 @@ impl BrickHost {
         }
     }
 
-    /// A brick that was just taken out of the registry may still be coming to its end.
+    /// Waits, with a timeout, until `brick` has stopped and closed. A brick that was just removed
+    /// from the registry may still be shutting down.
     pub(super) fn wait_for_end_of(&self, brick: BrickId) {
         let until = Instant::now() + BRICK_FREED_WITHIN;
         let is_there = || self.lock_running().contains_key(&brick) || self.still_ends(brick);

@@ -1,4 +1,4 @@
-//! What the links report, handed to the replicas it concerns.
+//! Dispatches messages and failure events from peer links to the affected local replicas.
 
 use std::sync::{Arc, PoisonError, Weak};
 
@@ -11,7 +11,7 @@ use crate::link::Events;
 use crate::replica::Replica;
 use crate::replica::core::Gone;
 
-/// The host as the links see it.
+/// Forwards link events to the brick host.
 pub(super) struct LinkEvents {
     host: Weak<BrickHost>,
 }
@@ -53,7 +53,7 @@ impl Events for LinkEvents {
         let Some(host) = self.host.upgrade() else {
             return;
         };
-        info!(%peer, %process, replaced, "a peer's brickd has died");
+        info!(%peer, %process, replaced, "a peer's brickd process died");
         host.partner_process_gone(
             peer,
             process,
@@ -67,7 +67,8 @@ impl Events for LinkEvents {
 }
 
 impl BrickHost {
-    /// Hands a link message to the replicas it is for.
+    /// Delivers a peer link message (heartbeat, state query, state report or goodbye) to the local
+    /// replicas that it addresses.
     pub(super) fn deliver(&self, what: What) {
         let to = match &what {
             What::Beacon(beacon) => beacon.to_brick,
@@ -115,13 +116,14 @@ impl BrickHost {
                 .map(|(peer, _)| *peer)
         };
         if let Some(peer) = peer {
-            info!(%peer, "a peer's brickd stops");
+            info!(%peer, "a peer's brickd is shutting down");
             let process = Incarnation(goodbye.incarnation);
             self.partner_process_gone(peer, process, Gone::Goodbye { process: true });
         }
     }
 
-    /// The process that ran these bricks is gone, with the lives they had in it.
+    /// Notifies each local replica that shares a replica set with a brick on `peer` that the brickd
+    /// `process` there has exited. `gone` says whether it died or shut down.
     fn partner_process_gone(&self, peer: PeerId, process: Incarnation, gone: Gone) {
         self.each_partner_on(peer, |replica, brick| {
             replica.process_gone(brick, process, gone);
@@ -139,7 +141,8 @@ impl BrickHost {
         }
     }
 
-    /// Replicas of this host in the same set as a brick.
+    /// Returns the running local replicas that are in the same replica set as `brick`, excluding
+    /// `brick` itself.
     fn partners_of(&self, brick: BrickId) -> Vec<Arc<Replica>> {
         let view = self.registry.view();
         let running = self.lock_running();

@@ -1,5 +1,5 @@
-//! This host's part in fencing a layout: it reports the newest gfid of a brick, and lifts a fence
-//! that an interrupted command has left.
+//! Host side of layout fencing: reports a brick's newest gfid timestamp, and lifts fences left by
+//! interrupted commands.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -16,18 +16,19 @@ use super::{BrickHost, lock};
 use crate::brick::Brick;
 use crate::replica::core::Role;
 
-/// A fence is lifted after this. The command's own change is refused then, so safety does not
-/// depend on this time.
+/// Age at which a fence is considered abandoned and lifted. The registry then rejects the original
+/// command's change, so safety does not depend on this value.
 const ABANDONED_AFTER: Duration = Duration::from_secs(10);
-/// How long a question waits for this host's view to show the fence.
+/// Maximum time that a query waits for the fence to appear in the local registry view.
 const VIEW_WITHIN: Duration = Duration::from_secs(2);
 
-/// When each fence was first seen, by volume and layout version.
+/// Time at which each fence was first seen, by volume name and layout version.
 #[derive(Default)]
 pub(super) struct Fences(Mutex<HashMap<(String, u64), Instant>>);
 
 impl BrickHost {
-    /// The latest clock in a gfid that a brick has, or may still get under an earlier layout.
+    /// Returns the newest gfid timestamp (µs) among the objects that a brick stores or is still
+    /// creating under a layout older than the requested one, or `None` if there are none.
     pub(super) fn newest_gfid_us(
         &self,
         request: &PrepareBrickRequest,
@@ -44,15 +45,15 @@ impl BrickHost {
             )
         });
         if !waited {
-            return Err("its host is behind the registry".to_owned());
+            return Err("the registry view on the brick's host is out of date".to_owned());
         }
         let running = self.lock_running().get(&BrickId(request.brick)).cloned();
         let mut in_flight_us = None;
         if let Some(replica) = running {
             in_flight_us = replica.newest_create_us(request.layout_version)?;
-            // A copy that takes over has changes that are on no disk yet.
+            // A replica that is taking over holds changes that are not yet on any disk.
             if matches!(replica.role().0, Role::Recovering) {
-                return Err("it is taking over as primary".to_owned());
+                return Err("the brick is still taking over as primary".to_owned());
             }
         }
         let stored_us = Brick::newest_clock_us(Path::new(&request.path));
@@ -74,7 +75,7 @@ impl BrickHost {
                     fenced: false,
                 }));
                 let registry = self.registry.clone();
-                // Repeated with each look at the registry, until some host succeeds.
+                // Retried on every reconciliation until some host succeeds.
                 self.control
                     .spawn(async move { registry.propose(Command { what }).await });
             }

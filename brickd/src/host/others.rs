@@ -1,5 +1,5 @@
-//! What the replica sets of a volume ask of one another: each host has a client's sessions with the sets of
-//! a volume, begun when a set of it here first asks another one.
+//! Requests between the replica sets of a volume. Each host keeps client sessions with the volume's
+//! sets, opened when a local replica first sends such a request.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -16,12 +16,13 @@ use tracing::warn;
 
 use super::{BrickHost, lock};
 
-/// The sessions of this host with volumes of several replica sets.
+/// This host's client routers for volumes with several replica sets.
 #[derive(Default)]
 pub(super) struct Routers(Mutex<HashMap<VolumeId, Arc<Router>>>);
 
 impl Routers {
-    /// Ends those of volumes that are not there any more, or of all. Nobody waits for that.
+    /// Closes, in the background, the sessions of all volumes that are not in `view`. An empty view
+    /// closes all sessions.
     pub fn keep(&self, view: &View) {
         let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
         let mut routers = lock(&self.0);
@@ -29,7 +30,7 @@ impl Routers {
         for id in gone {
             if let Some(router) = routers.remove(&id) {
                 let closer = std::thread::Builder::new().name("closer".to_owned());
-                // Without a thread they end by their silence.
+                // If the thread cannot be spawned, the sessions expire by timeout.
                 let _ = closer.spawn(move || router.close());
             }
         }
@@ -37,7 +38,9 @@ impl Routers {
 }
 
 impl BrickHost {
-    /// See [`crate::replica::Ports::ask`].
+    /// Sends idempotent operations to another replica set of a volume and returns their results, or
+    /// `None` if the set does not reply within the timeout. Implements
+    /// [`crate::replica::Ports::ask`].
     pub(super) fn ask_set(
         &self,
         (volume, name): (VolumeId, &str),
@@ -48,7 +51,7 @@ impl BrickHost {
         let router = match self.router(volume, name) {
             Ok(router) => router,
             Err(problem) => {
-                warn!(volume = name, problem, "other replica sets cannot be asked");
+                warn!(volume = name, problem, "cannot open sessions to the volume's other replica sets");
                 return None;
             }
         };
@@ -58,7 +61,7 @@ impl BrickHost {
             caller: Caller::default(),
             ops,
             payload,
-            // Each finds what it did before.
+            // Each operation is idempotent.
             effect: Effect::Repeatable,
             split: SplitWork::SplitNone,
             asker: Asker::ReplicaSet,

@@ -1,4 +1,4 @@
-//! Connections that this host has refused for lack of descriptors or threads.
+//! Tracks connections refused because this host ran out of file descriptors or threads.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use tracing::warn;
 use super::lock;
 use crate::registry::RefusedConnections;
 
-/// Health checks report a refusal for this long. The log has one line in this time.
+/// Period for which health checks report a refusal, and the minimum interval between log lines.
 const RECENT: Duration = Duration::from_secs(60);
 
-/// Counts the refusals.
+/// Counter of connections refused under overload.
 #[derive(Default)]
 pub struct Overload(Mutex<Refusals>);
 
@@ -23,7 +23,8 @@ struct Refusals {
 }
 
 impl Overload {
-    /// Records one.
+    /// Counts one connection refused under overload, and logs the reason `why` at most once a
+    /// minute.
     pub fn refused(&self, why: &str) {
         let mut refusals = lock(&self.0);
         refusals.total += 1;
@@ -31,7 +32,7 @@ impl Overload {
         if refusals.logged.is_none_or(|at| at.elapsed() >= RECENT) {
             refusals.logged = refusals.last;
             drop(refusals);
-            warn!(why, "connections are refused");
+            warn!(why, "overloaded: refusing new connections");
         }
     }
 

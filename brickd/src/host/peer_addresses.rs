@@ -1,7 +1,7 @@
-//! Which addresses the peers of the pool speak from.
+//! Tracks the source addresses of the pool's peers.
 //!
-//! A peer with several networks may speak from another address than its name leads to. So the addresses from which its
-//! links come count too.
+//! A multi-homed peer may connect from an address that its name does not resolve to, so the source
+//! addresses of its links count too.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -14,14 +14,15 @@ use tracing::warn;
 
 use super::lock;
 
-/// Addresses of links that are remembered; beyond them all are forgotten.
+/// Maximum number of cached link source addresses. The cache is cleared when it is full.
 const HEARD_MAX: usize = 1024;
-/// The same of names.
+/// Maximum number of cached host names. The cache is cleared when it is full.
 const NAMES_MAX: usize = 4096;
-/// Names are looked up again after this.
+/// TTL of a cached DNS result.
 const RESOLVED_FOR: Duration = Duration::from_secs(10);
 
-/// What is known of them, and of other names that an administrator has allowed.
+/// Cache of the peers' source addresses, and of DNS results for peers and for hosts in access
+/// lists.
 #[derive(Clone, Default)]
 pub struct PeerAddresses {
     heard: Arc<Mutex<HashMap<IpAddr, PeerId>>>,
@@ -34,7 +35,7 @@ struct Resolved {
 }
 
 impl PeerAddresses {
-    /// A link of this peer comes from there.
+    /// Records `address` as the source address of a link from `peer`.
     pub fn hear(&self, peer: PeerId, address: IpAddr) {
         let mut heard = lock(&self.heard);
         if heard.len() >= HEARD_MAX {
@@ -43,7 +44,8 @@ impl PeerAddresses {
         heard.insert(address.to_canonical(), peer);
     }
 
-    /// Whether a peer speaks from this address. May wait for names that were never looked up.
+    /// Returns whether `address` belongs to a peer in `view`, either as the source of its links or
+    /// by DNS. May block on names that are not cached.
     pub fn contain(&self, address: IpAddr, view: &View) -> bool {
         let address = address.to_canonical();
         let heard = lock(&self.heard).get(&address).copied();
@@ -55,8 +57,8 @@ impl PeerAddresses {
         names.any(|name| self.of_name(name).contains(&address))
     }
 
-    /// The addresses that a name leads to. Only the first look waits for the answer. So clients can connect while the
-    /// name service is down.
+    /// Resolves the host `name` through a cache. Only the first lookup blocks; expired entries are
+    /// refreshed in the background, so clients can connect during a DNS outage.
     pub fn of_name(&self, name: &str) -> Vec<IpAddr> {
         if let Some(known) = lock(&self.resolved).get_mut(name) {
             if known.at.elapsed() >= RESOLVED_FOR {
@@ -64,7 +66,7 @@ impl PeerAddresses {
                 let (names, name) = (self.clone(), name.to_owned());
                 let looker = std::thread::Builder::new().name("names".to_owned());
                 if let Err(error) = looker.spawn(move || names.look_up(&name)) {
-                    warn!(%error, "no thread to look up a name");
+                    warn!(%error, "cannot spawn the DNS refresh thread");
                 }
             }
             return known.addresses.clone();
@@ -79,7 +81,7 @@ impl PeerAddresses {
         if resolved.len() >= NAMES_MAX {
             resolved.clear();
         }
-        // A name that cannot be looked up now keeps its addresses.
+        // Keep the cached addresses if the lookup fails.
         if addresses.is_empty()
             && let Some(known) = resolved.get(name)
         {
@@ -120,10 +122,10 @@ mod tests {
         assert!(!known.contain(linked, &view) && !known.contain(named, &view));
     }
 
-    /// The name service is down: who was let in before is let in now.
+    /// A host that was admitted before a DNS outage is still admitted during it.
     #[test]
     fn a_name_that_cannot_be_looked_up_keeps_its_addresses() {
-        // No name has a space, so looking it up fails at once.
+        // A name with a space is invalid, so the lookup fails immediately.
         let (name, address) = ("gfs 01", "10.0.0.1".parse().unwrap());
         let known = PeerAddresses::default();
         assert_eq!(known.of_name(name), Vec::<IpAddr>::new());

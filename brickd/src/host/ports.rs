@@ -1,4 +1,5 @@
-//! What a replica reaches of the world: registry, links, connections to other copies.
+//! Implements a replica's external interface: the registry, peer links and connections to other
+//! replicas.
 
 use std::io;
 use std::net::TcpStream;
@@ -22,16 +23,17 @@ use crate::replica::core::{Proposed, RegistryView, Siblings};
 use crate::replica::{Ports, Setting};
 use mortar_common::StillWanted;
 
-/// The ports of one replica set's local copy.
+/// Implementation of [`Ports`] for one local replica.
 pub(super) struct SetPorts {
     host: Weak<BrickHost>,
     volume: String,
     set: SetId,
-    /// The local copy.
+    /// Brick of the local replica.
     brick: BrickId,
 }
 
-/// Which set is meant. A volume that was deleted and made again has another id under the same name.
+/// Identifies a replica set by volume ID, because a deleted and re-created volume has the same name
+/// but a new ID.
 #[derive(Clone, Copy)]
 struct SetId {
     volume: VolumeId,
@@ -108,7 +110,7 @@ impl Ports for SetPorts {
             Ok(outcome) => {
                 info!(
                     volume = self.volume,
-                    outcome.refusal, "an epoch was not taken"
+                    outcome.refusal, "the registry rejected an epoch proposal"
                 );
                 match self.read_registry() {
                     Some(view) => Proposed::Refused(view.epoch),
@@ -116,7 +118,7 @@ impl Ports for SetPorts {
                 }
             }
             Err(error) => {
-                debug!(volume = self.volume, %error, "an epoch could not be proposed");
+                debug!(volume = self.volume, %error, "cannot submit an epoch proposal to the registry");
                 Proposed::NoQuorum
             }
         }
@@ -130,7 +132,7 @@ impl Ports for SetPorts {
                 ..view
             }),
             Err(error) => {
-                debug!(volume = self.volume, %error, "no linearizable read of the registry");
+                debug!(volume = self.volume, %error, "linearizable read of the registry failed");
                 None
             }
         }
@@ -172,7 +174,7 @@ impl Ports for SetPorts {
     }
 
     fn connect(&self, to: BrickId, mut hello: Hello) -> Result<(TcpStream, Hello), FrameError> {
-        let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("brick {to} has no peer"));
+        let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("cannot find the peer that hosts brick {to}"));
         let peer = self.peer_of(to).ok_or_else(unknown)?;
         let host = self.host.upgrade().ok_or_else(unknown)?;
         let me = host.me();
@@ -234,7 +236,7 @@ impl Ports for SetPorts {
     }
 
     fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String> {
-        let host = self.host.upgrade().ok_or("brickd stops")?;
+        let host = self.host.upgrade().ok_or("brickd is shutting down")?;
         let object = |gfid: &Gfid| Misplaced {
             gfid_hi: gfid.hi,
             gfid_lo: gfid.lo,
@@ -309,6 +311,6 @@ mod tests {
         assert_eq!(find(7, 2, "v01"), Some(2));
         assert_eq!(find(7, 1, "v01"), None);
         assert_eq!(find(7, 0, "v02"), None);
-        assert_eq!(find(8, 0, "v01"), None, "another volume of that name");
+        assert_eq!(find(8, 0, "v01"), None, "same volume name, different volume ID");
     }
 }

@@ -1,4 +1,4 @@
-//! Folders of this host on their way to being bricks, or out of it.
+//! Validates and initializes local directories as bricks, and reverts the initialization.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,16 +11,17 @@ use super::{BrickHost, reserve_by};
 use crate::brick::{Brick, BrickIdentity, Reserve};
 use crate::options::Options;
 
-/// A command that makes bricks has come to its end by then.
+/// Time after which any command that creates bricks has finished or failed.
 const UNFINISHED_AFTER: Duration = Duration::from_secs(120);
 
 impl BrickHost {
-    /// One step of making a folder a brick, or of undoing that.
+    /// Executes the brick provisioning step in `request` on a local directory: validate it,
+    /// initialize it as a brick, undo that, or report its newest gfid timestamp.
     pub(super) fn prepare_folder(&self, request: &PrepareBrickRequest) -> PrepareBrickReply {
         let path = Path::new(&request.path);
         let Some(volume) = VolumeId::from_slice(&request.volume_id) else {
             return PrepareBrickReply {
-                refusal: "the request names no volume id".to_owned(),
+                refusal: "the request has no valid volume ID".to_owned(),
                 ..PrepareBrickReply::default()
             };
         };
@@ -71,7 +72,8 @@ impl BrickHost {
         }
     }
 
-    /// A command that was cut off left a folder that is a brick of no volume. It is free again.
+    /// Removes the brick metadata at `path` if an interrupted command left it there and no volume
+    /// uses the brick, so that the directory can be reused.
     fn free_unfinished(&self, path: &Path) {
         let Some(made) = Brick::unused(path, UNFINISHED_AFTER) else {
             return;
@@ -82,12 +84,14 @@ impl BrickHost {
             return;
         }
         match Brick::unmake(path, &made, false) {
-            Ok(()) => info!(path = %path.display(), "a folder that became no brick is free again"),
-            Err(failure) => info!(%failure, "a folder that became no brick stays as it is"),
+            Ok(()) => info!(path = %path.display(), "removed the metadata of an incompletely created brick; the directory can be \
+                 reused"),
+            Err(failure) => info!(%failure, "cannot remove the metadata of an incompletely created brick"),
         }
     }
 
-    /// What is kept free on the disks of a volume, which may not be there yet.
+    /// Returns the free-space reserve (`storage.reserve`) of `volume`, or the default if the volume
+    /// does not exist yet.
     fn reserve_of(&self, volume: &str) -> Reserve {
         let view = self.registry.view();
         let volume = view.volumes.get(volume);

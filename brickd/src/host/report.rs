@@ -1,4 +1,4 @@
-//! What this host says of its bricks: for `volume status` and `volume heal … info`.
+//! Reports the state of the local bricks for `volume status` and `volume heal … info`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::registry::Standing;
 use crate::replica::core::Role;
 use crate::replica::{ClosedFor, Replica};
 
-/// A report waits so long for what the asking host knows of the registry already.
+/// Maximum time to wait for the local registry view to catch up with the requesting host's.
 const NEWER_VIEW_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) fn states(host: &BrickHost, volume: &str) -> Vec<BrickState> {
@@ -91,7 +91,7 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
     let (shown, detail) = match role {
         Role::Starting => (
             CopyRole::CopyStarting,
-            "finds out what the set's epoch is".to_owned(),
+            "determining the current epoch of the replica set".to_owned(),
         ),
         Role::Waiting(awaited) => {
             let (reason, words) = replica.why_it_waits(awaited);
@@ -100,15 +100,16 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
         }
         Role::Out => (
             CopyRole::CopyOut,
-            "not in sync; waits to be healed".to_owned(),
+            "not in sync; waiting to be healed".to_owned(),
         ),
         Role::Syncing => (CopyRole::CopySyncing, heals(replica)),
         Role::Backup => (CopyRole::CopyBackup, String::new()),
-        Role::Recovering => (CopyRole::CopyPrimary, "takes over as primary".to_owned()),
+        Role::Recovering => (CopyRole::CopyPrimary, "taking over as primary".to_owned()),
         Role::Primary => (CopyRole::CopyPrimary, serves(replica)),
         Role::Split => {
             state.set_reason(CopyReason::ReasonSplit);
-            let words = "split-brain: both sides went on alone; this copy is kept as it is";
+            let words = "split-brain: both replicas continued standalone; this replica is fenced and its \
+                 data is preserved";
             (CopyRole::CopyOut, words.to_owned())
         }
         Role::Stopped(words) => {
@@ -120,12 +121,13 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
             };
             let again = match replica.closed_for() {
                 Some(ClosedFor::Room) => {
-                    format!("{words}; it starts again, and is healed, when there is room")
+                    format!("{words}; the brick will restart and be healed automatically once its \
+                         disk has free space")
                 }
-                Some(ClosedFor::LostNames) => format!("{words}; it starts again, and is healed"),
+                Some(ClosedFor::LostNames) => format!("{words}; the brick will restart and be healed automatically"),
                 None => format!(
-                    "{words}{read_only}; when that is repaired, 'mortar volume start {volume} force' \
-                     starts the brick again, and it is healed"
+                    "{words}{read_only}; after fixing the cause, run 'mortar volume start \
+                     {volume} force' to restart and heal the brick"
                 ),
             };
             let halted = replica.is_stopped();
@@ -139,34 +141,39 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
     state.operations = replica.operation_times();
 }
 
-/// Whether this primary's disk keeps changes waiting.
+/// Returns the `volume status` note for a primary: a message if changes are blocked because its
+/// disk is full, otherwise an empty string.
 fn serves(replica: &Replica) -> String {
     replica.waits_to_apply().map_or_else(String::new, |why| {
-        format!("changes wait for room on the disk, as no other copy is in sync: {why}")
+        format!("changes are blocked until the disk has free space, because no other replica is in \
+             sync: {why}")
     })
 }
 
-/// How the heal of this copy gets on, as far as its disk has to do with it.
+/// Returns the `volume status` note for a replica that is being healed, including whether the heal
+/// is disabled or blocked by a full disk.
 fn heals(replica: &Replica) -> String {
     if !replica.is_heal_enabled() {
         let volume = &replica.setting().volume_name;
         return format!(
-            "lacks changes, and heals are switched off: 'mortar volume heal {volume} enable' switches them on"
+            "out of sync, and self-heal is disabled: run 'mortar volume heal {volume} enable' to \
+             enable it"
         );
     }
     if let Some(what) = replica.lacks_room() {
         return format!(
-            "is being healed, which waits for {what}: the disk has no more than is kept free \
-             (storage.reserve); remove files from the volume, or make the disk larger"
+            "heal is waiting for {what}: the disk is full up to its reserve (storage.reserve); \
+             remove files from the volume or enlarge the disk"
         );
     }
     match replica.refused_for_room() {
-        Some(why) => format!("is being healed, and its disk has no room for a change: {why}"),
-        None => "is being healed".to_owned(),
+        Some(why) => format!("heal in progress, but the disk has too little free space to apply a change: {why}"),
+        None => "heal in progress".to_owned(),
     }
 }
 
-/// `emergency_ro`: what newer kernels say of an ext4 that they found damaged.
+/// Returns whether the comma-separated `mount_options` describe a read-only mount. Newer kernels
+/// show `emergency_ro` for an ext4 file system in which they found corruption.
 fn is_read_only(mount_options: &str) -> bool {
     let mut options = mount_options.split(',');
     options.any(|option| matches!(option, "ro" | "emergency_ro"))
@@ -223,7 +230,7 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
                 replica.launch_heal(true);
                 host.scrub(&replica, crate::heal::scrub::Extent::All);
             }
-            // An option of the volume, which its bricks follow.
+            // These set a volume option, which the bricks pick up from the registry.
             HealAction::HealEnable | HealAction::HealDisable => {}
             HealAction::HealInfo
             | HealAction::HealInfoSummary
@@ -244,18 +251,20 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
     }
 }
 
-/// A brick that was just replaced is missing in what this host knew before.
+/// Returns the local registry view after waiting briefly for it to reach log `index`; on timeout
+/// the view may be older. An older view can lack a brick that was just replaced.
 fn view_as_new_as(host: &BrickHost, index: u64) -> Arc<View> {
     let mut views = host.registry.subscribe();
     host.control.block_on(async {
         let is_new = |view: &Arc<View>| view.index >= index;
-        // Without a newer one the answer is of what is known.
+        // On timeout, use the current view.
         let _ = tokio::time::timeout(NEWER_VIEW_WITHIN, views.wait_for(is_new)).await;
     });
     host.registry.view()
 }
 
-/// Whether the command decides about files: that needs no brick of this host.
+/// Returns whether `action` resolves split-brain for individual files, which does not require a
+/// local brick.
 fn decides(action: HealAction) -> bool {
     matches!(
         action,
@@ -265,8 +274,10 @@ fn decides(action: HealAction) -> bool {
     )
 }
 
-/// The bricks that the operator trusts with this one. After both hosts of a volume went on alone, all its
-/// sets go on with the bricks of one host.
+/// Returns the IDs of the bricks that become authoritative when the administrator selects `brick`
+/// as the split-brain source. If `brick` is standalone, fenced or the only in-sync replica, these
+/// are all such bricks of the volume on this host, because all replica sets must keep the same
+/// host's data. Otherwise it is only `brick`.
 fn trusted(host: &BrickHost, volume: &Volume, brick: u64) -> Vec<u64> {
     let is_a_side = |copy: &Replica| copy.pairing().is_a_side();
     let copies = local_replicas(host, volume);

@@ -1,7 +1,9 @@
-//! The names in the root of a volume of several replica sets, kept by each host that has a brick of it. Clients
-//! are told them while the set that holds the root is down, so that they find what lives in the others.
+//! Caches the root directory listing of each volume with several replica sets, on every host that
+//! has one of its bricks. Clients use the listing while the root's replica set is down, so that
+//! they can still reach objects in the other sets.
 //!
-//! They are read once a second, and kept in `root-names/` below the data directory.
+//! The root is polled once per second, and the listing is stored in `root-names/` under the data
+//! directory.
 
 use std::collections::HashMap;
 use std::fs;
@@ -25,20 +27,21 @@ use tracing::{debug, warn};
 
 use super::{BrickHost, layout_of, lock};
 
-/// The root is looked at this often …
+/// Interval at which the root directory is polled for changes.
 const EVERY: Duration = Duration::from_secs(1);
-/// … but its names are read for at most this share of the time.
+/// After reading a listing, wait this many times as long as the read took. Limits the share of time
+/// spent reading.
 const REST: u32 = 20;
-/// The root's set has so long to answer.
+/// Timeout of a request to the root's replica set.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Names that are kept. Of a root with more, only directories are: what lives in files of the root is not
-/// reached through a copy of its names.
+/// Maximum number of cached entries. For a larger root only subdirectories are cached, so its files
+/// are not reachable through the cache.
 const NAMES_MAX: usize = 20_000;
 const PAGE_BYTES: u32 = 64 << 10;
-/// The folder in the data directory that has a file for each volume.
+/// Subdirectory of the data directory that holds one cached root listing per volume.
 pub const FOLDER: &str = "root-names";
 
-/// What this host knows of the roots of volumes.
+/// Cached root directory listings, by volume.
 pub(super) struct KnownRoots {
     folder: PathBuf,
     known: Mutex<HashMap<VolumeId, Known>>,
@@ -46,7 +49,7 @@ pub(super) struct KnownRoots {
 
 struct Known {
     names: Arc<RootNames>,
-    /// Not read again before this.
+    /// Earliest time at which the listing may be read again.
     rests_until: Instant,
 }
 
@@ -58,7 +61,8 @@ impl KnownRoots {
         }
     }
 
-    /// What is known of the root of a volume.
+    /// Returns the cached root directory listing of `volume`, loading it from disk on first use.
+    /// The listing is empty if none is cached.
     pub fn names(&self, volume: VolumeId) -> Arc<RootNames> {
         let known = |known: &Known| known.names.clone();
         if let Some(names) = lock(&self.known).get(&volume).map(known) {
@@ -68,7 +72,7 @@ impl KnownRoots {
             names: Arc::new(self.stored(volume)),
             rests_until: Instant::now(),
         };
-        // What was learned meanwhile is newer.
+        // An entry inserted in the meantime is newer.
         known(lock(&self.known).entry(volume).or_insert(stored))
     }
 
@@ -89,7 +93,7 @@ impl KnownRoots {
         stored
     }
 
-    /// Forgets volumes that are not there any more.
+    /// Removes the cached listings, in memory and on disk, of volumes that are not in `view`.
     fn keep(&self, view: &View) {
         let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
         let gone: Vec<VolumeId> = {
@@ -101,7 +105,7 @@ impl KnownRoots {
             if let Err(error) = fs::remove_file(self.file(id))
                 && error.kind() != io::ErrorKind::NotFound
             {
-                warn!(%error, "the names of a volume that is gone are left over");
+                warn!(%error, "cannot remove the cached root directory listing of a deleted volume");
             }
         }
     }
@@ -110,7 +114,8 @@ impl KnownRoots {
         self.folder.join(volume.to_string())
     }
 
-    /// Nothing, if it cannot be read: it is read anew from the root's set.
+    /// Loads the cached root listing of `volume` from disk. Returns an empty listing if the file is
+    /// unreadable; the listing is then fetched again from the root's replica set.
     fn stored(&self, volume: VolumeId) -> RootNames {
         let bytes = fs::read(self.file(volume)).unwrap_or_default();
         RootNames::decode(&bytes[..]).unwrap_or_default()
@@ -128,7 +133,8 @@ impl KnownRoots {
 }
 
 impl BrickHost {
-    /// Looks at the roots of volumes for as long as this host runs.
+    /// Refreshes the cached root directory listings once per second until shutdown, for started
+    /// volumes that have several replica sets and a brick on this host.
     pub(super) fn follow_roots(&self) {
         while !self.stop.sleep(EVERY) {
             let view = self.registry.view();
@@ -168,16 +174,16 @@ impl BrickHost {
         let Some(names) = root.names(seen) else {
             return debug!(
                 volume = volume.name,
-                "the names in the root could not be read"
+                "cannot read the root directory of the volume to refresh its cached listing"
             );
         };
         if let Err(error) = self.roots.learn(id, names, began.elapsed()) {
-            warn!(volume = volume.name, %error, "the names in the root could not be stored");
+            warn!(volume = volume.name, %error, "cannot write the cached listing of the root directory to disk");
         }
     }
 }
 
-/// The root of a volume, at the replica set that holds it.
+/// Reads a volume's root directory from its home set.
 struct Root<'a> {
     host: &'a BrickHost,
     volume: (VolumeId, &'a str),
@@ -201,7 +207,9 @@ impl Root<'_> {
         self.ask(OpKind::Getattr(get))?.objects.first().copied()
     }
 
-    /// All that is there since `root` was seen: what changes meanwhile is read again.
+    /// Reads the entries and ACLs of the root directory and returns them with its attributes
+    /// `root`, or `None` if a request fails. `root` must be fetched first, so that a concurrent
+    /// change triggers another refresh.
     fn names(&self, root: Object) -> Option<RootNames> {
         let mut entries = self.entries()?;
         let partial = entries.len() > NAMES_MAX;

@@ -1,5 +1,5 @@
-//! Starts the scrubs of this host's primaries, on schedule and for `volume heal V full`. What only
-//! people can decide about becomes a conflict, with both versions.
+//! Starts scrubs on this host's primaries, on a schedule and for `volume heal V full`. A mismatch
+//! that only an administrator can resolve becomes a conflict that keeps both versions.
 
 #[cfg(test)]
 mod tests;
@@ -24,27 +24,29 @@ use crate::split::base::{Hands, Place, SessionBase};
 use crate::split::stage::set_all;
 use crate::split::version::{PATH_XATTR, Version};
 
-/// The one whose version is kept, as a comparison counts copies: it has only this and the primary's.
+/// Index of the replica whose version is saved. The scrub compares only that replica and the
+/// primary.
 const OTHER_COPY: usize = 1;
-/// Bytes of a version brought in one request.
+/// Bytes copied per request when saving a version.
 const PIECE_BYTES: u64 = 512 << 10;
-/// How often a file that changes while its version is brought is begun anew.
+/// Maximum number of attempts to copy a file that changes during the copy.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// A scheduled scrub starts this often, and compares what is new or due.
+/// Interval between scheduled scrub passes. A pass compares the objects that are new or due.
 const PASS_EVERY: Duration = Duration::from_secs(86_400);
-/// The first one waits this long after the start of brickd or a failover, when heals need the disks.
+/// Delay of the first pass after a brickd start or a failover, when heals need the disks.
 const FIRST_PASS_AFTER: Duration = Duration::from_secs(3_600);
-/// With a short interval, passes are this many times as frequent.
+/// Minimum number of passes per scrub interval, which matters for short intervals.
 const PASSES_PER_INTERVAL: u32 = 6;
 
-/// For each primary of this host: when its wait for the next scheduled scrub began, and how long
-/// that is at most.
+/// For each local primary, the start and the maximum length of the wait for its next scheduled
+/// scrub.
 #[derive(Default)]
 pub(super) struct Schedule(HashMap<BrickId, (Instant, Duration)>);
 
 impl BrickHost {
-    /// Starts the scrub of a brick if it is due. `interval` is that of `features.scrub-freq`.
+    /// Starts a scheduled scrub if one is due and `replica` is a primary with an in-sync backup.
+    /// `interval` is the value of `features.scrub-freq`; `None` disables scheduled scrubs.
     pub(super) fn scrub_if_due(&self, replica: &Arc<Replica>, interval: Option<Duration>) {
         let (me, (role, epoch)) = (replica.setting().me, replica.role());
         let serves = role == Role::Primary && epoch.in_sync.len() > 1;
@@ -64,7 +66,8 @@ impl BrickHost {
         }
     }
 
-    /// Compares the copies of a set that this host has the primary of, in a thread of its own.
+    /// Spawns a thread that scrubs the replica set whose primary is `replica`. `extent` selects all
+    /// objects or only those that are due.
     pub(super) fn scrub(&self, replica: &Arc<Replica>, extent: Extent) {
         let Some(host) = self.this.upgrade() else {
             return;
@@ -78,20 +81,20 @@ impl BrickHost {
                 }
             });
         if let Err(error) = spawned {
-            warn!(%error, "no thread to compare the copies");
+            warn!(%error, "cannot spawn the scrub thread");
         }
     }
 }
 
 impl KeepVersions for BrickHost {
     fn keep(&self, scrubber: &Scrubber<'_>, differing: &Differing) -> Result<(), ScrubError> {
-        // Conflicts are known only to the set that has the directory of versions.
+        // Only the set that holds the versions directory tracks conflicts.
         if scrubber.replica().setting().set != 0 {
             return Err(ScrubError::NoVersions);
         }
         let volume = &scrubber.replica().setting().volume_name;
         let session = self.session(volume).map_err(|error| {
-            warn!(volume, error, "the volume cannot be reached");
+            warn!(volume, error, "scrub cannot open a session to the volume to record a conflict");
             ScrubError::Changed
         })?;
         let base = SessionBase(Arc::clone(&session));
@@ -102,12 +105,15 @@ impl KeepVersions for BrickHost {
         );
         session.close();
         kept?;
-        // From here on the file answers EIO: nobody changes it while all get the same.
+        // The file now returns EIO, so no client can modify it while the replicas are made
+        // identical.
         scrubber.give_mine(differing)
     }
 }
 
-/// Brings the other copy's version into the folder of versions, whole and durable before it counts.
+/// Saves the other replica's version of a file that failed the scrub comparison in the versions
+/// directory (`/.split-brain`), which marks the file as in conflict. The version gets its final
+/// name only when it is complete and durable.
 fn keep(scrubber: &Scrubber<'_>, base: Hands<'_>, differing: &Differing) -> Result<(), ScrubError> {
     let gfid = differing.gfid;
     let brick = scrubber.others().first().copied().unwrap_or(BrickId(0));
@@ -121,16 +127,16 @@ fn keep(scrubber: &Scrubber<'_>, base: Hands<'_>, differing: &Differing) -> Resu
         Place::version(version.part_name()),
     );
     if base.lookup(&place)?.is_some() {
-        return Ok(()); // Of a comparison that was cut off right after.
+        return Ok(()); // Already saved by an interrupted scrub.
     }
-    // Before anything is written: a version that does not fit would take the room of everybody's work.
+    // Check before writing: a version that does not fit would use up the space that clients need.
     scrubber.check_room(OTHER_COPY, gfid)?;
     base.ensure_versions()?;
     let brought = bring(scrubber, base, gfid, (&place, &part));
     if brought.is_err()
         && let Err(error) = take_back(base, &part)
     {
-        info!(%gfid, %error, "what was brought of a version is left until the next comparison");
+        info!(%gfid, %error, "cannot remove a partially copied conflict version; it remains until the next scrub");
     }
     brought
 }
@@ -159,13 +165,14 @@ fn bring(
         if (now.data_counter, now.size) == (object.data_counter, object.size) {
             return Ok(());
         }
-        // It was changed while its version was brought: that is not what the copy has now.
+        // The file changed during the copy, so the saved version is stale.
         base.unlink(place, made)?;
     }
     Err(FsError::Again.into())
 }
 
-/// What the other copy has of the file, without its holes.
+/// Copies the other replica's data of the file `object` into the newly created file, skipping
+/// holes.
 fn bring_content(
     scrubber: &Scrubber<'_>,
     base: Hands<'_>,
@@ -201,7 +208,8 @@ fn unlink_left(base: Hands<'_>, part: &Place) -> Result<(), FsError> {
     }
 }
 
-/// A new id whose slot is that of the name it is made under.
+/// Generates a new gfid whose placement slot matches the directory entry under which the object
+/// will be created.
 fn id_beside(place: &Place) -> Gfid {
     GfidMaker::default().make(name_slot(place.parent, &place.name))
 }

@@ -1,9 +1,10 @@
-//! What this host's view of the registry says of a replica set to one copy of it.
+//! Derives a replica's view of its replica set from the local registry view.
 //!
-//! Part of it is from which former epochs the newest one descends. An epoch goes on with a copy that was
-//! in sync in the one before. `volume start V force BRICK` makes one that does not: what the copies in
-//! between were given is not in it. To such a copy the newest epoch is another way than its own, and
-//! what it has is merged, not healed away. Every other copy holds nothing of them, and follows.
+//! The view lists the ancestors of the current epoch. An epoch normally keeps at least one replica
+//! that was in sync in its predecessor. `volume start V force BRICK` creates an epoch that does
+//! not, and that therefore lacks the changes made in the skipped epochs. A replica that took part
+//! in those epochs sees the current epoch as a divergent branch, so its data is merged instead of
+//! being overwritten by a heal. Any other replica has none of those changes and simply follows.
 
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
@@ -15,7 +16,9 @@ use crate::replica::Replica;
 use crate::replica::core::{RegistryView, Role, Votes};
 
 impl BrickHost {
-    /// What `view` says of the set to the copy `brick`; not of a linearizable read.
+    /// Builds the state of replica set `set` (epoch, history, members) as presented to the replica
+    /// on `brick`, or `None` if the set does not exist. The result comes from the local `view` and
+    /// is not linearizable.
     pub(super) fn view_of_set(
         &self,
         view: &View,
@@ -38,8 +41,9 @@ impl BrickHost {
         })
     }
 
-    /// Tells the registry how far a replica has synced whose partners are all out. A clone or a backup
-    /// of its brick then cannot take over with older data. Repeated with each look at the registry.
+    /// Records in the registry the last synced change number of a primary that is the only in-sync
+    /// replica of its set, so that a clone or backup of its brick cannot take over with older data.
+    /// Called on every reconciliation.
     pub(super) fn record_sole_sync(&self, volume: &Volume, replica: &Replica) {
         let (setting, (role, epoch)) = (replica.setting(), replica.role());
         let Some(set) = volume.set_with(setting.me.0) else {
@@ -68,9 +72,10 @@ impl BrickHost {
             .spawn(async move { registry.propose(Command { what }).await });
     }
 
-    /// How the registry decides.
+    /// Returns the registry's voting mode: `Two` if the pool has exactly two peers or two voters,
+    /// otherwise majority quorum.
     pub(super) fn votes(&self, view: &View) -> Votes {
-        // A peer that was lost and not probed again since is in the view, and has no vote.
+        // A lost peer that has not been probed again is still in the view but has no vote.
         match view.peers.len() == 2 || self.registry.voters() == 2 {
             true => Votes::Two,
             false => Votes::Quorum,
@@ -78,7 +83,9 @@ impl BrickHost {
     }
 }
 
-/// The history of the set's epoch as the copy `brick` is told it, newest last.
+/// Returns the ancestors of the set's current epoch as presented to the replica on `brick`, oldest
+/// first. Omits epochs that included `brick` and were abandoned by a forced start, unless they have
+/// since been merged or discarded.
 fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
     let mut ways_out: Vec<&Epoch> = Vec::new();
     let mut line: Vec<&Epoch> = Vec::new();
@@ -89,7 +96,7 @@ fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
         }
         line.push(epoch);
     }
-    // A way that was merged since, or given up in so many words, is named once more, without copies.
+    // A branch that was later merged or explicitly discarded appears again, with no replicas.
     let is_settled = |way: &Epoch| {
         let mut named = set.history.iter().filter(|epoch| epoch.in_sync.is_empty());
         named.any(|epoch| reference(epoch) == reference(way))
@@ -101,7 +108,8 @@ fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
         .collect()
 }
 
-/// Whether no copy of `last` went on to `next`.
+/// Returns whether the epoch `next` abandons the epoch `last`, that is, includes none of its
+/// in-sync replicas.
 fn is_given_up_by(last: &Epoch, next: &Epoch) -> bool {
     !last.in_sync.iter().any(|copy| next.lists(copy.brick))
 }
@@ -167,8 +175,8 @@ mod tests {
             epoch(4, &[B]),
         ];
         assert_eq!(told(A, &forced), [1]);
-        assert_eq!(told(B, &forced), [1, 2, 3], "it holds nothing of them");
-        // Also when the trusted copy has gone on since, with the other one's place filled anew.
+        assert_eq!(told(B, &forced), [1, 2, 3], "B has no changes from the skipped epochs");
+        // The same holds after the forced replica has moved on and the other brick was replaced.
         let later = [&forced[..], &[epoch(5, &[B, 3]), epoch(6, &[3])]].concat();
         assert_eq!(told(A, &later), [1, 4, 5]);
     }

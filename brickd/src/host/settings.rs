@@ -1,4 +1,4 @@
-//! What a volume's entry in the registry means for its bricks.
+//! Derives brick settings from a volume's registry entry.
 
 use mortar_common::placement::Layout;
 use mortar_common::{BrickId, VolumeId};
@@ -10,18 +10,20 @@ use crate::options::Options;
 use crate::replica::Moves;
 use crate::replica::primary::relocations::Rebalance;
 
-/// Where objects live in a volume of several replica sets.
+/// Returns the volume's layout (the mapping of slots to replica sets), or `None` if the volume has
+/// only one set or the layout is corrupt.
 pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
     if volume.sets.len() < 2 {
         return None;
     }
     volume
         .layout()
-        .inspect_err(|error| error!(volume = volume.name, %error, "the layout is damaged"))
+        .inspect_err(|error| error!(volume = volume.name, %error, "the volume's layout in the registry is corrupt"))
         .ok()
 }
 
-/// How the volume is to be evened out; `None` = it is not.
+/// Returns the pace and minimum file size of the volume's rebalance, or `None` if no rebalance is
+/// running.
 pub(super) fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
     let rebalance = volume.rebalance.as_ref()?;
     let options = Options::of(volume);
@@ -31,7 +33,8 @@ pub(super) fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
     })
 }
 
-/// The copies to which a replica set moves, and how fast.
+/// Returns the destination bricks and pace of the migration of replica set `set` to new bricks, or
+/// `None` if the set is not being moved.
 pub(super) fn moves_of(volume: &Volume, set: u32) -> Option<Moves> {
     let set = volume.sets.iter().find(|it| it.index == set)?;
     let (_, new) = volume.old_and_new(set);

@@ -1,4 +1,5 @@
-//! What the copies of one volume on this host say to each other when both of two hosts may go on alone.
+//! Coordinates siblings, the replicas of a volume's different sets on this host, in a two-host pool
+//! where either host may continue standalone.
 
 use std::sync::Arc;
 
@@ -10,7 +11,9 @@ use crate::replica::Replica;
 use crate::replica::core::{AloneWork, Pairing, Siblings, Votes};
 
 impl BrickHost {
-    /// What the other sets of a volume say to this host's copy of the set `index`.
+    /// Returns the state of the volume's other local replicas, which the replica of set `index`
+    /// uses to decide whether to continue standalone (without quorum). Returns `Siblings::None` if
+    /// the sets need no coordination.
     pub(super) fn siblings(&self, view: &View, volume: &Volume, index: u32) -> Siblings {
         if !decides_together(volume, self.votes(view)) {
             return Siblings::None;
@@ -26,7 +29,8 @@ impl BrickHost {
         siblings_of(volume, index, pairing, || self.alone_work(volume))
     }
 
-    /// Has the copies of the other sets look again when the set that decides has.
+    /// Notifies the local replicas of the volume's other sets to re-evaluate whether to continue
+    /// standalone. Does nothing unless set `index` is the lead set, which decides for all.
     pub(super) fn tell_siblings(&self, view: &View, volume: &Volume, index: u32) {
         let decides = |set: &ReplicaSet| set.index == index;
         if !decides_together(volume, self.votes(view)) || !lead(volume).is_some_and(decides) {
@@ -39,7 +43,9 @@ impl BrickHost {
         }
     }
 
-    /// A brick that is about to start may have gone alone before: the others wait for what it says.
+    /// Returns the state to report for a set whose local replica is not running: `Starting` if its
+    /// brick is about to start, otherwise `Away`. A starting brick may have run standalone before,
+    /// so the other sets wait for it.
     fn pairing_of_absent(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Pairing {
         let mut bricks = volume.bricks.iter();
         let here = bricks.find(|brick| brick.peer == me.0 && set.bricks.contains(&brick.id));
@@ -53,7 +59,7 @@ impl BrickHost {
         }
     }
 
-    /// This host's copy of a set.
+    /// Returns the running replica of `set` on this host (peer `me`), if any.
     fn copy_here(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Option<Arc<Replica>> {
         let here = |brick: &&u64| peer_of(volume, **brick) == Some(me.0);
         let brick = set.bricks.iter().find(here)?;
@@ -61,12 +67,15 @@ impl BrickHost {
     }
 }
 
-/// Whether the copies of a host go on alone together or not at all.
+/// Returns whether a host's replicas of `volume` must all continue standalone together or not at
+/// all. This applies with two voters and several replica sets, at least one of which spans both
+/// hosts.
 fn decides_together(volume: &Volume, votes: Votes) -> bool {
     volume.sets.len() > 1 && votes == Votes::Two && lead(volume).is_some()
 }
 
-/// The set that decides for all: the first that has copies on two hosts.
+/// Returns the lead set, which decides for the whole volume whether a host continues standalone:
+/// the first replica set that spans two hosts.
 fn lead(volume: &Volume) -> Option<&ReplicaSet> {
     volume.sets.iter().find(|set| is_on_two_hosts(volume, set))
 }
@@ -82,7 +91,10 @@ fn peer_of(volume: &Volume, brick: u64) -> Option<u64> {
     bricks.find(|it| it.id == brick).map(|it| it.peer)
 }
 
-/// What the other sets say to a copy of the set `index`, by what their copies on its host are.
+/// Computes the input for the decision of set `index` to continue standalone: the lead set gets a
+/// summary of the other sets, and any other set that spans two hosts follows the lead set.
+/// `pairing` returns the state of a set's local replica; `alone_work` returns whether this host has
+/// standalone changes.
 fn siblings_of(
     volume: &Volume,
     index: u32,
@@ -94,7 +106,7 @@ fn siblings_of(
     };
     if lead.index != index {
         let set = volume.sets.iter().find(|set| set.index == index);
-        // Both copies of such a set are lost with their host, and none without it.
+        // A set on a single host loses both replicas or neither, so it needs no coordination.
         return match set.is_some_and(|set| is_on_two_hosts(volume, set)) {
             true => Siblings::Follow(pairing(lead)),
             false => Siblings::None,
@@ -102,7 +114,7 @@ fn siblings_of(
     }
     let others = volume.sets.iter().filter(|set| set.index != index);
     let others = others.map(|set| match pairing(set) {
-        // Its copies are not parted when the hosts are.
+        // A network partition between the hosts does not separate this set's replicas.
         Pairing::Paired if !is_on_two_hosts(volume, set) => Pairing::Sole,
         pairing => pairing,
     });

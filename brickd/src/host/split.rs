@@ -1,7 +1,9 @@
-//! This host's part in healing a split: its closed bricks merge, and decisions are carried out.
+//! Host side of split-brain recovery: merges fenced local replicas and executes the administrator's
+//! resolutions.
 //!
-//! In a volume of several replica sets nothing is merged file by file: the operator chooses a host. Only if the
-//! closed host changed nothing while it was alone, its bricks are healed without asking (`alone_work`).
+//! A volume with several replica sets is not merged file by file: the administrator chooses one
+//! host. The fenced host's bricks are healed automatically only if it changed nothing while
+//! standalone (`alone_work`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,54 +28,59 @@ use crate::split::base::{Base, SessionBase};
 use crate::split::merge::{MergeError, Merger, Report, Side};
 use crate::split::resolve::{Choice, resolve, resolve_all};
 
-/// A request of a merge or of a decision waits this long for the volume to answer.
+/// I/O timeout for the requests of a merge or a conflict resolution.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Why a merge did not come to its end.
+/// Reason why a split-brain merge did not complete.
 #[derive(Debug, thiserror::Error)]
 enum NotMerged {
     #[error("{0}")]
     NoVolume(String),
-    #[error("brick {0} does not say in which life it is")]
+    #[error("brick {0} did not answer the incarnation query")]
     NoAnswer(BrickId),
     #[error(transparent)]
     Merge(#[from] MergeError),
 }
 
 impl NotMerged {
-    /// Why the merge waits, and what helps.
+    /// Returns the `volume status` note that explains why the split-brain merge is stalled and, if
+    /// the volume is full, how to fix that.
     fn advice(&self) -> String {
         match self {
             NotMerged::Merge(MergeError::Base(FsError::NoSpace | FsError::Quota)) => {
-                "what it has to bring has no room in the volume: remove files there, or make its \
-                 disks larger, and it goes on by itself"
+                "the volume has too little free space to merge this replica's changes: remove \
+                 files or enlarge the disks, and the merge resumes automatically"
                     .to_owned()
             }
             NotMerged::Merge(_) | NotMerged::NoVolume(_) | NotMerged::NoAnswer(_) => {
-                format!("the merge begins anew: {self}")
+                format!("the merge will be retried: {self}")
             }
         }
     }
 }
 
 impl BrickHost {
-    /// Why what a brick changed alone is not merged yet.
+    /// Returns a `volume status` note on why the split-brain of the fenced `brick` is unresolved:
+    /// the last merge error, or the command to run if the volume is not merged automatically.
+    /// Returns `None` if no merge has failed.
     pub(super) fn why_unmerged(&self, volume: &Volume, brick: BrickId) -> Option<String> {
         if merges_splits(volume) {
             return lock(&self.unmerged).get(&brick).cloned();
         }
         let all = match volume.sets.len() {
             0 | 1 => "",
-            _ => "; all replica sets go on with the bricks of its host",
+            _ => "; all replica sets then keep the bricks on that brick's host",
         };
         Some(format!(
-            "'mortar volume heal {} split-brain source-brick HOST:BRICK' names the one to go on with, and \
-             discards what the others changed{all}",
+            "run 'mortar volume heal {} split-brain source-brick HOST:BRICK' to keep that brick \
+             and discard the changes on the other bricks{all}",
             volume.name
         ))
     }
 
-    /// A brick that is closed because both sides went on alone merges, in a thread of its own.
+    /// Spawns a thread that merges the standalone changes of `replica` into the surviving replica,
+    /// if `replica` is fenced after a split-brain, can be merged automatically, and no merge is
+    /// already running.
     pub(super) fn look_after_split(self: &Arc<Self>, volume: &Volume, replica: &Arc<Replica>) {
         let me = replica.setting().me;
         let Some(partner) = partner_of(volume, me) else {
@@ -96,25 +103,27 @@ impl BrickHost {
                             report.brought,
                             report.removed,
                             report.conflicts,
-                            "what this brick changed alone is merged"
+                            "split-brain merge complete: this brick's standalone changes were \
+                             applied to the surviving replica"
                         );
                         lock(&host.unmerged).remove(&me);
                     }
                     Err(error) => {
-                        info!(volume = volume.name, %error, "the merge begins anew later");
+                        info!(volume = volume.name, %error, "split-brain merge failed and will be retried");
                         lock(&host.unmerged).insert(me, error.advice());
                     }
                 }
                 lock(&host.merging).remove(&me);
             });
         if let Err(error) = spawned {
-            warn!(%error, "no thread to merge a split");
+            warn!(%error, "cannot spawn the split-brain merge thread");
             lock(&self.merging).remove(&me);
         }
     }
 
-    /// Whether the bricks of this host are closed, in a volume of several sets, and have nothing that the
-    /// other side lacks. Then there is nothing to decide.
+    /// Returns whether the split-brain of a volume with several replica sets can be resolved
+    /// without the administrator: no local replica is still standalone or starting, and none has
+    /// changes that the other host lacks.
     fn is_closed_in_vain(&self, volume: &Volume) -> bool {
         let on_their_way = |copy: &Arc<Replica>| {
             let pairing = copy.pairing();
@@ -125,12 +134,13 @@ impl BrickHost {
             && self.alone_work(volume) == AloneWork::None
     }
 
-    /// Whether a brick of this host has what the other side of a volume lacks.
+    /// Reports whether any standalone or fenced local replica of `volume` has changes that the
+    /// other host lacks.
     pub(super) fn alone_work(&self, volume: &Volume) -> AloneWork {
         let changed_nothing = |copy: &Arc<Replica>| {
             let partner = partner_of(volume, copy.setting().me);
             let alone = partner.map(|partner| copy.changed_alone(partner));
-            // Without a list everything counts as changed.
+            // Without a heal log, assume that everything changed.
             let alone = alone.and_then(Result::ok).flatten();
             alone.is_some_and(|alone| alone.has_nothing())
         };
@@ -145,7 +155,7 @@ impl BrickHost {
         }
     }
 
-    /// This host's copies of all sets of a volume.
+    /// Returns all running replicas of `volume` on this host.
     fn copies_of(&self, volume: &Volume) -> Vec<Arc<Replica>> {
         let running = self.lock_running();
         let ids = volume.bricks.iter().map(|brick| BrickId(brick.id));
@@ -200,7 +210,7 @@ impl BrickHost {
         Ok(merged?)
     }
 
-    /// A session with the volume, as any client has.
+    /// Opens an ordinary client session to the first replica set of `volume`.
     pub(super) fn session(&self, volume: &str) -> Result<Arc<Session>, String> {
         self.session_of(volume, SetIndex::default())
     }
@@ -223,7 +233,8 @@ impl BrickHost {
         Session::open(Arc::new(view), set, mounted)
     }
 
-    /// `volume heal V split-brain …` about files.
+    /// Executes `volume heal V split-brain …`: resolves the conflict of the named file, or of all
+    /// files if none is named, by the policy in `request`.
     pub(super) fn decide(&self, request: &VolumeHealRequest) -> VolumeHealReply {
         let done = match self.try_decide(request) {
             Ok(message) => Done {
@@ -271,7 +282,8 @@ impl BrickHost {
     }
 }
 
-/// The other brick of a set of two.
+/// Returns the other brick in the replica set of `brick`, or `None` unless the set has exactly two
+/// bricks.
 fn partner_of(volume: &Volume, brick: BrickId) -> Option<BrickId> {
     let mut sets = volume.sets.iter();
     let set = sets.find(|set| set.bricks.contains(&brick.0))?;

@@ -1,4 +1,4 @@
-//! Opening a data connection to another peer: resolve, connect, Hello both ways.
+//! Opens a data connection to another peer: name resolution, TCP connect and Hello exchange.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -10,24 +10,25 @@ use mortar_proto::data::{Hello, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire;
 
-/// How long a connect and the Hello after it may take.
+/// Timeout of the TCP connect and of each step of the Hello exchange.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Whom to connect to, and who asks.
+/// Address of a remote peer, and the local identity to present to it.
 #[derive(Clone, Debug)]
 pub struct Hail {
-    /// Name or address.
+    /// Host name or IP address of the remote peer.
     pub host: String,
-    /// Port.
+    /// TCP port of the remote peer.
     pub port: u32,
-    /// This peer.
+    /// ID of the local peer.
     pub from_peer: PeerId,
-    /// This process.
+    /// Incarnation of the local brickd process.
     pub from_process: Incarnation,
 }
 
 impl Hail {
-    /// A Hello of this peer's for a connection of `role`; the caller adds what the role needs.
+    /// Builds a Hello with the local peer's identity for a connection with `role`. The caller fills
+    /// in the role-specific fields.
     pub fn hello(&self, role: Role) -> Hello {
         Hello {
             from_peer: self.from_peer.0,
@@ -37,16 +38,17 @@ impl Hail {
     }
 }
 
-/// Connects, says `hello`, and returns the connection with the other side's answer.
+/// Connects to a peer, trying each of its addresses, sends `hello` and checks protocol
+/// compatibility. Returns the connection and the peer's Hello reply.
 ///
 /// # Errors
-/// [`FrameError::Io`] with `ConnectionRefused` only when the host answered that nobody listens;
-/// a refusal of the other brickd's is in the answer, not an error. [`FrameError::Release`] when the two
-/// releases do not understand each other.
+/// [`FrameError::Io`] with `ConnectionRefused` only if the host reports that nothing listens on the
+/// port. A refusal by the remote brickd is part of the reply, not an error. [`FrameError::Release`]
+/// if the two releases are incompatible.
 pub fn open(hail: &Hail, hello: &Hello) -> Result<(TcpStream, Hello), FrameError> {
     let mut last = io::Error::new(
         io::ErrorKind::NotFound,
-        format!("{} has no address", hail.host),
+        format!("host {} does not resolve to any address", hail.host),
     );
     for address in resolve(&hail.host, hail.port)? {
         match open_at(address, hello) {
@@ -66,10 +68,11 @@ pub fn open(hail: &Hail, hello: &Hello) -> Result<(TcpStream, Hello), FrameError
     Err(last.into())
 }
 
-/// As [`open`], at one address.
+/// Connects to `address`, sends `hello`, and returns the connection and the Hello reply. Unlike
+/// [`open`], does not check protocol compatibility.
 ///
 /// # Errors
-/// As [`open`].
+/// Fails on an I/O error, a timeout or a malformed reply.
 pub fn open_at(address: SocketAddr, hello: &Hello) -> Result<(TcpStream, Hello), FrameError> {
     let mut connection = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
     connection.set_nodelay(true)?;
@@ -85,11 +88,11 @@ pub fn open_at(address: SocketAddr, hello: &Hello) -> Result<(TcpStream, Hello),
 
 fn resolve(host: &str, port: u32) -> io::Result<Vec<SocketAddr>> {
     let port = u16::try_from(port)
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("port {port}")))?;
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("invalid port {port}")))?;
     Ok((host, port).to_socket_addrs()?.collect())
 }
 
-/// A flag that a thread can sleep on.
+/// Stop flag with an interruptible sleep.
 #[derive(Default)]
 pub struct Stop {
     stopped: Mutex<bool>,
@@ -97,18 +100,18 @@ pub struct Stop {
 }
 
 impl Stop {
-    /// Sets it, waking sleepers.
+    /// Sets the stop flag and wakes all sleeping threads.
     pub fn stop(&self) {
         *self.stopped.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.woken.notify_all();
     }
 
-    /// Whether it is set.
+    /// Returns whether the stop flag is set.
     pub fn is_stopped(&self) -> bool {
         *self.stopped.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sleeps for this long or until it is set; says whether it is.
+    /// Sleeps for `time` or until the stop flag is set. Returns whether the flag is set.
     pub fn sleep(&self, time: Duration) -> bool {
         let stopped = self.stopped.lock().unwrap_or_else(PoisonError::into_inner);
         let (stopped, _) = self

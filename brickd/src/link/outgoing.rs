@@ -1,4 +1,4 @@
-//! The sending side of a link: one thread, one connection, messages in their order.
+//! Sending side of a peer link: one thread sends the messages in order over one connection.
 
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use tracing::debug;
 use super::SILENCE_MS;
 use super::connect::{CONNECT_TIMEOUT, Hail, Stop, open};
 
-/// A connect that failed is not tried again before this.
+/// Minimum delay before retrying a failed connect.
 const RETRY: Duration = Duration::from_millis(100);
-/// A link whose messages are not acknowledged for this long is given up and made anew. The kernel
-/// would send them again at ever longer intervals, so that after a minute's silence of the network
-/// nothing would pass for another minute.
+/// TCP user timeout: a link with data unacknowledged for this long is closed and reopened.
+/// Otherwise, with the kernel's retransmission backoff, a one-minute network outage would stall the
+/// link for another minute.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(SILENCE_MS);
-/// How often an idle thread looks whether it should end.
+/// Interval at which an idle thread checks the stop flag.
 const IDLE: Duration = Duration::from_millis(500);
 
 pub(super) fn start(hail: Hail, messages: Receiver<LinkMessage>, stop: Arc<Stop>) {
@@ -28,7 +28,7 @@ pub(super) fn start(hail: Hail, messages: Receiver<LinkMessage>, stop: Arc<Stop>
         .stack_size(256 << 10)
         .spawn(move || run(&hail, &messages, &stop))
         .map(drop)
-        .unwrap_or_else(|error| tracing::error!(%error, "no thread for a link"));
+        .unwrap_or_else(|error| tracing::error!(%error, "cannot spawn the sender thread of a peer link"));
 }
 
 fn run(hail: &Hail, messages: &Receiver<LinkMessage>, stop: &Stop) {
@@ -47,7 +47,7 @@ fn run(hail: &Hail, messages: &Receiver<LinkMessage>, stop: &Stop) {
         if let Some(open) = &mut connection
             && let Err(error) = frame::send(open, Kind::Link, &message, &[])
         {
-            debug!(host = hail.host, %error, "a link broke");
+            debug!(host = hail.host, %error, "send on a peer link failed; dropping the connection");
             connection = None;
         }
     }
@@ -62,11 +62,11 @@ fn connect(hail: &Hail) -> Option<TcpStream> {
             Some(connection)
         }
         Ok((_, answer)) => {
-            debug!(host = hail.host, answer.refusal, "the link was refused");
+            debug!(host = hail.host, answer.refusal, "the peer refused the link connection");
             None
         }
         Err(error) => {
-            debug!(host = hail.host, %error, "no link");
+            debug!(host = hail.host, %error, "cannot open the link connection to a peer");
             None
         }
     }

@@ -1,4 +1,4 @@
-//! The watch: how one process learns for certain that another has died.
+//! Failure detector: a watch connection that can prove that a peer's brickd has died.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -13,12 +13,13 @@ use tracing::{debug, warn};
 use super::connect::{Hail, Stop, open};
 use super::{Events, HEARTBEAT_MS, SILENCE_MS};
 
-/// A watch that could not be opened is tried again after this.
+/// Delay before reopening a watch connection.
 const RETRY: Duration = Duration::from_millis(100);
-/// After a FIN the proof is sought this often, while connects neither succeed nor are refused.
+/// Maximum number of connects after a FIN to confirm the death, while they neither succeed nor are
+/// refused.
 const PROOF_TRIES: u32 = 3;
 
-/// Sends heartbeats until the watcher goes away.
+/// Sends a heartbeat byte on `connection` at a fixed interval until the watching peer disconnects.
 pub(super) fn serve(mut connection: TcpStream) -> Result<(), FrameError> {
     loop {
         connection.write_all(&[0])?;
@@ -39,7 +40,7 @@ pub(super) fn start(id: PeerId, hail: Hail, events: Arc<dyn Events>, stop: Arc<S
         .stack_size(256 << 10)
         .spawn(move || watcher.run())
         .map(drop)
-        .unwrap_or_else(|error| tracing::error!(%error, "no thread for a watch"));
+        .unwrap_or_else(|error| tracing::error!(%error, "cannot spawn the failure detector thread for a peer"));
 }
 
 struct Watcher {
@@ -49,7 +50,7 @@ struct Watcher {
     stop: Arc<Stop>,
 }
 
-/// How a watch ended.
+/// Reason why a watch connection ended.
 enum Ended {
     Fin,
     Broken,
@@ -82,7 +83,7 @@ impl Watcher {
                     said_too_old = true;
                     warn!("{sentence}");
                 }
-                Err(error) => debug!(host = self.hail.host, %error, "no watch"),
+                Err(error) => debug!(host = self.hail.host, %error, "cannot open the failure detection (watch) connection to a peer"),
             }
             if !said_unreachable {
                 said_unreachable = true;
@@ -124,7 +125,8 @@ impl Watcher {
         Ended::Broken
     }
 
-    /// After a FIN: whether the host now says that nobody listens.
+    /// Reconnects to the peer after a FIN and returns whether the connect is refused, which proves
+    /// that its brickd has died.
     fn refused(&self) -> bool {
         for _ in 0..PROOF_TRIES {
             match self.open() {

@@ -1,4 +1,4 @@
-//! The side that goes on, as the side that merges reaches it: by the requests of a client.
+//! Client interface through which a split-brain merge accesses the surviving replica.
 
 use std::sync::Arc;
 
@@ -14,24 +14,25 @@ use mortar_proto::data::{
     SetAttr, SetXattr, SplitWork, StatFsOp, Unlink, Write,
 };
 
-/// The answer to one operation.
+/// Successful reply to one operation.
 pub struct Told {
-    /// As the base gave it; it did not fail.
+    /// Result returned by the surviving replica; never an error.
     pub result: data::Result,
-    /// Bytes of a read.
+    /// Data returned by a read.
     pub payload: Bytes,
 }
 
-/// Whoever carries out operations on the base.
+/// Executes operations on the surviving replica.
 pub trait Base {
-    /// Carries out one operation.
+    /// Executes one operation on the surviving replica. `work` tags the request as part of a merge
+    /// or of a conflict resolution, and `payload` is the data of a write.
     ///
     /// # Errors
-    /// What it failed with.
+    /// Returns the operation's error.
     fn call(&self, work: SplitWork, op: OpKind, payload: &[u8]) -> Result<Told, FsError>;
 }
 
-/// A base that is asked over the network.
+/// A surviving replica reached through a client session.
 pub struct SessionBase(pub Arc<Session>);
 
 impl Base for SessionBase {
@@ -57,17 +58,17 @@ impl Base for SessionBase {
     }
 }
 
-/// A name on the base.
+/// A directory entry on the surviving replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Place {
-    /// The directory.
+    /// Gfid of the parent directory.
     pub parent: Gfid,
-    /// The name in it.
+    /// Name within the parent directory.
     pub name: Bytes,
 }
 
 impl Place {
-    /// That name in that directory.
+    /// Returns a reference to the entry `name` in the directory `parent`.
     pub fn new(parent: Gfid, name: impl Into<Bytes>) -> Self {
         Place {
             parent,
@@ -75,13 +76,13 @@ impl Place {
         }
     }
 
-    /// In the folder of versions.
+    /// Returns a reference to the entry `name` in the versions directory (`/.split-brain`).
     pub fn version(name: Vec<u8>) -> Self {
         Place::new(Gfid::SPLIT, name)
     }
 }
 
-/// The operations by name. Each is one request.
+/// Typed file system operations on the surviving replica. Each is one request.
 #[derive(Clone, Copy)]
 pub struct Hands<'a> {
     base: &'a dyn Base,
@@ -89,12 +90,14 @@ pub struct Hands<'a> {
 }
 
 impl<'a> Hands<'a> {
-    /// Operations of this kind of work.
+    /// Creates a handle for file operations on the surviving replica. `work` tags each request as
+    /// part of a merge or of a conflict resolution.
     pub fn new(base: &'a dyn Base, work: SplitWork) -> Self {
         Hands { base, work }
     }
 
-    /// The same base, for what is decided.
+    /// Returns a handle whose requests are tagged as conflict resolution, so that the surviving
+    /// replica does not reject them for overwriting its own standalone changes.
     pub fn deciding(self) -> Self {
         Hands {
             work: SplitWork::SplitResolve,
@@ -106,7 +109,8 @@ impl<'a> Hands<'a> {
         self.base.call(self.work, op, &[])
     }
 
-    /// The object, if the base has it.
+    /// Returns the attributes of `gfid` on the surviving replica, or `None` if the object does not
+    /// exist.
     pub fn object(&self, gfid: Gfid) -> Result<Option<Object>, FsError> {
         let get = GetAttr {
             gfid: Some(gfid),
@@ -115,7 +119,8 @@ impl<'a> Hands<'a> {
         absent(self.call(OpKind::Getattr(get)).map(|told| first(&told)))
     }
 
-    /// What a name holds.
+    /// Looks up a directory entry on the surviving replica. Returns the object's attributes, or
+    /// `None` if the entry does not exist.
     pub fn lookup(&self, place: &Place) -> Result<Option<Object>, FsError> {
         let lookup = Lookup {
             parent: Some(place.parent),
@@ -124,7 +129,8 @@ impl<'a> Hands<'a> {
         absent(self.call(OpKind::Lookup(lookup)).map(|told| first(&told)))
     }
 
-    /// Bytes of a file; fewer only at its end.
+    /// Reads `len` bytes at `offset` from a file on the surviving replica. Returns fewer only at
+    /// end of file.
     pub fn read(&self, gfid: Gfid, offset: u64, len: u32) -> Result<Bytes, FsError> {
         let read = Read {
             gfid: Some(gfid),
@@ -134,13 +140,13 @@ impl<'a> Hands<'a> {
         self.call(OpKind::Read(read)).map(|told| told.payload)
     }
 
-    /// A symlink's text.
+    /// Returns the target of a symlink on the surviving replica.
     pub fn read_link(&self, gfid: Gfid) -> Result<Bytes, FsError> {
         let ask = ReadLink { gfid: Some(gfid) };
         self.call(OpKind::Readlink(ask)).map(|told| bytes(&told))
     }
 
-    /// A page of a directory.
+    /// Reads one page of directory entries from the surviving replica.
     pub fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, FsError> {
         let told = self.call(OpKind::Readdir(page.clone()))?;
         match told.result.ok {
@@ -149,7 +155,8 @@ impl<'a> Hands<'a> {
         }
     }
 
-    /// An xattr, if the object has it.
+    /// Returns the value of the xattr `name` on the surviving replica, or `None` if the xattr or
+    /// the object does not exist.
     pub fn xattr(&self, gfid: Gfid, name: &'static [u8]) -> Result<Option<Bytes>, FsError> {
         let get = GetXattr {
             gfid: Some(gfid),
@@ -162,7 +169,9 @@ impl<'a> Hands<'a> {
         }
     }
 
-    /// Makes an object; of a file without content.
+    /// Creates the object `gfid` at a new directory entry on the surviving replica, with the mode
+    /// and device number of `like`. A regular file is created empty; `target` is the target of a
+    /// symlink.
     pub fn make(&self, place: &Place, gfid: Gfid, like: &Object, target: &Bytes) -> Done {
         let create = Create {
             parent: Some(place.parent),
@@ -178,7 +187,7 @@ impl<'a> Hands<'a> {
         self.call(OpKind::Create(create)).map(drop)
     }
 
-    /// Writes bytes.
+    /// Writes `data` at `offset` to a file on the surviving replica.
     pub fn write(&self, gfid: Gfid, offset: u64, data: &[u8]) -> Done {
         let write = Write {
             gfid: Some(gfid),
@@ -191,7 +200,8 @@ impl<'a> Hands<'a> {
             .map(drop)
     }
 
-    /// Reserves space for these ranges. The size stays, and mtime changes.
+    /// Preallocates `extents` in a file on the surviving replica (`FALLOC_FL_KEEP_SIZE`). Keeps the
+    /// size but updates mtime.
     pub fn reserve(&self, gfid: Gfid, extents: &[Extent]) -> Done {
         extents.iter().try_for_each(|extent| {
             let reserve = Fallocate {
@@ -205,7 +215,8 @@ impl<'a> Hands<'a> {
         })
     }
 
-    /// Copies the first `len` bytes of one file over those of another, all in one change.
+    /// Copies the first `len` bytes of the file `from` over those of the file `to` on the surviving
+    /// replica, as one atomic change.
     pub fn copy(&self, from: Gfid, to: Gfid, len: u64) -> Done {
         let copy = CopyRange {
             from: Some(from),
@@ -216,7 +227,7 @@ impl<'a> Hands<'a> {
         self.call(OpKind::CopyRange(copy)).map(drop)
     }
 
-    /// Bytes that the base can still take.
+    /// Returns the free space on the surviving replica, in bytes.
     pub fn room(&self) -> Result<u64, FsError> {
         let told = self.call(OpKind::Statfs(StatFsOp {}))?;
         match told.result.ok {
@@ -225,12 +236,12 @@ impl<'a> Hands<'a> {
         }
     }
 
-    /// Sets attributes.
+    /// Sets attributes (owner, mode, size, times) of an object on the surviving replica.
     pub fn set(&self, set: SetAttr) -> Done {
         self.call(OpKind::Setattr(set)).map(drop)
     }
 
-    /// Sets an xattr.
+    /// Sets an xattr of an object on the surviving replica.
     pub fn set_xattr(&self, gfid: Gfid, name: &[u8], value: &Bytes) -> Done {
         let set = SetXattr {
             gfid: Some(gfid),
@@ -241,7 +252,7 @@ impl<'a> Hands<'a> {
         self.call(OpKind::Setxattr(set)).map(drop)
     }
 
-    /// Removes an xattr that may be there.
+    /// Removes an xattr of an object on the surviving replica. A missing xattr is not an error.
     pub fn remove_xattr(&self, gfid: Gfid, name: &'static [u8]) -> Done {
         let remove = RemoveXattr {
             gfid: Some(gfid),
@@ -254,7 +265,7 @@ impl<'a> Hands<'a> {
         }
     }
 
-    /// Makes an object durable; of a directory its names.
+    /// Fsyncs an object on the surviving replica. For a directory, this makes its entries durable.
     pub fn sync(&self, gfid: Gfid) -> Done {
         let sync = Fsync {
             gfid: Some(gfid),
@@ -263,7 +274,7 @@ impl<'a> Hands<'a> {
         self.call(OpKind::Fsync(sync)).map(drop)
     }
 
-    /// Moves what `from` holds, which must be `gfid`.
+    /// Renames the entry `from`, which must refer to `gfid`, to `to` on the surviving replica.
     pub fn rename(&self, from: &Place, gfid: Gfid, to: &Place, how: RenameMode) -> Done {
         let rename = Rename {
             from_parent: Some(from.parent),
@@ -279,7 +290,7 @@ impl<'a> Hands<'a> {
         self.call(OpKind::Rename(rename)).map(drop)
     }
 
-    /// Gives an object one more name.
+    /// Creates a hard link to `gfid` at the entry `to` on the surviving replica.
     pub fn link(&self, gfid: Gfid, to: &Place) -> Done {
         let link = Link {
             gfid: Some(gfid),
@@ -292,7 +303,7 @@ impl<'a> Hands<'a> {
         self.call(OpKind::Link(link)).map(drop)
     }
 
-    /// Takes the name of a file.
+    /// Unlinks the entry `at`, which must refer to the file `gfid`, on the surviving replica.
     pub fn unlink(&self, at: &Place, gfid: Gfid) -> Done {
         let unlink = Unlink {
             parent: Some(at.parent),
@@ -302,7 +313,7 @@ impl<'a> Hands<'a> {
         self.call(OpKind::Unlink(unlink)).map(drop)
     }
 
-    /// Removes an empty directory.
+    /// Removes the empty directory `gfid` at the entry `at` on the surviving replica.
     pub fn rmdir(&self, at: &Place, gfid: Gfid) -> Done {
         let rmdir = RmDir {
             parent: Some(at.parent),
@@ -312,7 +323,8 @@ impl<'a> Hands<'a> {
         self.call(OpKind::Rmdir(rmdir)).map(drop)
     }
 
-    /// Makes the folder of versions, if it is not there.
+    /// Creates the versions directory (`/.split-brain`) if it does not exist. Fails with EEXIST if
+    /// another object has that name.
     pub fn ensure_versions(&self) -> Done {
         let place = Place::new(Gfid::ROOT, SPLIT_DIR);
         match self.lookup(&place)? {
@@ -330,7 +342,7 @@ impl<'a> Hands<'a> {
 }
 
 impl Hands<'_> {
-    /// Removes the folder of versions if it holds none.
+    /// Removes the versions directory (`/.split-brain`) if it exists and is empty.
     pub fn remove_empty_versions(&self) -> Done {
         match self.rmdir(&Place::new(Gfid::ROOT, SPLIT_DIR), Gfid::SPLIT) {
             Ok(()) | Err(FsError::NotEmpty | FsError::NotFound | FsError::ChangedByBoth) => Ok(()),
@@ -339,7 +351,7 @@ impl Hands<'_> {
     }
 }
 
-/// How a change ended.
+/// Result of a modifying operation.
 pub type Done = Result<(), FsError>;
 
 fn first(told: &Told) -> Object {

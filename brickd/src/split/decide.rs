@@ -1,48 +1,50 @@
-//! What becomes of one name of the side that merges. Pure: what both sides hold in, what to do
-//! out. Whether the base changed something too is judged there, as the request arrives.
+//! Pure decision logic of the split-brain merge: maps the state of one directory entry on both
+//! replicas to an action. The surviving replica checks for conflicts with its own changes when the
+//! request arrives.
 
 use mortar_common::Gfid;
 use mortar_proto::data::Object;
 
-/// `cluster.favorite-child-policy`: which version of a file that both sides changed is taken
-/// without asking.
+/// Value of `cluster.favorite-child-policy`: selects automatically which version wins when both
+/// replicas changed a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Favorite {
-    /// Nobody decides: a conflict.
+    /// No automatic choice: the file becomes a conflict.
     #[default]
     None,
-    /// The bigger one.
+    /// The larger version wins.
     Size,
-    /// The one changed last, by ctime.
+    /// The version with the later ctime wins.
     Ctime,
-    /// The one written last, by mtime.
+    /// The version with the later mtime wins.
     Mtime,
-    /// The one that most copies have; of two nobody has a majority.
+    /// The version on most replicas wins. Two replicas never yield a majority.
     Majority,
 }
 
-/// `cluster.split-unit`: what is decided at once.
+/// Value of `cluster.split-unit`: the granularity at which a split-brain is resolved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Unit {
-    /// Each file by itself.
+    /// Each file is resolved separately.
     #[default]
     File,
-    /// The whole volume: nothing is merged.
+    /// One replica wins for the whole volume; nothing is merged.
     Volume,
 }
 
-/// Which of two versions a policy, or a command, takes.
+/// The version that a policy or command selects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Winner {
-    /// The side that went on.
+    /// The surviving replica's version.
     Base,
-    /// The other.
+    /// The fenced replica's version.
     Other,
-    /// Neither: they do not differ in what is looked at, or nobody said.
+    /// Neither: the versions tie, or no policy is set.
     Nobody,
 }
 
-/// The version that `favorite` takes.
+/// Applies `cluster.favorite-child-policy` to the surviving and the fenced replica's versions of a
+/// file, and returns which one wins, if any.
 pub fn favorite(favorite: Favorite, base: &Object, other: &Object) -> Winner {
     let time = |time: Option<mortar_proto::data::Time>| time.map(|it| (it.secs, it.nanos));
     let order = match favorite {
@@ -58,19 +60,19 @@ pub fn favorite(favorite: Favorite, base: &Object, other: &Object) -> Winner {
     }
 }
 
-/// What the base holds under a name.
+/// Object at a directory entry on the surviving replica.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Held {
-    /// Nothing.
+    /// The entry does not exist.
     Nothing,
-    /// A directory.
+    /// A directory with this gfid.
     Directory(Gfid),
-    /// Anything else.
+    /// A non-directory with this gfid.
     File(Gfid),
 }
 
 impl Held {
-    /// Of a lookup's answer.
+    /// Classifies a lookup result as missing, a directory or a non-directory.
     pub fn of(found: Option<&Object>) -> Held {
         let Some(gfid) = found.and_then(|object| object.gfid) else {
             return Held::Nothing;
@@ -82,45 +84,46 @@ impl Held {
     }
 }
 
-/// What a name holds on the side that merges, and what of that it changed alone.
+/// A directory entry on the fenced replica, and which parts of it changed while standalone.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Mine {
-    /// What it holds.
+    /// Object that the entry refers to.
     pub gfid: Gfid,
-    /// The name was changed alone: made, or moved here.
+    /// Whether the entry was created or renamed into place while standalone.
     pub name: Change,
-    /// The object was: content, owner, mode or xattrs.
+    /// Whether the object's data, owner, mode or xattrs changed while standalone.
     pub object: Change,
 }
 
-/// Whether something was changed alone.
+/// Whether an entry or object changed while its replica was standalone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// It was.
+    /// Changed while standalone.
     Alone,
-    /// It is as it was when both sides were one.
+    /// Unchanged since the replicas were last in sync.
     Common,
 }
 
-/// What becomes of a name that holds a file here.
+/// Merge action for a non-directory entry of the fenced replica.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Step {
-    /// It is in place, or the base's to say.
+    /// Do nothing: the entry is already merged, or the survivor's state takes precedence.
     Nothing,
-    /// The base has the object, under another name: it gets this one too, or is moved here.
+    /// The survivor has the object under another name: link it or rename it here.
     Name,
-    /// The base has nothing here: the file is brought whole.
+    /// The survivor has no such entry: copy the whole file.
     Bring,
-    /// The base has this file here: what it has is replaced, unless it changed it too.
+    /// The survivor has this file at the entry: replace it, unless the survivor changed it too.
     Replace(Gfid),
-    /// A directory is in the way: kept as a version.
+    /// The survivor has this directory at the entry: save the file as a conflict version.
     Keep(Gfid),
 }
 
-/// What becomes of a name that holds a file on the side that merges.
+/// Chooses the split-brain merge action for a non-directory entry of the fenced replica, given the
+/// object at the same entry on the surviving replica.
 ///
-/// `brought` is what the base got for this object before, under another name or in an earlier
-/// attempt; `known` whether the base has the object itself.
+/// `copied_gfid` is the gfid of any copy already made on the survivor, for another hard link or in
+/// an earlier attempt. `survivor_has_object` is whether the survivor has the original gfid.
 pub fn file(mine: Mine, held: Held, brought: Gfid, known: bool) -> Step {
     let changed = mine.object == Change::Alone;
     if mine.name == Change::Common && !changed {
@@ -131,7 +134,8 @@ pub fn file(mine: Mine, held: Held, brought: Gfid, known: bool) -> Step {
         Held::File(gfid) if gfid == mine.gfid && !changed => Step::Nothing,
         Held::File(gfid) => Step::Replace(gfid),
         Held::Directory(gfid) => Step::Keep(gfid),
-        // The base removed the name and this side did not touch the name: then its content was.
+        // If the entry itself is unchanged, the survivor removed it and this replica changed the
+        // data.
         Held::Nothing if changed || !known => Step::Bring,
         Held::Nothing => Step::Name,
     }

@@ -1,7 +1,7 @@
-//! The side that merges: brings what it changed alone to the base.
+//! Applies the fenced replica's standalone changes to the surviving replica.
 //!
-//! Its own brick stands still meanwhile. Its tree is walked once, from the root, so that every
-//! directory is there before what is in it; then what it removed is removed.
+//! The fenced brick does not change during the merge. Its tree is walked once from the root, so
+//! that each directory exists before its contents. Deletions are applied afterwards.
 
 mod bring;
 mod look;
@@ -23,83 +23,86 @@ use super::version::PAGE_BYTES;
 use crate::brick::{BrickError, HealSource};
 use crate::heal::Marks;
 
-/// How often a name is looked at again that changes under the merge's eyes; then its turn is over
-/// until the merge begins anew.
+/// Maximum number of attempts to merge an entry that keeps changing concurrently. The merge then
+/// fails and is retried later.
 const ATTEMPTS_MAX: u32 = 8;
-/// Directories between the root and what is merged; deeper is taken for a damaged tree.
+/// Maximum directory depth. A deeper tree is treated as corrupt.
 const DEPTH_MAX: u32 = 4_096;
 
-/// Why a merge was cut off. It begins anew later, and finds in place what is done.
+/// Reason why a merge was aborted. The merge is retried later and skips completed work.
 #[derive(Debug, thiserror::Error)]
 pub enum MergeError {
-    /// The base answers otherwise than it should.
-    #[error("the other side: {0}")]
+    /// A request to the surviving replica failed.
+    #[error("request to the surviving replica failed: {0}")]
     Base(#[from] FsError),
-    /// The own brick cannot be read.
+    /// The local brick cannot be read.
     #[error(transparent)]
     Side(#[from] BrickError),
-    /// A name did not come to rest.
-    #[error("{0} changes all the time")]
+    /// The entry at this path kept changing concurrently.
+    #[error("cannot merge {0}: it keeps being modified concurrently")]
     Restless(String),
 }
 
-/// What a merge came to.
+/// Statistics of a completed merge.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Report {
-    /// Files and names that were brought.
+    /// Number of files and directory entries copied, created or moved.
     pub brought: u64,
-    /// Names that were removed.
+    /// Number of directory entries removed.
     pub removed: u64,
-    /// Files in conflict.
+    /// Number of files left in conflict.
     pub conflicts: u64,
 }
 
-/// Of which side's time alone a merge is.
+/// Identifies the standalone period to merge, and the conflict policy.
 #[derive(Clone, Copy, Debug)]
 pub struct Side {
-    /// The brick that merges.
+    /// Brick of the fenced replica.
     pub brick: BrickId,
-    /// The epoch it made.
+    /// Epoch that the fenced replica created when it continued standalone.
     pub epoch: EpochRef,
-    /// Which version of a conflict is taken without asking.
+    /// Policy for resolving conflicts automatically.
     pub favorite: Favorite,
 }
 
-/// Whether a program of this side has a file open.
+/// Returns whether an application has the given file open on the fenced replica.
 pub type IsOpen<'a> = &'a dyn Fn(Gfid) -> bool;
 
-/// One merge.
+/// State of one split-brain merge attempt.
 pub struct Merger<'a> {
     source: &'a dyn HealSource,
     alone: Marks,
     base: Hands<'a>,
     side: Side,
     is_open: IsOpen<'a>,
-    /// Directories of this side and what they are at the base.
+    /// Maps each directory of the fenced replica to its counterpart on the survivor.
     directories: HashMap<Gfid, Gfid>,
-    /// Directories of the base that also hold what this side has in others of the same name.
+    /// Maps a survivor directory to the fenced replica's directories of the same name that were
+    /// merged into it.
     joined: HashMap<Gfid, Vec<Gfid>>,
-    /// Objects that the base has under names that this side gave up.
+    /// Objects that the survivor still has at an entry that the fenced replica removed or reused.
     left: HashMap<Gfid, Place>,
-    /// Objects of this side and what was brought for them.
+    /// Maps each merged object of the fenced replica to its gfid on the survivor.
     brought: HashMap<Gfid, Gfid>,
-    /// Changed objects that the base has otherwise.
+    /// Changed objects that differ from the survivor's object with the same gfid.
     unlike: HashSet<Gfid>,
-    /// Directories of the base that are versions, or lie in one: nothing of the base's own may get
-    /// there.
+    /// Survivor directories that are conflict versions or inside one. None of the survivor's own
+    /// objects may be moved or linked into them.
     kept: HashSet<Gfid>,
-    /// Directories that could not be moved yet.
+    /// Directory renames that could not be applied yet.
     unmoved: Vec<Unmoved>,
-    /// Directories that this side made where the base has one that is moved away later: what is
-    /// brought for them must not move away with it.
+    /// New directories whose name on the survivor is still taken by a directory that will be
+    /// renamed. Their contents must not be copied into that directory and move with it.
     postponed: Vec<(Gfid, Bytes, Gfid)>,
-    /// Names of files where the base has a directory: it may go, or be moved, later.
+    /// File entries whose name on the survivor is taken by a directory that may still be removed or
+    /// renamed.
     blocked: Vec<(Gfid, Bytes, Gfid)>,
     report: Report,
 }
 
 impl<'a> Merger<'a> {
-    /// Of what `alone` says that this side changed.
+    /// Prepares a split-brain merge from the fenced brick `source` into the surviving replica.
+    /// `standalone_changes` is the log of the changes to merge.
     pub fn new(source: &'a dyn HealSource, alone: Marks, base: &'a dyn Base, side: Side) -> Self {
         Merger {
             source,
@@ -120,15 +123,18 @@ impl<'a> Merger<'a> {
         }
     }
 
-    /// Programs of this side have these files open, and go on with them at the base.
+    /// Sets the predicate for files that applications have open on the fenced replica. The merge
+    /// overwrites such files in place where possible, so that their handles stay valid on the
+    /// surviving replica.
     pub fn with_open(self, is_open: IsOpen<'a>) -> Self {
         Merger { is_open, ..self }
     }
 
-    /// Merges all of it.
+    /// Applies all standalone changes of the fenced replica to the surviving replica and returns
+    /// statistics.
     ///
     /// # Errors
-    /// Why it was cut off.
+    /// Returns the reason why the merge was aborted. It is safe to run it again.
     pub fn run(mut self) -> Result<Report, MergeError> {
         if self.alone.is_empty() {
             return Ok(self.report);
@@ -142,7 +148,7 @@ impl<'a> Merger<'a> {
         }
         self.walk_from(Gfid::ROOT)?;
         loop {
-            // A passing name counts as a link: none may be left where links are counted.
+            // Remove temporary names first: they would inflate the link counts checked below.
             self.clear_unfinished()?;
             self.remove()?;
             self.move_the_rest()?;
@@ -150,7 +156,7 @@ impl<'a> Merger<'a> {
             if postponed.is_empty() {
                 break;
             }
-            // Each has one more turn: where the base's directory is still in its place, that stays.
+            // Final attempt: a survivor directory that is still in the way stays.
             for (parent, name, gfid) in postponed {
                 self.visit_directory(parent, &name, gfid, Blocked::Keep)?;
                 self.walk_from(gfid)?;
@@ -159,7 +165,7 @@ impl<'a> Merger<'a> {
         for (parent, name, gfid) in std::mem::take(&mut self.blocked) {
             self.visit_file(parent, &name, gfid, Blocked::Keep)?;
         }
-        // What had to wait for these.
+        // Apply the deletions that were blocked by these files.
         self.clear_unfinished()?;
         self.remove()?;
         self.clear_unfinished()?;
@@ -167,7 +173,8 @@ impl<'a> Merger<'a> {
         Ok(self.report)
     }
 
-    /// Names that the base still has and this side gave up: what they hold may have moved.
+    /// Records the objects that the surviving replica still has at entries that the fenced replica
+    /// removed or reused. The fenced replica may have renamed those objects.
     fn find_what_was_left(&mut self) -> Result<(), MergeError> {
         for (parent, name) in self.alone.all_names() {
             let place = Place::new(parent, name);
@@ -247,7 +254,8 @@ impl<'a> Merger<'a> {
         Ok(Settled::Done)
     }
 
-    /// Owner, mode and xattrs of a directory, unless the base changed them too: then its stay.
+    /// Copies the owner, mode and xattrs of the fenced replica's directory `gfid` to its
+    /// counterpart on the surviving replica, unless the survivor changed them too.
     fn bring_directory(&self, gfid: Gfid, there: Gfid) -> Result<(), MergeError> {
         match set_directory(self.source, self.base, gfid, there) {
             Err(MergeError::Base(FsError::ChangedByBoth)) => Ok(()),
@@ -255,8 +263,9 @@ impl<'a> Merger<'a> {
         }
     }
 
-    /// The directory that stands for this side's at the base: itself; one of the same name, which
-    /// it is joined with; or one made now.
+    /// Returns the surviving replica's counterpart of the fenced replica's directory `gfid`: the
+    /// same directory, an existing one of the same name to merge into, or a newly created one.
+    /// `depth` bounds the recursion through missing ancestors.
     fn directory(&mut self, gfid: Gfid, depth: u32) -> Result<Gfid, MergeError> {
         if let Some(known) = self.directories.get(&gfid) {
             return Ok(*known);
@@ -297,7 +306,7 @@ impl<'a> Merger<'a> {
                     Err(FsError::Exists) => {}
                     Err(error) => return Err(error.into()),
                 },
-                // This side put the directory in the place of a file.
+                // The fenced replica replaced a file with this directory.
                 Held::File(there) => {
                     if !refusable(self.base.unlink(&place, there))? {
                         return self.keep_directory(gfid, there, &object);
@@ -308,7 +317,9 @@ impl<'a> Merger<'a> {
         Err(self.restless(gfid))
     }
 
-    /// A directory where the base has a file: it is kept, with all that is below, as a version.
+    /// Creates the fenced replica's directory `gfid` as a conflict version in `/.split-brain`,
+    /// because the surviving replica has a file under the same name. Returns the gfid of the
+    /// directory that will receive its contents.
     fn keep_directory(
         &mut self,
         gfid: Gfid,
@@ -351,7 +362,7 @@ impl<'a> Merger<'a> {
                     return Ok(());
                 }
                 Ok(Settled::Done) => return Ok(()),
-                // Somebody was faster: what is there now is looked at again.
+                // Lost a race with a client: look up the entry again.
                 Err(MergeError::Base(
                     FsError::Exists | FsError::IsDirectory | FsError::Stale | FsError::NotFound,
                 )) => {}
@@ -388,7 +399,8 @@ impl<'a> Merger<'a> {
                 self.base.rename(&part, gfid, place, how)?;
                 self.now_brought(mine.gfid, gfid, place)?;
             }
-            // What is here has its place elsewhere, and may yet be moved there.
+            // The fenced replica has the existing object under another name, so it may still be
+            // renamed.
             Step::Replace(there)
                 if blocked == Blocked::ComeBack && self.is_elsewhere(there, mine.gfid) =>
             {
@@ -412,14 +424,15 @@ impl<'a> Merger<'a> {
         Ok(Settled::Done)
     }
 
-    /// Whether the base has the object. One that it has as it is here needs not be brought: it is
-    /// the same still, or an earlier attempt brought it.
+    /// Returns whether the surviving replica has an object with the gfid of the fenced replica's
+    /// `entry`. Also records whether the object needs no copy, because it is identical there or an
+    /// earlier attempt already copied it.
     fn find_brought(&mut self, mine: Mine) -> Result<bool, MergeError> {
         let there = self.base.object(mine.gfid)?;
         if self.brought.contains_key(&mine.gfid) || self.unlike.contains(&mine.gfid) {
             return Ok(there.is_some());
         }
-        // Also if the base has the object no more: an earlier attempt replaced it under all of its names.
+        // Check even if the original is gone: an earlier attempt may have replaced all its links.
         let earlier = self.id_of(mine.gfid);
         if self.base.object(earlier)?.is_some() {
             self.brought.insert(mine.gfid, earlier);
@@ -440,25 +453,26 @@ impl<'a> Merger<'a> {
     }
 }
 
-/// What to do about a directory in the way of a file, or of a new directory.
+/// Policy for a survivor directory that occupies the name of a file or of a new directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Blocked {
-    /// Look again at the end.
+    /// Retry at the end of the merge.
     ComeBack,
-    /// For a file it is a conflict; a directory is joined with it.
+    /// Decide now: a file becomes a conflict, and a directory is merged into the existing one.
     Keep,
 }
 
-/// How a name was left.
+/// Outcome of merging one directory entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Settled {
     Done,
-    /// A directory is in the way.
+    /// Deferred because the name is still occupied.
     Blocked,
 }
 
-/// Whether a change was made; `false` when the base would lose something by it, or it makes no
-/// sense there any more.
+/// Converts the result of a merge operation to whether it was applied. Returns `false` if the
+/// surviving replica rejected it as conflicting with its own changes or as no longer applicable,
+/// and propagates other errors.
 fn refusable(done: Result<(), FsError>) -> Result<bool, MergeError> {
     match done {
         Ok(()) => Ok(true),

@@ -1,4 +1,4 @@
-//! Deciding about files in conflict: which version is the file from now on.
+//! Resolves split-brain conflicts by choosing which version of a file to keep.
 
 use mortar_common::name::SPLIT_DIR;
 use mortar_common::{BrickId, FsError, Gfid};
@@ -7,26 +7,26 @@ use mortar_proto::data::{Object, RenameMode, SplitWork};
 use super::base::{Base, Hands, Place};
 use super::version::{self, PATH_XATTR, Version};
 
-/// How a version is chosen.
+/// Rule for choosing the version to keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Choice {
-    /// The one written last.
+    /// The version with the latest mtime.
     LatestMtime,
-    /// The bigger one.
+    /// The largest version.
     BiggerFile,
-    /// That of this brick; of one that has none in the folder of versions: that of the side that
-    /// went on.
+    /// The version from this brick. If the brick has none in the versions directory, the surviving
+    /// replica's file is kept.
     Brick(BrickId),
 }
 
-/// Why a decision was not carried out, in words for the administrator.
+/// Reason why a conflict was not resolved. The messages are shown to the administrator.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    /// In gluster's words.
+    /// The request was rejected. The message uses GlusterFS's wording where there is one.
     #[error("{0}")]
     Refused(String),
-    /// The volume did not answer as it should.
-    #[error("the volume answers: {0}")]
+    /// A request to the volume failed.
+    #[error("I/O on the volume failed: {0}")]
     Base(#[from] FsError),
 }
 
@@ -34,26 +34,28 @@ fn refused<T>(words: impl Into<String>) -> Result<T, ResolveError> {
     Err(ResolveError::Refused(words.into()))
 }
 
-/// A version with the object that holds it.
+/// A conflict version and the attributes of the object that stores it.
 struct Kept {
     version: Version,
     object: Object,
 }
 
-/// The file in conflict and where it is.
+/// A file in conflict, with its directory entry and its saved versions.
 struct InConflict {
     place: Place,
     object: Object,
     kept: Vec<Kept>,
 }
 
-/// Where a file is now, if somebody here knows.
+/// Returns the current path of a gfid, if a local brick knows it.
 pub type WhereIs<'a> = &'a dyn Fn(Gfid) -> Option<String>;
 
-/// Decides about one file, named by its path from the volume's root or as `gfid:UUID`.
+/// Resolves the split-brain conflict of one file by keeping the version that `choice` selects.
+/// `file` is an absolute path within the volume, or `gfid:UUID`.
 ///
 /// # Errors
-/// A sentence; nothing was changed.
+/// Fails if a request to the volume fails. Also fails, without changing anything, if the file is
+/// not in conflict or `choice` selects no version.
 pub fn resolve(
     base: &dyn Base,
     where_is: WhereIs<'_>,
@@ -69,10 +71,11 @@ pub fn resolve(
     carry_out(base, &found, choice)
 }
 
-/// Decides about every file in conflict in favour of a brick. Returns how many.
+/// Resolves all split-brain conflicts in favour of `brick` and returns the number resolved.
 ///
 /// # Errors
-/// A sentence that names a file which cannot be decided so; all others are decided.
+/// If some conflicts cannot be resolved this way, resolves all others and returns an error that
+/// names the first.
 pub fn resolve_all(
     base: &dyn Base,
     where_is: WhereIs<'_>,
@@ -83,7 +86,7 @@ pub fn resolve_all(
     let mut undecided = Vec::new();
     for version in versions(base)? {
         let Some(path) = path_of(base, version)? else {
-            continue; // Decided meanwhile.
+            continue; // Resolved concurrently.
         };
         let meant = format!("gfid:{}", version.base);
         let found = find(base, where_is, &[version], &meant);
@@ -97,10 +100,10 @@ pub fn resolve_all(
         return Ok(healed);
     };
     let which = match undecided.len() - 1 {
-        0 => format!("{path} was not"),
-        more => format!("{path} and {more} more were not"),
+        0 => format!("{path}"),
+        more => format!("{path} and {more} more"),
     };
-    refused(format!("{healed} files were decided; {which}: {why}"))
+    refused(format!("resolved split-brain for {healed} files; cannot resolve {which}: {why}"))
 }
 
 fn versions(base: Hands<'_>) -> Result<Vec<Version>, ResolveError> {
@@ -111,7 +114,8 @@ fn versions(base: Hands<'_>) -> Result<Vec<Version>, ResolveError> {
     })
 }
 
-/// The path noted on a version.
+/// Returns the file's original path, stored in an xattr of the conflict `version`, or `None` if the
+/// version no longer exists.
 fn path_of(base: Hands<'_>, version: Version) -> Result<Option<String>, ResolveError> {
     let held = base.lookup(&Place::version(version.name()))?;
     let Some(gfid) = held.and_then(|held| held.gfid) else {
@@ -130,7 +134,7 @@ fn find(
     let (place, object) = match file.strip_prefix("gfid:") {
         Some(gfid) => {
             let Ok(gfid) = gfid.parse::<Gfid>() else {
-                return refused(format!("'{}' is no gfid", gfid.escape_debug()));
+                return refused(format!("'{}' is not a valid gfid", gfid.escape_debug()));
             };
             let Some(version) = versions.iter().find(|version| version.base == gfid) else {
                 return refused("File not in split-brain");
@@ -139,13 +143,13 @@ fn find(
             let is_meant = |found: &(Place, Object)| found.1.gfid == Some(gfid);
             let mut found = at_path(base, &noted).ok().filter(is_meant);
             if found.is_none() {
-                // It was moved since. To look for it takes longer.
+                // The file has been renamed. Fall back to the slower search by gfid.
                 let path = where_is(gfid);
                 let there = path.map(|path| at_path(base, &path)).transpose()?;
                 found = there.filter(is_meant);
             }
             let Some(found) = found else {
-                return refused("the file has another name now: give its path");
+                return refused("the file has been renamed: specify its current path");
             };
             found
         }
@@ -169,7 +173,7 @@ fn find(
 fn at_path(base: Hands<'_>, path: &str) -> Result<(Place, Object), ResolveError> {
     if !path.starts_with('/') {
         return refused(format!(
-            "'{}' is no absolute path inside the volume",
+            "'{}' is not an absolute path within the volume",
             path.escape_debug()
         ));
     }
@@ -188,18 +192,19 @@ fn at_path(base: Hands<'_>, path: &str) -> Result<(Place, Object), ResolveError>
     }
     match found {
         Some(found) => Ok(found),
-        None => refused("the volume's root is not in split-brain"),
+        None => refused("the root directory of the volume is not in split-brain"),
     }
 }
 
-/// Makes the chosen version the file. First it gets its place, which ends the conflict with it.
+/// Resolves a conflict: renames the version that `choice` selects over the file, unless the current
+/// file wins, and then unlinks the other versions. Fails if either side is a directory.
 fn carry_out(base: Hands<'_>, found: &InConflict, choice: Choice) -> Result<(), ResolveError> {
     let mixed = |kept: &&Kept| is_directory(&kept.object) || is_directory(&found.object);
     if let Some(kept) = found.kept.iter().find(mixed) {
         let name = String::from_utf8_lossy(&kept.version.name()).into_owned();
         return refused(format!(
-            "one side has a directory there: move what you want to keep out of \
-             /{SPLIT_DIR}/{name} on a mount, and remove that entry"
+            "the path is a directory on one replica: on a mount, move the files you want to keep \
+             out of /{SPLIT_DIR}/{name}, then remove that entry"
         ));
     }
     let winner = match choice {
@@ -226,7 +231,8 @@ fn carry_out(base: Hands<'_>, found: &InConflict, choice: Choice) -> Result<(), 
     Ok(base.remove_empty_versions()?)
 }
 
-/// The version that is greatest by `key`; `None` = the file as it is.
+/// Returns the saved conflict version with the greatest `key`, or `None` if the current file's key
+/// is greater. Fails with `tie_message` on a tie.
 fn greatest<'a, Key: Ord>(
     found: &'a InConflict,
     alike: &str,

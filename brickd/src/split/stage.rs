@@ -1,5 +1,5 @@
-//! Bringing one object whole to the base: made in the folder of versions, durable before it is
-//! named where it belongs.
+//! Copies and compares objects between the fenced and the surviving replica. A copy is staged in
+//! the versions directory and made durable before it gets its final name.
 
 use std::cmp::Ordering;
 
@@ -13,14 +13,16 @@ use super::merge::MergeError;
 use crate::brick::HealSource;
 use crate::replica::primary::plan::COPY_RANGE_BYTES_MAX;
 
-/// Bytes brought, or compared, in one request.
+/// Bytes copied or compared per request.
 const PIECE_BYTES: u32 = 512 << 10;
-/// The unit in which a file's size on the disk is told.
+/// Unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
-/// For files above this the base is asked first whether it has room: 1 MiB.
+/// Files with more blocks than this (1 MiB) are copied only after checking the survivor's free
+/// space.
 const CHECKED_BLOCKS_MIN: u64 = 2_048;
 
-/// Makes `gfid` at `place` on the base as `of` is on this side.
+/// Copies the object `source_gfid` (data and metadata) from the fenced brick `source` to the
+/// surviving replica, as a new object `gfid` at `dentry`, and syncs it.
 pub(super) fn stage(
     side: &dyn HealSource,
     base: Hands<'_>,
@@ -31,11 +33,11 @@ pub(super) fn stage(
     let whole = with_reservations(side, of)?;
     let object = whole.object.unwrap_or_default();
     if let Some(left) = base.lookup(place)?.and_then(|left| left.gfid) {
-        // Of an attempt that was cut off.
+        // Left over from an interrupted attempt.
         base.unlink(place, left)?;
     }
     if object.blocks > CHECKED_BLOCKS_MIN && base.room()? < object.blocks * BLOCK_BYTES {
-        // Begun all the same, it would take what room is left from those who use the volume.
+        // Starting anyway would use up the free space that clients need.
         return Err(FsError::NoSpace.into());
     }
     base.make(place, gfid, &object, &whole.target)?;
@@ -43,7 +45,7 @@ pub(super) fn stage(
         content(side, base, of, gfid)?;
     }
     set_all(base, gfid, &whole)?;
-    // A link or a device cannot be synced by itself: its directory takes it along.
+    // Symlinks and devices cannot be fsynced directly: sync the parent directory.
     let synced = match object.mode & libc::S_IFMT {
         libc::S_IFREG | libc::S_IFDIR => gfid,
         _ => place.parent,
@@ -52,8 +54,10 @@ pub(super) fn stage(
     Ok(())
 }
 
-/// Puts what was brought as `brought` into the base's version: who has that open goes on with it. `false`: that
-/// cannot be done at once, or the base has changed it too.
+/// Overwrites the surviving replica's file `existing` in place with the data of the staged copy
+/// `staged_gfid` and the fenced replica's metadata, so that open handles stay valid. Returns
+/// `false` if the data cannot be replaced in one atomic change or the survivor changed the file
+/// too.
 pub(super) fn overwrite(
     side: &dyn HealSource,
     base: Hands<'_>,
@@ -89,7 +93,8 @@ fn with_reservations(side: &dyn HealSource, gfid: Gfid) -> Result<HealObjectStep
     })
 }
 
-/// Reserves in the base's file what this side has reserved in its own, which has the same content.
+/// Preallocates in the surviving replica's file `existing` the extents that are preallocated in the
+/// fenced replica's file, if that uses more blocks. Both files must have the same content.
 pub(super) fn reserve_alike(
     side: &dyn HealSource,
     base: Hands<'_>,
@@ -122,10 +127,11 @@ fn content(side: &dyn HealSource, base: Hands<'_>, of: Gfid, gfid: Gfid) -> Resu
     Ok(())
 }
 
-/// xattrs, owner, mode, size, reserved space and times, in an order in which none undoes another.
+/// Applies the xattrs, owner, size, preallocated extents, mode and times in `metadata` to the
+/// object `gfid` on the surviving replica, in an order in which no step undoes another.
 ///
 /// # Errors
-/// What the base answers.
+/// Returns the error of the first request that fails.
 pub fn set_all(base: Hands<'_>, gfid: Gfid, whole: &HealObjectStep) -> Result<(), MergeError> {
     let object = whole.object.unwrap_or_default();
     for xattr in &whole.xattrs {
@@ -150,7 +156,8 @@ pub fn set_all(base: Hands<'_>, gfid: Gfid, whole: &HealObjectStep) -> Result<()
     Ok(())
 }
 
-/// Owner, mode and xattrs of a directory.
+/// Copies the xattrs, owner and mode of the fenced replica's directory `source_gfid` to the
+/// directory `gfid` on the surviving replica.
 pub(super) fn set_directory(
     side: &dyn HealSource,
     base: Hands<'_>,
@@ -188,20 +195,21 @@ fn at(time: Option<Time>) -> Option<SetTime> {
     })
 }
 
-/// What the base has of an object, beside this side's version.
+/// How the surviving replica's object compares with the fenced replica's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Likeness {
-    /// The same: type, owner, mode, content.
+    /// Identical in type, owner, mode and content.
     Same,
-    /// All but its end.
+    /// The survivor's content is a proper prefix of the fenced replica's.
     Beginning,
-    /// All of it, and more behind it.
+    /// The fenced replica's content is a proper prefix of the survivor's.
     More,
-    /// Something else.
+    /// The objects differ in any other way.
     Other,
 }
 
-/// Whether both sides hold the same under different circumstances.
+/// Returns whether the fenced replica's object and the surviving replica's object `existing` have
+/// the same type, owner, mode and content. Objects with xattrs never count as identical.
 pub(super) fn is_same(
     side: &dyn HealSource,
     base: Hands<'_>,
@@ -212,7 +220,9 @@ pub(super) fn is_same(
     Ok(!sizes_differ && likeness(side, base, mine, theirs)? == Likeness::Same)
 }
 
-/// What the base's object is beside this side's.
+/// Compares the fenced replica's object with the surviving replica's object `existing`, and returns
+/// whether they are identical, one is a prefix of the other, or they differ. Objects with xattrs
+/// always count as different.
 pub(super) fn likeness(
     side: &dyn HealSource,
     base: Hands<'_>,
@@ -244,7 +254,8 @@ pub(super) fn likeness(
     })
 }
 
-/// Adds to the base's version what this side has behind it. Whoever has the file open there goes on with it.
+/// Appends the data that the fenced replica's file `gfid` has beyond the size of the surviving
+/// replica's file `existing`, then sets mtime and syncs. Open handles on the survivor stay valid.
 pub(super) fn append(
     side: &dyn HealSource,
     base: Hands<'_>,
@@ -275,7 +286,7 @@ pub(super) fn append(
         ..Default::default()
     });
     match timed {
-        // Somebody has written behind it since: that time is newer.
+        // `ChangedByBoth`: a client has written since, so keep its newer mtime.
         Ok(()) | Err(FsError::ChangedByBoth) => Ok(base.sync(gfid)?),
         Err(error) => Err(error.into()),
     }

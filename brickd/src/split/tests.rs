@@ -1,4 +1,4 @@
-//! Merges of real bricks whose sides changed at random, cut off anywhere and begun anew.
+//! Tests of the split-brain merge on real bricks, with random changes and arbitrary interruptions.
 
 pub mod side;
 
@@ -17,12 +17,13 @@ use super::version::Version;
 use side::{Entry, Random, Side};
 
 const OTHER: BrickId = BrickId(2);
-/// Seeds of each test, and with `MORTAR_TEST_SCALE=full`.
+/// Number of seeds per test, by default and with `MORTAR_TEST_SCALE=full`.
 const SEEDS: u64 = 40;
 const SEEDS_FULL: u64 = 400;
-/// A seed with which the other side moves a directory, makes another in its place and fills it.
+/// Seed with which the fenced replica renames a directory, then creates and fills another under the
+/// old name.
 const MADE_WHERE_ONE_WAS_MOVED_AWAY: u64 = 244;
-/// A seed with which it moves a directory below one that was in it.
+/// Seed with which the fenced replica moves a directory below one of its former children.
 const MOVED_IN_A_CIRCLE: u64 = 352;
 const COMMON_STEPS: usize = 25;
 const ALONE_STEPS: usize = 25;
@@ -32,7 +33,7 @@ fn seeds() -> u64 {
     if full { SEEDS_FULL } else { SEEDS }
 }
 
-/// A base that answers so many requests and is then gone.
+/// A surviving replica that times out after a given number of requests.
 struct Fragile<'a> {
     base: &'a Side,
     left: Mutex<u32>,
@@ -46,7 +47,8 @@ impl Base for Fragile<'_> {
     }
 }
 
-/// Both sides with the same tree, as a set has them before its split.
+/// Creates two replicas with the same random tree and makes both standalone. Returns (survivor,
+/// fenced).
 fn pair(random: &mut Random) -> (Side, Side) {
     let (base, other) = (Side::new(), Side::new());
     other.keep_files_open(random.0.is_multiple_of(2));
@@ -72,7 +74,8 @@ fn merge(base: &dyn Base, other: &Side, favorite: Favorite) -> Result<Report, Me
         .run()
 }
 
-/// Merges, cut off after random numbers of requests until it comes to its end.
+/// Runs the merge repeatedly, interrupting it after a random number of requests, until it
+/// completes.
 fn merge_in_pieces(base: &Side, other: &Side, random: &mut Random) {
     for attempt in 1.. {
         let left = Mutex::new(random.below(30 * attempt) as u32);
@@ -84,7 +87,7 @@ fn merge_in_pieces(base: &Side, other: &Side, random: &mut Random) {
     }
 }
 
-/// Merges, cut off one request later each time.
+/// Runs the merge repeatedly, interrupting it one request later each time, until it completes.
 fn merge_step_by_step(base: &Side, other: &Side) {
     for requests in 1.. {
         let left = Mutex::new(requests);
@@ -104,7 +107,7 @@ fn in_place(tree: &BTreeMap<String, Entry>) -> BTreeMap<String, Entry> {
         .collect()
 }
 
-/// Which paths are names of one file, where it has several.
+/// Returns the groups of paths that are hard links to the same file, ignoring `/.split-brain`.
 fn linked(side: &Side) -> BTreeSet<Vec<String>> {
     let mut names: BTreeMap<Gfid, Vec<String>> = BTreeMap::new();
     for (path, gfid, _) in side.walk() {
@@ -211,7 +214,8 @@ fn changes_in_different_places_are_joined_without_a_conflict() {
     }
 }
 
-/// Who has a log open goes on with the same file, and what it adds during the merge is no conflict.
+/// An appended log file keeps its gfid, so open handles stay valid, and appends made during the
+/// merge cause no conflict.
 #[test_macros::needs_root]
 #[test]
 fn what_one_side_appended_is_appended() {
@@ -224,7 +228,7 @@ fn what_one_side_appended_is_appended() {
     other.append("/log", b"of the other\n");
     merge(&base, &other, Favorite::None).unwrap();
     base.append("/log", b"after that\n");
-    // Its end was not heard of: it begins anew.
+    // The end of the merge was not acknowledged, so it runs again.
     let report = merge(&base, &other, Favorite::None).unwrap();
     assert_eq!(report.conflicts, 0);
     let wanted: &[u8] = b"of the other\nafter that\n";
@@ -233,7 +237,8 @@ fn what_one_side_appended_is_appended() {
     nothing_unfinished(&base, 0);
 }
 
-/// Who has a file open that it overwrote goes on with the same file.
+/// A file that was overwritten on the fenced replica keeps its gfid in the merge only if it is
+/// open.
 #[test_macros::needs_root]
 #[test]
 fn what_is_open_is_overwritten() {
@@ -263,7 +268,7 @@ fn what_is_open_is_overwritten() {
     }
 }
 
-/// What has the new name of a directory that was moved, before the split.
+/// Object that has the destination name of a directory rename before the split-brain.
 #[derive(Clone, Copy, Debug)]
 enum InTheWay {
     File,
@@ -271,12 +276,13 @@ enum InTheWay {
     FilledDirectory,
 }
 
-/// As logs and backups are rotated: a directory takes the place of an old one, and a new one its.
+/// Simulates log or backup rotation: a directory is renamed over an old entry, and a new directory
+/// takes its former name. The new directory's files must not end up in the renamed one.
 #[test_macros::needs_root]
 #[test]
 fn what_is_put_into_a_new_directory_does_not_move_away_with_the_one_that_was_there() {
     use InTheWay::{EmptyDirectory, File, FilledDirectory};
-    // Names of all orders in which a directory lists them.
+    // Cover every order in which readdir can return the two names.
     let names = ["x", "y", "z", "daily.0", "daily.1", "daily.2"];
     let pairs = names.iter().flat_map(|from| names.map(|to| (*from, to)));
     let pairs: Vec<_> = pairs.filter(|(from, to)| from != to).collect();
@@ -318,8 +324,8 @@ fn what_is_put_into_a_new_directory_does_not_move_away_with_the_one_that_was_the
     }
 }
 
-/// A directory is removed and made anew, as programs do with their folders for passing files. What the new one
-/// holds stays, and so does the new one if it holds nothing.
+/// A directory that the fenced replica removed and re-created, as applications do with temporary
+/// directories, survives the merge with its contents, even if it is empty.
 #[test_macros::needs_root]
 #[test]
 fn a_directory_that_was_made_anew_stays() {
@@ -349,7 +355,8 @@ fn a_directory_that_was_made_anew_stays() {
     }
 }
 
-/// What is in the way was changed by the base too, and stays: so does the directory.
+/// A directory cannot be renamed if the survivor changed the file at its destination, so the new
+/// directory of the same name is merged into it.
 #[test_macros::needs_root]
 #[test]
 fn a_new_directory_is_joined_with_one_that_cannot_make_way() {
@@ -376,12 +383,12 @@ fn a_new_directory_is_joined_with_one_that_cannot_make_way() {
     nothing_unfinished(&base, 0);
 }
 
-/// The other side put a directory in the place of a file that the base changed, and moved one of the
-/// base's there.
+/// The fenced replica replaces a file that the survivor changed with a directory, and moves a
+/// shared directory into it. The shared directory must not end up inside the conflict version.
 #[test_macros::needs_root]
 #[test]
 fn no_directory_of_the_base_is_moved_into_a_version() {
-    // Both orders in which a directory lists them.
+    // Cover both readdir orders.
     for (file, moved) in [("y", "x"), ("x", "y")] {
         let (base, other) = (Side::new(), Side::new());
         let common = [
@@ -411,7 +418,8 @@ fn no_directory_of_the_base_is_moved_into_a_version() {
     }
 }
 
-/// The heart of it: each content that either side wrote alone and still had is there afterwards.
+/// Checks the central guarantee: all content that either replica wrote while standalone, and still
+/// had, exists after the merge.
 #[test_macros::needs_root]
 #[test]
 fn whatever_both_changed_nothing_is_lost() {
@@ -432,16 +440,16 @@ fn whatever_both_changed_nothing_is_lost() {
             let text = String::from_utf8_lossy(content);
             assert!(
                 there.contains(content),
-                "seed {seed}: {text} of the other side is lost"
+                "seed {seed}: the merge lost the fenced replica's content {text}"
             );
         }
-        // Perhaps under the name that the other side gave it, but not as a mere version.
+        // The survivor's content may be renamed, but must not be demoted to a conflict version.
         let served = contents(&in_place(&merged));
         for content in contents(&mine).difference(&common) {
             let text = String::from_utf8_lossy(content);
             assert!(
                 served.contains(content),
-                "seed {seed}: {text} of the base is lost"
+                "seed {seed}: the merge lost the surviving replica's content {text}"
             );
         }
         nothing_unfinished(&base, seed);
@@ -453,7 +461,7 @@ fn whatever_both_changed_nothing_is_lost() {
     }
     assert!(
         conflicts > 50,
-        "only {conflicts} conflicts: nothing was tested"
+        "only {conflicts} conflicts occurred, too few for a meaningful test"
     );
 }
 
@@ -500,7 +508,8 @@ fn a_policy_leaves_no_conflict_and_a_command_none_that_is_undecided() {
     assert!(decided > 0);
 }
 
-/// The path that was noted leads to another file now.
+/// A conflict is resolved on the renamed file even though its recorded path now refers to another
+/// file.
 #[test_macros::needs_root]
 #[test]
 fn a_file_that_has_moved_since_is_decided_where_it_is() {
@@ -525,7 +534,7 @@ fn a_file_that_has_moved_since_is_decided_where_it_is() {
     }
 }
 
-/// One that needs the administrator's hand keeps no other from being decided.
+/// A conflict that needs manual resolution does not prevent resolving the others.
 #[test_macros::needs_root]
 #[test]
 fn a_command_for_all_decides_all_that_it_can() {

@@ -1,40 +1,44 @@
-//! Names in the folder of versions.
+//! Entry names in the versions directory (`/.split-brain`), which holds the conflicting versions of
+//! files.
 
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::{ReadDir, ReadDirPage};
 
-/// Bytes of names asked for at a time.
+/// Size of one readdir page.
 pub(super) const PAGE_BYTES: u32 = 64 << 10;
-/// Ends the name of what is not complete yet, or not a conflict.
+/// Suffix of a temporary file, which is incomplete or not a conflict.
 pub(super) const PART: &[u8] = b".part";
-/// Ends the name of a directory that is put aside until another has made way for it.
+/// Suffix of a directory that is parked until its rename destination is free.
 pub(super) const ASIDE: &[u8] = b".aside";
-/// Where the path of the file is kept on its version, for people to read.
+/// Xattr on a conflict version that stores the file's path for administrators.
 pub const PATH_XATTR: &[u8] = b"trusted.split-brain.path";
 
-/// One version of a file: the name it has in the folder of versions.
+/// Identifies one conflict version of a file and determines its name in the versions directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Version {
-    /// The file, as the side that goes on has it.
+    /// Gfid of the file on the surviving replica.
     pub base: Gfid,
-    /// The brick whose version it is.
+    /// Brick that the version came from.
     pub brick: BrickId,
-    /// The file as it was on that brick.
+    /// Gfid of the file on that brick.
     pub other: Gfid,
 }
 
 impl Version {
-    /// The name of its entry: `BASE.BRICK.OTHER`.
+    /// Returns the name of this conflict version in `/.split-brain`: the surviving file's gfid, the
+    /// source brick ID and the gfid on that brick, joined by dots.
     pub fn name(&self) -> Vec<u8> {
         format!("{}.{}.{}", self.base, self.brick, self.other).into_bytes()
     }
 
-    /// The name while it is being made.
+    /// Returns the temporary name (suffix `.part`) that this conflict version has while it is being
+    /// copied.
     pub fn part_name(&self) -> Vec<u8> {
         [&self.name()[..], PART].concat()
     }
 
-    /// The version that an entry of this name is; `None` for any other name.
+    /// Parses the name of an entry in `/.split-brain`. Returns `None` if it does not name a
+    /// conflict version.
     pub fn parse(name: &[u8]) -> Option<Version> {
         let mut parts = std::str::from_utf8(name).ok()?.split('.');
         let (base, brick, other) = (parts.next()?, parts.next()?, parts.next()?);
@@ -49,11 +53,11 @@ impl Version {
     }
 }
 
-/// The versions that the folder of versions holds, read page by page with `read_dir`, which says
-/// `None` when there is no such folder.
+/// Lists all conflict versions in `/.split-brain`. `read_dir` fetches one page of entries, and
+/// returns `None` if the directory does not exist.
 ///
 /// # Errors
-/// Those of `read_dir`.
+/// Propagates errors from `read_dir`.
 pub fn list<Error>(
     mut read_dir: impl FnMut(&ReadDir) -> Result<Option<ReadDirPage>, Error>,
 ) -> Result<Vec<Version>, Error> {

@@ -1,4 +1,4 @@
-//! The other copy's version of a file: brought without its holes, and whole or not at all.
+//! Tests that a scrub saves the other replica's version of a file sparsely and atomically.
 
 use std::sync::Mutex;
 
@@ -10,10 +10,10 @@ use crate::replica::primary::scrub::rig::{Copy, ME, OTHER, file};
 use crate::split::base::{Base, Told};
 use crate::split::tests::side::Side;
 
-/// Far behind the beginning of a file.
+/// An offset far into a sparse file.
 const FAR: u64 = 900 << 30;
 
-/// A volume that takes so many writes, and has then no room.
+/// A volume that fails with ENOSPC after a given number of writes.
 struct Full {
     volume: Side,
     writes_left: Mutex<u32>,
@@ -39,7 +39,7 @@ impl Full {
         )
     }
 
-    /// What the folder of versions holds; `None`: there is none.
+    /// Returns the objects in the versions directory, or `None` if the directory does not exist.
     fn versions(&self) -> Option<Vec<Object>> {
         let tree = self.volume.tree();
         let mut names: Vec<&str> = tree
@@ -105,7 +105,7 @@ fn of_a_version_that_could_not_be_brought_whole_nothing_is_left() {
     let volume = Full::after(1);
     let kept = volume.keep(&copy.scrubber(), gfid);
     assert!(refused_for_room(kept));
-    assert_eq!(*volume.writes_left.lock().unwrap(), 0, "it was begun");
+    assert_eq!(*volume.writes_left.lock().unwrap(), 0, "the copy must have started");
     assert!(volume.versions().is_none(), "{:?}", volume.versions());
 }
 
@@ -124,6 +124,6 @@ fn a_version_that_there_is_no_room_for_is_not_begun() {
     let volume = Full::after(1);
     let kept = volume.keep(&copy.scrubber(), gfid);
     assert!(refused_for_room(kept));
-    assert_eq!(*volume.writes_left.lock().unwrap(), 1, "it was not begun");
+    assert_eq!(*volume.writes_left.lock().unwrap(), 1, "the copy must not have started");
     assert!(volume.versions().is_none());
 }

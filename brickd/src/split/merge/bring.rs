@@ -1,4 +1,5 @@
-//! How the base gets what a file of this side is: whole, under a passing name first.
+//! Copies a file from the fenced replica to the surviving replica: staged completely under a
+//! temporary name, then renamed into place.
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
@@ -10,11 +11,13 @@ use super::super::stage::{Likeness, append, likeness, overwrite, reserve_alike, 
 use super::super::version::{PATH_XATTR, Version};
 use super::{MergeError, Merger, refusable};
 
-/// Tells the ids of versions from those of what was brought.
+/// Hash seed that distinguishes the gfids of conflict versions from those of ordinary copies.
 const VERSION_SEED: u64 = 1;
 
 impl Merger<'_> {
-    /// The base has the object, but not here.
+    /// Gives the object `gfid`, which already exists on the surviving replica, the name `dentry`.
+    /// Renames it from an entry that the fenced replica removed if possible, and otherwise creates
+    /// a hard link.
     pub(super) fn name(&mut self, gfid: Gfid, place: &Place) -> Result<(), MergeError> {
         if let Some(from) = self.left.get(&gfid) {
             let how = RenameMode::RenameNoreplace;
@@ -41,7 +44,7 @@ impl Merger<'_> {
             false => likeness(self.source, self.base.deciding(), mine, held)?,
         };
         let same = likeness == Likeness::Same;
-        // The names of one file must stay names of one file.
+        // A file with several hard links must remain a single file.
         if same && self.source.object(mine)?.nlink == 1 {
             reserve_alike(self.source, self.base, mine, held)?;
             self.brought.insert(mine, there);
@@ -49,9 +52,9 @@ impl Merger<'_> {
         }
         let version = self.version(there, mine);
         if self.base.lookup(&Place::version(version.name()))?.is_some() {
-            return Ok(()); // A conflict that is known.
+            return Ok(()); // The conflict is already recorded.
         }
-        // Another name of it may have got a copy already.
+        // The file may already have been copied for another of its hard links.
         if likeness == Likeness::Beginning && there == mine && !self.is_copied(mine) {
             match append(self.source, self.base, mine, held) {
                 Err(MergeError::Base(FsError::ChangedByBoth)) => {}
@@ -78,7 +81,7 @@ impl Merger<'_> {
         match replaced {
             Ok(()) => self.now_brought(mine, gfid, place),
             Err(FsError::ChangedByBoth) if matches!(likeness, Likeness::Same | Likeness::More) => {
-                // The base has all that this side has.
+                // The survivor's file already contains all of the fenced replica's data.
                 Ok(self.base.deciding().unlink(&part, gfid)?)
             }
             Err(FsError::ChangedByBoth) => {
@@ -100,8 +103,12 @@ impl Merger<'_> {
         }
     }
 
-    /// The object whole in the folder of versions, under a passing name: made now, or one more name
-    /// of what was brought for it.
+    /// Stages the fenced replica's object under a temporary name in `/.split-brain` on the
+    /// surviving replica, by copying it or by linking an earlier copy. Returns the staged gfid and
+    /// the temporary entry.
+    ///
+    /// `survivor_gfid` is the object that it competes with, used in the temporary name. If
+    /// `survivor_has_object` is set, the original gfid is taken and a new copy gets a derived one.
     pub(super) fn part(
         &mut self,
         mine: Gfid,
@@ -125,8 +132,9 @@ impl Merger<'_> {
         Ok((made, part))
     }
 
-    /// A version is this side's content: not one more name of an object that the base has too, and
-    /// may have changed.
+    /// Ensures that the file staged at `temp_dentry` is an independent copy of the fenced replica's
+    /// data, and returns its gfid. A hard link to the surviving replica's own object, which may
+    /// have changed, is replaced with a real copy.
     pub(super) fn own_copy(
         &mut self,
         mine: Gfid,
@@ -158,7 +166,8 @@ impl Merger<'_> {
         Ok(self.base.sync(place.parent)?)
     }
 
-    /// Keeps what was brought as the other side's version of a file in conflict.
+    /// Records a split-brain conflict by durably renaming the staged file `gfid` from its temporary
+    /// name to the name of `version` in `/.split-brain`.
     pub(super) fn keep(
         &mut self,
         version: Version,

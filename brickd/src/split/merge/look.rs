@@ -1,4 +1,4 @@
-//! What both sides hold, and what is called how.
+//! Lookups on the fenced replica, and derivation of gfids and version names for a merge.
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
@@ -11,13 +11,15 @@ use crate::split::base::Place;
 use crate::split::version::Version;
 
 impl Merger<'_> {
-    /// Whether this side has that object too, and it is not the one in question.
+    /// Returns whether the surviving replica's object `survivor_gfid` is distinct from
+    /// `fenced_gfid` and still has a directory entry on the fenced replica.
     pub(super) fn is_elsewhere(&self, there: Gfid, mine: Gfid) -> bool {
         let known = self.source.object(there);
         there != mine && known.is_ok_and(|known| known.nlink > 0)
     }
 
-    /// Whether the base got a copy of an object of this side.
+    /// Returns whether the fenced replica's object `gfid` is represented on the surviving replica
+    /// by a copy with a different gfid.
     pub(super) fn is_copied(&self, gfid: Gfid) -> bool {
         self.brought.get(&gfid).is_some_and(|copy| *copy != gfid)
     }
@@ -30,8 +32,9 @@ impl Merger<'_> {
         }
     }
 
-    /// What this side has under a name of a directory of the base: several things, where the base has several
-    /// directories of this side as one.
+    /// Returns the fenced replica's objects that correspond to the surviving replica's entry
+    /// `dentry`. There can be several if the merge combined several directories into the entry's
+    /// parent.
     pub(super) fn all_at_side(&self, place: &Place) -> Result<Vec<Object>, MergeError> {
         let joined = self.joined.get(&place.parent).into_iter().flatten();
         let mut found = Vec::new();
@@ -41,7 +44,9 @@ impl Merger<'_> {
         Ok(found)
     }
 
-    /// Whether what the base has here was brought for something else that this side has here.
+    /// Returns whether the surviving replica's object at `dentry` is the merged form of another
+    /// file, not `fenced_gfid`, that the fenced replica has at the same entry. This happens when
+    /// directories were combined, and the object must then not be overwritten.
     pub(super) fn is_in_place(
         &self,
         there: Gfid,
@@ -71,7 +76,8 @@ impl Merger<'_> {
         }
     }
 
-    /// The id of what is brought for an object that the base has too: the same in every attempt.
+    /// Derives the gfid for the copy of an object whose original gfid is already in use on the
+    /// surviving replica. The result is the same in every attempt of the merge.
     pub(super) fn id_of(&self, mine: Gfid) -> Gfid {
         self.id_for(mine, 0)
     }

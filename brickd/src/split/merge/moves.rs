@@ -1,4 +1,4 @@
-//! Directories that this side moved.
+//! Replays the fenced replica's directory renames on the surviving replica.
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
@@ -9,12 +9,12 @@ use super::super::decide::Held;
 use super::super::version::ASIDE;
 use super::{DEPTH_MAX, MergeError, Merger, refusable};
 
-/// A directory of the base that is not where this side moved it.
+/// A directory rename that has not been applied on the surviving replica yet.
 pub(super) struct Unmoved {
     gfid: Gfid,
     from: Place,
     to: Place,
-    /// Where the base had it, once it is put aside.
+    /// Original entry on the survivor, set once the directory is parked under a temporary name.
     was: Option<Place>,
 }
 
@@ -29,20 +29,21 @@ impl Unmoved {
     }
 }
 
-/// Whether a directory of the base makes way for a new one of this side.
+/// Whether a survivor directory vacates its name for a new directory of the fenced replica.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
-    /// It was moved: its name is free.
+    /// The directory was renamed, so the name is free.
     Free,
-    /// It will be, when what has its new name is gone.
+    /// The directory will be renamed once its destination is free.
     Later,
-    /// It stays: the new one is joined with it.
+    /// The directory stays, and the new directory is merged into it.
     Never,
 }
 
 impl Merger<'_> {
-    /// Moves a directory as this side did. Where the base moved it too, or would close a circle, its
-    /// way stands.
+    /// Replays a directory rename on the surviving replica and returns whether it was applied. It
+    /// is skipped if the survivor also moved the directory, the destination exists, or it would
+    /// create a cycle.
     pub(super) fn move_directory(
         &mut self,
         from: &Place,
@@ -55,8 +56,9 @@ impl Merger<'_> {
         Ok(moved)
     }
 
-    /// Moves a directory of the base out of the way of `new`, which this side put in its place: to
-    /// where this side moved it. What is brought for the new one must not move away with the old.
+    /// Tries to free the name `from` for the fenced replica's directory `new`, by renaming the
+    /// survivor's directory there to where the fenced replica moved it. Otherwise the contents of
+    /// `new` would be merged into the old directory and move with it.
     pub(super) fn give_way(
         &mut self,
         from: &Place,
@@ -74,7 +76,7 @@ impl Merger<'_> {
             return Ok(Way::Never);
         }
         if self.is_below(parent, new)? {
-            // Its way goes through the new one; it is moved on when it is met there.
+            // The destination is inside the new directory: park it until the walk gets there.
             let aside = aside(there);
             let moved = self.move_directory(from, there, &aside)?;
             if moved {
@@ -82,7 +84,7 @@ impl Merger<'_> {
             }
             return Ok(if moved { Way::Free } else { Way::Never });
         }
-        // It has one try, or two that moved into each other would wait for one another.
+        // Try only once, or two directories that swapped places would wait for each other.
         self.left.remove(&there);
         let to = Place::new(self.directory(parent, depth)?, name);
         if self.kept.contains(&to.parent) {
@@ -100,8 +102,9 @@ impl Merger<'_> {
         Ok(Way::Later)
     }
 
-    /// Whether the place of a directory that this side made is taken by one of the base that will be
-    /// moved away, and cannot be yet.
+    /// Tries to free the name of the fenced replica's new directory `new` on the surviving replica.
+    /// Returns `true` if `new` must be postponed, because the directory that has the name cannot be
+    /// renamed yet.
     pub(super) fn waits_for_its_place(
         &mut self,
         parent: Gfid,
@@ -120,7 +123,7 @@ impl Merger<'_> {
         }
     }
 
-    /// Whether a directory of this side is `above` itself, or below it.
+    /// Returns whether `directory` is `ancestor` or one of its descendants on the fenced replica.
     fn is_below(&self, directory: Gfid, above: Gfid) -> Result<bool, MergeError> {
         let mut at = directory;
         for _ in 0..DEPTH_MAX {
@@ -132,9 +135,9 @@ impl Merger<'_> {
         Err(FsError::Loop.into())
     }
 
-    /// Moves what could not be moved when it was met: another had to go first. Those that wait for
-    /// each other in a circle have one put aside. What the base moved too, or has its place taken,
-    /// stays.
+    /// Applies the directory renames that were postponed because their destination was occupied,
+    /// breaking cycles by parking one directory under a temporary name. A directory stays if the
+    /// surviving replica also moved it or its destination remains occupied.
     pub(super) fn move_the_rest(&mut self) -> Result<(), MergeError> {
         loop {
             let before = self.unmoved.len();
@@ -154,7 +157,8 @@ impl Merger<'_> {
         }
     }
 
-    /// Puts the next directory aside that stands in a circle, each at most once.
+    /// Breaks a rename cycle by parking one pending directory under a temporary name in
+    /// `/.split-brain`, each at most once. Returns `false` if no directory could be parked.
     fn put_one_aside(&mut self) -> Result<bool, MergeError> {
         for at in 0..self.unmoved.len() {
             let Unmoved { gfid, from, to, .. } = &self.unmoved[at];
@@ -175,7 +179,8 @@ impl Merger<'_> {
         Ok(false)
     }
 
-    /// What was put aside in vain goes where it was.
+    /// Abandons the remaining directory renames and moves parked directories back to their original
+    /// entries.
     fn put_back(&mut self) -> Result<(), MergeError> {
         for it in std::mem::take(&mut self.unmoved) {
             if let Some(was) = it.was {

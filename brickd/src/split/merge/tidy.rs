@@ -1,4 +1,4 @@
-//! What a merge finds of earlier attempts, and what it takes away.
+//! Handles leftovers of earlier merge attempts, and replays the fenced replica's deletions.
 
 use mortar_common::Gfid;
 use mortar_proto::data::{DirEntry, ReadDir};
@@ -8,8 +8,8 @@ use super::super::version::{ASIDE, PART};
 use super::{MergeError, Merger, PAGE_BYTES, is_directory, refusable};
 
 impl Merger<'_> {
-    /// What attempts that were cut off left unfinished goes: from here on what was brought and is
-    /// there is whole.
+    /// Unlinks all temporary (`.part`) files in `/.split-brain` on the surviving replica, including
+    /// those of interrupted merges. Every copy that remains is complete.
     pub(super) fn clear_unfinished(&self) -> Result<(), MergeError> {
         let mut page = ReadDir {
             gfid: Some(Gfid::SPLIT),
@@ -32,7 +32,8 @@ impl Merger<'_> {
         }
     }
 
-    /// Directories that an earlier attempt kept as versions, or put aside to be moved.
+    /// Scans `/.split-brain` and records the directories that an earlier merge attempt saved as
+    /// conflict versions or parked during a rename.
     pub(super) fn find_kept(&mut self) -> Result<(), MergeError> {
         let mut left = vec![Gfid::SPLIT];
         while let Some(gfid) = left.pop() {
@@ -65,7 +66,8 @@ impl Merger<'_> {
         Ok(())
     }
 
-    /// Removes what this side removed and the base left as it was.
+    /// Replays the fenced replica's unlinks and rmdirs on the surviving replica, except for objects
+    /// that the survivor changed.
     pub(super) fn remove(&mut self) -> Result<(), MergeError> {
         let mut directories = Vec::new();
         for (parent, name) in self.alone.all_names() {
@@ -75,7 +77,7 @@ impl Merger<'_> {
                 continue;
             };
             let gfid = held.gfid.unwrap_or_default();
-            // One that only an open file keeps is gone.
+            // An orphan that exists only because it is open counts as deleted.
             let known = self.source.object(gfid);
             let is_elsewhere = known.is_ok_and(|known| known.nlink > 0);
             if is_directory(&held) {
@@ -88,7 +90,7 @@ impl Merger<'_> {
                 self.report.removed += u64::from(refusable(self.base.unlink(&place, gfid))?);
             }
         }
-        // Those below others go first, whatever their order here.
+        // Repeat until no progress is made, so that children go before their parents in any order.
         loop {
             let before = directories.len();
             let mut left = Vec::new();

@@ -1,4 +1,5 @@
-//! One side: a real brick, planned and applied as a primary does, without anybody else.
+//! A test replica: a real brick on which operations are planned and applied as on a primary,
+//! without peers.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -24,10 +25,10 @@ use crate::replica::primary::plan::{
     Context, Plan, PlanError, Space, is_read, plan, read, reply_of,
 };
 
-/// All operations are of one session.
+/// Session used for all operations.
 const SESSION: SessionId = SessionId(7);
 
-/// A small generator (splitmix64), so that a seed tells all.
+/// Small deterministic PRNG (splitmix64), so that a seed reproduces a test.
 pub struct Random(pub u64);
 
 impl Random {
@@ -40,17 +41,17 @@ impl Random {
     }
 }
 
-/// What a path holds.
+/// Mode and content of the object at a path.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     pub mode: u32,
-    /// Of a file, or where a symlink leads to.
+    /// File data or symlink target; `None` for a directory.
     pub content: Option<Vec<u8>>,
 }
 
 pub struct Side {
     brick: Brick,
-    /// The last field but the brick: the folder goes after it.
+    /// Declared after the brick, so that the directory is removed after the brick is dropped.
     _folder: tempfile::TempDir,
     inner: Mutex<Inner>,
 }
@@ -60,7 +61,7 @@ struct Inner {
     memory: Memory,
     number: u64,
     maker: GfidMaker,
-    /// What changed since the sides are apart; `None` before.
+    /// Log of changes since the replica became standalone; `None` before that.
     alone: Option<Marks>,
     files_are_open: bool,
 }
@@ -87,7 +88,7 @@ impl Side {
         &self.brick
     }
 
-    /// From here on what changes is changed alone.
+    /// Makes the replica standalone: subsequent changes are recorded in a new log for the merge.
     pub fn is_alone(&self) {
         self.inner.lock().unwrap().alone = Some(Marks::new());
     }
@@ -96,7 +97,8 @@ impl Side {
         self.inner.lock().unwrap().alone.clone().unwrap_or_default()
     }
 
-    /// Applies a change that the other side ordered while both were one.
+    /// Applies a change that the other replica ordered, simulating replication before the
+    /// split-brain.
     pub fn apply(&self, change: &Change, payload: &[u8]) {
         let mut inner = self.inner.lock().unwrap();
         inner.number = inner.number.max(change.number);
@@ -154,7 +156,7 @@ impl Side {
             match plan(&op, &self.context(&inner, &held, work)).map_err(errno)? {
                 Plan::Ready(planned) => break *planned,
                 Plan::MoreKeys(more) => held = more,
-                Plan::First(first) => panic!("{first:?} in a volume of one set"),
+                Plan::First(first) => panic!("unexpected {first:?} in a volume with one replica set"),
             }
         };
         let number = inner.number + 1;
@@ -207,20 +209,22 @@ impl Side {
             .unwrap()
     }
 
-    /// An empty file.
+    /// Creates an empty file in the root directory. Returns the change and its payload for
+    /// replication.
     pub fn make_file(&self, name: &str) -> (Change, Vec<u8>) {
         self.step(self.create(Gfid::ROOT, name, libc::S_IFREG | 0o644), &[])
             .unwrap()
     }
 
-    /// An empty file in the directory of this path.
+    /// Creates the empty file `name` in the directory at `path`. Returns the change and its payload
+    /// for replication.
     pub fn make_file_in(&self, path: &str, name: &str) -> (Change, Vec<u8>) {
         let (gfid, _) = self.at(path);
         self.step(self.create(gfid, name, libc::S_IFREG | 0o644), &[])
             .unwrap()
     }
 
-    /// Removes a file, or an empty directory.
+    /// Removes the file or empty directory at `path`.
     pub fn remove(&self, path: &str) {
         let (gfid, entry) = self.at(path);
         let (above, name) = self.place_of(path);
@@ -232,7 +236,7 @@ impl Side {
         self.step(op, &[]).unwrap();
     }
 
-    /// Moves what the path holds into another directory.
+    /// Renames the object at `path` to `name` in the directory at the path `directory`.
     pub fn move_to(&self, path: &str, directory: &str, name: &str) {
         let (above, from) = self.place_of(path);
         let rename = Rename {
@@ -281,7 +285,7 @@ impl Side {
         self.step(OpKind::Setattr(set), &[]).unwrap();
     }
 
-    /// Whether programs have all files of this side open as it is closed.
+    /// Sets whether the merge treats all files of this replica as open by applications.
     pub fn keep_files_open(&self, are_open: bool) {
         self.inner.lock().unwrap().files_are_open = are_open;
     }
@@ -307,7 +311,8 @@ impl Side {
         })
     }
 
-    /// A file, or one time in four something else; a symlink leads to `content`.
+    /// Builds a create operation for a regular file or, one time in four depending on `content`, a
+    /// symlink, FIFO or device. A symlink's target is `content`.
     fn create_any(&self, parent: Gfid, name: &str, content: &[u8]) -> OpKind {
         let kind = match content.last() {
             Some(b'0' | b'1') => libc::S_IFLNK,
@@ -316,7 +321,7 @@ impl Side {
             _ => libc::S_IFREG,
         };
         let OpKind::Create(mut create) = self.create(parent, name, kind | 0o644) else {
-            unreachable!("it makes something")
+            unreachable!("create() returns a Create operation")
         };
         if kind == libc::S_IFLNK {
             create.target = Bytes::copy_from_slice(content);
@@ -324,7 +329,8 @@ impl Side {
         OpKind::Create(create)
     }
 
-    /// One random change below `place`; `None` when it was not valid.
+    /// Applies one random operation below the path `place`. Returns the change and its payload, or
+    /// `None` if the operation was invalid.
     pub fn random_step(&self, random: &mut Random, place: &str) -> Option<(Change, Vec<u8>)> {
         let all = self.walk();
         let inside: Vec<_> = all
@@ -349,7 +355,7 @@ impl Side {
             (above, Bytes::copy_from_slice(name.as_bytes()))
         };
         let is_directory = entry.content.is_none();
-        // A place itself stays.
+        // Never remove the root of the subtree.
         let removable = path.as_str() != place && !path.is_empty();
         match random.below(12) {
             0..=2 => self.step(self.create_any(parent.1, &name, &content), &[]),
@@ -418,7 +424,8 @@ impl Side {
             .collect()
     }
 
-    /// Every path, the root's is empty.
+    /// Returns the path, gfid, mode and content of every object, sorted by path. The root's path is
+    /// empty.
     pub fn walk(&self) -> Vec<(String, Gfid, Entry)> {
         let mut found = Vec::new();
         let mut left = vec![(String::new(), Gfid::ROOT)];

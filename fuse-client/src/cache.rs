@@ -1,8 +1,8 @@
-//! What the client remembers between requests: inodes the kernel knows, and names.
+//! Client-side caches: inodes and their attributes, directory entries, and extended attributes.
 //!
-//! The kernel believes names and attributes for a second, and keeps pages from open to close. An open, a lock
-//! or a reply with attributes may show a newer counter than the kernel was told. Then the kernel drops what it
-//! has of the file first.
+//! The kernel caches dentries and attributes for a second, and pages from open to close. An open, a
+//! lock grant or a reply with attributes may reveal a newer counter than the kernel has seen. The
+//! kernel's cache of the file is then invalidated first.
 
 mod attrs;
 mod inodes;
@@ -14,16 +14,16 @@ pub use inodes::{Cached, Inodes, Left, Wrote};
 pub use names::Names;
 pub use xattrs::KnownXattrs;
 
-/// How the kernel calls an inode.
+/// A FUSE node ID, by which the kernel identifies an inode.
 ///
-/// `st_ino` must stay the same over remounts: it is the gfid's low half, which the maker draws at
-/// random. The nodeid is the same number, so that no second table is needed (and fuser 0.18 has one
-/// field for both); 1 is the root of the mount. Two objects with the same low half are told apart
-/// and the second is refused with EIO.
+/// `st_ino` must be stable across remounts, so it is the low half of the gfid, which the creator
+/// draws at random. The node ID is the same number, so no second table is needed (and fuser 0.18
+/// has one field for both); 1 is the root of the mount. If two objects share a low half, the
+/// collision is detected and the second is refused with EIO.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The root of the mount.
+    /// The root directory of the mount.
     pub const ROOT: NodeId = NodeId(1);
 }

@@ -1,9 +1,9 @@
-//! The file system proper, one file per family of operations. It names no type of the kernel
-//! interface: [`crate::kernel`] could be replaced by another loop.
+//! The file system layer, with one file per family of operations. It uses no type of the kernel
+//! interface, so [`crate::kernel`] could be replaced by another request loop.
 //!
-//! A method takes what the kernel asked and returns what it is answered. Objects that come with a
-//! reply are taken into the inode table before the method returns, so that what the kernel is given
-//! is never older than what it has.
+//! Each method takes the arguments of a FUSE request and returns the result. Objects in a server
+//! reply are entered into the inode table before the method returns, so the kernel never receives
+//! attributes older than those it has.
 
 mod attendant;
 mod attr;
@@ -72,48 +72,49 @@ pub use space::page_bytes;
 pub use stale::PathRetries;
 pub use xattr::XattrAnswer;
 
-/// One operation is sent after a file that moves from set to set so often at most.
+/// Maximum number of times that one request is resent to follow a file that migrates between
+/// replica sets.
 const MOVES_FOLLOWED_MAX: u32 = 8;
 
-/// What an operation comes to.
+/// The result of a file system operation.
 pub type FsResult<T> = Result<T, FsError>;
 
-/// How the mount was asked to behave.
+/// The mount options that affect the file system layer.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// How long attributes are believed.
+    /// TTL of cached attributes.
     pub attribute_timeout: Duration,
-    /// How long names are believed.
+    /// TTL of cached dentries.
     pub entry_timeout: Duration,
-    /// How long a listing may be answered again with names alone, the attributes being those that the
-    /// kernel has from the last time.
+    /// How long a cached directory listing may be served again without attributes. The kernel then
+    /// still has them from the previous listing.
     pub names_timeout: Duration,
-    /// How long the absence of a name is believed.
+    /// TTL of negative dentries.
     pub negative_timeout: Duration,
-    /// Whether the kernel caches pages.
+    /// Whether the kernel's page cache is used.
     pub page_cache: PageCache,
-    /// Whether listings bring attributes.
+    /// Whether directory listings include attributes.
     pub listing: ListingAttributes,
-    /// Inodes the kernel may know before some are asked back.
+    /// Number of inodes above which the kernel is asked to evict some.
     pub inode_limit: usize,
-    /// Whether root of this host is nobody.
+    /// Whether this host's root user is mapped to `nobody`.
     pub root_squash: RootSquash,
 }
 
-/// An entry as the kernel gets it.
+/// A directory entry as returned to the kernel.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry {
-    /// Its node.
+    /// The FUSE node ID of the inode.
     pub node: NodeId,
-    /// Its attributes.
+    /// The attributes of the inode.
     pub attrs: Attrs,
-    /// How long the name is believed.
+    /// TTL of the dentry.
     pub entry_timeout: Duration,
-    /// How long the attributes are believed.
+    /// TTL of the attributes.
     pub attr_timeout: Duration,
 }
 
-/// The file system of one mount.
+/// The file system state of one mount.
 #[derive(Debug)]
 pub struct Fs {
     router: Arc<Router>,
@@ -126,9 +127,10 @@ pub struct Fs {
     gfids: GfidMaker,
     notes: Arc<Notes>,
     retries: Retries,
-    /// Renames among them, counted apart: what their threads look up is not what they open.
+    /// ESTALE retries of renames. Tracked separately, because their lookups are not followed by an
+    /// open.
     renames: Retries,
-    /// What is done to a directory or in it.
+    /// ESTALE retries of operations on or in a directory.
     in_directories: Retries,
     path_retries: Arc<PathRetries>,
     old_names: old_names::OldNames,
@@ -143,16 +145,17 @@ pub struct Fs {
 }
 
 impl Fs {
-    /// The file system whose root is the directory `subdir` of the volume (empty = its root).
+    /// Creates the file system for a mount of `subdir`, given as path components below the volume's
+    /// root directory (empty = the whole volume), and starts its background threads.
     ///
     /// # Errors
-    /// In words, when there is no such directory.
+    /// A message for the user if the directory cannot be looked up or a thread cannot be started.
     pub fn new(
         router: Arc<Router>,
         settings: Settings,
         subdir: &[Vec<u8>],
     ) -> Result<Arc<Fs>, String> {
-        // The volume's root is known without asking: a mount of it can wait for its bricks.
+        // The root directory's gfid is fixed, so it can be mounted before any brick is serving.
         let with_root = router.session_of(Gfid::ROOT);
         let root_names = root_names::KnownNames::default();
         let found = if with_root.is_ok_and(|session| session.is_open())
@@ -163,8 +166,8 @@ impl Fs {
             None
         } else {
             return Err(
-                "no brick of the volume may serve yet, so its folder cannot be looked up: \
-                 try again"
+                "cannot look up the subdirectory to mount: no brick of the volume is serving \
+                 yet; try again"
                     .to_owned(),
             );
         };
@@ -204,7 +207,7 @@ impl Fs {
             let of_locks = weak.clone();
             session.when_locks_are_lost(move |files| {
                 if let Some(fs) = of_locks.upgrade() {
-                    // Called for every lost session, also if it held no lock.
+                    // Called for every lost session, even one that held no locks.
                     fs.path_retries.session_lost();
                     fs.locks_lost(files);
                 }
@@ -217,22 +220,22 @@ impl Fs {
         Ok(fs)
     }
 
-    /// What is to be told to the kernel, by a thread that is not serving a request.
+    /// Returns the queue of cache invalidations, which a dedicated thread sends to the kernel.
     pub fn notes(&self) -> &Arc<Notes> {
         &self.notes
     }
 
-    /// Files that are being closed.
+    /// Returns the tracker of in-flight FUSE RELEASE requests.
     pub fn closes(&self) -> &Arc<Closes> {
         &self.closes
     }
 
-    /// Threads that may be retrying a path after ESTALE.
+    /// Returns the table of threads that may be retrying a path operation after ESTALE.
     pub fn path_retries(&self) -> &Arc<PathRetries> {
         &self.path_retries
     }
 
-    /// Whether root is nobody.
+    /// Returns whether root is mapped to `nobody`, by a mount option or by the volume's setting.
     pub fn squashes_root(&self) -> bool {
         match self.settings.root_squash {
             RootSquash::Always => true,
@@ -240,24 +243,24 @@ impl Fs {
         }
     }
 
-    /// The sessions behind it.
+    /// Returns the router, which holds this mount's session with each replica set.
     pub fn router(&self) -> &Arc<Router> {
         &self.router
     }
 
-    /// Ends what runs in the background; call when the kernel has let go.
+    /// Stops the invalidation queue and closes all sessions. Call after the kernel has unmounted.
     pub fn stop(&self) {
         self.notes.stop();
         self.router.close();
     }
 
-    /// The session with the set in which an object lives.
+    /// Returns the session with the replica set that stores `gfid`.
     fn session_of(&self, gfid: Gfid) -> FsResult<Arc<Session>> {
         self.router.session_with(self.home_of(gfid))
     }
 
-    /// The set in which an object lives: as a reply told lately, or when the kernel learned of it, or else as the
-    /// layout says.
+    /// Returns the replica set that stores `gfid`. Prefers a location from a recent reply, then the
+    /// one in the inode table, and falls back to the volume's layout.
     fn home_of(&self, gfid: Gfid) -> SetIndex {
         let told = self.router.held().home(gfid);
         let told = told.or_else(|| self.router.relocated_to(gfid));
@@ -265,7 +268,8 @@ impl Fs {
         told.unwrap_or_else(|| self.router.home_of(gfid))
     }
 
-    /// Sends operations, which one replica set can do, and takes in every object of the answer.
+    /// Sends `ops` in one request to the replica set that stores the first operation's target, and
+    /// updates the inode table from the reply. All operations must belong to that set.
     fn ask(
         &self,
         caller: Caller,
@@ -276,7 +280,9 @@ impl Fs {
         self.ask_through(&[], caller, ops, payload, effect)
     }
 
-    /// The same through open files: it fails when a lock that was held through one is lost.
+    /// Sends `ops` on behalf of the open `files` and updates the inode table from the reply. Fails
+    /// with EIO if a lock taken through one of `files` was lost or, for a modification, any lock of
+    /// the calling process.
     fn ask_through(
         &self,
         files: &[&File],
@@ -289,7 +295,8 @@ impl Fs {
         self.ask_fenced(needs, caller, ops, payload, effect)
     }
 
-    /// Like [`Fs::ask`], but fails with EIO if a lock in `needs` is lost.
+    /// Sends `ops` to their replica set, following file migrations, and updates the inode table
+    /// from the reply. Fails with EIO if a lock in `needs` was lost.
     fn ask_fenced(
         &self,
         needs: NeededLocks<'_>,
@@ -350,7 +357,8 @@ impl Fs {
         Ok(answer)
     }
 
-    /// Whether an object is what another replica set has in place of the root. Older releases tell of it.
+    /// Returns whether `object` is another replica set's local stand-in for the volume's root
+    /// directory. Older releases include these in replies.
     fn is_other_root(&self, object: &Object) -> bool {
         let root = object.gfid.filter(|gfid| gfid.is_in_every_set());
         let home = SetIndex::of_home(object.home);
@@ -358,7 +366,9 @@ impl Fs {
             .is_some_and(|(root, home)| self.router.home_of(root) != home)
     }
 
-    /// An object of an answer, whole: the set that has its name may know no more than what it is.
+    /// Returns `object` with full attributes, and the time at which they were requested. If the
+    /// object is remote (stored in another replica set than its directory entry), fetches them from
+    /// that set.
     fn whole(
         &self,
         caller: Caller,
@@ -376,14 +386,14 @@ impl Fs {
         Ok((*own_object(&result)?, sent_at))
     }
 
-    /// One operation that reads.
+    /// Sends one read-only operation. Returns its result, the reply payload and the send time.
     fn read_op(&self, caller: Caller, op: op::Op) -> FsResult<(OpResult, Bytes, Instant)> {
         let ask = || self.ask(caller, vec![op], &[], Effect::Read);
         let mut answer = self.retries.while_blocked(caller.pid, ask)?;
         Ok((answer.take(0)?, answer.payload, answer.sent_at))
     }
 
-    /// One operation that changes.
+    /// Sends one modifying operation. Returns its result and the send time.
     fn change_op(
         &self,
         caller: Caller,
@@ -394,7 +404,8 @@ impl Fs {
         Ok((answer.take(0)?, answer.sent_at))
     }
 
-    /// The same through open files.
+    /// Sends one modifying operation on behalf of the open `files`. Returns its result and the send
+    /// time. Fails with EIO if a lock of those handles or of the calling process was lost.
     fn change_through(
         &self,
         files: &[&File],
@@ -405,9 +416,11 @@ impl Fs {
         Ok((answer.take(0)?, answer.sent_at))
     }
 
-    /// The session lost the locks on these files. What was cached under them is dropped: the kernel
-    /// would answer from it without asking us. Nobody waits for that: the kernel drops a page that
-    /// is being read only when the read is answered, which it is when the session is renewed.
+    /// Invalidates the cached data and attributes of `files` after a session lost its locks on
+    /// them; the kernel would otherwise keep serving them.
+    ///
+    /// Does not wait for the invalidation: the kernel drops a page with a read in flight only after
+    /// that read completes, which needs a new session.
     fn locks_lost(&self, files: &[Gfid]) {
         for gfid in files {
             self.handles
@@ -416,24 +429,26 @@ impl Fs {
                 .for_each(|file| file.drop_head());
             let node = self.inodes.node(*gfid);
             self.inodes.expire(node);
-            // Never left out: what was locked is not much.
+            // The empty callback keeps a full queue from discarding this. Locked files are few.
             let then = Some(Box::new(|| ()) as notes::Then);
             self.notes.push(Note::DropPages { node, then });
         }
     }
 
-    /// The entry for an object that a reply brought, which the kernel is given: its lookup counted.
+    /// Builds the directory entry to return to the kernel for `object`, increments the inode's
+    /// lookup count, and records its attributes as reported.
     fn entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
         let entry = self.entry_to_offer(object, sent_at)?;
         self.inodes.tell(entry.node, entry.attrs.data_counter);
         Ok(entry)
     }
 
-    /// The same of an entry that the kernel may have no room for.
+    /// Builds the directory entry for `object` and increments the inode's lookup count, but does
+    /// not record its attributes as reported: the entry may not fit into the READDIRPLUS buffer.
     fn entry_to_offer(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
         let (node, attrs) = self.inodes.look_up(object, sent_at)?;
         let attr_timeout = match self.inodes.has_old_acls(node, &attrs) {
-            // Then it asks for the attributes again, and forgets the ACLs first.
+            // A zero TTL forces a GETATTR, before which the kernel drops its cached ACLs.
             true => Duration::ZERO,
             false => self.inodes.time_left(sent_at),
         };
@@ -445,10 +460,11 @@ impl Fs {
         })
     }
 
-    /// Remembers that a name holds an object, and asks the kernel to evict a file when it knows too
-    /// many inodes.
+    /// Records a directory entry that is being returned to the kernel, and queues a file for
+    /// eviction if the inode limit is exceeded.
     ///
-    /// Returns where the kernel still knows it, if it is a directory that another mount has moved.
+    /// If the entry is a directory that another mount has moved, returns the old location under
+    /// which the kernel still caches it.
     fn saw_name(
         &self,
         parent: NodeId,
@@ -468,19 +484,19 @@ impl Fs {
         let old = self.places.seen(entry.node, parent, name)?;
         let old_parent = self.inodes.gfid(old.parent).ok()?;
         let there = self.names.get(old_parent, &old.name);
-        // What has come there since is to keep its name.
+        // Do not invalidate the old dentry if it now refers to another object.
         there.is_none_or(|there| there == gfid).then_some(old)
     }
 }
 
-/// Whether a change clears setuid, setgid and capabilities.
+/// Whether a change must clear setuid, setgid and file capabilities.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum KillSetId {
-    /// The kernel says that it does.
+    /// The kernel requests clearing.
     Yes,
-    /// The kernel says that it does not.
+    /// The kernel requests no clearing.
     No,
-    /// The kernel does not say: who asks decides.
+    /// The kernel does not specify it, so the caller's privileges decide.
     #[default]
     NotTold,
 }
@@ -495,9 +511,8 @@ impl KillSetId {
     }
 }
 
-/// The object itself in a result.
-/// The object that a result is about. One that somebody else has removed before the answer left
-/// comes without a mode: it is no object to show to the kernel.
+/// Returns the target object of an operation from its result. Fails with ESTALE if the object was
+/// deleted before the reply was sent, in which case it has no mode.
 fn own_object(result: &OpResult) -> FsResult<&Object> {
     match result.objects.first() {
         Some(object) if object.mode == 0 => Err(FsError::Stale),
@@ -506,7 +521,7 @@ fn own_object(result: &OpResult) -> FsResult<&Object> {
     }
 }
 
-/// What a result says of an object.
+/// Returns the object with the given gfid from an operation's result, if present.
 fn object_of(result: &OpResult, gfid: Gfid) -> Option<&Object> {
     result
         .objects
@@ -514,17 +529,18 @@ fn object_of(result: &OpResult, gfid: Gfid) -> Option<&Object> {
         .find(|object| object.gfid == Some(gfid))
 }
 
-/// Whether a change that failed so may have been made all the same.
+/// Returns whether a change that failed with `error` may nevertheless have been applied.
 fn is_uncertain(error: FsError) -> bool {
     matches!(error, FsError::Interrupted | FsError::TimedOut)
 }
 
-/// The same caller, but the request goes on even when it is killed: closing must not be cut short.
+/// Returns `caller` without its PID, so that the request completes even if the process is killed.
+/// Closing must not be interrupted.
 fn to_the_end(caller: Caller) -> Caller {
     Caller { pid: 0, ..caller }
 }
 
-/// A caller without CAP_FSETID, as far as can be seen.
+/// Returns whether the caller is not root, as an approximation of lacking CAP_FSETID.
 fn is_ordinary(caller: &Caller) -> bool {
     caller.uid != 0
 }

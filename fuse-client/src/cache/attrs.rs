@@ -1,14 +1,14 @@
-//! Attributes as they are kept: an [`Object`] of the wire in fewer bytes.
+//! Cached inode attributes: a compact form of the protocol's [`Object`].
 
 use mortar_common::Gfid;
 use mortar_proto::data::{Begins, Object, Presence, Time};
 
-/// A point in time, seconds and nanoseconds since 1970, nanoseconds always forward.
+/// A time since the Unix epoch. The nanoseconds are always added, also to negative seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Timestamp {
-    /// May be negative.
+    /// Seconds since the Unix epoch; may be negative.
     pub secs: i64,
-    /// Below 1,000,000,000.
+    /// Nanoseconds, below 1,000,000,000.
     pub nanos: u32,
 }
 
@@ -21,9 +21,9 @@ impl From<Timestamp> for Time {
     }
 }
 
-/// Attributes of one object.
+/// The attributes of one inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[allow(missing_docs)] // As in data.proto's Object.
+#[allow(missing_docs)] // The fields are those of `Object` in data.proto.
 pub struct Attrs {
     pub ino: u64,
     pub mode: u32,
@@ -44,7 +44,7 @@ pub struct Attrs {
 }
 
 impl Attrs {
-    /// From the wire; `None` when the object has no gfid.
+    /// Extracts the gfid and attributes of a protocol object. Returns `None` if it has no gfid.
     pub fn of(object: &Object) -> Option<(Gfid, Attrs)> {
         let gfid = object.gfid?;
         let time = |time: &Option<Time>| {
@@ -75,12 +75,12 @@ impl Attrs {
         Some((gfid, attrs))
     }
 
-    /// The type bits of the mode.
+    /// Returns the file type bits (`S_IFMT`) of the mode.
     pub fn kind(&self) -> u32 {
         self.mode & libc::S_IFMT
     }
 
-    /// Whether the object has anything of this kind.
+    /// Returns whether the object has any extended attribute of the class `presence`.
     pub fn has(&self, presence: Presence) -> bool {
         self.presence & presence as u32 != 0
     }

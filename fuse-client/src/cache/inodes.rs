@@ -1,11 +1,11 @@
-//! The inodes the kernel knows.
+//! The inode table: one entry for each inode that the kernel references.
 //!
-//! For each: its gfid, how often it was looked up, the newest attributes given, and the data counter of the
-//! pages the kernel may have cached. The newest attributes live in a box that is dropped when they have been
-//! out of date for a while, so that an idle inode costs about 60 bytes.
+//! An entry holds the gfid, the FUSE lookup count, the newest attributes, and the data counter
+//! (content version) of the pages that the kernel may have cached. The attributes are boxed and
+//! freed some time after they expire, so an idle inode costs about 60 bytes.
 //!
-//! The kernel's number of an inode is what `st_ino` shows, the low half of the gfid. So no second table is
-//! needed. Two objects that share these 64 random bits are told apart, and the second one is refused.
+//! The node ID equals `st_ino`, the low half of the gfid, so no second table is needed. If two
+//! objects share these 64 random bits, the collision is detected and the second one is refused.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -20,50 +20,50 @@ use super::{Attrs, NodeId};
 #[cfg(test)]
 mod tests;
 
-/// Parts of the table, each behind a lock of its own.
+/// Number of independently locked shards of the table.
 const SHARDS: usize = 16;
-/// Inodes whose attributes are kept at a time; beyond this, those out of date are dropped.
+/// Number of inodes with cached attributes above which expired attributes are freed.
 const ATTRS_MAX: usize = 65_536;
-/// Attributes are dropped only when they are at least this old, and this often.
+/// Minimum age of attributes that a sweep frees, and minimum interval between sweeps.
 const SWEEP_AGE: Duration = Duration::from_secs(2);
-/// Files remembered that moved while they were open. Beyond them all are forgotten: only answers that were under way
-/// in that moment matter.
+/// Maximum number of recorded migrations of open files. At the limit all records are cleared: they
+/// matter only for replies that were in flight during the migration.
 const MOVED_MAX: usize = 4096;
 
-/// What the kernel has of an inode after it let go of some lookups.
+/// Whether the kernel still references an inode after a FORGET.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Left {
-    /// It still knows it.
+    /// The inode was not removed from the table.
     Some,
-    /// It is forgotten.
+    /// The lookup count reached zero, and the inode was removed from the table.
     Nothing,
 }
 
-/// What the kernel has cached of a file that is opened or locked.
+/// The state of the kernel's page cache for a file that is being opened or locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cached {
-    /// Nothing, since it knows the file.
+    /// No pages have been cached since the inode was first looked up.
     Nothing,
-    /// The content as it is.
+    /// The cached pages match the current content.
     Current,
-    /// Perhaps another: to be dropped before the caller goes on.
+    /// The cached pages may be stale and must be invalidated before the caller continues.
     Stale,
 }
 
-/// How a change of this mount reaches the kernel's cache.
+/// The origin of a local write, which determines its effect on the kernel's cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wrote {
-    /// A call of a program: the kernel drops size and times of the file itself.
+    /// A system call. The kernel invalidates the file's size and times itself.
     ByCall,
-    /// An append, which goes past the kernel's pages: one that it keeps lacks the new bytes.
+    /// An append, which bypasses the page cache: a cached page lacks the new bytes.
     ByAppend,
-    /// A page that a mapping has changed: the kernel keeps the size.
+    /// Writeback of a page dirtied through a mapping. The kernel keeps its cached size.
     FromPageCache,
-    /// The same of a page that lacks what the file has there.
+    /// Writeback of a page that lacks part of the file's current content.
     FromOldPage,
 }
 
-/// The table. All times are those of the answered request's sending.
+/// The inode table. Cached attributes are dated by the send time of the request that fetched them.
 #[derive(Debug)]
 pub struct Inodes {
     shards: Vec<Mutex<HashMap<NodeId, Inode>>>,
@@ -73,11 +73,11 @@ pub struct Inodes {
     count: AtomicUsize,
     boxed: AtomicUsize,
     swept_ms: AtomicU64,
-    /// Files that moved to another replica set while they were open, and when that was seen.
+    /// Files that migrated while open: the new replica set, and when the migration was detected.
     moved: Mutex<HashMap<NodeId, (u32, Instant)>>,
 }
 
-/// Of pages that are being dropped, or that nobody knows the content of.
+/// Data counter of pages that are being invalidated or whose content is unknown.
 const UNKNOWN: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -85,37 +85,38 @@ struct Inode {
     gfid_hi: u64,
     gfid_lo: u64,
     lookups: u64,
-    /// The newest attributes given.
+    /// The newest attributes received.
     known: Option<Box<Known>>,
-    /// Their attr counter, kept when they are dropped.
+    /// The attribute counter of the newest attributes; kept after they are freed.
     attr_counter: u64,
-    /// Data counter of the cached pages; 0 = nothing is cached, [`UNKNOWN`] = something.
+    /// Data counter of the cached pages; 0 = nothing is cached, [`UNKNOWN`] = unknown content.
     pages: u64,
-    /// This mount has written since the last open: the kernel keeps what it wrote only until it
+    /// This mount has written since the last open. The kernel keeps the written pages only until it
     /// sees the new mtime.
     written: bool,
-    /// This mount removed the last name: no entry of its kernel leads here any more.
+    /// This mount removed the last link, so no dentry of the local kernel refers to the inode.
     unnamed_here: bool,
-    /// The replica set that told of it last, as `Object.home`. Each has counters of its own.
+    /// The replica set that last reported the inode, encoded as `Object.home`. Each set has its own
+    /// counters.
     home: u32,
-    /// Attr counter of the ACLs that the kernel may have cached; 0 = of an object without any.
+    /// Attribute counter of the ACLs that the kernel may have cached; 0 = the object had no ACLs.
     acls: u64,
 }
 
 #[derive(Debug)]
 struct Known {
     attrs: Attrs,
-    /// When the request that brought them was sent: they were true then or later.
+    /// When the request was sent. The attributes were valid at that time or later.
     sent_at: Instant,
-    /// When they came: a request sent later cannot rightly bring older ones.
+    /// When the reply arrived. A request sent after this should not return older attributes.
     came_at: Instant,
     expired: bool,
-    /// The data counter of what the kernel was told last.
+    /// The data counter of the attributes last reported to the kernel.
     told: Option<u64>,
 }
 
 impl Inodes {
-    /// A table that holds the root alone.
+    /// Creates an inode table that contains only the mount's root directory.
     pub fn new(root: Gfid, attribute_timeout: Duration) -> Self {
         let inodes = Inodes {
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
@@ -133,20 +134,20 @@ impl Inodes {
         inodes
     }
 
-    /// Inodes in the table.
+    /// Returns the number of inodes in the table.
     pub fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Never: the root stays.
+    /// Always returns `false`: the root inode is never removed.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// The object of a node.
+    /// Returns the gfid of the inode with the FUSE node ID `node`.
     ///
     /// # Errors
-    /// [`FsError::Stale`] when the table does not know it.
+    /// [`FsError::Stale`] if the inode is not in the table.
     pub fn gfid(&self, node: NodeId) -> Result<Gfid, FsError> {
         self.shard(node)
             .get(&node)
@@ -154,7 +155,7 @@ impl Inodes {
             .ok_or(FsError::Stale)
     }
 
-    /// The node that an object has or would have.
+    /// Returns the FUSE node ID for `gfid`, whether or not the inode is in the table.
     pub fn node(&self, gfid: Gfid) -> NodeId {
         if gfid == self.root {
             NodeId::ROOT
@@ -163,11 +164,12 @@ impl Inodes {
         }
     }
 
-    /// Takes in an object that is about to be given to the kernel as an entry, and counts the
-    /// lookup; when it is, [`Inodes::tell`] is to follow. Returns the attributes to give, which may be newer than the object.
+    /// Caches an object that is about to be returned to the kernel as a directory entry, and
+    /// increments its lookup count. Returns its node ID and the newest known attributes, which may
+    /// be newer than `object`. Call [`Inodes::tell`] once the entry is in the reply.
     ///
     /// # Errors
-    /// [`FsError::Io`] when the object has no gfid, or one whose node is another object's.
+    /// [`FsError::Io`] if the object has no gfid, or its node ID collides with another object's.
     pub fn look_up(&self, object: &Object, sent_at: Instant) -> Result<(NodeId, Attrs), FsError> {
         let (gfid, attrs) = Attrs::of(object).ok_or(FsError::Io)?;
         let node = self.node(gfid);
@@ -179,7 +181,8 @@ impl Inodes {
             });
             if inode.gfid() != gfid {
                 tracing::error!(
-                    "objects {} and {gfid} have the same inode number; the second cannot be shown",
+                    "inode number collision between gfids {} and {gfid}: lookups of the second \
+                     fail with EIO",
                     inode.gfid()
                 );
                 return Err(FsError::Io);
@@ -194,14 +197,15 @@ impl Inodes {
         Ok((node, attrs))
     }
 
-    /// Takes in an object of a reply. Returns the attributes to give for it, which may be newer;
-    /// `None` when there are none, as of an object that is gone.
+    /// Updates the attribute cache with an object from a server reply to a request sent at
+    /// `sent_at`. Returns the newest known attributes, which may be newer than `object`, or `None`
+    /// if the object has no gfid or is a cached inode that has been deleted.
     pub fn learn(&self, object: &Object, sent_at: Instant) -> Option<Attrs> {
         let (gfid, attrs) = Attrs::of(object)?;
         let node = self.node(gfid);
         let mut shard = self.shard(node);
         match shard.get_mut(&node) {
-            // Gone, and told of by its gfid alone.
+            // A deleted object is reported by its gfid only.
             Some(inode) if inode.gfid() == gfid && attrs.mode == 0 => {
                 if let Some(known) = &mut inode.known {
                     known.expired = true;
@@ -213,7 +217,8 @@ impl Inodes {
         }
     }
 
-    /// Takes back lookups; at zero the inode is forgotten.
+    /// Subtracts `lookups` from an inode's lookup count (FUSE FORGET), and removes the inode at
+    /// zero.
     pub fn forget(&self, node: NodeId, lookups: u64) -> Left {
         if node == NodeId::ROOT {
             return Left::Some;
@@ -233,8 +238,8 @@ impl Inodes {
         Left::Some
     }
 
-    /// A file that is open lives in another replica set from now on, as `Object.home`. What its old set was asked
-    /// before may be answered later.
+    /// Records that an open file has migrated to the replica set `home` (encoded as `Object.home`),
+    /// so that late replies from its old set are ignored.
     pub fn moved(&self, gfid: Gfid, home: u32) {
         let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
         if moved.len() >= MOVED_MAX {
@@ -243,14 +248,15 @@ impl Inodes {
         moved.insert(self.node(gfid), (home, Instant::now()));
     }
 
-    /// Whether attributes were asked for before their file was seen to live elsewhere.
+    /// Returns whether `attrs` come from the file's previous replica set and were requested before
+    /// its migration was detected.
     fn is_of_former_home(&self, attrs: &Attrs, sent_at: Instant) -> bool {
         let moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
         let moved = moved.get(&NodeId(attrs.ino));
         moved.is_some_and(|(home, seen_at)| attrs.home != *home && sent_at <= *seen_at)
     }
 
-    /// The replica set in which a known inode lives, as `Object.home`.
+    /// Returns the replica set that last reported an inode, encoded as `Object.home`; 0 if unknown.
     pub fn home(&self, gfid: Gfid) -> u32 {
         let node = self.node(gfid);
         let shard = self.shard(node);
@@ -258,7 +264,8 @@ impl Inodes {
         known.map_or(0, |inode| inode.home)
     }
 
-    /// Attributes that are still believed, and for how long.
+    /// Returns an inode's cached attributes and their remaining TTL, or `None` if they have
+    /// expired.
     pub fn fresh(&self, node: NodeId) -> Option<(Attrs, Duration)> {
         let shard = self.shard(node);
         let known = shard.get(&node)?.known.as_ref()?;
@@ -268,7 +275,7 @@ impl Inodes {
         (!known.expired && !left.is_zero()).then_some((known.attrs, left))
     }
 
-    /// Attributes as last known, however old.
+    /// Returns an inode's cached attributes even if they have expired; `None` if none are cached.
     pub fn last(&self, node: NodeId) -> Option<Attrs> {
         self.shard(node)
             .get(&node)?
@@ -277,22 +284,23 @@ impl Inodes {
             .map(|known| known.attrs)
     }
 
-    /// The kernel has asked for attributes. Before that it forgets the ACLs that it has cached.
+    /// Records that the kernel's cached ACLs of an inode are no older than `attrs`. Called on
+    /// GETATTR, before which the kernel drops its cached ACLs.
     pub fn forgot_acls(&self, node: NodeId, attrs: &Attrs) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
             inode.acls = acls_of(attrs);
         }
     }
 
-    /// Whether the kernel may have cached older ACLs than these attributes belong to. It keeps them when it is told
-    /// attributes with a new name of the object.
+    /// Returns whether the kernel may have cached ACLs that are older than `attrs`. The kernel
+    /// keeps cached ACLs when it receives attributes with a new dentry for the inode.
     pub fn has_old_acls(&self, node: NodeId, attrs: &Attrs) -> bool {
         let shard = self.shard(node);
         let inode = shard.get(&node);
         inode.is_some_and(|inode| inode.acls != acls_of(attrs))
     }
 
-    /// The kernel is being told attributes of this data counter.
+    /// Records the data counter (content version) of the attributes being returned to the kernel.
     pub fn tell(&self, node: NodeId, data_counter: u64) {
         let mut shard = self.shard(node);
         if let Some(known) = shard.get_mut(&node).and_then(|it| it.known.as_mut()) {
@@ -300,30 +308,31 @@ impl Inodes {
         }
     }
 
-    /// Whether the kernel may believe in a size that belongs to other content than this: it does
-    /// not look at a file's attributes when it opens it.
+    /// Returns whether the file size that the kernel has cached may belong to a content version
+    /// other than `data_counter`. The kernel does not refresh attributes when it opens a file.
     ///
-    /// How long the kernel believes what it was told is not counted here: its time begins when it
-    /// takes the reply, and the thread that sends one may have to wait for a processor first.
+    /// The TTL is ignored here: it starts when the kernel receives the reply, and the replying
+    /// thread may be delayed by the scheduler.
     pub fn kernel_is_behind(&self, node: NodeId, data_counter: u64) -> bool {
         let shard = self.shard(node);
         let told = shard.get(&node).and_then(|it| it.known.as_ref()?.told);
         told.is_some_and(|of| of != data_counter)
     }
 
-    /// How long attributes sent for at `sent_at` may be believed from now on.
+    /// Returns the remaining TTL of attributes that were requested at `sent_at`.
     pub fn time_left(&self, sent_at: Instant) -> Duration {
         self.attribute_timeout.saturating_sub(sent_at.elapsed())
     }
 
-    /// When the attributes kept were sent for; `None` = none are believed.
+    /// Returns when an inode's cached attributes were requested, or `None` if there are none or
+    /// they were invalidated.
     pub fn sent_at(&self, node: NodeId) -> Option<Instant> {
         let shard = self.shard(node);
         let known = shard.get(&node)?.known.as_ref()?;
         (!known.expired).then_some(known.sent_at)
     }
 
-    /// The attributes kept are not to be believed any more.
+    /// Invalidates an inode's attributes in this table, so that the next access fetches them again.
     pub fn expire(&self, node: NodeId) {
         if let Some(known) = self
             .shard(node)
@@ -334,7 +343,8 @@ impl Inodes {
         }
     }
 
-    /// This mount removed a name, after which this is how the object is.
+    /// Sets the inode's locally-unlinked flag if `object`, its state after this mount removed a
+    /// directory entry, has no links left.
     pub fn name_removed(&self, object: &Object) {
         let Some(gfid) = object.gfid.filter(|_| object.nlink == 0) else {
             return;
@@ -345,28 +355,30 @@ impl Inodes {
         }
     }
 
-    /// This mount gave it a name.
+    /// Clears the inode's locally-unlinked flag after this mount has linked it into a directory.
     pub fn name_made(&self, node: NodeId) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
             inode.unnamed_here = false;
         }
     }
 
-    /// Whether this mount removed the last name of it, or made it without one: whoever opens it
-    /// then has it open already.
+    /// Returns whether this mount removed the inode's last link or created it without one
+    /// (O_TMPFILE). A process that opens such an inode already has it open.
     pub fn is_unnamed_here(&self, node: NodeId) -> bool {
         let shard = self.shard(node);
         shard.get(&node).is_some_and(|inode| inode.unnamed_here)
     }
 
-    /// A directory that this mount removed, for whoever has it open or works in it: as it was, without
-    /// a link.
+    /// Returns the last cached attributes, with a link count of 0, of a directory that this mount
+    /// removed; `None` for any other inode. Serves processes that still have it open or as their
+    /// working directory.
     pub fn removed_dir(&self, node: NodeId) -> Option<Attrs> {
         let attrs = self.last(node).filter(|_| self.is_unnamed_here(node))?;
         (attrs.kind() == libc::S_IFDIR).then_some(Attrs { nlink: 0, ..attrs })
     }
 
-    /// Whether the kernel probably still has the pages of this content.
+    /// Returns whether the kernel's page cache probably still holds the file's content at version
+    /// `data_counter`.
     pub fn has_pages(&self, node: NodeId, data_counter: u64) -> bool {
         let shard = self.shard(node);
         shard
@@ -374,12 +386,12 @@ impl Inodes {
             .is_some_and(|inode| inode.pages == data_counter && !inode.written)
     }
 
-    /// A file is opened or locked at this data counter: what the kernel has cached of it may be used
-    /// exactly when it is of the same.
+    /// Checks the kernel's cached pages of a file against its current content version
+    /// `data_counter`, on open or lock grant.
     ///
-    /// After [`Cached::Stale`] the kernel is to drop them before the caller goes on, and then
-    /// [`Inodes::dropped`] says so. Until then nobody else is told that they are right: another
-    /// process may be granted a lock in that moment, and would read them.
+    /// After [`Cached::Stale`], invalidate the pages before replying, then call
+    /// [`Inodes::dropped`]. Until then every caller sees the pages as stale: another process could
+    /// be granted a lock in the meantime and would read them.
     pub fn validate(&self, node: NodeId, data_counter: u64) -> Cached {
         let mut shard = self.shard(node);
         let Some(inode) = shard.get_mut(&node) else {
@@ -399,14 +411,16 @@ impl Inodes {
         }
     }
 
-    /// The kernel's pages match no version of the file. The next open or lock drops them.
+    /// Marks the kernel's cached pages of a file as stale, so that the next open or lock
+    /// invalidates them.
     pub fn distrust_pages(&self, node: NodeId) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
             inode.pages = UNKNOWN;
         }
     }
 
-    /// The kernel has dropped its pages: what it reads from now on is of this content or newer.
+    /// Records that the kernel has invalidated a file's pages, so pages read from now on have the
+    /// content version `data_counter` or a newer one.
     pub fn dropped(&self, node: NodeId, data_counter: u64) {
         if let Some(inode) = self.shard(node).get_mut(&node)
             && data_counter != 0
@@ -415,8 +429,9 @@ impl Inodes {
         }
     }
 
-    /// This mount has changed the content; the kernel's pages hold the change too. They are of the
-    /// new counter only when nobody else's change lies between.
+    /// Records a write by this mount that raised the file's content version to `data_counter`. The
+    /// kernel's cached pages stay valid only if they contain the write and no other change came in
+    /// between.
     pub fn wrote(&self, node: NodeId, data_counter: u64, how: Wrote) {
         let mut shard = self.shard(node);
         let Some(inode) = shard.get_mut(&node) else {
@@ -430,7 +445,7 @@ impl Inodes {
         if let Some(known) = &mut inode.known
             && matches!(how, Wrote::ByCall | Wrote::ByAppend)
         {
-            // The kernel drops size and times itself then; for a page it keeps the size.
+            // The kernel invalidates size and times itself here; on writeback it keeps the size.
             known.told = None;
         }
     }
@@ -447,7 +462,7 @@ impl Inodes {
             && attrs.attr_counter < inode.attr_counter
             && sent_at <= known.came_at
         {
-            // It was overtaken by a newer one.
+            // A reordered reply: newer attributes have already arrived.
             return known.attrs;
         }
         inode.attr_counter = attrs.attr_counter;
@@ -460,7 +475,7 @@ impl Inodes {
             expired: false,
         };
         match &mut inode.known {
-            // Of two replies with one counter the one sent for later is believed longer.
+            // Of two replies with equal attributes, the one requested later expires later.
             Some(old) if old.attrs == attrs && old.sent_at > sent_at && !old.expired => {}
             Some(old) => **old = known,
             none => {
@@ -471,7 +486,7 @@ impl Inodes {
         attrs
     }
 
-    /// Drops attributes that are out of date when there are too many.
+    /// Frees expired attributes if more than `ATTRS_MAX` inodes have attributes cached.
     fn sweep_if_due(&self) {
         if self.boxed.load(Ordering::Relaxed) <= ATTRS_MAX {
             return;
@@ -519,8 +534,8 @@ fn acls_of(attrs: &Attrs) -> u64 {
 }
 
 impl Inode {
-    /// It lives in another replica set now, or that is told for the first time. What is known by the counters of
-    /// the old one is not known any more.
+    /// Discards the inode's cached version counters after its replica set changed or was first
+    /// reported. Counters of different sets are not comparable.
     fn has_moved(&mut self) {
         self.attr_counter = 0;
         if self.pages != 0 {

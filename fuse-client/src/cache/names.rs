@@ -1,4 +1,5 @@
-//! Names seen lately: so that a removal can name the object it means without asking first.
+//! Cache of recently seen directory entries, so that an unlink or rename can name the expected gfid
+//! without a lookup.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
@@ -6,11 +7,11 @@ use std::sync::{Mutex, PoisonError};
 use mortar_common::Gfid;
 use mortar_common::placement::name_hash;
 
-/// Names remembered, 40 bytes each; the oldest goes first.
+/// Maximum number of cached entries, 40 bytes each. The oldest is evicted first.
 const NAMES_MAX: usize = 65_536;
 
-/// (directory, name) to object, as last seen. May be out of date, and two names may share a key:
-/// whoever uses it must be ready for the brick to say that the name holds something else.
+/// Maps (directory, name) to the gfid last seen there. Entries may be stale and their hash keys may
+/// collide, so callers must expect the brick to reject the gfid.
 #[derive(Debug, Default)]
 pub struct Names {
     inner: Mutex<Inner>,
@@ -23,7 +24,7 @@ struct Inner {
 }
 
 impl Names {
-    /// A name was seen to hold this object.
+    /// Caches the entry `name` of the directory `parent` as referring to `gfid`.
     pub fn put(&self, parent: Gfid, name: &[u8], gfid: Gfid) {
         let key = name_hash(parent, name);
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
@@ -37,13 +38,13 @@ impl Names {
         }
     }
 
-    /// What a name held when it was last seen.
+    /// Returns the cached, possibly stale gfid of the entry `name` in the directory `parent`.
     pub fn get(&self, parent: Gfid, name: &[u8]) -> Option<Gfid> {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         inner.known.get(&name_hash(parent, name)).copied()
     }
 
-    /// A name holds nothing, or something else.
+    /// Removes the entry `name` of the directory `parent` from the cache.
     pub fn remove(&self, parent: Gfid, name: &[u8]) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         inner.known.remove(&name_hash(parent, name));

@@ -1,7 +1,8 @@
-//! Extended attributes that a brick has told, for as long as the attributes of their object are the same.
+//! Cache of extended attributes. An entry is valid while its inode's attribute version is
+//! unchanged.
 //!
-//! Programs ask for the length of a value first, and then for the value. Samba asks for the same ones at every
-//! look at a file.
+//! Applications query the length of a value first and then the value. Samba reads the same
+//! attributes on every access to a file.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,15 +11,16 @@ use bytes::Bytes;
 
 use super::{Attrs, NodeId};
 
-/// Answers kept; when there are more, all are forgotten.
+/// Maximum number of cached entries. At the limit the cache is cleared.
 const ANSWERS_MAX: usize = 8_192;
-/// A longer value or list is not kept.
+/// Size of the largest value or name list that is cached.
 const ANSWER_BYTES_MAX: usize = 1_024;
 
-/// Object and name.
+/// The inode and the attribute name.
 type Key = (NodeId, Box<[u8]>);
 
-/// What was told of each object: values by name, and under the empty name the list of names.
+/// Cached extended attribute values by inode and name. An inode's name list is stored under the
+/// empty name.
 #[derive(Debug, Default)]
 pub struct KnownXattrs {
     answers: Mutex<HashMap<Key, Answer>>,
@@ -26,10 +28,10 @@ pub struct KnownXattrs {
 
 #[derive(Debug)]
 struct Answer {
-    /// Replica set and counter of the attributes that were known when it was asked for. It is of these or of later
-    /// ones.
+    /// The inode's replica set and attribute counter when the value was requested. The value is at
+    /// least that new.
     of: (u32, u64),
-    /// `None`: there is no such attribute.
+    /// `None`: the attribute does not exist.
     value: Option<Bytes>,
 }
 
@@ -38,14 +40,16 @@ fn version(attrs: &Attrs) -> (u32, u64) {
 }
 
 impl KnownXattrs {
-    /// What was told while the object had these attributes. The inner `None`: it has none of this name.
+    /// Returns the cached extended attribute `name` if it was fetched at the version of `attrs`.
+    /// `None` is a cache miss; `Some(None)` means that the attribute does not exist.
     pub fn get(&self, node: NodeId, name: &[u8], attrs: &Attrs) -> Option<Option<Bytes>> {
         let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         let answer = answers.get(&(node, Box::from(name)))?;
         (answer.of == version(attrs)).then(|| answer.value.clone())
     }
 
-    /// The brick was asked when the object had these attributes or later ones.
+    /// Caches an extended attribute, or its absence if `value` is `None`, under the version of
+    /// `attrs`, which must predate the request. Skips values over 1 KiB.
     pub fn put(&self, node: NodeId, name: &[u8], attrs: &Attrs, value: Option<Bytes>) {
         if value
             .as_ref()
@@ -57,7 +61,7 @@ impl KnownXattrs {
         if answers.len() >= ANSWERS_MAX {
             answers.clear();
         }
-        // Not a part of the whole reply, which would be kept in memory with it.
+        // Copy the value: a slice would keep the whole reply buffer in memory.
         let value = value.map(|value| Bytes::copy_from_slice(&value));
         let answer = Answer {
             of: version(attrs),

@@ -1,4 +1,4 @@
-//! What the primaries ask this mount.
+//! Handles the callbacks that primaries send to this mount.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -8,17 +8,18 @@ use mortar_common::placement::SetIndex;
 
 use super::{Closes, Fs};
 
-/// A session with another replica set that is not open by then is asked for later.
+/// How long a callback waits for the session with another replica set to open. The primary asks
+/// again later.
 const OPENS_WITHIN: Duration = Duration::from_millis(500);
 
-/// Answers the primary of one replica set.
+/// Handles callbacks from the primary of one replica set.
 pub struct Attends {
     closes: Arc<Closes>,
     fs: Weak<Fs>,
 }
 
 impl Attends {
-    /// For this mount.
+    /// Creates a callback handler for the mount `fs`.
     pub fn new(closes: Arc<Closes>, fs: Weak<Fs>) -> Self {
         Attends { closes, fs }
     }

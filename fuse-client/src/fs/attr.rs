@@ -10,21 +10,21 @@ use super::{Fs, FsResult, KillSetId, is_ordinary, own_object};
 use crate::cache::{Attrs, NodeId, Timestamp, Wrote};
 use mortar_client::session::is_unmounting;
 
-/// A time to be set.
+/// The new value of a timestamp in SETATTR.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimeChange {
-    /// To the primary's clock.
+    /// The current time on the primary.
     Now,
-    /// To this.
+    /// An explicit time.
     To(Timestamp),
 }
 
-/// What SETATTR changes. Nothing at all means: clear capabilities, and setuid and setgid unless root
-/// asks.
+/// The attributes that a SETATTR changes. An empty change clears file capabilities and, unless the
+/// caller is root, setuid and setgid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[allow(missing_docs)] // Named as in stat(2).
+#[allow(missing_docs)] // The fields are named as in stat(2).
 pub struct AttrChange {
-    /// The open file that it goes through.
+    /// The file handle, if the change is made through an open file.
     pub handle: Option<u64>,
     pub mode: Option<u32>,
     pub uid: Option<u32>,
@@ -36,7 +36,8 @@ pub struct AttrChange {
 }
 
 impl Fs {
-    /// Attributes, and how long they may be believed: from the last reply while that is fresh.
+    /// Returns an inode's attributes and their remaining TTL, from the cache if they have not
+    /// expired and otherwise from the primary.
     pub fn getattr(&self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
         let gfid = self.inodes.gfid(node)?;
         if let Some(fresh) = self.inodes.fresh(node) {
@@ -45,7 +46,7 @@ impl Fs {
             self.handles.told_size(gfid, fresh.0.size, caller.pid);
             return Ok(fresh);
         }
-        // umount(8) looks whether the mount point is there, and must not wait for a lost volume.
+        // umount(8) stats the mount point, and must not block on an unreachable volume.
         if node == NodeId::ROOT
             && is_unmounting(caller.pid)
             && let Some(last) = self.inodes.last(node)
@@ -72,11 +73,11 @@ impl Fs {
         Ok((attrs, self.inodes.time_left(sent_at)))
     }
 
-    /// Changes attributes.
+    /// Applies `change` to an inode (SETATTR). Returns the new attributes and their TTL.
     ///
-    /// A change of owner always clears setuid and setgid of a file. Where the kernel does not say
-    /// more, a change of size does so for an ordinary user; and a request that sets nothing was sent
-    /// before a write, for that alone: root's writes take a capability only.
+    /// A change of owner always clears a file's setuid and setgid bits. Unless the kernel specifies
+    /// otherwise, so does a size change by an unprivileged user. The kernel sends an empty change
+    /// before a write only to clear privileges; for root, only the file capability is cleared.
     pub fn setattr(
         &self,
         caller: Caller,
@@ -90,7 +91,8 @@ impl Fs {
             handle: None,
             ..change
         } == AttrChange::default();
-        // chown(2) that changes nothing takes setuid and setgid too, which is for owners. Before a write everybody may.
+        // A chown(2) that changes nothing also clears setuid and setgid, which only the owner may
+        // do. Before a write, any user may.
         if clears_only
             && is_ordinary(&caller)
             && !self.handles.is_open(gfid)
@@ -116,7 +118,7 @@ impl Fs {
         let kills = change
             .kill
             .judged(|| (change.size.is_some() || clears_only) && is_ordinary(&caller));
-        // The kernel tells the open file of ftruncate(2), and of nothing else.
+        // The kernel passes a file handle only for ftruncate(2).
         let by_name = through.is_none()
             && (change.size.is_some() || !self.handles.is_open(gfid))
             && !self.retries.is_second_try(caller.pid, node);

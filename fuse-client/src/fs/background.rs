@@ -1,4 +1,4 @@
-//! What goes on beside requests: opens that ended are released in batches.
+//! Background thread that releases the server-side opens of closed files in batches.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,14 +9,15 @@ use mortar_proto::data::{Caller, Op, Release, op};
 
 use super::Fs;
 
-/// A file closed for this long is released; one that is opened again sooner stays registered.
+/// Delay between closing a file and releasing it. A file that is reopened sooner stays registered.
 const RELEASE_AFTER: Duration = Duration::from_millis(50);
-/// Released in one request.
+/// Maximum number of files released in one request.
 const RELEASE_OPS_MAX: usize = 256;
-/// How often an idle thread looks whether the mount has ended.
+/// Interval at which the idle thread checks whether its session has ended.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Starts the thread of a session; it ends with it.
+/// Spawns the thread that releases a session's closed files on the primary. It exits with the
+/// session.
 pub fn start(fs: &Weak<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
     let (fs, session) = (fs.clone(), Arc::downgrade(session));
     std::thread::Builder::new()
@@ -50,7 +51,8 @@ fn release(fs: &Weak<Fs>, session: &Weak<Session>) {
         ));
         match answer {
             Ok(answer) => {
-                // An object the primary does not know ends the request; the rest comes next time.
+                // The request stops at the first object that the primary does not know. The rest go
+                // into the next batch.
                 let (judged, left) = gfids.split_at(answer.results.len().min(gfids.len()));
                 let is_unknown = answer.results.last().is_some_and(|it| it.errno != 0);
                 let unknown = judged.last().filter(|_| is_unknown);
@@ -59,7 +61,7 @@ fn release(fs: &Weak<Fs>, session: &Weak<Session>) {
                     followed.is_ok_and(|there| there.is_some())
                 };
                 if let Some(moved) = unknown.filter(|gfid| has_moved(gfid)) {
-                    // It is released in its new set.
+                    // The file has migrated and is released in its new replica set.
                     holdings.not_released(&[*moved]);
                     holdings.released(&judged[..judged.len() - 1]);
                 } else {
@@ -68,7 +70,7 @@ fn release(fs: &Weak<Fs>, session: &Weak<Session>) {
                 holdings.not_released(left);
             }
             Err(error) => {
-                tracing::debug!("closed files are not released yet: {error}");
+                tracing::debug!("cannot release closed files on the primary, will retry: {error}");
                 holdings.not_released(&gfids);
             }
         }

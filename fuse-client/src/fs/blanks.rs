@@ -1,13 +1,14 @@
-//! Bytes that the kernel's pages of a file lack.
+//! Tracks the zero padding after EOF in cached pages, so that writeback does not overwrite appended
+//! data with it.
 //!
-//! The last page of a file has zeros after the file's end. When the file grows past the page cache, by an
-//! append or on another mount, the kernel keeps these zeros until it reads the page again. If a program
-//! stores to a mapping of the page meanwhile, the kernel writes the page back up to the new end. So a zero
-//! in such a place is no change of the file, and is not written.
+//! The kernel pads a file's last page with zeros. When the file grows without going through the
+//! page cache, by an append or on another mount, the padding stays until the page is read again. If
+//! an application dirties the page through a mapping in the meantime, the kernel writes it back up
+//! to the new EOF. Zeros in the padding are therefore not treated as changes and are not written.
 //!
-//! When an answer tells the kernel another size, it fills the last page with zeros from there on, but not at
-//! once. An append may have come in between, whose bytes it then loses. So zeros from such a size to the end
-//! of the file are no change either.
+//! When a reply reports a new size, the kernel zeroes the last page from that offset, but not
+//! immediately. It may thereby erase the bytes of an append that came in between. Zeros from such a
+//! size up to EOF are not written either.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -17,58 +18,63 @@ use std::time::{Duration, Instant};
 use super::ranges::Ranges;
 use super::space::page_bytes;
 
-/// Fewer zeros than this between stored bytes are taken for stored too: they belong to one value.
+/// A shorter run of zeros between modified bytes is treated as part of the stored value and is
+/// written.
 const GAP_BYTES_MIN: u64 = 16;
-/// The kernel has done all that an answer makes it do after this.
+/// Time within which the kernel is assumed to have finished processing a reply.
 const ANSWER_DONE_WITHIN: Duration = Duration::from_secs(1);
-/// Sizes remembered for so long, and stretches of appends.
+/// Maximum number of recent size reports, and of append bursts, that are kept.
 const RECENT_MAX: usize = 64;
-/// Appends of this time are one stretch: a busy log makes thousands in a second.
+/// Appends within this interval form one burst: a busy log appends thousands of times per second.
 const STRETCH: Duration = Duration::from_millis(50);
 
-/// Where the kernel's pages of one file have zeros because the file ended there when it read them.
+/// The byte ranges of one file where cached pages hold zero padding, because the file ended there
+/// when the kernel read them.
 #[derive(Debug, Default)]
 pub struct Blanks(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     ranges: Ranges,
-    /// Sizes that the kernel was told, each for a thread that has asked for nothing since.
+    /// Sizes reported to the kernel, each for a thread that has not appended or received another
+    /// size since.
     told: VecDeque<(u64, u32, Instant)>,
-    /// Where this mount has appended.
+    /// Recent appends by this mount.
     appends: VecDeque<Stretch>,
 }
 
-/// Appends that followed one another.
+/// A burst of consecutive appends.
 #[derive(Debug)]
 struct Stretch {
-    /// Where the first and the last of them began.
+    /// The start offsets of the first and the last append.
     offsets: RangeInclusive<u64>,
     began: Instant,
     ended: Instant,
 }
 
 impl Blanks {
-    /// The kernel's pages are right, and the file ends here.
+    /// Records that the file's last cached page holds zero padding from `size` (EOF) to the page
+    /// boundary.
     pub fn ends_at(&self, size: u64) {
         end_at(&mut self.lock().ranges, size);
     }
 
-    /// A thread appends here, past the page cache.
+    /// Records that `thread` appends at `offset`, bypassing the page cache.
     pub fn appended(&self, offset: u64, thread: u32) {
         let mut state = self.lock();
         state.told.retain(|(_, of, _)| *of != thread);
         state.note_append(offset, Instant::now());
     }
 
-    /// The kernel is being told a size for a thread.
+    /// Records that the file size `size` is being reported to the kernel in a reply to `thread`.
     pub fn told(&self, size: u64, thread: u32) {
         let told = &mut self.lock().told;
         told.retain(|(_, of, _)| *of != thread);
         push(told, (size, thread, Instant::now()));
     }
 
-    /// The kernel gets `got` bytes for the pages of this range, and fills the rest with zeros.
+    /// Records that a read of `range` into the page cache returned `got` bytes. The kernel pads the
+    /// rest with zeros.
     pub fn filled(&self, range: Range<u64>, got: u64) {
         let end = range.start.saturating_add(got).min(range.end);
         let ranges = &mut self.lock().ranges;
@@ -76,12 +82,13 @@ impl Blanks {
         ranges.add(end..range.end);
     }
 
-    /// A program wrote these through the page cache.
+    /// Records a buffered write to `range`, which therefore no longer holds zero padding.
     pub fn written(&self, range: Range<u64>) {
         self.lock().ranges.remove(range);
     }
 
-    /// The kernel writes pages back. Returns what the file is to take of them.
+    /// Returns the file ranges to write for a writeback of `bytes` at `offset`, omitting zeros that
+    /// are only EOF padding. Updates the tracked padding.
     pub fn stored(&self, offset: u64, bytes: &[u8]) -> Vec<Range<u64>> {
         let end = offset.saturating_add(bytes.len() as u64);
         let mut state = self.lock();
@@ -98,7 +105,7 @@ impl Blanks {
         for range in &stored.0 {
             ranges.remove(range.clone());
         }
-        // A page is cut at the end of the file alone.
+        // Writeback ends inside a page only at EOF.
         end_at(ranges, end);
         stored.0
     }
@@ -125,7 +132,8 @@ impl State {
         push(&mut self.appends, stretch);
     }
 
-    /// From where on the kernel may have lost what was appended.
+    /// Returns the offset from which the kernel may have zeroed recently appended data in the
+    /// writeback `bytes`, which end at file offset `end`. `None` if no append can have been erased.
     fn cut_from(&mut self, end: u64, bytes: &[u8]) -> Option<u64> {
         let zeros = bytes.iter().rev().take_while(|byte| **byte == 0);
         let lost = end - zeros.count() as u64..end;
@@ -139,7 +147,7 @@ impl State {
     }
 }
 
-/// The last page has zeros from here on.
+/// Adds the range from `size` to the next page boundary to `ranges`.
 fn end_at(ranges: &mut Ranges, size: u64) {
     let page_end = size.next_multiple_of(page_bytes() as u64);
     ranges.add(size..page_end);
@@ -152,7 +160,8 @@ fn push<T>(recent: &mut VecDeque<T>, one: T) {
     recent.push_back(one);
 }
 
-/// The zeros in a blank place, but for short gaps between other bytes.
+/// Returns the runs of zeros in `bytes` (at file offset `offset`) that lie in the padding range
+/// `blank`, except short runs between nonzero bytes.
 fn zeros_of(blank: &Range<u64>, offset: u64, bytes: &[u8]) -> Vec<Range<u64>> {
     let end = offset + bytes.len() as u64;
     let (from, to) = (blank.start.max(offset), blank.end.min(end));
@@ -180,14 +189,15 @@ mod tests {
     }
     use proptest::prelude::*;
 
-    /// Stored values and records stand so far apart that each is one of its own.
+    /// Spacing of stores and appended records, large enough that they are never merged into one
+    /// value.
     const STEP_BYTES: usize = 32;
 
     #[derive(Clone, Debug)]
     enum Event {
-        /// Past the page cache, or on another mount.
+        /// An append that bypasses the page cache or happens on another mount.
         Append(usize),
-        /// The kernel hears of the size.
+        /// The kernel learns the current size.
         Look,
         Store(usize, u8),
         WriteBack,
@@ -196,7 +206,7 @@ mod tests {
         Truncate(usize),
     }
 
-    /// A file with its last page in the kernel's memory.
+    /// Model of a file whose last page is in the page cache.
     #[derive(Default)]
     struct Model {
         file: Vec<u8>,
@@ -238,7 +248,7 @@ mod tests {
                 Event::Look => self.known = self.file.len(),
                 Event::Store(step, value) => {
                     let at = step * STEP_BYTES;
-                    // What is stored as it was is no change.
+                    // Storing the value that is already there changes nothing.
                     if at < self.known && self.page()[at] != value {
                         self.page()[at] = value;
                         self.wanted[at] = value;
@@ -259,10 +269,10 @@ mod tests {
                     }
                 }
                 Event::Truncate(steps) => {
-                    // The kernel writes first what was stored.
+                    // The kernel writes dirty pages back first.
                     self.write_back();
                     let len = steps * STEP_BYTES;
-                    // A page with nothing left is gone.
+                    // A page that is truncated entirely is dropped.
                     self.page = self.page.take().filter(|_| len > 0);
                     if let Some(page) = &mut self.page {
                         page[len.min(self.known)..].fill(0);
@@ -314,10 +324,10 @@ mod tests {
         blanks.filled(0..end, 132);
         assert_eq!(blanks.stored(0, &page), one(0..132));
         page[101..].fill(0);
-        assert_eq!(blanks.stored(0, &page), one(0..132), "stored by a program");
+        assert_eq!(blanks.stored(0, &page), one(0..132), "zeroed by an application");
         page[100] = 0;
         assert_eq!(blanks.stored(0, &page), one(0..100));
-        // One thread that looks, appends and clears the record has its way.
+        // If one thread stats, appends and zeroes the record, its zeros are written.
         let blanks = Blanks::default();
         blanks.told(100, 1);
         blanks.appended(100, 1);

@@ -1,21 +1,21 @@
-//! Files whose last descriptor was closed, and whose locks are still to be given up.
+//! Tracks in-flight RELEASE requests: files that are closed but whose locks are not released yet.
 //!
-//! close(2) does not wait for RELEASE, which ends flocks and locks of open file descriptions. But the
-//! kernel has queued it when close(2) returns, before whatever anybody asks for afterwards. So who is
-//! refused a lock waits for those that came before, and asks once more.
+//! close(2) does not wait for RELEASE, which ends flock and open file description locks. But the
+//! kernel has queued the RELEASE when close(2) returns, ahead of any later request. So a caller
+//! whose lock is refused waits for the earlier RELEASE requests and tries once more.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A primary that does not answer holds nobody up for longer.
+/// Maximum wait for pending releases, in case a primary does not reply.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Where the kernel interface does not tell which requests were sent, they are here after this, as a
-/// rule.
+/// Time within which queued requests usually arrive. Used when the request loop cannot tell which
+/// requests the kernel has queued.
 const ON_THEIR_WAY: Duration = Duration::from_millis(2);
 
-/// RELEASE requests from when they come until they are done.
+/// The RELEASE requests that have been received and have not completed.
 #[derive(Default)]
 pub struct Closes {
     state: Mutex<State>,
@@ -23,18 +23,18 @@ pub struct Closes {
     all_known: OnceLock<AllKnown>,
 }
 
-/// Returns when every request that the kernel had sent is known.
+/// A function that blocks until all requests already queued by the kernel have been received.
 type AllKnown = Box<dyn Fn() + Send + Sync>;
 
 #[derive(Debug, Default)]
 struct State {
     last: u64,
     under_way: BTreeSet<u64>,
-    /// How many gave up locks.
+    /// Number of RELEASE requests so far that released locks.
     unlocked: u64,
 }
 
-/// A RELEASE that has come; it is done when this is dropped.
+/// Guard for an in-flight RELEASE. Dropping it marks the request as complete.
 #[derive(Debug)]
 pub struct Close {
     closes: Arc<Closes>,
@@ -48,7 +48,8 @@ impl fmt::Debug for Closes {
 }
 
 impl Closes {
-    /// A RELEASE has come. To be called before the thread that read it is taken to have no message.
+    /// Registers a received RELEASE as in flight until the returned guard is dropped. Must be
+    /// called before the thread that read the request is marked as holding no message.
     pub fn begin(self: &Arc<Self>) -> Close {
         let mut state = self.lock();
         state.last += 1;
@@ -60,22 +61,24 @@ impl Closes {
         }
     }
 
-    /// How to wait until every request that the kernel has sent is known. Only the first counts.
+    /// Installs the function that blocks until all requests already queued by the kernel have been
+    /// received. Only the first call has an effect.
     pub fn know_all_by(&self, all_known: impl Fn() + Send + Sync + 'static) {
         let _ = self.all_known.set(Box::new(all_known));
     }
 
-    /// One of them gave up locks.
+    /// Counts a RELEASE request that released locks.
     pub fn unlocked(&self) {
         self.lock().unlocked += 1;
     }
 
-    /// How many have given up locks so far.
+    /// Returns how many RELEASE requests have released locks so far.
     pub fn count(&self) -> u64 {
         self.lock().unlocked
     }
 
-    /// Waits until all that the kernel has sent so far are done.
+    /// Waits up to one second for all RELEASE requests that the kernel has queued so far to
+    /// complete.
     pub fn wait(&self) {
         let gives_up = Instant::now() + PATIENCE;
         match self.all_known.get() {
@@ -129,7 +132,8 @@ mod tests {
         assert_eq!(waiter.join().unwrap(), 1);
     }
 
-    /// One that is read from the device when the waiter begins is known only a moment later.
+    /// A RELEASE that is being read from the FUSE device when the wait starts is registered only
+    /// slightly later.
     #[test]
     fn one_that_is_still_being_read_is_waited_for() {
         let closes = Arc::new(Closes::default());

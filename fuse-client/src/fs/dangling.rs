@@ -1,7 +1,7 @@
-//! Names whose object was lost with a replica set that the administrator has given up.
+//! Directory entries whose object was lost with a replica set that the administrator has abandoned.
 //!
-//! The kernel removes only names that it can look up. So such a name gets a placeholder inode: it
-//! has the object's type, belongs to root, and returns EIO for everything but stat(2).
+//! The kernel removes only entries that it can look up, so such an entry gets a placeholder inode.
+//! It has the object's type, belongs to root, and returns EIO for everything but stat(2).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use super::Fs;
 use crate::cache::NodeId;
 use mortar_client::session::Answer;
 
-/// The placeholders. Each lives as long as the kernel's inode.
+/// The placeholder inodes. Each is kept until the kernel forgets it.
 #[derive(Debug, Default)]
 pub struct Dangling {
     is_used: AtomicBool,
@@ -36,12 +36,14 @@ impl Dangling {
 }
 
 impl Fs {
-    /// Whether names may point to objects that this set has lost.
+    /// Returns whether the administrator has abandoned the replica set `set` as lost, so that
+    /// directory entries may point to objects that no longer exist.
     pub(super) fn was_given_up(&self, set: SetIndex) -> bool {
         self.router.layout().is_some_and(|it| it.was_given_up(set))
     }
 
-    /// The placeholder for a pointer whose object is missing, if its set was given up.
+    /// Creates a placeholder inode for the missing target of a directory entry, so that the entry
+    /// can be removed. Returns `None` unless the target's replica set was abandoned as lost.
     pub(super) fn placeholder(&self, pointed_to: &Object) -> Option<Object> {
         let gfid = pointed_to
             .gfid
@@ -60,7 +62,8 @@ impl Fs {
         Some(object)
     }
 
-    /// Rewrites the ESTALE that a set answers for a placeholder.
+    /// Rewrites an ESTALE reply if `gfid` is a placeholder for a lost object: a stat gets the
+    /// placeholder's attributes, any other request gets EIO.
     pub(super) fn answer_for_dangling(&self, gfid: Gfid, is_stat: bool, answer: &mut Answer) {
         let first = answer.results.first_mut();
         let Some(result) = first.filter(|result| result.errno == libc::ESTALE) else {
@@ -74,7 +77,7 @@ impl Fs {
     }
 }
 
-/// Whether a request asks for attributes and nothing else.
+/// Returns whether all `ops` are GETATTR operations that are not part of an open.
 pub(super) fn is_stat(ops: &[Op]) -> bool {
     let is_plain = |op: &Op| matches!(&op.op, Some(OpKind::Getattr(get)) if !get.for_open);
     ops.iter().all(is_plain)

@@ -1,11 +1,13 @@
 //! OPENDIR, READDIR, READDIRPLUS, RELEASEDIR.
 //!
-//! A listing goes in order of (hash, name). On the wire it continues after a (hash, name); towards
-//! the kernel an entry has a cookie of 63 bits: the top 59 of the hash and 4 that number those
-//! which share them. So it goes on rightly after a failover, and after seekdir(3) anywhere.
+//! Entries are listed in (hash, name) order, and the protocol resumes after a (hash, name) pair.
+//! The kernel gets a 63-bit cookie per entry: the top 59 bits of the hash, and 4 bits that number
+//! the entries which share them. A listing therefore resumes correctly after a failover and after
+//! any seekdir(3).
 //!
-//! A listing that begins, after opendir(3), rewinddir(3) or long after the open, shows the directory
-//! as it is then, whoever has changed it: the primary is asked, unless nobody else is there.
+//! A listing that starts, whether after opendir(3), after rewinddir(3) or long after the open,
+//! shows the current directory, including changes by other mounts. The primary is queried unless
+//! this mount is its only client.
 
 mod objects;
 mod page;
@@ -27,66 +29,67 @@ use mortar_client::session::Effect;
 
 pub use self::page::Listing;
 
-/// Names asked for at a time, in bytes: some hundred entries.
+/// Size of one READDIR page in bytes: a few hundred entries.
 const PAGE_BYTES: u32 = 16 << 10;
-/// What was read of a directory is still right after so long if no other client was there: one that
-/// comes now needs more requests than fit into this before it changes anything.
+/// How long a directory read stays valid if this mount was the only client. A new client needs more
+/// round trips than fit into this time before it can change anything.
 const ALONE_FOR: Duration = Duration::from_millis(1);
 
-/// Whether an entry found room in the kernel's buffer.
+/// Whether an entry fitted into the kernel's READDIR buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Room {
-    /// It did.
+    /// The entry was added.
     Taken,
-    /// It did not: the answer is full.
+    /// The entry was not added because the buffer is full.
     Full,
 }
 
-/// One entry of a listing.
+/// One directory entry in a READDIR or READDIRPLUS reply.
 #[derive(Clone, Copy, Debug)]
 pub struct Listed<'a> {
-    /// Its name.
+    /// The file name.
     pub name: &'a [u8],
-    /// Where the listing goes on after it.
+    /// The offset at which the listing resumes after this entry.
     pub cookie: u64,
-    /// Its inode number.
+    /// The inode number.
     pub ino: u64,
-    /// Its node and attributes; `None` in a plain listing, and where the kernel has them.
+    /// The node ID and attributes; `None` in a plain READDIR, and if the kernel already has them
+    /// cached.
     pub plus: Option<(NodeId, Attrs)>,
-    /// How long those are believed.
+    /// TTL of the dentry and the attributes.
     pub timeout: Duration,
-    /// S_IFMT bits.
+    /// The file type (`S_IFMT` bits).
     pub kind: u32,
 }
 
-/// The kernel's buffer.
+/// The reply buffer of a READDIR or READDIRPLUS.
 pub trait DirSink {
-    /// Adds an entry if there is room.
+    /// Appends a directory entry to the reply buffer if it fits.
     fn add(&mut self, entry: Listed<'_>) -> Room;
 }
 
-/// Whether a listing carries attributes.
+/// Whether a directory listing includes attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Detail {
-    /// Names and types.
+    /// Names and types only (READDIR).
     #[default]
     Names,
-    /// Objects too.
+    /// Names with attributes (READDIRPLUS).
     Objects,
 }
 
-/// How a directory was when the primary was asked.
+/// The version of a directory at the time the primary was queried.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     data_counter: u64,
     sent_at: Instant,
-    /// No other client had a session.
+    /// No other client had a session with the replica set.
     alone: bool,
 }
 
 impl Fs {
-    /// Opens a directory: one request, which brings its attributes and the first page, if that can
-    /// still be right when the listing begins.
+    /// Opens a directory and returns its handle. One request fetches the attributes and, if this
+    /// mount is the only client, prefetches the first page of entries.
     pub fn opendir(&self, caller: Caller, node: NodeId) -> FsResult<u64> {
         let gfid = self.inodes.gfid(node)?;
         let detail = match self.settings.listing {
@@ -97,7 +100,7 @@ impl Fs {
         let page = session.is_alone().then_some(detail);
         let answer = self.look_at_dir(caller, node, gfid, page);
         if let (Err(FsError::Stale), Some(_)) = (&answer, self.inodes.removed_dir(node)) {
-            // The kernel lists nothing of it.
+            // The kernel does not list a removed directory.
             let listing = Listing::default().into();
             let dir = Dir {
                 gfid,
@@ -120,7 +123,8 @@ impl Fs {
         Ok(self.handles.add_dir(dir))
     }
 
-    /// How the directory is, and its first page unless all names are at hand.
+    /// Fetches a directory's current version. Also fetches its first page of entries if `page` is
+    /// `Some` and no complete listing is cached.
     fn look_at_dir(
         &self,
         caller: Caller,
@@ -159,7 +163,7 @@ impl Fs {
         Ok((seen, page))
     }
 
-    /// Fills the kernel's buffer with what follows `offset`.
+    /// Fills `sink` with the entries of an open directory that follow the cookie `offset`.
     pub fn readdir(
         &self,
         caller: Caller,
@@ -191,7 +195,8 @@ impl Fs {
         self.add_entries(caller, &dir, &mut listing, offset, detail, sink)
     }
 
-    /// A listing begins.
+    /// Starts a directory listing at offset 0. Reuses the data from OPENDIR if it is still current,
+    /// and otherwise revalidates with the primary.
     fn begin(
         &self,
         caller: Caller,
@@ -214,12 +219,13 @@ impl Fs {
             if self.has_names(dir, listing, seen.data_counter) {
                 return Ok(());
             }
-            // Those at hand are of before a change.
+            // The cached listing predates a change to the directory.
             self.listings.forget(dir.node);
         }
     }
 
-    /// Whether the listing has a page or, now, all names of the directory at this counter.
+    /// Returns whether `listing` has entries to serve. If it has no page, attaches the cached
+    /// complete listing, provided that it matches the directory version `data_counter`.
     fn has_names(&self, dir: &Dir, listing: &mut Listing, data_counter: u64) -> bool {
         if listing.from.is_some() {
             return true;
@@ -229,7 +235,7 @@ impl Fs {
         listing.whole.is_some()
     }
 
-    /// Closes a directory.
+    /// Closes a directory handle.
     pub fn releasedir(&self, handle: u64) {
         self.handles.remove_dir(handle);
     }
@@ -243,7 +249,7 @@ impl Fs {
         sink: &mut dyn DirSink,
     ) -> FsResult<Room> {
         let (attrs, _) = self.getattr(caller, dir.node).map_err(removed)?;
-        // The kernel makes no inode of these two, whatever the answer says of them.
+        // The kernel creates no inode for "." and "..", whatever attributes the reply has.
         for (name, cookie) in [(&b"."[..], DOT), (b"..", DOT_DOT)] {
             let entry = Listed {
                 name,
@@ -289,7 +295,7 @@ impl Fs {
                 }
                 offset = item.cookie;
             }
-            // An answer with entries is not the end: the kernel asks again if it wants more.
+            // A non-empty reply does not signal the end: the kernel sends another request for more.
             if listing.end || added {
                 return Ok(());
             }
@@ -297,7 +303,8 @@ impl Fs {
         }
     }
 
-    /// Adds one entry; `None` = it is gone meanwhile.
+    /// Adds one directory entry to `sink` and returns whether it fitted, or `None` if its object
+    /// has been deleted in the meantime.
     fn add_entry(
         &self,
         caller: Caller,
@@ -348,7 +355,7 @@ impl Fs {
         Ok(Some(room))
     }
 
-    /// The page after the one that is there.
+    /// Replaces the current page of `listing` with the next page of directory entries.
     fn fetch_next(
         &self,
         caller: Caller,
@@ -371,7 +378,8 @@ impl Fs {
         )
     }
 
-    /// The page in which the entry after `offset` is, from the cookie alone.
+    /// Fetches the page of directory entries that follows the cookie `offset`, as needed after a
+    /// seek.
     fn fetch_at(
         &self,
         caller: Caller,
@@ -388,7 +396,8 @@ impl Fs {
         let page = page_after(dir.gfid, hash, Bytes::new(), detail);
         listing.gathered = None;
         self.fetch(caller, dir, listing, DOT_DOT, page, detail)?;
-        // The page begins with all that share the hash, those up to `offset` included.
+        // The page starts with all entries that share the hash prefix, including those up to
+        // `offset`.
         while let Some(last) = listing.entries.last()
             && last.cookie <= offset
             && !listing.end
@@ -423,8 +432,8 @@ impl Fs {
     }
 }
 
-/// What a disk says of an open directory that was removed, whoever did it: readdir(3) takes it for
-/// the end of the listing.
+/// Maps ESTALE to ENOENT, which a local file system returns for an open directory that was removed.
+/// readdir(3) treats it as the end of the listing.
 fn removed(error: FsError) -> FsError {
     match error {
         FsError::Stale => FsError::NotFound,
@@ -433,7 +442,9 @@ fn removed(error: FsError) -> FsError {
 }
 
 impl Seen {
-    /// Whether nobody can have changed the directory since: this mount's own changes are in `now`.
+    /// Returns whether the directory cannot have changed since it was read: no other client
+    /// existed, under 1 ms has passed, and the cached attributes `now` show no change by this
+    /// mount.
     fn is_still(&self, now: Option<&Attrs>) -> bool {
         self.alone
             && self.sent_at.elapsed() < ALONE_FOR

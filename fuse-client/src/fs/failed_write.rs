@@ -1,14 +1,14 @@
-//! What the kernel does by itself when a write past its page cache fails.
+//! Suppresses the truncation that the kernel issues after a failed direct write.
 //!
-//! It takes back what the write may have left behind the end of the file: it truncates the file to the
-//! size that it remembers. That may be a second old, and what another mount has appended and synced
-//! since lies behind it. The kernel also does it for a write that it never sent, because its caller was
-//! killed first, or gave it memory that cannot be read.
+//! To undo a partial write beyond EOF, the kernel truncates the file to its cached size. That size
+//! may be a second old, so the truncation could destroy data that another mount has appended and
+//! synced since. The kernel does this even for a write that it never sent, because the caller was
+//! killed first or passed unreadable memory.
 //!
-//! The truncation comes through the same handle, and looks as that of ftruncate(2) does. `/proc` says
-//! which call its thread is in, where we may look. Else it is judged by what happened: after a write
-//! that failed, the first truncation that would change the size is answered EINTR. The kernel does not
-//! look at the answer; a program is told that nothing was done, and may do it again.
+//! The truncation arrives through the same handle and looks like ftruncate(2). Where accessible,
+//! `/proc` shows which system call the thread is in. Otherwise, after a failed write, the first
+//! truncation that would change the size gets EINTR. The kernel ignores the result; an application
+//! learns that nothing was done and can retry.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -21,20 +21,21 @@ use super::{Fs, FsResult, PageUse, WriteHow, own_object};
 use crate::cache::{Attrs, NodeId};
 use mortar_client::session::caller_is_dying;
 
-/// The kernel's truncation comes at once, but may have to wait for a thread.
+/// How long the kernel's truncation is expected. It is issued immediately, but may wait for a free
+/// thread.
 const EXPECTED_WITHIN: Duration = Duration::from_secs(60);
-/// How often it is looked which call a thread is in, while it runs.
+/// Maximum number of reads of a thread's current system call while the thread is still running.
 const LOOKS: usize = 20;
 const LOOK_EVERY: Duration = Duration::from_micros(50);
 
-/// The last write past the page cache that failed through a handle, until the kernel has taken it
-/// back.
+/// The last failed direct write of a file handle, kept until the kernel's rollback truncation
+/// arrives.
 #[derive(Debug, Default)]
 pub struct FailedWrite(Mutex<Option<Failure>>);
 
 #[derive(Clone, Copy, Debug)]
 struct Failure {
-    /// Where the file ended, as far as this mount knew, or where the write was to begin.
+    /// The lower of the cached file size and the write's offset.
     end: u64,
     at: Instant,
 }
@@ -48,13 +49,15 @@ impl FailedWrite {
         });
     }
 
-    /// A write up to here was done. One that makes the file longer begins when the kernel is through
-    /// with the one before.
+    /// Records a successful direct write that ends at offset `up_to`, and clears the pending
+    /// failure if the write extends past it. An extending write starts only after the kernel has
+    /// finished with the previous one.
     fn done(&self, up_to: u64) {
         self.with(|slot| *slot = slot.filter(|failure| up_to <= failure.end));
     }
 
-    /// Whether a truncation to this size may be the kernel's own.
+    /// Returns whether a truncation to `size` may be the kernel's rollback of a failed direct
+    /// write. A match consumes the recorded failure.
     fn is_taken_back_by(&self, size: u64) -> bool {
         self.with(|slot| {
             let expected = slot.filter(|failure| failure.at.elapsed() < EXPECTED_WITHIN);
@@ -68,18 +71,19 @@ impl FailedWrite {
     }
 }
 
-/// Who wants a file truncated.
+/// The originator of a truncation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wanting {
-    /// A program.
+    /// An application, through ftruncate(2).
     Program,
-    /// The kernel, within a write.
+    /// The kernel, during a write.
     Kernel,
-    /// It cannot be seen.
+    /// The originator cannot be determined.
     Unseen,
 }
 
-/// By the call that the thread is in. A thread of io_uring does both kinds of work.
+/// Determines who issued a truncation from the system call that `/proc` shows for `thread`. An
+/// io_uring thread can issue both kinds.
 fn who_wants(thread: u32) -> Wanting {
     let path = format!("/proc/{thread}/syscall");
     let mut call = None;
@@ -94,7 +98,7 @@ fn who_wants(thread: u32) -> Wanting {
         if call.is_some() {
             break;
         }
-        // It has yet to fall asleep over its request.
+        // The thread has not blocked on its FUSE request yet.
         std::thread::sleep(LOOK_EVERY);
     }
     match call {
@@ -112,7 +116,8 @@ fn who_wants(thread: u32) -> Wanting {
 }
 
 impl Fs {
-    /// Remembers how a write past the page cache ended.
+    /// Records the outcome of a direct write, to recognize the kernel's rollback truncation after a
+    /// failure. Ignores buffered writes.
     pub(super) fn note_outcome(
         &self,
         node: NodeId,
@@ -133,11 +138,14 @@ impl Fs {
         }
     }
 
-    /// Judges a truncation through an open file, which may be the kernel's own. Returns what it is
-    /// answered if the file has that size already: it may have another in the next moment.
+    /// Intercepts a truncation that may be the kernel's rollback of a failed direct write. Returns
+    /// `None` if the truncation should be sent. If a possible rollback finds the file already at
+    /// `size`, returns the attributes and TTL to reply with instead: sending it could race with
+    /// another size change.
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] when it may be the kernel's and would change the size.
+    /// [`FsError::Interrupted`] if the truncation is the kernel's, or may be and would change the
+    /// size.
     pub(super) fn truncated_already(
         &self,
         caller: Caller,
@@ -178,7 +186,7 @@ mod tests {
     #[test]
     fn a_thread_in_another_call_says_nothing() {
         let here = || rustix::thread::gettid().as_raw_nonzero().get() as u32;
-        // This thread reads, which is neither.
+        // This thread is in read(2), which is neither a write nor a truncation.
         assert_eq!(who_wants(here()), Wanting::Unseen);
         assert_eq!(who_wants(0), Wanting::Unseen);
     }
@@ -191,7 +199,7 @@ mod tests {
         assert!(!failed.is_taken_back_by(99));
         assert!(failed.is_taken_back_by(100));
         assert!(!failed.is_taken_back_by(100));
-        // Pieces of one write, and others beside it.
+        // Several parts of one write, and concurrent writes.
         failed.note(100);
         failed.note(200);
         failed.done(50);

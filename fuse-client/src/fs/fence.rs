@@ -18,14 +18,15 @@ use super::{Fs, FsResult};
 /// The locks that a request depends on.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NeededLocks<'a> {
-    /// Those taken through these handles.
+    /// The locks taken through these handles.
     OfHandles(&'a [&'a File]),
-    /// Those, and all locks of the calling process.
+    /// The locks taken through these handles, and all locks of the calling process.
     OfProcess(&'a [&'a File]),
 }
 
 impl<'a> NeededLocks<'a> {
-    /// For a system call through `files`, or by path if there are none.
+    /// Returns the locks that a system call depends on: those taken through `files` (empty for a
+    /// call by path) and, if `effect` modifies data, all locks of the calling process.
     pub(super) fn of(files: &'a [&'a File], effect: Effect) -> Self {
         match effect {
             Effect::Read | Effect::Repeatable => NeededLocks::OfHandles(files),
@@ -33,14 +34,14 @@ impl<'a> NeededLocks<'a> {
         }
     }
 
-    /// Fails if a lock that was taken through one of the handles is lost.
+    /// Fails with EIO if a lock that was taken through one of the handles is lost.
     pub(super) fn check_handles(self) -> FsResult<()> {
         let (NeededLocks::OfHandles(files) | NeededLocks::OfProcess(files)) = self;
         files.iter().try_for_each(|file| file.usable())
     }
 }
 
-/// Fails a request if a lock that it depends on is lost.
+/// A request precondition that fails if a lock that the request depends on is lost.
 #[derive(Debug)]
 pub(super) struct Fence<'a> {
     pub fs: &'a Fs,
@@ -69,7 +70,7 @@ impl Fs {
                     continue;
                 }
                 if let Err(error) = self.confirm_locks(caller, &file) {
-                    // close(2) returns before its RELEASE is served.
+                    // close(2) returns before its RELEASE is processed.
                     self.closes.wait();
                     if self.handles.file(suspect.handle).is_ok() {
                         return Err(error);
@@ -81,7 +82,8 @@ impl Fs {
         Ok(())
     }
 
-    /// Fails if a lock of `file` is lost. If no loss is known, a request tests the session with its replica set.
+    /// Fails if a lock taken through `file` is lost. If no loss is known, sends a GETATTR to verify
+    /// that the session with the file's replica set is still alive.
     fn confirm_locks(&self, caller: Caller, file: &File) -> FsResult<()> {
         let get = op::Op::Getattr(GetAttr {
             gfid: Some(file.gfid),
@@ -92,10 +94,10 @@ impl Fs {
     }
 }
 
-/// Whether `thread` is in the thread group `process`.
+/// Returns whether `thread` is in the thread group `process`.
 ///
-/// The kernel reports 0 for every task outside the mount's PID namespace, so those count as one process. tgkill(2)
-/// is used because `/proc` may hide other users or belong to another namespace.
+/// The kernel reports 0 for every task outside the mount's PID namespace, so those count as one
+/// process. tgkill(2) is used because `/proc` may hide other users or belong to another namespace.
 fn is_thread_of(thread: u32, process: u32) -> bool {
     if thread == process {
         return true;
@@ -112,12 +114,12 @@ fn is_thread_of(thread: u32, process: u32) -> bool {
     result == 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
 }
 
-/// `CLOCK_BOOTTIME`, the clock of process start times.
+/// Returns the time since boot (`CLOCK_BOOTTIME`), the clock of process start times.
 pub(super) fn since_boot() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or(Duration::MAX)
 }
 
-/// Whether `/proc` shows that a process started after `time` on the clock of [`since_boot`].
+/// Returns whether `/proc` shows that `process` started after `time`, measured since boot.
 fn started_after(process: u32, time: Duration) -> bool {
     /// `starttime` of proc_pid_stat(5), counted from the field after the command name.
     const START_TIME_FIELD: usize = 19;

@@ -14,36 +14,37 @@ use super::{Fs, FsResult, PageUse, object_of};
 use crate::cache::{NodeId, Wrote};
 use mortar_client::session::Effect;
 
-/// Bytes a brick reads at once; the kernel is told to ask for no more.
+/// Maximum size of one read from a brick. The kernel is configured not to request more.
 pub const READ_BYTES_MAX: u32 = 1 << 20;
 
-/// What the kernel says of a write besides its bytes.
+/// The flags of a WRITE request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WriteHow {
-    /// O_APPEND: the primary picks the offset.
+    /// O_APPEND: the primary chooses the offset.
     pub append: bool,
     /// O_SYNC or O_DSYNC.
     pub sync: bool,
-    /// A page of a shared mapping: never extends the file.
+    /// Writeback of a shared mapping's page, which never extends the file.
     pub from_page_cache: bool,
-    /// Clears setuid, setgid and capabilities.
+    /// The write clears setuid, setgid and file capabilities.
     pub kill_suidgid: bool,
-    /// From a program's memory past the page cache.
+    /// Direct I/O from application memory, bypassing the page cache.
     pub past_page_cache: bool,
 }
 
-/// Bytes that were written.
+/// The result of a successful write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Written {
-    /// How many.
+    /// Number of bytes written.
     pub len: u32,
-    /// What the kernel may have read into its page cache while they went past it, and is to drop
-    /// before it is answered. It drops nothing itself when an asynchronous write ends.
+    /// The range that the kernel may have read into its page cache during a direct write. It must
+    /// be invalidated before the reply, because the kernel invalidates nothing when an asynchronous
+    /// write completes.
     pub read_meanwhile: Option<PageRange>,
 }
 
 impl Fs {
-    /// Up to `len` bytes from `offset`; fewer only at the end of the file.
+    /// Reads up to `len` bytes at `offset` from an open file. Returns fewer only at EOF.
     pub fn read(
         &self,
         caller: Caller,
@@ -76,7 +77,7 @@ impl Fs {
             return Ok(bytes);
         }
         if len > READ_BYTES_MAX {
-            // The answer would be short, and the kernel would take that for the end of the file.
+            // The reply would be short, which the kernel would interpret as EOF.
             return Err(FsError::Io);
         }
         let read = Read {
@@ -95,7 +96,8 @@ impl Fs {
         }
     }
 
-    /// Writes all of `bytes`, or fails; returns how many were written.
+    /// Writes `bytes` to an open file at `offset`, or at EOF for an append. Returns the number of
+    /// bytes written and any page range to invalidate before replying.
     pub fn write(
         &self,
         caller: Caller,
@@ -107,7 +109,7 @@ impl Fs {
     ) -> FsResult<Written> {
         let file = self.handles.file(handle)?;
         let readers = || self.handles.readers(file.gfid);
-        // After an append the kernel looks at the file's times again.
+        // After an append, the kernel revalidates the file's times itself.
         let readers_before = (how.past_page_cache && !how.append).then(readers);
         let outcome = match how.from_page_cache {
             true => self.write_pages(caller, node, &file, offset, bytes, how),
@@ -144,11 +146,13 @@ impl Fs {
         })
     }
 
-    /// Invalidates the part of a buffered write that the bricks did not accept.
+    /// Invalidates the cached pages of `range`, the part of a buffered write that the bricks did
+    /// not accept.
     ///
-    /// The kernel copies the bytes into the page cache before it sends the write, and some versions keep
-    /// the pages valid after an error. Reads would return those bytes, and writeback would store them.
-    /// The write holds a page lock, so it cannot wait for the invalidation. Opens and locks do.
+    /// The kernel copies the bytes into the page cache before it sends the write, and some versions
+    /// keep the pages valid after an error. Reads would return those bytes, and writeback would
+    /// store them. The write holds a page lock, so it cannot wait for the invalidation. Opens and
+    /// locks do.
     fn drop_refused_bytes(&self, caller: Caller, node: NodeId, file: &File, range: Range<u64>) {
         if range.is_empty() {
             return;
@@ -161,8 +165,8 @@ impl Fs {
             });
     }
 
-    /// Writes back what a program has stored to a mapping, without the zeros that stand for bytes the
-    /// kernel has not read yet, and without what a brick is changing.
+    /// Writes back pages dirtied through a shared mapping. Skips zeros that are only EOF padding,
+    /// and ranges that a concurrent fallocate or copy is changing on the bricks.
     fn write_pages(
         &self,
         caller: Caller,
@@ -217,8 +221,8 @@ impl Fs {
             Effect::Overwrites
         };
         let ops = vec![op::Op::Write(write)];
-        // The kernel writes a page through any handle that may write, whoever changed it: one that
-        // a lock was lost on holds up them all.
+        // The kernel uses any writable handle for writeback, regardless of who dirtied the page. So
+        // a lost lock on one handle fails writeback for all of them.
         let all = match how.from_page_cache {
             true => self.handles.of(file.gfid),
             false => Vec::new(),
@@ -226,7 +230,7 @@ impl Fs {
         let mut through: Vec<&File> = all.iter().map(|one| &**one).collect();
         through.push(file);
         let needs = match how.from_page_cache {
-            // Writeback has no calling process, and the page may hold the stores of any.
+            // Writeback has no calling process, and any process may have dirtied the page.
             true => NeededLocks::OfHandles(&through),
             false => NeededLocks::OfProcess(&through),
         };
@@ -240,7 +244,7 @@ impl Fs {
                 if how.past_page_cache {
                     file.blanks.appended(chosen, caller_thread);
                 }
-                // The kernel thinks the bytes lie elsewhere than they do.
+                // The data was written at a different offset than the kernel assumes.
                 self.notes.push(Note::DropPages { node, then: None });
                 Ok(len)
             }
@@ -249,23 +253,25 @@ impl Fs {
         }
     }
 
-    /// Makes a file or directory durable on every in-sync copy.
+    /// Flushes a file or directory to stable storage on every in-sync replica.
     pub fn fsync(&self, caller: Caller, gfid: Gfid, data_only: bool) -> FsResult<()> {
         self.change_op(caller, fsync_of(gfid, data_only), Effect::Repeatable)
             .map(|_| ())
     }
 
-    /// [`Fs::fsync`] of an open file.
+    /// Flushes an open file to stable storage on every in-sync replica. Fails once with EIO if
+    /// unsynced data may have been lost since the file was opened.
     pub fn fsync_file(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let ops = vec![fsync_of(file.gfid, data_only)];
         let answer = self.ask_through(&[&file], caller, ops, &[], Effect::Repeatable);
-        // Also when it came to pass meanwhile: the sync was made of what was left.
+        // Checked after the sync, which covers only the data that survived a concurrent loss.
         file.durable.tell(self.session_of(file.gfid)?.losses())?;
         answer?.take(0).map(|_| ())
     }
 
-    /// [`Fs::fsync`] of an open directory.
+    /// Flushes an open directory to stable storage on every in-sync replica. Fails once with EIO if
+    /// unsynced changes may have been lost since the directory was opened.
     pub fn fsync_dir(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
         let dir = self.handles.dir(handle)?;
         let synced = self.fsync(caller, dir.gfid, data_only);

@@ -1,7 +1,8 @@
-//! Directories that another mount has removed, while the kernel still leads programs to them.
+//! Handles stale dentries of directories that another mount has removed.
 //!
-//! On ESTALE the kernel looks the whole path up anew and tries once more, but not where it looks up the name that
-//! mkdir(2), symlink(2) or link(2) is to make. There it only goes on if nothing has that name.
+//! On ESTALE the kernel resolves the whole path again and retries once. The exception is the lookup
+//! of the name that mkdir(2), symlink(2) or link(2) is about to create: there the kernel continues
+//! only if the name does not exist.
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
@@ -10,12 +11,13 @@ use mortar_proto::data::{Caller, Lookup};
 use super::{Fs, FsResult};
 use crate::cache::NodeId;
 
-/// Directories on the way to a name. The kernel allows no longer paths.
+/// Maximum number of components in a path. The kernel allows no longer paths.
 const DEPTH_MAX: usize = 2048;
 
 impl Fs {
-    /// A request about this node is refused because an object is gone. The kernel looks the path up anew and
-    /// tries once more. Where another directory is gone by then, the path leads nowhere, as a program sees it.
+    /// Returns the error to report for a request on `node` that found its object deleted. Normally
+    /// this is ESTALE, on which the kernel resolves the path again and retries. If the thread's
+    /// retry hits a deleted directory again, it is ENOENT, as the application would expect.
     pub fn went_away(&self, caller: Caller, node: NodeId) -> FsError {
         let last = self.inodes.last(node);
         if last.is_none_or(|attrs| attrs.kind() != libc::S_IFDIR) {
@@ -28,13 +30,15 @@ impl Fs {
         FsError::Stale
     }
 
-    /// A request was not refused so: the next refusal is a first one.
+    /// Clears the calling thread's retry state after a request that did not hit a deleted
+    /// directory, so that its next ESTALE counts as the first.
     pub fn went_well(&self, caller: Caller) {
         self.in_directories.was_refused(caller.pid);
     }
 
-    /// A name was looked up in a directory that is gone: [`FsError::Stale`] if the kernel finds something by
-    /// the same path when it looks it up anew, [`FsError::NotFound`] if not.
+    /// Returns the error for a lookup of `name` in the deleted directory `parent`, by resolving the
+    /// same path from the root: [`FsError::Stale`] if the path exists, so that the kernel retries,
+    /// and [`FsError::NotFound`] if it does not.
     pub(super) fn in_gone_directory(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsError {
         match self.find_path(caller, parent, name) {
             Ok(_) => FsError::Stale,

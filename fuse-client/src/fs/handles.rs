@@ -1,13 +1,15 @@
-//! Open files and directories of this mount.
+//! The open file and directory handles of this mount.
 //!
-//! A lock is lost when this client was put out for its silence, or when every copy was started anew at once.
-//! The client learns it from the answer to its next request or keep-alive. From then on:
-//! - Every request through a handle that held such a lock answers EIO until the handle is closed, also
-//!   ftruncate, fallocate and copies.
-//! - A request that was under way is not sent again in the next session (`fence.rs`). A grant that comes
-//!   in late is lost too.
-//! - The process that took the lock cannot change any other file or name until it closes the handle (`fence.rs`).
-//! - The kernel is told to drop the pages that it has of the file. A mapping gets SIGBUS.
+//! A lock is lost when this client is evicted for being unresponsive, or when all replicas restart
+//! at once. The client learns of the loss from the reply to its next request or keepalive. From
+//! then on:
+//! - Every request through a handle that held such a lock fails with EIO until the handle is
+//!   closed, including ftruncate, fallocate and copies.
+//! - A request that was in flight is not retried in the next session (`fence.rs`). A grant that
+//!   arrives late is lost too.
+//! - The process that took the lock cannot change any other file or directory entry until it closes
+//!   the handle (`fence.rs`).
+//! - The file's cached pages are invalidated. Access to a mapping raises SIGBUS.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -26,46 +28,47 @@ use super::{FsResult, PageUse};
 use crate::cache::NodeId;
 use mortar_client::session::Losses;
 
-/// An open file.
+/// The state of an open file handle.
 #[derive(Debug)]
 pub struct File {
-    /// What is open.
+    /// The gfid of the open file.
     pub gfid: Gfid,
-    /// Set when a fence has taken a lock that was held through this handle: from then on every
-    /// use answers EIO, because what the lock protected may have changed.
+    /// Set when session fencing has revoked a lock held through this handle. Every later use fails
+    /// with EIO, because the data that the lock protected may have changed.
     pub locks_lost: Arc<AtomicBool>,
-    /// How its reads use the kernel's page cache; with O_DIRECT they do not.
+    /// How reads through this handle use the page cache. With O_DIRECT they bypass it.
     pub pages: PageUse,
-    /// What the kernel opened it for.
+    /// The kind of access for which the file was opened.
     pub purpose: Purpose,
-    /// Whether the kernel may take something back.
+    /// The last failed direct write, which the kernel may try to roll back.
     pub failed_write: FailedWrite,
-    /// What the kernel's pages of the file lack.
+    /// The EOF padding in the file's cached pages; shared by all handles of the file.
     pub blanks: Arc<Blanks>,
-    /// What a brick is changing by itself.
+    /// The ranges that the bricks are changing server-side; shared by all handles of the file.
     pub range_changes: Arc<RangeChanges>,
-    /// Bytes that came with the open.
+    /// The start of the file, prefetched by the open.
     head: Mutex<Option<Head>>,
-    /// What it was told of.
+    /// Tracks which losses of unsynced data have been reported to this handle.
     pub durable: Durable,
 }
 
-/// What a file is open for.
+/// The kind of access for which a file is open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
-    /// A program reads or writes it.
+    /// Read-only or write-only access by an application.
     Use,
-    /// The same, and it may store to a mapping: of that nobody hears before the kernel writes the pages.
+    /// Read-write access. The application may dirty a shared mapping, which the client sees only at
+    /// writeback.
     Stores,
-    /// It is being executed: the kernel keeps it open until the last process of it has ended.
+    /// Execution. The kernel keeps the file open until the last process that runs it has exited.
     Execution,
 }
 
 impl Purpose {
-    /// The kernel's flag of an open for execve(2).
+    /// The kernel's open flag for execve(2).
     const FMODE_EXEC: i32 = 0x20;
 
-    /// The purpose of an open with these flags.
+    /// Classifies an open by its open(2) `flags`.
     pub fn of(flags: i32) -> Self {
         match (flags & Self::FMODE_EXEC, flags & libc::O_ACCMODE) {
             (0, libc::O_RDWR) => Purpose::Stores,
@@ -75,30 +78,34 @@ impl Purpose {
     }
 }
 
-/// How many losses of what was not synced a handle knows of: one that came to pass since it was
-/// opened is told to it once, by its next fsync.
+/// Tracks possible losses of unsynced data for one handle. A loss since the open is reported once,
+/// by the handle's next fsync.
 #[derive(Debug)]
 pub struct Durable(Mutex<Known>);
 
 #[derive(Debug)]
 struct Known {
     losses: Losses,
-    /// There was another one before the file moved to another set.
+    /// An unreported loss occurred before the file migrated to another replica set.
     owed: bool,
 }
 
 impl Durable {
-    /// Of a handle that is opened after so many losses.
+    /// Creates the tracker for a newly opened handle. `losses` is the replica set's current count
+    /// of possible losses of unsynced data, which are not reported.
     pub fn new(losses: Losses) -> Self {
         let owed = false;
         Durable(Mutex::new(Known { losses, owed }))
     }
 
+    /// Compares the replica set's current count of possible losses of unsynced data with the count
+    /// that this handle has seen, and reports new losses once.
+    ///
     /// # Errors
-    /// [`FsError::Io`] when there were more since.
+    /// [`FsError::Io`] if there was a loss since the open or the previous check.
     pub fn tell(&self, losses: Losses) -> FsResult<()> {
         let mut known = self.lock();
-        // The file may have moved since its set was asked.
+        // The file may have migrated since `losses` was read.
         let is_here = known.losses.set == losses.set;
         let is_more = is_here && known.losses.count < losses.count;
         if is_more {
@@ -110,7 +117,9 @@ impl Durable {
         }
     }
 
-    /// The file moves from one set to another, which has all of it durably.
+    /// Switches to the data loss counter of the file's new replica set after a migration, which
+    /// made all of the file durable there. An unreported loss in the old set is kept for the next
+    /// fsync.
     pub fn moves(&self, from: Losses, to: Losses) {
         let mut known = self.lock();
         if known.losses.set == from.set && from.set != to.set {
@@ -124,21 +133,22 @@ impl Durable {
     }
 }
 
-/// The first bytes of a file as they were when it was opened.
+/// The start of a file, prefetched when it was opened.
 #[derive(Clone, Debug)]
 pub struct Head {
-    /// From offset 0.
+    /// The data, starting at offset 0.
     pub bytes: Bytes,
-    /// Whether they are the whole file.
+    /// Whether `bytes` is the entire file.
     pub whole: bool,
-    /// Their data counter.
+    /// The content version of the data.
     pub data_counter: u64,
-    /// When they were asked for.
+    /// When the data was requested.
     pub sent_at: Instant,
 }
 
 impl File {
-    /// A handle of its own.
+    /// Creates the state of a file handle, with the data prefetched by the open, if any. `losses`
+    /// is the replica set's current count of possible losses of unsynced data.
     pub fn new(gfid: Gfid, pages: PageUse, head: Option<Head>, losses: Losses) -> Self {
         File {
             gfid,
@@ -153,10 +163,10 @@ impl File {
         }
     }
 
-    /// Whether the handle may be used.
+    /// Checks that no lock held through this handle has been lost.
     ///
     /// # Errors
-    /// [`FsError::Io`] when a lock held through it was lost.
+    /// [`FsError::Io`] if a lock was lost.
     pub fn usable(&self) -> FsResult<()> {
         if self.locks_lost.load(Ordering::Acquire) {
             Err(FsError::Io)
@@ -165,8 +175,8 @@ impl File {
         }
     }
 
-    /// The bytes at `offset` if they came with the open and the file is still the same; `None` =
-    /// ask the brick.
+    /// Serves a read from the data prefetched at open. Returns `None` if that data does not cover
+    /// the range, is not at the content version `data_counter`, or has outlived its TTL.
     pub fn head(
         &self,
         offset: u64,
@@ -189,32 +199,32 @@ impl File {
             .bytes
             .slice(offset.min(have) as usize..end.min(have) as usize);
         if end >= have {
-            // The kernel has them all now.
+            // The kernel has now read to the end of the prefetched data.
             *slot = None;
         }
         Some(bytes)
     }
 
-    /// What came with the open is not to be used any more.
+    /// Discards the file data that was prefetched at open.
     pub fn drop_head(&self) {
         *self.head.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }
 
-/// An open directory.
+/// The state of an open directory handle.
 #[derive(Debug)]
 pub struct Dir {
-    /// What is open.
+    /// The gfid of the directory.
     pub gfid: Gfid,
-    /// Its node.
+    /// The FUSE node ID of the directory.
     pub node: NodeId,
-    /// What it was told of.
+    /// Tracks which losses of unsynced changes have been reported to this handle.
     pub durable: Durable,
-    /// Where its reader is.
+    /// The current read position and page.
     pub listing: Mutex<Listing>,
 }
 
-/// All open handles by number. Numbers are never used again.
+/// The table of open handles. Handle numbers are never reused.
 #[derive(Debug, Default)]
 pub struct Handles {
     last: AtomicU64,
@@ -222,8 +232,8 @@ pub struct Handles {
     dirs: RwLock<HashMap<u64, Arc<Dir>>>,
 }
 
-/// Each open file twice: a page that the kernel writes back asks for all handles of its object, and
-/// is not to look through those of all others.
+/// Open files, indexed by handle and by gfid. Writeback needs all handles of one file and must not
+/// scan the whole table.
 #[derive(Debug, Default)]
 struct Files {
     by_handle: HashMap<u64, Arc<File>>,
@@ -235,11 +245,11 @@ struct OfObject {
     files: Vec<Arc<File>>,
     blanks: Arc<Blanks>,
     range_changes: Arc<RangeChanges>,
-    /// How many were opened through which the kernel may read pages.
+    /// Total number of opens so far that may read through the page cache.
     readers_so_far: u64,
 }
 
-/// Who reads an object through the page cache.
+/// A snapshot of the current and total number of a file's handles that read through the page cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Readers {
     now: usize,
@@ -247,7 +257,8 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Whether there were none from then until now.
+    /// Returns whether the file had no handle that reads through the page cache at any time between
+    /// the earlier snapshot `then` and this one.
     pub fn none_since(self, then: Readers) -> bool {
         then.now == 0 && self.so_far == then.so_far
     }
@@ -283,7 +294,8 @@ impl Files {
 }
 
 impl Handles {
-    /// Gives a file a handle. It has `size` bytes, as have the pages that the kernel keeps of it.
+    /// Registers an open file and returns its handle number. `size` is the file's current size,
+    /// where the EOF padding of its cached pages starts.
     pub fn add_file(&self, file: File, size: u64) -> u64 {
         let handle = self.next();
         let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
@@ -291,14 +303,14 @@ impl Handles {
         handle
     }
 
-    /// The file of a handle.
+    /// Returns the open file for `handle`, or fails with EBADF.
     pub fn file(&self, handle: u64) -> FsResult<Arc<File>> {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let file = files.by_handle.get(&handle);
         file.cloned().ok_or(FsError::BadHandle)
     }
 
-    /// Ends a file's handle.
+    /// Removes a file handle from the table and returns its state, if it existed.
     pub fn remove_file(&self, handle: u64) -> Option<Arc<File>> {
         self.files
             .write()
@@ -306,20 +318,20 @@ impl Handles {
             .remove(handle)
     }
 
-    /// All handles of an object.
+    /// Returns all open handles of the file `gfid`.
     pub fn of(&self, gfid: Gfid) -> Vec<Arc<File>> {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let of_object = files.by_object.get(&gfid);
         of_object.map_or_else(Vec::new, |it| it.files.clone())
     }
 
-    /// Whether an object is open in this mount.
+    /// Returns whether the file `gfid` is open on this mount.
     pub fn is_open(&self, gfid: Gfid) -> bool {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         files.by_object.contains_key(&gfid)
     }
 
-    /// Whether this mount's kernel executes an object.
+    /// Returns whether the file `gfid` is open for execution on this mount.
     pub fn is_executed(&self, gfid: Gfid) -> bool {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let of_object = files.by_object.get(&gfid);
@@ -329,7 +341,8 @@ impl Handles {
         })
     }
 
-    /// Who reads an object through the page cache.
+    /// Returns the current and total number of handles that read the file `gfid` through the page
+    /// cache.
     pub fn readers(&self, gfid: Gfid) -> Readers {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let Some(of_object) = files.by_object.get(&gfid) else {
@@ -342,7 +355,8 @@ impl Handles {
         }
     }
 
-    /// The kernel cuts an object's pages, or lengthens the last with zeros.
+    /// Records that an open file was truncated or extended to `size`, after which the kernel pads
+    /// its last cached page with zeros.
     pub fn ends_at(&self, gfid: Gfid, size: u64) {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(of_object) = files.by_object.get(&gfid) {
@@ -350,7 +364,8 @@ impl Handles {
         }
     }
 
-    /// The kernel is being told an object's size for a thread.
+    /// Records that the size of an open file is being reported to the kernel in a reply to
+    /// `thread`. The kernel may then zero cached data beyond `size`.
     pub fn told_size(&self, gfid: Gfid, size: u64, thread: u32) {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(of_object) = files.by_object.get(&gfid) {
@@ -358,7 +373,7 @@ impl Handles {
         }
     }
 
-    /// Gives a directory a handle.
+    /// Registers an open directory and returns its handle number.
     pub fn add_dir(&self, dir: Dir) -> u64 {
         let handle = self.next();
         let mut dirs = self.dirs.write().unwrap_or_else(PoisonError::into_inner);
@@ -366,13 +381,13 @@ impl Handles {
         handle
     }
 
-    /// The directory of a handle.
+    /// Returns the open directory for `handle`, or fails with EBADF.
     pub fn dir(&self, handle: u64) -> FsResult<Arc<Dir>> {
         let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
         dirs.get(&handle).cloned().ok_or(FsError::BadHandle)
     }
 
-    /// Ends a directory's handle.
+    /// Removes a directory handle from the table.
     pub fn remove_dir(&self, handle: u64) {
         self.dirs
             .write()
@@ -401,9 +416,9 @@ mod tests {
         assert_eq!(durable.tell(losses(0, 3)), Ok(()));
         assert_eq!(durable.tell(losses(0, 4)), Err(FsError::Io));
         assert_eq!(durable.tell(losses(0, 4)), Ok(()));
-        // The other set has lost something before.
+        // The new replica set has had losses before the migration.
         durable.moves(losses(0, 4), losses(1, 9));
-        assert_eq!(durable.tell(losses(0, 5)), Ok(()), "asked before it moved");
+        assert_eq!(durable.tell(losses(0, 5)), Ok(()), "a count of the old set is ignored");
         assert_eq!(durable.tell(losses(1, 9)), Ok(()));
         assert_eq!(durable.tell(losses(1, 10)), Err(FsError::Io));
         durable.moves(losses(1, 11), losses(0, 4));

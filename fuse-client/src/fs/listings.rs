@@ -1,8 +1,8 @@
-//! Names of large directories that were listed a moment ago.
+//! Cache of recent complete listings of large directories.
 //!
-//! The kernel could keep listings itself, but it does not ask whether they are still right when one
-//! begins anew. Here they are used only when the directory has not changed since, and for as long as
-//! the kernel believes in the attributes that came with them: who wants those too finds them there.
+//! The kernel could cache listings itself, but it does not revalidate them when a listing restarts.
+//! Here a listing is used only if the directory is unchanged, and only while the kernel still
+//! caches the attributes that came with it, so that applications find those in the kernel.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,26 +10,27 @@ use std::time::{Duration, Instant};
 
 use crate::cache::NodeId;
 
-/// Kept at a time, names included; the oldest go first.
+/// Maximum total size of the cache, including names. The oldest listings are evicted first.
 const BYTES_MAX: usize = 32 << 20;
 
-/// A name of a [`Whole`] listing.
+/// One entry of a [`Whole`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Name<'a> {
-    /// Its bytes.
+    /// The file name.
     pub name: &'a [u8],
-    /// Where the listing goes on after it.
+    /// The offset at which the listing resumes after this entry.
     pub cookie: u64,
-    /// Its inode number.
+    /// The inode number.
     pub ino: u64,
-    /// S_IFMT bits.
+    /// The file type (`S_IFMT` bits).
     pub kind: u32,
 }
 
-/// All names of a directory, in order.
+/// All entries of a directory in cookie order, without attributes.
 #[derive(Debug)]
 pub struct Whole {
-    /// The directory's before the first of them was read: with the same one now they are right.
+    /// The directory's version before the first entry was read. The listing is valid while the
+    /// version is unchanged.
     data_counter: u64,
     began: Instant,
     entries: Vec<Entry>,
@@ -45,7 +46,8 @@ struct Entry {
 }
 
 impl Whole {
-    /// To be filled from the beginning.
+    /// Creates an empty listing of a directory at version `data_counter`, whose first page was
+    /// requested at `began`.
     pub fn new(data_counter: u64, began: Instant) -> Self {
         Whole {
             data_counter,
@@ -55,12 +57,12 @@ impl Whole {
         }
     }
 
-    /// Whether it is the listing of the directory at this counter.
+    /// Returns whether the listing was read at the directory version `data_counter`.
     pub fn is_of(&self, data_counter: u64) -> bool {
         self.data_counter == data_counter
     }
 
-    /// Adds the next name; whether there was room.
+    /// Appends an entry to the listing. Returns `false` if it would exceed the cache's size limit.
     pub fn push(&mut self, name: Name<'_>) -> bool {
         if self.bytes() + name.name.len() + size_of::<Entry>() > BYTES_MAX {
             return false;
@@ -76,7 +78,7 @@ impl Whole {
         true
     }
 
-    /// Names that come after a cookie.
+    /// Returns the directory entries that follow the READDIR cookie `cookie`.
     pub fn after(&self, cookie: u64) -> impl Iterator<Item = Name<'_>> {
         let first = self.entries.partition_point(|entry| entry.cookie <= cookie);
         (first..self.entries.len()).map(|at| {
@@ -96,12 +98,13 @@ impl Whole {
     }
 }
 
-/// The listings kept, one a directory.
+/// The cached listings, at most one per directory.
 #[derive(Debug, Default)]
 pub struct Listings(Mutex<HashMap<NodeId, Arc<Whole>>>);
 
 impl Listings {
-    /// Keeps one in place of others that are older.
+    /// Caches the complete listing of `dir`, and evicts the oldest listings if the size limit is
+    /// exceeded.
     pub fn keep(&self, dir: NodeId, whole: Whole) {
         let mut kept = self.lock();
         kept.insert(dir, Arc::new(whole));
@@ -115,7 +118,8 @@ impl Listings {
         }
     }
 
-    /// One that is at most so old, if there is one.
+    /// Returns the cached listing of `dir` unless it has outlived the given TTL, in which case it
+    /// is evicted.
     pub fn of(&self, dir: NodeId, believed: Duration) -> Option<Arc<Whole>> {
         let mut kept = self.lock();
         let whole = kept.get(&dir)?;
@@ -126,7 +130,7 @@ impl Listings {
         None
     }
 
-    /// The directory has changed.
+    /// Removes the cached listing of `dir` after the directory has changed.
     pub fn forget(&self, dir: NodeId) {
         self.lock().remove(&dir);
     }
@@ -179,7 +183,7 @@ mod tests {
             .collect();
         assert_eq!(kept, [5, 6, 7, 8, 9]);
         assert!(listings.of(NodeId(9), Duration::ZERO).is_none());
-        assert!(listings.of(NodeId(9), minute).is_none(), "it was too old");
+        assert!(listings.of(NodeId(9), minute).is_none(), "the expired listing was evicted");
         listings.forget(NodeId(8));
         assert!(listings.of(NodeId(8), minute).is_none());
     }

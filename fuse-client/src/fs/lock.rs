@@ -1,8 +1,8 @@
-//! GETLK and SETLK: locks live at the primary, so they hold between mounts.
+//! GETLK and SETLK. Locks are managed by the primary, so they apply across mounts.
 //!
-//! A waiting lock is asked for again and again, each time for a moment only, so that an interrupted
-//! caller is answered soon. It is answered what the last request came to, never before that is
-//! known: a lock that was granted in that moment belongs to the caller.
+//! A blocking lock is requested repeatedly with a short wait, so that an interrupted caller gets a
+//! prompt reply. That reply always waits for the outcome of the last request: a lock granted at
+//! that moment belongs to the caller.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,23 +18,24 @@ use crate::cache::{Cached, NodeId};
 use mortar_client::session::holdings::HeldLock;
 use mortar_client::session::{Effect, signal_waits};
 
-/// Callers that may wait for locks at a time, a thread each.
+/// Maximum number of callers blocked on locks. Each occupies a thread.
 const WAITERS_MAX: usize = 1024;
-/// The primary may hold a waiting request this long before it says "not yet": the longest that an
-/// interrupted caller waits for its answer.
+/// How long the primary may hold a blocking lock request before it replies EAGAIN. Bounds the delay
+/// for an interrupted caller.
 const WAIT: Duration = Duration::from_millis(100);
-/// When the primary says so at once, it is asked again after a pause that begins here …
+/// Initial backoff when the primary refuses a blocking lock request without waiting.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
-/// … and doubles up to this.
+/// Upper limit of the backoff, which doubles on each retry.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Where the kernel does not tell of interrupts, a waiting caller is looked at this often.
+/// Interval at which a blocked caller is checked for signals, if the request loop does not deliver
+/// interrupts.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Stack of a waiter.
+/// Stack size of a lock waiter thread.
 const WAITER_STACK_BYTES: usize = 256 << 10;
-/// A range that ends here reaches to the end of the file.
+/// The end offset of a lock that extends to EOF.
 const TO_THE_END: u64 = i64::MAX as u64;
 
-/// First and last byte.
+/// The inclusive byte range of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockRange {
     /// First byte.
@@ -43,63 +44,65 @@ pub struct LockRange {
     pub end: u64,
 }
 
-/// A lock that is asked for or given back.
+/// The arguments of a lock, unlock or lock test request.
 #[derive(Clone, Copy, Debug)]
 pub struct LockAsk {
-    /// The file.
+    /// The inode of the file.
     pub node: NodeId,
-    /// Through which handle.
+    /// The file handle through which the request is made.
     pub handle: u64,
     /// The kernel's lock owner.
     pub owner: u64,
-    /// The thread group of the caller, for every kind of lock. `F_GETLK` shows it to others.
+    /// The caller's thread group ID, for every kind of lock. `F_GETLK` reports it to other
+    /// processes.
     pub pid: u32,
-    /// Of flock(2) or of fcntl(2); the two do not meet.
+    /// flock(2) or fcntl(2). Locks of the two kinds do not conflict.
     pub kind: LockKind,
-    /// The loop cannot tell whether this POSIX lock is a flock.
+    /// The request loop cannot tell whether this POSIX lock is really a flock.
     pub may_be_flock: bool,
-    /// Which bytes.
+    /// The byte range.
     pub range: LockRange,
-    /// Shared, exclusive, or none.
+    /// Shared, exclusive or unlock.
     pub how: LockType,
 }
 
-/// Set when the caller of a waiting request wants to go on.
+/// A flag that is set when the caller of a blocking request is interrupted.
 #[derive(Debug, Default)]
 pub struct Interrupt(AtomicBool);
 
 impl Interrupt {
-    /// The caller got a signal.
+    /// Marks the blocking request as interrupted by a signal.
     pub fn set(&self) {
         self.0.store(true, Ordering::Release);
     }
 
-    /// Whether it has.
+    /// Returns whether the blocking request has been interrupted by a signal.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
 }
 
-/// Whether a lock that is not free is waited for.
+/// Whether and how a lock request blocks on a conflict.
 #[derive(Clone, Debug)]
 pub enum LockWait {
-    /// It is refused.
+    /// Fails immediately.
     No,
-    /// Until it is granted or this is set.
+    /// Blocks until the lock is granted or the interrupt flag is set.
     UntilInterrupt(Arc<Interrupt>),
-    /// Until it is granted or a signal is seen to wait for the caller.
+    /// Blocks until the lock is granted or polling finds a signal pending for the caller.
     UntilSignal,
 }
 
-/// Called with what SETLK comes to, by whatever thread knows it.
+/// Callback that receives the result of a SETLK. It may run on any thread.
 pub type LockAnswer = Box<dyn FnOnce(FsResult<()>) + Send>;
 
-/// How many callers wait.
+/// The number of callers blocked on locks.
 #[derive(Debug, Default)]
 pub struct Waiters(AtomicUsize);
 
 impl Fs {
-    /// The lock that is in the way of this one, or one of type [`LockType::LockUnlock`].
+    /// Returns a lock that conflicts with the requested one, or a lock of type
+    /// [`LockType::LockUnlock`] if there is no conflict (`F_GETLK`).
     pub fn getlk(&self, caller: Caller, ask: LockAsk) -> FsResult<Lock> {
         let file = self.handles.file(ask.handle)?;
         file.usable()?;
@@ -121,8 +124,8 @@ impl Fs {
         )
     }
 
-    /// Asks for a lock, and once more if what was in the way went with a file whose close(2)
-    /// had returned.
+    /// Runs a lock request. If it is refused, waits for in-flight RELEASE requests and retries once
+    /// if any of them released locks: close(2) returns before its locks are released.
     fn beside_closes<T>(&self, ask: impl Fn() -> T, is_refused: impl Fn(&T) -> bool) -> T {
         let unlocked = self.closes.count();
         let outcome = ask();
@@ -135,7 +138,8 @@ impl Fs {
         outcome
     }
 
-    /// Takes or drops a lock. If it is not free, a thread of its own waits for it as `wait` says.
+    /// Acquires or releases a file lock and passes the result to the callback. If the lock
+    /// conflicts and `wait` allows blocking, a dedicated thread waits for it.
     pub fn setlk(
         self: &Arc<Self>,
         caller: Caller,
@@ -166,7 +170,8 @@ impl Fs {
             return answer(Err(FsError::NoLocks));
         }
         let fs = self.clone();
-        // The answer travels beside the closure, so that it is not lost if no thread can be made.
+        // The callback is sent separately from the closure, so that it is not lost if the spawn
+        // fails.
         let (send, receive) = std::sync::mpsc::sync_channel::<LockAnswer>(1);
         let thread = std::thread::Builder::new()
             .name("lock-waiter".to_owned())
@@ -213,7 +218,8 @@ impl Fs {
         }
     }
 
-    /// One request.
+    /// Sends one lock or unlock request, which the primary may hold for up to `wait`. On success,
+    /// returns whether the file's cached pages must be invalidated.
     fn try_lock(&self, caller: Caller, ask: &LockAsk, wait: Duration) -> FsResult<Granted> {
         let file = self.handles.file(ask.handle)?;
         file.usable()?;
@@ -234,7 +240,7 @@ impl Fs {
         let ops = vec![set_lock(file.gfid, ask, wait)];
         let outcome = self.ask_through(&[&file], caller, ops, &[], Effect::Repeatable);
         if outcome.as_ref().is_err_and(|error| is_uncertain(*error)) {
-            // It may be held: then it goes when the file is closed.
+            // The lock may have been granted. Record it, so that it is released on close.
             holdings.lock_granted(file.gfid, held.clone(), life)?;
         }
         let mut answer = outcome?;
@@ -259,9 +265,12 @@ impl Fs {
         })
     }
 
-    /// What is remembered of the owner's locks goes first, and comes back when the primary did not
-    /// say that it has let them go: a grant to another thread of the owner, which the primary gives
-    /// after it, is not to be forgotten with them.
+    /// Releases the requested lock range on the primary, unless the owner holds no locks on the
+    /// file.
+    ///
+    /// A whole-file unlock removes the owner's local lock records first, and restores them if the
+    /// primary does not confirm. Removing them afterwards could discard a later grant to another
+    /// thread of the same owner.
     fn unlock(&self, caller: Caller, ask: &LockAsk, file: &File) -> FsResult<Granted> {
         let session = self.session_of(file.gfid)?;
         let holdings = session.holdings();
@@ -286,8 +295,8 @@ impl Fs {
         outcome.map(|_| Granted::PagesRight)
     }
 
-    /// A grant is a point of validation: before the caller goes on, what the kernel has cached of
-    /// the file is dropped unless it is still right.
+    /// Completes a lock request by passing `outcome` to the callback. A grant is a cache validation
+    /// point, so stale cached pages of the file are invalidated first.
     fn lock_judged(
         self: &Arc<Self>,
         ask: &LockAsk,
@@ -310,12 +319,12 @@ impl Fs {
     }
 }
 
-/// A lock that was taken or given up.
+/// The state of the page cache after a successful lock or unlock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Granted {
-    /// What the kernel has cached of the file is right.
+    /// The file's cached pages are valid.
     PagesRight,
-    /// It is to be dropped first; what is read then is of this counter.
+    /// The cached pages must be invalidated first. Later reads see the version `data_counter`.
     PagesStale { data_counter: u64 },
 }
 
@@ -327,7 +336,7 @@ fn set_lock(gfid: Gfid, ask: &LockAsk, wait: Duration) -> op::Op {
     })
 }
 
-/// Looks at a caller for a signal, where nobody tells.
+/// Polls a caller for pending signals, for request loops that do not deliver interrupts.
 struct SignalWatch {
     pid: u32,
     looked_at: Instant,
@@ -343,7 +352,8 @@ impl SignalWatch {
         }
     }
 
-    /// Seen twice, because another thread of the process may be about to take the signal.
+    /// Returns whether the caller had a signal pending at two consecutive polls. One is not enough,
+    /// because another thread of the process may be about to handle the signal.
     fn is_signalled(&mut self) -> bool {
         if self.looked_at.elapsed() < LOOK_EVERY {
             return false;

@@ -1,4 +1,4 @@
-//! LOOKUP, FORGET, and finding the root.
+//! LOOKUP, FORGET, and resolution of the mount's root directory.
 
 use std::time::{Duration, Instant};
 
@@ -15,16 +15,16 @@ use mortar_client::router::Router;
 use mortar_client::session::holdings::Registration;
 use mortar_client::session::{Call, Effect};
 
-/// How often a file may be replaced, and freed, while it is looked up to be opened.
+/// Maximum number of attempts to look up and hold open a file that keeps being replaced and freed.
 const HOLD_TRIES: usize = 16;
-/// The kernel opens what it has looked up within this time.
+/// Time within which the kernel is expected to open a file that it has looked up.
 const OPENED_WITHIN: Duration = Duration::from_millis(500);
-/// How often a name is looked up whose file moves from set to set.
+/// Maximum number of lookups of an entry whose file keeps migrating between replica sets.
 const FIND_TRIES: usize = 16;
 
 impl Fs {
-    /// What a name holds. Absence is [`FsError::NotFound`], and [`Fs::absence_timeout`] says how
-    /// long it is believed.
+    /// Looks up `name` in the directory `parent`. A missing entry yields [`FsError::NotFound`],
+    /// which the kernel may cache for [`Fs::absence_timeout`].
     pub fn lookup(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         check_entry_name(name)?;
         self.drop_old_place(caller.pid);
@@ -79,7 +79,7 @@ impl Fs {
                 Err(FsError::Stale) => {}
                 outcome => return outcome,
             }
-            // It may have moved to another replica set in between.
+            // The object may have migrated to another replica set between the two requests.
             let leads_to = Some((found.gfid, found.home));
             if std::mem::replace(&mut last, leads_to) == leads_to {
                 if let Some(object) = self.placeholder(found) {
@@ -88,13 +88,13 @@ impl Fs {
                 break;
             }
         }
-        // The name is still there, and what it led to is gone.
+        // The entry still exists, but its target does not.
         Err(FsError::NotFound)
     }
 
-    /// The same in the second try of an open, which gets no third: a file is open before the kernel
-    /// hears of it, so that it is still there when the kernel opens it, however often another mount
-    /// replaces it.
+    /// Looks up a directory entry and, if it is a regular file, holds it open on the primary. Used
+    /// when the kernel retries an open after ESTALE: there is no third attempt, so the file must
+    /// survive until the kernel opens it, however often another mount replaces it.
     fn find_and_hold(&self, caller: Caller, lookup: Lookup) -> FsResult<(Object, Instant)> {
         let mut outcome = Err(FsError::Stale);
         for _ in 0..HOLD_TRIES {
@@ -111,7 +111,8 @@ impl Fs {
         outcome
     }
 
-    /// Opens a file and closes it at once: the primary hears of that when the kernel has had time to open it.
+    /// Registers a short-lived open of a file on the primary, so that the file is not freed before
+    /// the kernel has had time to open it.
     fn hold(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
         let session = self.session_of(gfid)?;
         let waiting = session.patience(&caller);
@@ -137,12 +138,13 @@ impl Fs {
         outcome
     }
 
-    /// How long the kernel may believe that a name is absent.
+    /// Returns how long the kernel may cache a negative dentry.
     pub fn absence_timeout(&self) -> Duration {
         self.settings.negative_timeout
     }
 
-    /// The kernel lets go of an inode.
+    /// Handles FORGET: subtracts `lookups` from an inode's lookup count, and frees its state at
+    /// zero.
     pub fn forget(&self, node: NodeId, lookups: u64) {
         if self.inodes.forget(node, lookups) == Left::Nothing {
             self.places.forget(node);
@@ -152,7 +154,8 @@ impl Fs {
     }
 }
 
-/// Walks from the volume's root to the directory that is to be the mount's.
+/// Resolves the path components `subdir` from the volume's root directory. Returns the gfid,
+/// attributes and request time of the directory to mount, or an error message for the user.
 pub(super) fn find_root(
     router: &Router,
     root_names: &KnownNames,
@@ -167,10 +170,10 @@ pub(super) fn find_root(
     };
     let ask = |op: op::Op, depth: usize| {
         let words = |error: FsError| match error {
-            FsError::NotFound => format!("the volume has no folder {}", path(depth)),
-            FsError::NotDirectory => format!("{} of the volume is not a folder", path(depth)),
+            FsError::NotFound => format!("the volume has no directory {}", path(depth)),
+            FsError::NotDirectory => format!("{} in the volume is not a directory", path(depth)),
             error => format!(
-                "the volume's folder {} cannot be read: {error}",
+                "cannot read directory {} of the volume: {error}",
                 path(depth)
             ),
         };
@@ -178,7 +181,8 @@ pub(super) fn find_root(
         let ops = vec![Op { op: Some(op) }];
         let call = Call::new(Caller::default(), ops, Effect::Read);
         let session = router.session_of(home).map_err(words)?;
-        // A mount does not wait for another replica set than the root's: its administrator is to hear of it.
+        // Mounting waits only for the root directory's replica set. If another set is down, it
+        // fails, so that the administrator notices.
         let answer = match home != Gfid::ROOT && router.layout().is_some() {
             true => session
                 .call_unless_down(&call)

@@ -1,4 +1,4 @@
-//! Making things: CREATE, TMPFILE, MKNOD, MKDIR, SYMLINK, LINK; and READLINK.
+//! CREATE, TMPFILE, MKNOD, MKDIR, SYMLINK, LINK and READLINK.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,25 +15,26 @@ use super::{Entry, Fs, FsResult, is_ordinary, is_uncertain, own_object};
 use crate::cache::NodeId;
 use mortar_client::session::{Effect, Session};
 
-/// Longest text of a symlink, in bytes.
+/// Maximum length of a symlink target, in bytes.
 const TARGET_BYTES_MAX: usize = 4095;
 
-/// How often a file that was there may be gone again before it is opened.
+/// Maximum number of CREATE attempts when the existing file keeps disappearing before it is opened.
 const FOUND_TRIES: usize = 8;
 
-/// What is to be made.
+/// The parameters of a new inode.
 #[derive(Clone, Copy, Debug)]
 pub struct NewNode<'a> {
-    /// Type and permissions, before the umask.
+    /// File type and permissions, before the umask is applied.
     pub mode: u32,
-    /// Of a device: major and minor as `makedev` puts them together.
+    /// The device number of a device node, as encoded by `makedev`.
     pub rdev: u64,
-    /// Of a symlink.
+    /// The target of a symlink.
     pub target: &'a [u8],
 }
 
 impl Fs {
-    /// Makes a file, directory, symlink or special file under a name that must be free.
+    /// Creates a file, directory, symlink or special file as `name` in `parent`. Fails if the name
+    /// exists.
     pub fn make(
         &self,
         caller: Caller,
@@ -66,11 +67,12 @@ impl Fs {
         Ok(entry)
     }
 
-    /// Makes and opens a regular file, or opens the one that has come to be there meanwhile.
+    /// Creates and opens a regular file. Without O_EXCL, opens the existing file if one was created
+    /// concurrently.
     ///
-    /// The kernel checks no permission on what CREATE opens. So only root is given an existing
-    /// file here; for anybody else ESTALE makes the kernel look the name up again and open it in
-    /// the ordinary way.
+    /// The kernel checks no permissions on a file that CREATE opens, so only root gets an existing
+    /// file here. Other users get ESTALE, which makes the kernel repeat the lookup and send a
+    /// normal OPEN.
     pub fn create(
         &self,
         caller: Caller,
@@ -88,7 +90,8 @@ impl Fs {
         made.ok_or(FsError::Stale)
     }
 
-    /// `None`: there was a file, which is gone again.
+    /// Makes one attempt to create and open a regular file, or to open an existing one. Returns
+    /// `None` if the existing file disappeared before it could be opened.
     fn create_or_find(
         &self,
         caller: Caller,
@@ -112,7 +115,7 @@ impl Fs {
         });
         let (result, sent_at) = match made {
             Err(FsError::Exists) if !must_be_new => {
-                // The kernel looks the name up and opens what is there.
+                // On ESTALE the kernel repeats the lookup and opens the existing file.
                 self.retries.refused(caller.pid);
                 return Err(FsError::Stale);
             }
@@ -139,8 +142,8 @@ impl Fs {
         }
     }
 
-    /// Makes and opens a regular file that has no name, as open(2) with O_TMPFILE does: it goes
-    /// with its last descriptor unless [`Fs::link`] names it.
+    /// Creates and opens a regular file without a directory entry (O_TMPFILE). The file is freed on
+    /// its last close unless [`Fs::link`] links it first.
     pub fn create_unnamed(
         &self,
         caller: Caller,
@@ -170,7 +173,8 @@ impl Fs {
         Ok((entry, opened?))
     }
 
-    /// Returns the handle of a file that was created open. `session_losses` was read before the request.
+    /// Creates the handle for a file that the primary has just created and opened. `session_losses`
+    /// is the number of lost sessions before that request; if it has grown, the file is reopened.
     fn open_created(
         &self,
         caller: Caller,
@@ -184,7 +188,7 @@ impl Fs {
         Ok(self.opened(&session, (entry.node, gfid), &entry.attrs, how.flags, None))
     }
 
-    /// Gives an object one more name, or its first.
+    /// Creates a hard link to `node` as `name` in `parent`. Also links an O_TMPFILE file.
     pub fn link(
         &self,
         caller: Caller,
@@ -198,7 +202,8 @@ impl Fs {
         let unnamed = self.inodes.is_unnamed_here(node);
         let by_name = !unnamed && !self.retries.is_second_link(caller.pid, node);
         if by_name && self.home_of(gfid) != self.router.home_of(parent_gfid) {
-            // The set that has the directory does not know which names the file has lost.
+            // The directory's replica set cannot tell whether the source dentry is stale, so query
+            // the file's set.
             let get = GetAttr {
                 gfid: Some(gfid),
                 by_name,
@@ -212,7 +217,7 @@ impl Fs {
             gfid: Some(gfid),
             parent: Some(parent_gfid),
             name: Bytes::copy_from_slice(name),
-            // The kernel lets nothing else without a name come here.
+            // The kernel allows no other inode without links to get here.
             unnamed,
             by_name,
             home: SetIndex::to_home(self.router.layout().map(|_| self.home_of(gfid))),
@@ -227,13 +232,13 @@ impl Fs {
         Ok(entry)
     }
 
-    /// The text of a symlink.
+    /// Returns the target of a symlink.
     pub fn readlink(&self, caller: Caller, node: NodeId) -> FsResult<Bytes> {
         let gfid = self.inodes.gfid(node)?;
         let read = op::Op::Readlink(ReadLink { gfid: Some(gfid) });
         let answer = self.read_op(caller, read).and_then(|(result, _, _)| {
             match own_object(&result)?.nlink {
-                // Another mount has put something else in its place. The kernel looks the name up again then.
+                // Another mount has replaced the symlink. On ESTALE the kernel repeats the lookup.
                 0 => Err(FsError::Stale),
                 _ => Ok(result),
             }
@@ -245,7 +250,8 @@ impl Fs {
         }
     }
 
-    /// Has something made, each time with an id of a set that is up as far as is known.
+    /// Runs the creation `make`, and repeats it with refreshed placement data as long as the
+    /// replica set that it chose turns out to be down.
     fn in_a_set_that_serves<T>(&self, make: impl Fn() -> FsResult<T>) -> FsResult<T> {
         loop {
             match make() {
@@ -266,7 +272,9 @@ impl Fs {
         outcome
     }
 
-    /// With which session the set of a new file is to have it open; 0 = that of its directory makes it.
+    /// Returns the ID of this mount's session with the replica set that will store the new file,
+    /// under which the open is registered there. Returns 0 if that set also stores the parent
+    /// directory.
     fn session_there(&self, caller: &Caller, create: &Create) -> FsResult<u64> {
         let (parent, gfid) = (
             create.parent.unwrap_or_default(),
@@ -279,10 +287,11 @@ impl Fs {
         session.wire_id(&session.patience(caller))
     }
 
-    /// The primary has registered an open of an object that nobody else knows yet.
+    /// Records locally that the primary has registered an open of the newly created file `gfid`.
+    /// Returns the session with the file's replica set.
     fn register_open(&self, gfid: Gfid) -> FsResult<Arc<Session>> {
         let session = self.session_of(gfid)?;
-        // Nobody releases it yet, so that this waits for nothing.
+        // No release of a new file can be in flight, so this never blocks.
         let _ = session.holdings().begin_open(gfid, &|| Ok(()));
         session.holdings().registered(gfid);
         Ok(session)

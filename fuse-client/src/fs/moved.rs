@@ -1,13 +1,13 @@
-//! Directories that another mount has moved.
+//! Invalidates the stale dentries of directories that another mount has moved.
 //!
-//! The kernel knows a directory by one name. A lookup that finds it by another one takes the name
-//! along; but not the lookup of a rename from one directory to another, which fails with ESTALE, and
-//! so does the kernel's second try: `mv new d2/x` failed for as long as `d1/x` was remembered here.
-//! Between its two tries the kernel looks up the directories on the way again. That is when the old
-//! name is dropped: a lookup that did take it along leaves nothing there to drop.
+//! The kernel keeps one dentry per directory. A lookup that finds the directory under another name
+//! moves that dentry, except during a cross-directory rename. That lookup fails with ESTALE, and so
+//! does the kernel's retry: `mv new d2/x` would fail as long as `d1/x` is cached. Between its two
+//! attempts the kernel looks up the parent directories again, and the old dentry is invalidated
+//! then. If a lookup did move the dentry, nothing is left to invalidate.
 //!
-//! While anything is moved from one directory to another on this host, no lookup takes a name along. So the old
-//! name is also dropped when the same directory is looked up once more.
+//! While any cross-directory rename is in progress on this host, no lookup moves a dentry. So the
+//! old dentry is also invalidated when the same directory is looked up again.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,37 +18,40 @@ use super::Fs;
 use super::notes::{Note, Then};
 use crate::cache::NodeId;
 
-/// The kernel's second try follows at once.
+/// Time within which the kernel's retry is expected. It follows immediately.
 const RETRY_WITHIN: Duration = Duration::from_millis(500);
-/// The old name is gone after so long, or is being changed by the very caller that waits.
+/// Maximum wait for a dentry invalidation. If it takes longer, the waiting caller itself is
+/// changing that entry.
 const DROPPED_WITHIN: Duration = Duration::from_millis(10);
-/// Threads remembered at a time. Of more, the kernel's second try may fail.
+/// Maximum number of tracked threads. For further threads, the kernel's retry may fail.
 const THREADS_MAX: usize = 256;
-/// Directories remembered whose old name the kernel may still have. Beyond them all are forgotten.
+/// Maximum number of directories with a possibly stale dentry. At the limit all records are
+/// cleared.
 const DISPLACED_MAX: usize = 65_536;
 
-/// Where a directory lies.
+/// The location of a directory: its parent and its name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Place {
-    /// In which directory.
+    /// The parent directory.
     pub parent: NodeId,
-    /// By which name.
+    /// The name in the parent directory.
     pub name: Box<[u8]>,
 }
 
-/// By which name the kernel knows each directory, and which threads found one elsewhere.
+/// The location under which the kernel caches each directory, and the threads that have found a
+/// directory moved.
 #[derive(Debug, Default)]
 pub struct Places {
     known: Mutex<HashMap<NodeId, Place>>,
     threads: Mutex<HashMap<u32, (Place, Instant)>>,
     count: AtomicUsize,
-    /// Directories that were found elsewhere, and by which name the kernel may still know them.
+    /// Moved directories, each with the old location that the kernel may still cache.
     displaced: Mutex<HashMap<NodeId, Place>>,
 }
 
 impl Places {
-    /// The kernel is given a directory by this name. Returns where it knew it, if that was in another
-    /// directory.
+    /// Records that the directory `dir` is returned to the kernel as `name` in `parent`. Returns
+    /// its previous location if that was in a different parent.
     pub fn seen(&self, dir: NodeId, parent: NodeId, name: &[u8]) -> Option<Place> {
         let place = Place {
             parent,
@@ -58,7 +61,8 @@ impl Places {
         known.filter(|known| known.parent != parent)
     }
 
-    /// This mount moved something, perhaps a directory.
+    /// Updates the recorded location of `node` after a rename by this mount. Does nothing unless
+    /// `node` is a tracked directory.
     pub fn renamed(&self, node: NodeId, parent: NodeId, name: &[u8]) {
         if let Some(place) = lock(&self.known).get_mut(&node) {
             *place = Place {
@@ -68,18 +72,18 @@ impl Places {
         }
     }
 
-    /// Where the kernel knows a directory; `None` for the root.
+    /// Returns the parent and name under which the kernel caches a directory; `None` for the root.
     pub fn of(&self, dir: NodeId) -> Option<Place> {
         lock(&self.known).get(&dir).cloned()
     }
 
-    /// The kernel knows it no more.
+    /// Removes the location records of a directory that the kernel has forgotten.
     pub fn forget(&self, node: NodeId) {
         lock(&self.known).remove(&node);
         lock(&self.displaced).remove(&node);
     }
 
-    /// The kernel is told that a directory is elsewhere, and may not take that in.
+    /// Records that the kernel may still cache the moved directory `dir` at its `old` location.
     pub fn is_displaced(&self, dir: NodeId, old: Place) {
         let mut displaced = lock(&self.displaced);
         if displaced.len() >= DISPLACED_MAX {
@@ -88,12 +92,14 @@ impl Places {
         displaced.insert(dir, old);
     }
 
-    /// By which old name the kernel may still know a directory, once.
+    /// Removes and returns the old location at which the kernel may still cache the moved directory
+    /// `dir`.
     pub fn take_displaced(&self, dir: NodeId) -> Option<Place> {
         lock(&self.displaced).remove(&dir)
     }
 
-    /// This thread has just found a directory that the kernel knew there.
+    /// Records that `thread` has just looked up a moved directory, so that its next lookup
+    /// invalidates the dentry at the `old` location.
     pub fn found_elsewhere(&self, thread: u32, old: Place) {
         let mut threads = lock(&self.threads);
         threads.retain(|_, (_, at)| at.elapsed() < RETRY_WITHIN);
@@ -103,7 +109,8 @@ impl Places {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// What this thread found elsewhere by its last lookup, once.
+    /// Removes and returns the old location of the moved directory that the previous lookup of
+    /// `thread` found, if that lookup was recent.
     pub fn take(&self, thread: u32) -> Option<Place> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -116,24 +123,24 @@ impl Places {
 }
 
 impl Fs {
-    /// Before a lookup of this thread: the old name of a directory that its last one found elsewhere
-    /// goes.
+    /// Invalidates the stale dentry of a moved directory that the previous lookup of `thread`
+    /// found, if any. Called before each lookup.
     pub(super) fn drop_old_place(&self, thread: u32) {
         if let Some(old) = self.places.take(thread) {
             self.drop_place(old);
         }
     }
 
-    /// Has the kernel drop a name, and waits a moment for that.
+    /// Invalidates a directory's dentry in the kernel, and waits up to 10 ms for completion.
     pub(super) fn drop_place(&self, Place { parent, name }: Place) {
         let (done, dropped) = mpsc::channel();
         let then: Then = Box::new(move || {
-            // Nobody may wait any more.
+            // The waiter may have timed out.
             let _ = done.send(());
         });
         let then = Some(then);
         self.notes.push(Note::DropName { parent, name, then });
-        // If this lookup is made under a lock that the drop needs, it goes on without.
+        // If this lookup holds a kernel lock that the invalidation needs, continue without it.
         let _ = dropped.recv_timeout(DROPPED_WITHIN);
     }
 }
@@ -151,8 +158,8 @@ mod tests {
         let places = Places::default();
         let [dir, here, there] = [7, 8, 9].map(NodeId);
         assert_eq!(places.seen(dir, here, b"x"), None);
-        assert_eq!(places.seen(dir, here, b"y"), None, "in the same directory");
-        let old = places.seen(dir, there, b"x").expect("it was elsewhere");
+        assert_eq!(places.seen(dir, here, b"y"), None, "same parent directory");
+        let old = places.seen(dir, there, b"x").expect("the directory has moved");
         assert_eq!((old.parent, &old.name[..]), (here, &b"y"[..]));
         places.found_elsewhere(1, old.clone());
         assert_eq!(places.take(2), None);

@@ -1,7 +1,7 @@
-//! What the kernel is to be told: pages to drop, names to give back.
+//! Queue of invalidations for the kernel's attribute, page and dentry caches.
 //!
-//! Such a note may wait for locks that the kernel holds while it waits for one of our answers. So
-//! it is never sent by a thread that serves a request: it is queued here and sent by one of its own.
+//! An invalidation may block on locks that the kernel holds while it waits for a FUSE reply. So
+//! request threads never send one: they queue it here for a dedicated thread.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,87 +10,87 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use super::RangeChange;
 use crate::cache::NodeId;
 
-/// Files remembered so that they can be evicted when the kernel knows too many inodes.
+/// Maximum number of recently seen files kept as eviction candidates for the inode limit.
 const SEEN_MAX: usize = 65_536;
-/// Notes that wait; beyond this, those that nobody waits for are left out.
+/// Queue length above which invalidations without a callback are discarded.
 const NOTES_MAX: usize = 4_096;
 
-/// Done after a note was sent.
+/// Callback that runs after an invalidation has been sent.
 pub type Then = Box<dyn FnOnce() + Send>;
 
-/// One note.
+/// One invalidation of the kernel's caches.
 pub enum Note {
-    /// Attributes of this inode are out of date.
+    /// Invalidates an inode's attributes.
     DropAttributes {
-        /// Whose.
+        /// The inode to invalidate.
         node: NodeId,
-        /// Waits for it.
+        /// Runs after the invalidation.
         then: Then,
     },
-    /// Attributes and pages of this inode are out of date.
+    /// Invalidates an inode's attributes and all its pages.
     DropPages {
-        /// Whose.
+        /// The inode to invalidate.
         node: NodeId,
-        /// Waits for it.
+        /// Runs after the invalidation.
         then: Option<Then>,
     },
-    /// Attributes of this inode and pages of this range are out of date.
+    /// Invalidates an inode's attributes and a range of its pages.
     DropRange {
-        /// Whose.
+        /// The inode to invalidate.
         node: NodeId,
-        /// Which.
+        /// The byte range to invalidate.
         range: PageRange,
-        /// Waits for it.
+        /// Runs after the invalidation.
         then: Then,
     },
-    /// These pages hold bytes of a write that failed.
+    /// Invalidates pages that hold the data of a failed write.
     DropRefused {
-        /// The file.
+        /// The inode to invalidate.
         node: NodeId,
-        /// Excludes the bytes from writeback until the pages are dropped.
+        /// Excludes the range from writeback until the pages are invalidated.
         change: RangeChange,
     },
-    /// This inode is to be evicted, unless it is in use.
+    /// Evicts an inode from the kernel, unless it is in use.
     Evict {
-        /// Which.
+        /// The inode to evict.
         node: NodeId,
     },
-    /// This name is not to be kept in memory any longer.
+    /// Invalidates a dentry.
     DropName {
-        /// The directory.
+        /// The parent directory.
         parent: NodeId,
-        /// The name.
+        /// The name of the entry.
         name: Box<[u8]>,
-        /// Waits for it.
+        /// Runs after the invalidation.
         then: Option<Then>,
     },
 }
 
-/// Bytes of a file whose pages are meant.
+/// A byte range of a file whose cached pages are to be invalidated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PageRange {
-    /// The first.
+    /// Offset of the first byte.
     pub offset: u64,
-    /// How many; 0 = to the end.
+    /// Length in bytes; 0 = up to EOF.
     pub len: u64,
 }
 
 impl PageRange {
-    /// All of a file.
+    /// The entire file.
     pub const ALL: PageRange = PageRange { offset: 0, len: 0 };
 }
 
-/// Who can tell the kernel.
+/// Sends cache invalidation notifications to the kernel.
 pub trait Kernel {
-    /// Drops attributes of an inode. Takes no lock in the kernel.
+    /// Invalidates an inode's cached attributes. Takes no lock in the kernel.
     fn drop_attributes(&self, node: NodeId);
-    /// Drops attributes of an inode and pages.
+    /// Invalidates an inode's cached attributes and its cached pages in `range`.
     fn drop_pages(&self, node: NodeId, range: PageRange);
-    /// Drops a name.
+    /// Invalidates the dentry `name` in the directory `parent`.
     fn drop_name(&self, parent: NodeId, name: &[u8]);
 }
 
-/// The queue.
+/// The queue of pending kernel cache invalidations.
 #[derive(Default)]
 pub struct Notes {
     state: Mutex<State>,
@@ -106,13 +106,14 @@ struct State {
 
 impl fmt::Debug for Notes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Notes({} waiting)", self.lock().queue.len())
+        write!(f, "InvalidationQueue({} pending)", self.lock().queue.len())
     }
 }
 
 impl Notes {
-    /// Queues a note. One that somebody waits for is always taken: there are no more of them than
-    /// the kernel has requests under way.
+    /// Queues a kernel cache invalidation. If the queue is full, one without a callback is
+    /// discarded. One with a callback is always accepted: their number is bounded by the FUSE
+    /// requests in flight.
     pub fn push(&self, note: Note) {
         let mut state = self.lock();
         let awaited = matches!(
@@ -132,8 +133,8 @@ impl Notes {
         }
     }
 
-    /// The kernel was given a file. When it knows `too_many` inodes, the oldest of the files seen
-    /// lately is evicted.
+    /// Records a file that was returned to the kernel as an eviction candidate. If `too_many` (the
+    /// inode limit is exceeded), queues the oldest candidate for eviction.
     pub fn saw_file(&self, node: NodeId, too_many: bool) {
         let mut state = self.lock();
         state.seen.push_back(node);
@@ -150,7 +151,8 @@ impl Notes {
         }
     }
 
-    /// Sends notes as they come, until [`Notes::stop`]. For a thread of its own.
+    /// Sends queued invalidations to the kernel until [`Notes::stop`] is called. Must run on a
+    /// dedicated thread.
     pub fn serve(&self, kernel: &impl Kernel, mut evict: impl FnMut(NodeId)) {
         loop {
             let note = {
@@ -180,7 +182,8 @@ impl Notes {
         }
     }
 
-    /// No more notes: the kernel has let go.
+    /// Stops the invalidation queue after unmount. Runs the callbacks of pending invalidations
+    /// without sending them.
     pub fn stop(&self) {
         let left = {
             let mut state = self.lock();

@@ -1,8 +1,9 @@
-//! Verifies old names of files, on a mount with a long `entry-timeout`.
+//! Revalidates old dentries of files on a mount with a long `entry-timeout`.
 //!
-//! A brick refuses a stale name only for a moment after the rename. The kernel of such a mount keeps
-//! the name for longer, and a write through it would go into the renamed file. So the client records
-//! the names that it gave to the kernel, and looks an old one up before it is used.
+//! A brick rejects access through a stale dentry only for a short time after the rename. The kernel
+//! of such a mount caches the dentry for longer, and a write through it would go to the renamed
+//! file. So the client records the dentries that it returned to the kernel, and repeats the lookup
+//! before an old one is used.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,14 +15,16 @@ use mortar_proto::data::Caller;
 use super::{Fs, FsResult};
 use crate::cache::NodeId;
 
-/// Bricks cover a name for this long after its lookup.
+/// Time after a lookup during which the bricks themselves detect a stale dentry.
 const COVERED: Duration = Duration::from_secs(1);
-/// Old names of one file that are looked up. With more, the kernel looks up the one that it used.
+/// Maximum number of dentries revalidated per file. With more, ESTALE makes the kernel look up the
+/// one that it used.
 const VERIFIED_MAX: usize = 8;
 
 type Name = (Gfid, Box<[u8]>);
 
-/// The names of files in the kernel's cache. Each lives as long as the kernel's inode, at most.
+/// The dentries of files in the kernel's cache. Each is kept at most until the kernel forgets the
+/// inode.
 #[derive(Debug)]
 pub struct OldNames {
     entry_timeout: Duration,
@@ -48,7 +51,8 @@ impl OldNames {
         }
     }
 
-    /// The kernel now has this file under a name, or (`None`) no file.
+    /// Records that the kernel's dentry `name` in `parent` refers to the file `node`; `None`
+    /// removes the record.
     pub fn set(&self, parent: Gfid, name: &[u8], node: Option<NodeId>) {
         let Some(mut table) = self.table() else {
             return;
@@ -67,7 +71,7 @@ impl OldNames {
         }
     }
 
-    /// The file that the kernel has under a name.
+    /// Returns the file that the kernel's dentry `name` in `parent` refers to, if it is tracked.
     pub fn get(&self, parent: Gfid, name: &[u8]) -> Option<NodeId> {
         self.table()?.nodes.get(&(parent, name.into())).copied()
     }
@@ -81,7 +85,8 @@ impl OldNames {
         }
     }
 
-    /// The names that the kernel may still use, and that bricks no longer cover.
+    /// Returns the dentries of `node` that need revalidation: the kernel may still use them, and
+    /// they are too old for the bricks to detect as stale.
     fn unverified(&self, node: NodeId) -> Vec<Name> {
         let Some(table) = self.table() else {
             return Vec::new();
@@ -104,7 +109,8 @@ impl OldNames {
         }
     }
 
-    /// Nothing is recorded with a timeout that bricks cover.
+    /// Locks the dentry table. Returns `None` if `entry-timeout` is short enough for the bricks to
+    /// detect stale dentries, so that nothing is tracked.
     fn table(&self) -> Option<MutexGuard<'_, Table>> {
         let lock = || self.table.lock().unwrap_or_else(PoisonError::into_inner);
         (self.entry_timeout > COVERED).then(lock)
@@ -112,8 +118,8 @@ impl OldNames {
 }
 
 impl Fs {
-    /// ESTALE if the kernel may have reached a file through a name that it has lost. The kernel
-    /// then looks the path up again.
+    /// Repeats the lookup of each old kernel dentry of `file`. Fails with ESTALE if one no longer
+    /// refers to the file, or there are too many to check; the kernel then resolves the path again.
     pub(super) fn verify_old_names(&self, caller: Caller, file: Gfid) -> FsResult<()> {
         let node = self.inodes.node(file);
         let names = self.old_names.unverified(node);

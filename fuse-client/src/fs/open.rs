@@ -13,71 +13,72 @@ use crate::options::PageCache;
 use mortar_client::session::holdings::Registration;
 use mortar_client::session::{Answer, Effect, Session};
 
-/// A file up to this long comes with its open.
+/// Size of the largest file whose content is prefetched on open.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 
-/// The kernel says that a program has ended a moment after whoever waited for it knows: so long its
-/// file may still look executed.
+/// How long a file may still appear to be executing after its process has been reaped. The kernel
+/// releases the file slightly later.
 const END_OF_EXECUTION_WITHIN: Duration = Duration::from_millis(100);
-/// Between two looks whether it has ended.
+/// Interval between checks whether a file is still executing.
 const END_OF_EXECUTION_POLL: Duration = Duration::from_millis(1);
 
-/// How a file is to be opened.
+/// The arguments of an open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenHow {
-    /// As open(2) has them.
+    /// The open(2) flags.
     pub flags: i32,
-    /// Whether O_TRUNC clears setuid, setgid and capabilities.
+    /// Whether O_TRUNC clears setuid, setgid and file capabilities.
     pub kill: KillSetId,
 }
 
 /// How an open file uses the kernel's page cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PageUse {
-    /// What is cached is dropped.
+    /// Existing cached pages are discarded.
     Fresh,
-    /// What is cached is of the same content and kept.
+    /// Existing cached pages are current and are kept.
     Kept,
-    /// Not at all.
+    /// The page cache is bypassed.
     Direct,
 }
 
-/// An open file as the kernel gets it.
+/// The result of an open, as returned to the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Opened {
-    /// Its handle.
+    /// The file handle number.
     pub handle: u64,
-    /// How it uses the page cache.
+    /// How the handle uses the page cache.
     pub pages: PageUse,
-    /// What the kernel must forget before it is answered.
+    /// The invalidation that must complete before the reply.
     pub first: DropFirst,
 }
 
-/// What the kernel knows of an opened file and is to forget before the open is answered.
+/// The part of the kernel's cache of a file that must be invalidated before replying to an open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DropFirst {
-    /// Nothing: all belongs to the content as it is.
+    /// Nothing: the cache matches the current content.
     Nothing,
-    /// Attributes: the file was changed by somebody else, its size may be another.
+    /// The attributes: another client changed the file, so its size may differ.
     Attributes,
-    /// Attributes and pages; [`Fs::pages_dropped`] is to follow, with the counter they are of then.
-    /// The kernel would drop them by itself, but only when it takes the reply: until then another
-    /// process could be told that they are right.
+    /// The attributes and pages; call [`Fs::pages_dropped`] afterwards. The kernel would drop the
+    /// pages itself, but only on receiving the reply, and until then another process could be told
+    /// that they are valid.
     Pages {
-        /// Of the content as it is.
+        /// The file's current content version.
         data_counter: u64,
     },
 }
 
 impl Fs {
-    /// Opens a file: one request, that revalidates it, registers the open if this mount had none,
-    /// truncates it if asked to, and brings the bytes of a small file.
+    /// Opens a file with a single request, which revalidates it, registers the open on the primary
+    /// if it is this mount's first, applies O_TRUNC, and prefetches the content of a small file.
     pub fn open(&self, caller: Caller, node: NodeId, how: OpenHow) -> FsResult<Opened> {
         let has_looked = self.retries.is_second_try(caller.pid, node);
         self.open_named(caller, node, how, has_looked)
     }
 
-    /// The same, where the caller may have looked the name up for this very open.
+    /// Opens a file on the primary and creates its handle. If `has_looked`, the lookup was part of
+    /// this same open, so the file is opened even if it has been unlinked or renamed since.
     pub(super) fn open_named(
         &self,
         caller: Caller,
@@ -136,8 +137,8 @@ impl Fs {
             let object = answer
                 .take(0)
                 .and_then(|result| own_object(&result).cloned())?;
-            // Another mount removed its last name: the kernel came by an entry that it may still
-            // believe in, and looks again on ESTALE.
+            // If another mount removed the last link, the kernel used a stale dentry. On ESTALE it
+            // repeats the lookup.
             let there = self.router.session_with(answer.set)?;
             there.holdings().registered(gfid);
             self.reopen_if_evicted(caller, gfid, session_losses)?;
@@ -156,10 +157,12 @@ impl Fs {
         Ok(self.opened(&session, (node, gfid), &attrs, flags, head))
     }
 
-    /// Registers an open again if a session was lost since `session_losses` was read, before the open was sent.
+    /// Registers the open of `gfid` on the primary again if a session was lost during the open.
+    /// `session_losses` is the number of lost sessions before the open was sent.
     ///
-    /// A new session reopens only files that are marked as registered, so it misses one whose reply is still being
-    /// processed. Call this after marking the file: later sessions then reopen it themselves.
+    /// A new session reopens only files that are marked as registered, so it misses one whose reply
+    /// is still being processed. Call this after marking the file: later sessions then reopen it
+    /// themselves.
     pub(super) fn reopen_if_evicted(
         &self,
         caller: Caller,
@@ -177,9 +180,9 @@ impl Fs {
         self.change_op(caller, open, Effect::Repeatable).map(drop)
     }
 
-    /// A file that is being executed is not truncated. For an open to write, the kernel makes sure
-    /// of that before it asks. For an open to read it does so only after the answer, when the
-    /// content is gone.
+    /// Fails with ETXTBSY if the file is still executing on this mount after a short wait. Needed
+    /// for O_RDONLY with O_TRUNC, where the kernel checks this only after the reply, when the
+    /// content is already gone. For a writable open it checks beforehand.
     fn refuse_executed(&self, gfid: Gfid) -> FsResult<()> {
         let began = Instant::now();
         while self.handles.is_executed(gfid) {
@@ -199,7 +202,7 @@ impl Fs {
         error: FsError,
     ) -> FsError {
         if is_uncertain(error) {
-            // Then it is released like any other.
+            // The open may have been registered, so it must be released like any other.
             session.holdings().registered(gfid);
         }
         session.holdings().close(gfid);
@@ -209,7 +212,8 @@ impl Fs {
         error
     }
 
-    /// The handle and the page rules of a file that was opened or made.
+    /// Registers the handle of a file that was just opened or created, and decides how it uses the
+    /// page cache and what must be invalidated before the reply.
     pub(super) fn opened(
         &self,
         session: &Session,
@@ -220,11 +224,11 @@ impl Fs {
     ) -> Opened {
         let direct = self.is_direct(flags);
         let cached = match direct && flags & libc::O_ACCMODE == libc::O_WRONLY {
-            // Nothing is read through it: the kernel may keep what it has for others.
+            // The handle cannot read, so the kernel may keep its cached pages for other handles.
             true => Cached::Nothing,
             false => self.inodes.validate(node, attrs.data_counter),
         };
-        // With O_TRUNC the kernel itself drops what it knew of the content.
+        // With O_TRUNC the kernel invalidates the cached content itself.
         let truncated = flags & libc::O_TRUNC != 0;
         let is_behind = self.inodes.kernel_is_behind(node, attrs.data_counter);
         let first = match (cached, is_behind) {
@@ -255,21 +259,23 @@ impl Fs {
         }
     }
 
-    /// The kernel has dropped the pages of a file: see [`DropFirst::Pages`].
+    /// Records that the kernel has invalidated a file's cached pages, so pages read from now on
+    /// have the content version `data_counter` or a newer one.
     pub fn pages_dropped(&self, node: NodeId, data_counter: u64) {
         self.inodes.dropped(node, data_counter);
     }
 
-    /// close(2) of one descriptor. Nothing is buffered here, so there is nothing to send but the
-    /// end of the POSIX locks of this owner, if it has any.
+    /// Handles the close(2) of one descriptor by releasing the POSIX locks of `owner` on the file,
+    /// if any. The client buffers no data, so there is nothing else to flush.
     pub fn flush(&self, caller: Caller, handle: u64, owner: u64) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let session = self.session_of(file.gfid)?;
         let holdings = session.holdings();
         let life = session.life_number();
-        // Out before they are given up: see `Fs::unlock`.
+        // Remove the local records before the locks are released; see `Fs::unlock`.
         let taken = holdings.take_locks_of(file.gfid, owner, LockKind::LockPosix);
-        // Lifts the fence of a POSIX lock. Other kinds have another owner and last until RELEASE.
+        // Lifts the fence for a lost POSIX lock. Other kinds have another owner and last until
+        // RELEASE.
         self.router.held().suspects().closed(handle, owner);
         if !taken.is_empty() {
             let release = ReleaseOwner {
@@ -290,14 +296,14 @@ impl Fs {
     fn release_locks(&self, caller: Caller, release: ReleaseOwner) -> FsResult<()> {
         let op = op::Op::ReleaseOwner(release);
         match self.change_op(to_the_end(caller), op, Effect::Repeatable) {
-            // The file is gone, and its locks with it.
+            // The file was deleted, and its locks with it.
             Ok(_) | Err(FsError::Stale) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// The last descriptor of a handle is closed: every lock taken through it goes, whatever its
-    /// kind. The open itself is released in the background.
+    /// Closes a file handle after its last descriptor is closed, and releases all locks taken
+    /// through it. The open on the primary is released in the background.
     pub fn release(&self, caller: Caller, handle: u64) -> FsResult<()> {
         let file = self.handles.remove_file(handle).ok_or(FsError::BadHandle)?;
         let session = self.session_of(file.gfid)?;
@@ -310,7 +316,7 @@ impl Fs {
                 whole_handle: true,
                 ..Default::default()
             };
-            // Where that fails, they go when the primary hears that nobody has the file open.
+            // If this fails, the locks end when the primary learns that the file is no longer open.
             outcome = self.release_locks(caller, release);
             self.closes.unlocked();
         }
@@ -318,14 +324,15 @@ impl Fs {
         outcome
     }
 
-    /// O_APPEND goes past the page cache: the primary picks the offset, so the kernel cannot know
-    /// which page a record went to.
+    /// Returns whether a file opened with `flags` must bypass the page cache, because of a mount
+    /// option or O_APPEND. For an append the primary chooses the offset, so the kernel cannot know
+    /// which page was written.
     fn is_direct(&self, flags: i32) -> bool {
         flags & libc::O_APPEND != 0 || self.settings.page_cache == PageCache::Bypassed
     }
 
-    /// Whether the bytes should come with the open: a small file that will be read and is not in
-    /// the page cache already.
+    /// Returns whether an open should prefetch the file's content: the file is small, is opened for
+    /// buffered reading, and is not already in the page cache.
     fn wants_head(&self, node: NodeId, flags: i32) -> bool {
         if flags & libc::O_ACCMODE == libc::O_WRONLY
             || flags & (libc::O_TRUNC | libc::O_DIRECT) != 0
@@ -341,7 +348,8 @@ impl Fs {
     }
 }
 
-/// The bytes that came with an open, if it was asked for them and they were read.
+/// Extracts the prefetched file data from the reply to an open. Returns `None` if no read was
+/// included or it failed.
 fn head_of(answer: &Answer, attrs: &Attrs) -> Option<Head> {
     let read = answer.results.get(1).filter(|read| read.errno == 0)?;
     let Some(result::Ok::PayloadLen(len)) = read.ok else {

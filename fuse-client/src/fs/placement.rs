@@ -1,4 +1,4 @@
-//! Where new objects begin in a volume of several replica sets.
+//! Chooses the replica set for new objects in a distributed volume.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,17 +12,17 @@ use mortar_proto::data::{Caller, StatFs};
 use super::Fs;
 use crate::cache::NodeId;
 
-/// The sets are asked for their room again after this.
+/// TTL of the cached free space of the replica sets.
 const ROOMS_AGE: Duration = Duration::from_secs(10);
 
-/// The room of each replica set, as it was told last.
+/// The cached free space of each replica set.
 #[derive(Debug, Default)]
 pub struct KnownRooms(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
     rooms: Option<(Instant, Arc<Rooms>)>,
-    /// Sets that lately had no room for what was written.
+    /// Replica sets that recently failed a write with ENOSPC.
     full: BTreeMap<SetIndex, Instant>,
 }
 
@@ -38,12 +38,14 @@ impl KnownRooms {
     }
 }
 
-/// Folders between the volume's root and the mount's.
+/// Depth of the mounted directory below the volume's root directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FoldersAbove(pub usize);
 
 impl Fs {
-    /// A new object's gfid. In a volume of one set it is in the slot of its name.
+    /// Generates the gfid of a new object, whose slot determines the replica set that stores it.
+    /// Follows the parent's placement policy and avoids full sets. In a volume of one set, the slot
+    /// is a hash of the name.
     pub(super) fn new_gfid(&self, parent: Gfid, name: &[u8], new: New) -> Gfid {
         let Some(layout) = self.router.layout() else {
             return self.gfids.make(name_slot(parent, name));
@@ -60,12 +62,13 @@ impl Fs {
         self.gfids.make_in(&layout, slot)
     }
 
-    /// Where something new in a directory begins, as its home said last.
+    /// Returns the placement for a new file or subdirectory of `parent`, from the policy in the
+    /// parent's cached attributes. `here` is the parent's own slot.
     fn told_begin(&self, parent: Gfid, here: Slot, new: New) -> Begin {
         let node = self.inodes.node(parent);
         let told = self.inodes.last(node).and_then(|attrs| attrs.begins);
         let code = match (told, new) {
-            // The home does not say: it runs an older release.
+            // No policy was reported: the parent's replica set runs an older release.
             (None, _) if parent == Gfid::ROOT => return Begin::Apart,
             (None, _) => return Begin::In(here),
             (Some(told), New::File) => told.files,
@@ -75,7 +78,7 @@ impl Fs {
         Begin::from_code(code, here)
     }
 
-    /// Whether a directory lies in the volume's root.
+    /// Returns whether `dir` is a direct child of the volume's root directory.
     fn is_in_root(&self, dir: NodeId) -> bool {
         let in_mount = || self.places.of(dir).map(|place| place.parent);
         match self.above {
@@ -85,7 +88,8 @@ impl Fs {
         }
     }
 
-    /// The gfid of a new object that must live with its directory.
+    /// Generates the gfid of a new object that must be stored in the same replica set as its
+    /// `parent` directory.
     pub(super) fn gfid_beside(&self, parent: Gfid, name: &[u8]) -> Gfid {
         match self.router.layout() {
             Some(layout) => self.gfids.make_in(&layout, layout.slot_of(parent)),
@@ -93,12 +97,14 @@ impl Fs {
         }
     }
 
-    /// A set that was thought to be up is not.
+    /// Discards the cached free space of the replica sets, so that the next placement queries them
+    /// again. Called when a set turns out to be down.
     pub(super) fn look_at_rooms_again(&self) {
         self.rooms.lock().rooms = None;
     }
 
-    /// The set of a file had no room for what was written to it.
+    /// Marks the replica set that stores `file` as full after an ENOSPC, so that new objects are
+    /// placed in other sets for a while.
     pub(super) fn found_full(&self, file: Gfid) {
         if self.router.layout().is_none() {
             return;
@@ -111,7 +117,7 @@ impl Fs {
             known.rooms = None;
             tracing::info!(
                 set = set.0,
-                "the replica set is full: new files are made in others that have room"
+                "replica set is full: new files are placed in other sets that have free space"
             );
         }
     }
@@ -129,7 +135,8 @@ impl Fs {
         rooms
     }
 
-    /// A set that does not answer, or is full, gets nothing new.
+    /// Queries the free and used bytes of a replica set. Returns zeros for a set that is full or
+    /// does not reply, so that nothing is placed in it.
     fn room_of(&self, set: SetIndex) -> Room {
         let sizes = match self.rooms.is_full(set) {
             true => Err(FsError::NoSpace),

@@ -1,8 +1,8 @@
-//! Ranges that a brick changes by itself, with no bytes from the kernel: holes, zeros and copies.
+//! Protects server-side range changes (hole punching, zeroing and copying) from page writeback.
 //!
-//! A program may store to a mapping of such a page meanwhile. The kernel then writes the whole page back, with
-//! the bytes from before the change. So what is being changed is left out of pages that are written back, until
-//! the kernel has dropped these pages.
+//! An application may dirty an affected page through a mapping during the change. The kernel then
+//! writes the whole page back, including the old bytes. So the changed range is excluded from
+//! writeback until the kernel has invalidated those pages.
 
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -15,17 +15,17 @@ use super::notes::PageRange;
 use super::ranges::overlap;
 use mortar_client::session::caller_is_dying;
 
-/// How often a change that waits looks whether its caller was killed.
+/// Interval at which a blocked range change checks whether its caller was killed.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Those of one file.
+/// The in-flight server-side range changes and writebacks of one file.
 #[derive(Debug, Default)]
 pub struct RangeChanges {
     state: Mutex<State>,
     written_back: Condvar,
 }
 
-/// Each by its number. There are no more than requests under way.
+/// Ranges with their sequence numbers. The lists are bounded by the requests in flight.
 #[derive(Debug, Default)]
 struct State {
     last: u64,
@@ -33,7 +33,8 @@ struct State {
     writing_back: Vec<(u64, Range<u64>)>,
 }
 
-/// A change; it ends when this is dropped, after the kernel has dropped its pages.
+/// Guard that excludes a range from writeback. Drop it after the kernel has invalidated the range's
+/// pages.
 #[derive(Debug)]
 pub struct RangeChange {
     changes: Arc<RangeChanges>,
@@ -41,20 +42,21 @@ pub struct RangeChange {
     range: Range<u64>,
 }
 
-/// Pages that are being written back, until this is dropped.
+/// Guard for a writeback in flight.
 #[derive(Debug)]
 pub struct WriteBack<'a> {
     changes: &'a RangeChanges,
     number: u64,
-    /// What a brick is changing: the file is not to take it from the pages.
+    /// Ranges that are being changed server-side and must be omitted from this writeback.
     pub changing: Vec<Range<u64>>,
 }
 
 impl RangeChanges {
-    /// A brick is going to change this range. Waits for what is being written back to it.
+    /// Excludes `range` from page writeback until the returned guard is dropped, and waits for
+    /// overlapping writebacks that are already in flight.
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] when the caller was killed.
+    /// [`FsError::Interrupted`] if the calling process `pid` is killed while waiting.
     pub fn begin(self: &Arc<Self>, range: Range<u64>, pid: u32) -> FsResult<RangeChange> {
         let mut state = self.lock();
         let number = state.next();
@@ -81,7 +83,8 @@ impl RangeChanges {
         Ok(change)
     }
 
-    /// The kernel writes pages back.
+    /// Registers a page writeback of `range`. The returned guard lists the overlapping ranges that
+    /// are being changed server-side, which the writeback must skip.
     pub fn write_back(&self, range: Range<u64>) -> WriteBack<'_> {
         let mut state = self.lock();
         let number = state.next();
@@ -108,7 +111,7 @@ impl State {
 }
 
 impl RangeChange {
-    /// What the kernel has to drop before the change is answered.
+    /// Returns the range whose cached pages must be invalidated before the change is acknowledged.
     pub fn pages(&self) -> PageRange {
         PageRange {
             offset: self.range.start,
@@ -155,7 +158,7 @@ mod tests {
                 assert_eq!(change.pages().offset, 100);
                 assert_eq!(change.pages().len, 100);
             });
-            // What comes later leaves the range out, and is not waited for.
+            // A later writeback skips the range, and the change does not wait for it.
             let late = loop {
                 let late = changes.write_back(0..4_096);
                 if late.changing.len() == 1 {

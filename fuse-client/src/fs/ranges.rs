@@ -1,21 +1,21 @@
-//! Sets of bytes of a file.
+//! A bounded set of byte ranges.
 
 use std::ops::Range;
 
-/// Ranges in one set. If there are more, the first are forgotten.
+/// Maximum number of ranges in a set. Beyond it, the lowest range is discarded.
 const RANGES_MAX: usize = 64;
 
-/// In order, and apart from each other.
+/// A set of sorted, non-overlapping byte ranges.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ranges(pub Vec<Range<u64>>);
 
 impl Ranges {
-    /// These bytes alone.
+    /// Creates a set that contains only `range`.
     pub fn of_one(range: Range<u64>) -> Self {
         Ranges(std::iter::once(range).collect())
     }
 
-    /// Adds bytes.
+    /// Adds `range` to the set. Discards the lowest range if the set grows beyond its limit.
     pub fn add(&mut self, range: Range<u64>) {
         if range.is_empty() {
             return;
@@ -28,7 +28,7 @@ impl Ranges {
         }
     }
 
-    /// Takes bytes away.
+    /// Subtracts a byte range from the set, splitting ranges as needed.
     pub fn remove(&mut self, gone: Range<u64>) {
         if gone.is_empty() || self.0.iter().all(|one| !overlap(one, &gone)) {
             return;
@@ -44,7 +44,7 @@ impl Ranges {
     }
 }
 
-/// Whether they have a byte in common.
+/// Returns whether two byte ranges overlap.
 pub fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start < other.end && other.start < one.end
 }

@@ -1,10 +1,10 @@
-//! Files that move to another replica set while this mount has them open.
+//! Follows files that migrate to another replica set while this mount has them open.
 //!
-//! The primary says before that a file may move (`attendant.rs`). When it has, its old set answers ESTALE. Then the
-//! other set is asked whether this mount has the file open there. If so, the operation is sent to that set: the old
-//! one did nothing.
+//! The primary announces a possible migration in advance (`attendant.rs`). After the migration, the
+//! old set replies ESTALE. The client then asks the new set whether this mount has the file open
+//! there. If so, it resends the operation to that set; the old set did not apply it.
 //!
-//! Of a file that nobody had open, the old set says for a while where it has gone.
+//! For a file that was not open, the old set reports the new location for a while.
 
 use std::time::Instant;
 
@@ -17,8 +17,8 @@ use mortar_proto::data::{Caller, GetAttr, Object, Op, op};
 use super::{Fs, FsResult, own_object};
 
 impl Fs {
-    /// Whether operations were refused only because their file has moved. Attributes that are missing in an
-    /// answer for that reason are put in.
+    /// Returns whether a request must be resent because its file has migrated to another replica
+    /// set. Also fills in attributes that the reply lacks because of a migration.
     pub(super) fn is_to_be_asked_again(
         &self,
         caller: Caller,
@@ -30,7 +30,7 @@ impl Fs {
         let is_refused = refused.is_some();
         let objects = answer.results.iter_mut().flat_map(|it| &mut it.objects);
         for object in objects.filter(|object| object.mode == 0) {
-            // It was there when the operation was done.
+            // The object was still in this set when the operation was applied.
             let gfid = object.gfid.unwrap_or_default();
             let mut there = self.follow(caller, gfid)?;
             if there.is_none() && self.has_left(gfid, asked) {
@@ -51,31 +51,34 @@ impl Fs {
             return Ok(false);
         }
         if self.follow(caller, file)?.is_none() {
-            // It went when this mount had closed it: what was last heard of it counts.
+            // The file migrated after this mount closed it, so use its last reported location.
             self.router.held().has_gone_from(file, asked);
             if let Some(gone) = gone_to.filter(|it| it.elsewhere && it.gfid == Some(file)) {
                 self.router.learn_home(file, gone.home);
             }
         }
-        // Another thread may have seen it first.
+        // Another thread may have detected the migration first.
         let has_moved = self.home_of(file) != asked;
         let Some(other) = other else {
             return Ok(has_moved);
         };
-        // The two may be in different sets now.
+        // The source and target of the copy may now be in different replica sets.
         match self.follow(caller, other)?.is_some() || has_moved || self.has_left(other, asked) {
             true => Err(FsError::NotSupported),
             false => Ok(false),
         }
     }
 
-    /// Whether a file that is held has moved from this set to another one.
+    /// Returns whether a file that this mount holds open is now stored in a replica set other than
+    /// `set`.
     fn has_left(&self, file: Gfid, set: SetIndex) -> bool {
         let home = self.router.held().home(file);
         home.is_some_and(|home| home != set)
     }
 
-    /// Looks whether a file that may have moved has done so. Returns it as it is in its new set.
+    /// Checks whether the announced migration of an open file has completed. If so, switches the
+    /// client's state to the new replica set and returns the file's attributes there; otherwise
+    /// returns `None`.
     pub(super) fn follow(&self, caller: Caller, gfid: Gfid) -> FsResult<Option<Object>> {
         let Some(to) = self.router.held().moving_to(gfid) else {
             return Ok(None);
@@ -93,11 +96,12 @@ impl Fs {
         self.router.learn_home(gfid, home);
         self.router.held().has_moved(gfid, to);
         self.inodes.learn(&object, sent_at);
-        tracing::debug!(%gfid, set = to.0, "an open file has moved to another replica set");
+        tracing::debug!(%gfid, set = to.0, "an open file has migrated to another replica set");
         Ok(Some(object))
     }
 
-    /// A file as it is in this set, if that says that this mount has it open there.
+    /// Fetches a file's attributes from the replica set `set`, with the request's send time.
+    /// Returns `None` unless this mount has the file open in that set.
     fn look_at_held(
         &self,
         caller: Caller,
@@ -124,11 +128,12 @@ impl Fs {
     }
 }
 
-/// The files that an operation on open files is about.
+/// Returns the files that `op` targets: two for a copy, none for a directory operation, otherwise
+/// one.
 fn files_of(op: &op::Op) -> [Option<Gfid>; 2] {
     match op {
         op::Op::CopyRange(copy) => [copy.from, copy.to],
-        // Their directory lives where it did.
+        // These target a directory, and directories do not migrate.
         op::Op::Create(_)
         | op::Op::Link(_)
         | op::Op::Unlink(_)

@@ -1,5 +1,5 @@
-//! UNLINK, RMDIR, RENAME: each names the object it means, as the name was last seen to hold it; if
-//! the brick finds another there, the name is looked up anew.
+//! UNLINK, RMDIR and RENAME. Each request carries the gfid that the entry was last seen to have. If
+//! the brick finds a different one, the entry is looked up again.
 
 use std::time::Instant;
 
@@ -16,13 +16,14 @@ use super::{Fs, FsResult, own_object};
 use crate::cache::NodeId;
 use mortar_client::session::Effect;
 
-/// How often a name may turn out to hold yet another object before the removal is given up.
+/// Maximum number of attempts to remove an entry that keeps being replaced.
 const TRIES: usize = 4;
 
-/// How often the target of a rename may change before the rename replaces whatever is there.
+/// Maximum number of attempts with an expected rename target, after which the rename replaces any
+/// target.
 const TARGETS_FOLLOWED_MAX: usize = 4;
 
-/// What RENAME does when the new name is taken, or to the old one.
+/// The renameat2(2) mode: how an existing target and the source entry are treated.
 pub type RenameHow = RenameMode;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +33,7 @@ enum Removal {
 }
 
 impl Fs {
-    /// Removes a name of something that is not a directory.
+    /// Removes the directory entry of a non-directory.
     pub fn unlink(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<()> {
         self.remove(caller, parent, name, Removal::Unlink)
     }
@@ -42,7 +43,8 @@ impl Fs {
         self.remove(caller, parent, name, Removal::RmDir)
     }
 
-    /// Moves a name.
+    /// Renames the entry `from` to `to`, each given as (parent directory, name), and updates the
+    /// dentry caches.
     pub fn rename(
         &self,
         caller: Caller,
@@ -68,7 +70,8 @@ impl Fs {
             to_name: Bytes::copy_from_slice(to.1),
             how: how.into(),
             whiteout,
-            // Of an exchange alone: the kernel looks up any other new name for the rename itself.
+            // Only for an exchange: in other modes the kernel looks up the target name as part of
+            // the rename.
             to_gfid: replaced.filter(|_| how == RenameMode::RenameExchange),
             replaces: None,
         };
@@ -98,15 +101,16 @@ impl Fs {
             outcome => outcome,
         };
         let (result, _) = match outcome {
-            // The kernel would give the new name to the object that it knows by the old one, which
-            // another mount has put another in the place of. On ESTALE it looks both names up anew.
+            // Another mount has replaced the object, and the kernel would attach the new name to
+            // the stale inode. On ESTALE it looks up both names again.
             Err(FsError::Stale) if is_sure && !is_second_try => {
                 self.names.remove(from_gfid, from.1);
                 self.names.remove(to_gfid, to.1);
                 self.renames.refused(caller.pid);
                 return Err(FsError::Stale);
             }
-            // That goes on while the kernel looks: a program gets no error by it.
+            // The entry changed again during the kernel's retry. Skip the gfid check, so that the
+            // application sees no error.
             Err(FsError::Stale) if is_sure => {
                 (rename.gfid, rename.to_gfid) = (None, None);
                 (moved, replaced) = (None, None);
@@ -121,7 +125,7 @@ impl Fs {
         if how == RenameMode::RenameExchange {
             self.moved_to(replaced, from);
         }
-        // What the kernel will take the names for may be other objects.
+        // The kernel may now associate these names with the wrong inodes.
         if how == RenameMode::RenameExchange && replaced.is_none() {
             self.drop_name(from);
         }
@@ -131,7 +135,7 @@ impl Fs {
         if let Some(replaced) = replaced {
             self.inodes.expire(self.inodes.node(replaced));
         }
-        // Nothing else can have lost its last name by this.
+        // Only these objects can have lost their last link through the rename.
         result
             .objects
             .iter()
@@ -139,8 +143,9 @@ impl Fs {
         Ok(())
     }
 
-    /// A rename between sets names the target that it replaces, as it may complete after its caller
-    /// is gone. While the caller waits, it follows a target that others keep replacing.
+    /// Sends a rename. A rename across replica sets may complete after its caller is gone, so it
+    /// carries the gfid of the `target` that it expects to replace. If other clients replace the
+    /// target, retries with the new gfid a few times, and finally without the check.
     fn send_rename(
         &self,
         caller: Caller,
@@ -161,7 +166,8 @@ impl Fs {
                 Err(FsError::NotFound) => None,
                 other => Some(other?),
             };
-            // Then it was the source that is stale, or the target came and went.
+            // The target is unchanged, so the source is stale, or a target appeared and
+            // disappeared.
             if std::mem::replace(&mut target, now) == now {
                 break;
             }
@@ -170,17 +176,18 @@ impl Fs {
         self.change_op(caller, op::Op::Rename(rename), Effect::Once)
     }
 
-    /// Whether a name goes to a directory of another replica set.
+    /// Returns whether the source and target directories of `rename` are in different replica sets.
     fn leaves_set(&self, rename: &Rename) -> bool {
         let home_of = |directory: Option<Gfid>| directory.map(|it| self.router.home_of(it));
         home_of(rename.from_parent) != home_of(rename.to_parent)
     }
 
-    /// A move to another set was under way when its request was lost with all bricks that knew of it. It may
-    /// have begun, and would then be done later, over what programs have made of the new name by then.
+    /// Determines the outcome of a rename across replica sets whose request was lost together with
+    /// all bricks that knew of it, and resends it if needed. Otherwise a started rename could
+    /// complete later and overwrite newer data under the target name.
     ///
-    /// Whoever changes the old name brings such a move to its end first. So the old name is changed to itself,
-    /// and then it is known what came of the move.
+    /// Any change to the source entry completes a pending rename first, so the source is renamed to
+    /// itself to force a definite outcome.
     fn settle_move(
         &self,
         caller: Caller,
@@ -218,7 +225,7 @@ impl Fs {
         self.notes.push(Note::DropName { parent, name, then });
     }
 
-    /// Something lies there now, perhaps a directory.
+    /// Updates the recorded location of the object `moved` after a rename, if it is a directory.
     fn moved_to(&self, moved: Option<Gfid>, (parent, name): (NodeId, &[u8])) {
         if let Some(moved) = moved {
             self.places.renamed(self.inodes.node(moved), parent, name);
@@ -265,7 +272,7 @@ impl Fs {
                 None => self.look_again(caller, parent_gfid, name)?,
             };
             match self.remove_this(caller, parent_gfid, name, gfid, removal) {
-                // Another object, or nothing, is there now: only a new lookup can tell.
+                // The entry is gone or refers to another object. Only a new lookup can tell which.
                 Err(FsError::NotFound | FsError::Stale) => {}
                 outcome => {
                     if outcome.is_ok() {
@@ -288,8 +295,9 @@ impl Fs {
         own_object(&result)?.gfid.ok_or(FsError::Io)
     }
 
-    /// A file that was just closed is released in the same request, so that it does not have to
-    /// be kept as an orphan for a moment.
+    /// Unlinks or removes the directory entry `name`, provided that it refers to `gfid`. A recently
+    /// closed file is released in the same request, so that the primary need not keep it briefly as
+    /// an orphan.
     fn remove_this(
         &self,
         caller: Caller,
@@ -316,7 +324,7 @@ impl Fs {
         let holdings = session.holdings();
         let waiting = session.patience(&caller);
         let go_on = || session.may_go_on(&waiting);
-        // The release goes along only where both go to the same set.
+        // The release can be combined with the unlink only if both go to the same replica set.
         let is_elsewhere = parent.is_some_and(|it| self.router.home_of(it) != self.home_of(gfid));
         if removal == Removal::RmDir || is_elsewhere || !holdings.take_if_idle(gfid, &go_on)? {
             return self.remove_alone(caller, op);
@@ -331,7 +339,7 @@ impl Fs {
             }
         };
         if answer.take(0).is_err() {
-            // The primary knew of no open; the removal was not come to.
+            // The primary had no record of the open, so the removal was not executed.
             match self.follow(caller, gfid)? {
                 Some(_) => holdings.not_released(&[gfid]),
                 None => holdings.released(&[gfid]),
@@ -353,7 +361,8 @@ impl Fs {
         Ok(())
     }
 
-    /// An object has one name less. One of another set is asked how many are left.
+    /// Updates the inode table after `object` lost a link. If the object is stored in another
+    /// replica set, expires its attributes, so that the link count is fetched again.
     fn lost_name(&self, object: &Object) {
         match object.gfid.filter(|_| object.elsewhere) {
             Some(gfid) => self.inodes.expire(self.inodes.node(gfid)),

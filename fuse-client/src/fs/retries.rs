@@ -1,10 +1,10 @@
-//! Opens that were refused because their name was gone, and that the kernel tries once more. And
-//! renames, refused because their name held something else.
+//! Tracks the kernel's retry of an open or rename that failed with ESTALE because of a stale
+//! dentry.
 //!
-//! On ESTALE the kernel looks the whole path up anew and opens what it finds; a second ESTALE goes to
-//! the program. Where another mount replaces a file again and again, that file too may have lost its
-//! name by then. But this time the lookup was part of the very open: what it found is what the name
-//! meant while the program waited, so it is held open by the lookup itself (`lookup.rs`) and opened.
+//! On ESTALE the kernel resolves the whole path again and opens the result; a second ESTALE reaches
+//! the application. If another mount keeps replacing the file, the new file may be unlinked by then
+//! too. But this lookup was part of the open itself, so its result was valid during the system
+//! call. The lookup therefore holds the file open (`lookup.rs`), and the open succeeds.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,16 +13,18 @@ use std::time::{Duration, Instant};
 
 use crate::cache::NodeId;
 
-/// The kernel's second try follows at once; what comes later is another open.
+/// Time within which the kernel's retry is expected. A later request belongs to another open.
 const RETRY_WITHIN: Duration = Duration::from_millis(500);
-/// Before it the kernel looks the path up, which may have to wait for a brick that takes over.
+/// How long a thread's record is kept. The path lookup before the retry may have to wait for a
+/// failover.
 const LOOKED_UP_WITHIN: Duration = Duration::from_secs(30);
-/// Threads remembered at a time; of more, the kernel's retry is judged like a first try.
+/// Maximum number of tracked threads. The retry of any further thread is treated as a first
+/// attempt.
 const THREADS_MAX: usize = 256;
-/// Lookups remembered of a thread: both paths of a link may be long.
+/// Maximum number of lookups recorded per thread. Both paths of a link may be long.
 const FOUND_MAX: usize = 64;
 
-/// Threads in the middle of such a second try.
+/// The threads whose system call the kernel is retrying after ESTALE.
 #[derive(Debug, Default)]
 pub struct Retries {
     threads: Mutex<HashMap<u32, Retry>>,
@@ -31,16 +33,18 @@ pub struct Retries {
 
 #[derive(Debug)]
 struct Retry {
-    /// When it was refused, or last looked something up.
+    /// Time of the ESTALE or of the thread's latest lookup.
     last: Instant,
-    /// What its lookups found, the last one first.
+    /// The inodes that the thread's lookups found, newest first.
     found: VecDeque<NodeId>,
-    /// The last one found nothing by this name. The kernel, which knew of something there, looks once more.
+    /// The entry that the last lookup did not find. The kernel had it cached, so it looks it up
+    /// once more.
     absent: Option<(NodeId, Box<[u8]>)>,
 }
 
 impl Retries {
-    /// The open of this thread is refused with ESTALE.
+    /// Records that a request of `thread` failed with ESTALE, so that the kernel's retry can be
+    /// recognized.
     pub fn refused(&self, thread: u32) {
         let mut threads = self.lock();
         threads.retain(|_, retry| retry.last.elapsed() < LOOKED_UP_WITHIN);
@@ -55,12 +59,12 @@ impl Retries {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// Whether the last try of this thread was refused a moment ago; the next one is a first again.
+    /// Returns whether `thread` has just received ESTALE, and clears that record.
     pub fn was_refused(&self, thread: u32) -> bool {
         self.take(thread).is_some()
     }
 
-    /// Whether this thread may be in the middle of a second try.
+    /// Returns whether the kernel may be retrying a system call of `thread` after ESTALE.
     pub fn is_retrying(&self, thread: u32) -> bool {
         self.count.load(Ordering::Relaxed) > 0
             && self
@@ -69,8 +73,8 @@ impl Retries {
                 .is_some_and(|retry| retry.last.elapsed() < RETRY_WITHIN)
     }
 
-    /// Runs a request of this thread, such as the permission check of a second try. The try does not
-    /// expire while the request waits for the network.
+    /// Runs `request`, such as the permission check of a retry, and extends the ESTALE retry window
+    /// of `thread` by the time that it blocks.
     pub fn while_blocked<T>(&self, thread: u32, request: impl FnOnce() -> T) -> T {
         let began = self.is_retrying(thread).then(Instant::now);
         let reply = request();
@@ -82,7 +86,8 @@ impl Retries {
         reply
     }
 
-    /// A lookup of this thread for a name in a directory found this; `None` = nothing.
+    /// Records the result of a lookup by `thread` if that thread is retrying after ESTALE. `found`
+    /// is `None` if the lookup failed.
     pub fn looked_up(&self, thread: u32, (parent, name): (NodeId, &[u8]), found: Option<NodeId>) {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
@@ -92,7 +97,7 @@ impl Retries {
             let is_for_another =
                 |(of, absent): (NodeId, Box<[u8]>)| (of, &*absent) != (parent, name);
             if retry.absent.take().is_some_and(is_for_another) {
-                // That open ended with ENOENT.
+                // The retried open ended with ENOENT.
                 threads.remove(&thread);
             } else {
                 retry.last = Instant::now();
@@ -108,22 +113,24 @@ impl Retries {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// This thread opens a node: whether that is the second try of an open, which looked it up, or which
-    /// comes by no name at all, as through `/proc/self/fd`.
+    /// Returns whether the access of `thread` to `node` is the kernel's retry after ESTALE, and
+    /// clears the thread's record. The retry must have just looked up `node`, or have made no
+    /// lookup, as through `/proc/self/fd`.
     pub fn is_second_try(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread).is_some_and(|retry| {
             retry.absent.is_none() && retry.found.front().is_none_or(|found| *found == node)
         })
     }
 
-    /// This thread gives a node another name: whether that is the second try. After the node the kernel has looked
-    /// up the new name, and the directories on the way to it.
+    /// Returns whether a link(2) of `node` by `thread` is the kernel's retry after ESTALE, and
+    /// clears the thread's record. Any recorded lookup may match, because the kernel resolves the
+    /// new path after `node`.
     pub fn is_second_link(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread)
             .is_some_and(|retry| retry.found.contains(&node))
     }
 
-    /// What is known of a thread that was refused a moment ago, once.
+    /// Removes the retry record of `thread`, and returns it unless it has expired.
     fn take(&self, thread: u32) -> Option<Retry> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -151,18 +158,18 @@ mod tests {
     fn only_the_lookup_of_the_refused_open_itself_counts() {
         let retries = Retries::default();
         retries.looked_up(1, NAME, Some(NEW));
-        assert!(!retries.is_second_try(1, NEW), "nothing was refused");
+        assert!(!retries.is_second_try(1, NEW), "no ESTALE was returned");
         retries.refused(1);
-        assert!(retries.is_second_try(1, OLD), "opened without a name");
+        assert!(retries.is_second_try(1, OLD), "opened without a lookup");
         retries.refused(1);
         retries.looked_up(1, NAME, Some(NEW));
-        assert!(!retries.is_second_try(1, OLD), "another was looked up");
+        assert!(!retries.is_second_try(1, OLD), "a different inode was looked up");
         retries.refused(1);
         retries.looked_up(2, NAME, Some(OLD));
         retries.looked_up(1, NAME, Some(NEW));
-        assert!(!retries.is_second_try(2, NEW), "another thread's");
+        assert!(!retries.is_second_try(2, NEW), "a different thread received the ESTALE");
         assert!(retries.is_second_try(1, NEW));
-        assert!(!retries.is_second_try(1, NEW), "a third try");
+        assert!(!retries.is_second_try(1, NEW), "a third attempt");
     }
 
     #[test]
@@ -182,7 +189,7 @@ mod tests {
         retries.refused(1);
         retries.looked_up(1, NAME, None);
         retries.looked_up(1, (NodeId::ROOT, b"other"), Some(NEW));
-        assert!(!retries.is_second_try(1, NEW), "this is another open");
+        assert!(!retries.is_second_try(1, NEW), "a different open");
     }
 
     #[test]
@@ -193,10 +200,10 @@ mod tests {
         retries.looked_up(1, (NodeId::ROOT, b"directory"), Some(OLD));
         retries.looked_up(1, (OLD, b"link"), None);
         assert!(retries.is_second_link(1, NEW));
-        assert!(!retries.is_second_link(1, NEW), "a third try");
+        assert!(!retries.is_second_link(1, NEW), "a third attempt");
         retries.refused(1);
         retries.looked_up(1, NAME, Some(OLD));
-        assert!(!retries.is_second_link(1, NEW), "another was looked up");
+        assert!(!retries.is_second_link(1, NEW), "a different inode was looked up");
     }
 
     #[test]
@@ -205,7 +212,7 @@ mod tests {
         retries.refused(1);
         let long_ago = Instant::now().checked_sub(RETRY_WITHIN * 2).unwrap();
         retries.lock().get_mut(&1).unwrap().last = long_ago;
-        assert!(!retries.is_retrying(1), "another open");
+        assert!(!retries.is_retrying(1), "a different open");
         retries.refused(2);
         retries.looked_up(1, NAME, Some(NodeId::ROOT));
         assert!(retries.is_second_try(1, NodeId::ROOT));

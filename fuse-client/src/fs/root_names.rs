@@ -1,9 +1,10 @@
-//! What is read in the root of a volume of several replica sets while the set that holds it is down: the hosts
-//! know its names as they were at most a second before. They are asked when the set has been silent for 5 s.
+//! Serves reads of a distributed volume's root directory while its replica set is down. The peers
+//! hold a snapshot of the root's entries from at most a second before. They are queried once the
+//! set has been unresponsive for 5 s.
 //!
-//! The names lead to directories alone. Of a file, one that took its place may be all that counts, and the
-//! names need not know of it yet: what a program wrote into the old one would be lost. A name that is missing
-//! may exist by now. So for files and for missing names the client waits for the root's set.
+//! The snapshot resolves only directories. A file may have been replaced since the snapshot, and
+//! writes to the old file would be lost. A missing entry may exist by now. So for files and missing
+//! entries the client waits for the root's replica set.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,22 +19,23 @@ use mortar_proto::data::{
 
 use super::FsResult;
 
-/// The root's set has so long to show that it is up after all.
+/// How long the root's replica set is tried before the peers are queried.
 const TRY_FOR: Duration = Duration::from_secs(1);
-/// The hosts are asked again after this.
+/// Minimum interval between queries to the peers.
 const ASK_AGAIN: Duration = Duration::from_secs(10);
-/// Bytes that an entry takes in a page beside its name.
+/// Size of an entry in a READDIR page, excluding its name.
 const ENTRY_BYTES: usize = 48;
 
-/// The root's names, when they were asked for last.
+/// The cached snapshot of the root directory's entries.
 #[derive(Debug, Default)]
 pub(super) struct KnownNames(Mutex<Option<Asked>>);
 
-/// When the hosts were asked, and the newest names that one of them had.
+/// The time of the last query to the peers, and the newest snapshot that any of them had.
 type Asked = (Instant, Option<Arc<RootNames>>);
 
 impl KnownNames {
-    /// Has a session do what reads the root; the names answer in its place while it is down.
+    /// Sends `call` through `session`. If the call only reads the root directory and its replica
+    /// set is down, answers it from the peers' snapshot of the root's entries where possible.
     pub fn call(&self, router: &Router, session: &Session, call: Call<'_>) -> FsResult<Answer> {
         let reads_root = call.effect == Effect::Read && call.ops.iter().all(is_of_root);
         if !reads_root || router.layout().is_none() {
@@ -48,7 +50,8 @@ impl KnownNames {
             if let Some(results) = known {
                 return Ok(Answer::of_others(results));
             }
-            // A client that stood still has heard nothing either: the set is tried before others are asked.
+            // A client that was frozen has received nothing either, so try the set before querying
+            // the peers.
             let for_now = Waiting::of(&call.caller, Some(TRY_FOR));
             match session.call_while(call.clone(), &for_now) {
                 Err(FsError::TimedOut) => session.may_go_on(&patience)?,
@@ -58,14 +61,15 @@ impl KnownNames {
         }
     }
 
-    /// What the hosts said a short while ago.
+    /// Returns the cached snapshot of the root directory's entries, unless it has expired.
     fn fresh(&self) -> Option<Arc<RootNames>> {
         let known = self.lock();
         let (asked_at, names) = known.as_ref()?;
         (asked_at.elapsed() < ASK_AGAIN).then(|| names.clone())?
     }
 
-    /// Asks the hosts, unless somebody else does or has.
+    /// Fetches the snapshot of the root directory's entries from the peers, unless a query is in
+    /// progress or was made recently.
     fn ask_hosts(&self, router: &Router) {
         {
             let mut known = self.lock();
@@ -79,8 +83,9 @@ impl KnownNames {
         let names = router.root_names().map(Arc::new);
         if names.is_some() {
             tracing::warn!(
-                "the replica set that holds the root is down: its folders are found by the names that other \
-                 hosts know, and what lies in that set waits"
+                "the replica set that stores the root directory is down: top-level directories \
+                 are resolved from entries cached on other peers, and access to files in that set \
+                 blocks"
             );
         }
         *self.lock() = Some((Instant::now(), names));
@@ -95,7 +100,8 @@ fn is_of_root(op: &Op) -> bool {
     op.op.as_ref().and_then(mortar_client::addressed_to) == Some(Gfid::ROOT)
 }
 
-/// `None`: only the root's set can say.
+/// Computes the results of `ops` from a snapshot of the root directory's entries. Returns `None` if
+/// any operation needs the root's replica set.
 fn answer(names: &RootNames, ops: &[Op]) -> Option<Vec<OpResult>> {
     let answer = |op: &Op| match op.op.as_ref()? {
         op::Op::Getattr(_) => Some(OpResult {
@@ -214,7 +220,7 @@ mod tests {
             )
         );
         assert_eq!(look_up("n2"), None, "a file may have been replaced");
-        assert_eq!(look_up("n4"), None, "it may have been made since");
+        assert_eq!(look_up("n4"), None, "the entry may have been created since");
     }
 
     #[test]

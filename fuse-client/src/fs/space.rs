@@ -9,19 +9,22 @@ use super::{Fs, FsResult, is_ordinary, object_of};
 use crate::cache::{NodeId, Wrote};
 use mortar_client::session::Effect;
 
-/// Copied in one request; callers ask again for the rest. Bounds how long one change takes.
+/// Maximum bytes copied in one request, which bounds the duration of one change. Callers repeat the
+/// call for the rest.
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
-/// Bytes of a page of memory here.
+/// Returns the memory page size of this host in bytes.
 pub fn page_bytes() -> usize {
-    // SAFETY: it takes a number and returns one.
+    // SAFETY: sysconf takes and returns plain integers.
     let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     usize::try_from(bytes).unwrap_or(4096)
 }
 
-/// How much of a copy the brick does; `None`: the kernel reads and writes it all itself. The kernel drops
-/// every page that a copy touched, and with it what a program has stored to a mapping of that page
-/// meanwhile. So a brick copies whole pages only. `to_size`: what the target holds.
+/// Returns how many bytes of a copy can be done server-side, or `None` if the kernel must fall back
+/// to reads and writes. `to_size` is the size of the target file.
+///
+/// Only whole target pages are copied, or a final page that reaches EOF: the kernel drops every
+/// page that a copy touched, including concurrent changes made through a mapping.
 fn copied_by_brick(to_offset: u64, len: u64, to_size: u64) -> Option<u64> {
     let page = page_bytes() as u64;
     let len = len.min(COPY_BYTES_MAX);
@@ -31,8 +34,9 @@ fn copied_by_brick(to_offset: u64, len: u64, to_size: u64) -> Option<u64> {
 }
 
 impl Fs {
-    /// Reserves, punches or zeroes a range; `mode` as fallocate(2) has it. The kernel has to drop the pages
-    /// of what it returns.
+    /// Allocates, punches or zeroes `range` (offset, length) of an open file, with `mode` as in
+    /// fallocate(2). For punching and zeroing, returns a guard whose pages the caller must
+    /// invalidate.
     pub fn fallocate(
         &self,
         caller: Caller,
@@ -61,14 +65,16 @@ impl Fs {
         Ok(change)
     }
 
-    /// Whether the kernel may have pages of a file that nobody has written back yet.
+    /// Returns whether the file behind `handle` may have dirty mapped pages, that is, whether any
+    /// of its handles is open read-write.
     pub fn may_have_stores(&self, handle: u64) -> bool {
         let file = self.handles.file(handle);
         let all = file.map(|file| self.handles.of(file.gfid));
         all.is_ok_and(|all| all.iter().any(|file| file.purpose == Purpose::Stores))
     }
 
-    /// SEEK_DATA and SEEK_HOLE; the others the kernel does itself.
+    /// Returns the offset of the next data or hole (SEEK_DATA, SEEK_HOLE). The kernel handles the
+    /// other `whence` values itself.
     pub fn lseek(&self, caller: Caller, handle: u64, offset: i64, whence: i32) -> FsResult<i64> {
         let file = self.handles.file(handle)?;
         let whence = match whence {
@@ -90,9 +96,11 @@ impl Fs {
         }
     }
 
-    /// Copies on the brick, up to 64 MiB; returns how many bytes were copied. Refuses what ends within a
-    /// page of the target: the kernel then reads and writes it itself. The kernel has to drop the pages of
-    /// the change that is returned.
+    /// Copies up to 64 MiB server-side from `from` (handle, offset) to `to` (node, handle, offset).
+    /// Returns the number of bytes copied and a guard whose pages the caller must invalidate.
+    ///
+    /// Refuses a copy across replica sets or of a partial target page; the kernel then falls back
+    /// to reads and writes.
     pub fn copy_range(
         &self,
         caller: Caller,

@@ -31,12 +31,13 @@ impl PathRetries {
         self.session_losses.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Number of sessions that this mount has lost.
+    /// Returns the number of sessions that this mount has lost.
     pub fn session_losses(&self) -> u64 {
         self.session_losses.load(Ordering::SeqCst)
     }
 
-    /// Returns the error for a path operation of `thread` that found its object gone.
+    /// Returns the error for a path operation of `thread` whose object no longer exists: EIO if a
+    /// session was lost during the thread's retry, otherwise ESTALE.
     pub fn stale(&self, thread: u32) -> FsError {
         let now = self.session_losses();
         self.update(|threads| {
@@ -51,7 +52,8 @@ impl PathRetries {
         })
     }
 
-    /// A lookup of `thread`, which started after `session_losses` losses, has succeeded.
+    /// Records a successful lookup by a retrying `thread`. `session_losses` is the number of lost
+    /// sessions when the lookup started.
     pub fn looked_up(&self, thread: u32, session_losses: u64) {
         if self.len.load(Ordering::Relaxed) > 0 {
             self.update(|threads| {
@@ -62,7 +64,7 @@ impl PathRetries {
         }
     }
 
-    /// The system call of `thread` is past path resolution.
+    /// Clears the retry record of `thread` once its system call is past path resolution.
     pub fn finished(&self, thread: u32) {
         if self.len.load(Ordering::Relaxed) > 0 {
             self.update(|threads| threads.remove(&thread));

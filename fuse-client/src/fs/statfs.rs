@@ -11,18 +11,20 @@ use mortar_proto::data::{Caller, Op, StatFs, StatFsOp, op, result};
 use super::{Fs, FsResult};
 use mortar_client::session::{Call, Effect, Waiting, is_unmounting};
 
-/// Of several replica sets, one that does not answer within this counts as it was before.
+/// STATFS timeout per replica set in a distributed volume. After it, the set's last known figures
+/// are used.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What each replica set has said last.
+/// The last STATFS result of each replica set.
 #[derive(Debug, Default)]
 pub(super) struct KnownSizes(Mutex<BTreeMap<SetIndex, StatFs>>);
 
 impl Fs {
-    /// Sizes of the smallest copy of each replica set, together.
+    /// Returns the volume's capacity and usage: the sum over all replica sets, each counted by its
+    /// smallest replica.
     pub fn statfs(&self, caller: Caller) -> FsResult<StatFs> {
         if is_unmounting(caller.pid) {
-            // umount(8) asks what kind of file system it is, and gets that from the kernel.
+            // umount(8) only needs the file system type, which the kernel fills in.
             return Ok(StatFs::default());
         }
         let sets = self.router.sets();
@@ -37,7 +39,8 @@ impl Fs {
         told.reduce(together).ok_or(FsError::TimedOut)
     }
 
-    /// Sizes of one replica set.
+    /// Queries the capacity and usage of one replica set, with a one-second timeout, and caches the
+    /// result.
     pub(super) fn sizes_of(&self, caller: Caller, set: SetIndex) -> FsResult<StatFs> {
         let session = self.router.session_with(set)?;
         if session.is_down() {
@@ -70,7 +73,7 @@ fn sizes_in(ok: Option<result::Ok>) -> FsResult<StatFs> {
     }
 }
 
-/// In blocks of the first.
+/// Adds two STATFS results, using the block size of the first.
 fn together(one: StatFs, other: StatFs) -> StatFs {
     let size = one.block_size.max(1);
     let blocks = |count: u64| count.saturating_mul(other.block_size) / size;

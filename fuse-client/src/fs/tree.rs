@@ -1,11 +1,12 @@
-//! A directory changes its parent, in a volume of several replica sets.
+//! Prevents directory cycles when a directory changes its parent in a distributed volume.
 //!
-//! A directory must not go below itself. The kernel of this mount sees to that as far as it knows the tree, and
-//! a replica set for what lies in it. Two mounts could still put each of two directories into the other, when
-//! what is above them lies in several sets. So one mount at a time moves directories, under a lock of the
-//! volume's root, and first looks whether the new parent still lies where its kernel believes.
+//! A directory must not become its own descendant. The local kernel checks this for the tree that
+//! it has cached, and a replica set for the directories that it stores. Two mounts could still move
+//! two directories into each other if their ancestors span several sets. So directory moves are
+//! serialized by a lock on the volume's root directory, and the holder first verifies the cached
+//! ancestors of the new parent.
 //!
-//! The lock costs two changes, and the look one request to each set on the way up.
+//! The lock costs two changes, and the verification one request to each replica set along the path.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,40 +19,40 @@ use super::{Fs, FsResult, to_the_end};
 use crate::cache::NodeId;
 use mortar_client::session::{Effect, signal_waits};
 
-/// The primary holds a request for the lock this long before it says "not yet".
+/// How long the primary may hold a request for the lock before it replies EAGAIN.
 const WAIT: Duration = Duration::from_millis(100);
-/// Directories above another; more are taken for a damaged tree.
+/// Maximum number of ancestors of a directory. More indicate a corrupt tree.
 const ANCESTORS_MAX: usize = 1 << 12;
-/// Names that are looked up in one request.
+/// Maximum number of entries verified in one request.
 const LOOKUPS_MAX: usize = 64;
 
-/// Tells the moves of this process from each other.
+/// The last lock owner ID used. Each rename in this process gets its own.
 static LAST_OWNER: AtomicU64 = AtomicU64::new(0);
 
-/// Something goes from one directory to another.
+/// The move of an object from one directory to another.
 pub(super) struct Move {
-    /// What; `None` = what is there.
+    /// The moved object; `None` = unknown.
     pub moved: Option<Gfid>,
     pub from: NodeId,
     pub to: NodeId,
 }
 
-/// A directory, and the name that its parent has for it.
+/// A directory with its parent and its name in that parent.
 struct Step {
     directory: Gfid,
     parent: Gfid,
     name: Box<[u8]>,
 }
 
-/// Where the way up from a directory ends.
+/// Where a walk up the ancestors of a directory ended.
 enum End {
-    /// The root of the mount.
+    /// At the root of the mount.
     Root,
-    /// The directory that is to move.
+    /// At the directory that is being moved, so the move would create a cycle.
     Moved,
 }
 
-/// No other mount moves a directory while this is there.
+/// Guard for the volume-wide lock that keeps other mounts from moving directories.
 pub(super) struct TreeLock<'a> {
     fs: &'a Fs,
     caller: Caller,
@@ -63,14 +64,16 @@ impl Drop for TreeLock<'_> {
         let caller = to_the_end(self.caller);
         let unlocked = self.fs.lock_tree(caller, self.owner, LockType::LockUnlock);
         if let Err(error) = unlocked {
-            tracing::warn!(%error, "other mounts cannot move directories until this one ends");
+            tracing::warn!(%error, "cannot release the directory rename lock: other mounts cannot move directories \
+                 until this mount ends");
         }
     }
 }
 
 impl Fs {
-    /// Makes sure that directories may move as they are to. The lock is to be kept until they have; `None`:
-    /// nobody else has to do with it.
+    /// Takes the volume-wide directory rename lock and verifies that `moves` create no cycle. Hold
+    /// the guard until the rename completes. Returns `None` if no lock is needed: the volume has
+    /// one replica set, or no directory changes its parent.
     pub(super) fn may_move(
         &self,
         caller: Caller,
@@ -123,10 +126,11 @@ impl Fs {
             .map(drop)
     }
 
-    /// Whether a directory lies where the kernel knows it, and not below `moved`.
+    /// Verifies the cached ancestors of a rename's target directory on the bricks. Fails with
+    /// ESTALE if one has moved, and with EINVAL if the path passes through the directory `moved`.
     fn look_above(&self, caller: Caller, moved: Option<Gfid>, below: NodeId) -> FsResult<()> {
         let (way, end) = self.way_up(moved, below)?;
-        // What lies in one set is asked for at once.
+        // Consecutive ancestors in one replica set are verified in one request.
         let same_set = |one: &Step, other: &Step| {
             self.router.home_of(one.parent) == self.router.home_of(other.parent)
         };
@@ -141,7 +145,8 @@ impl Fs {
         }
     }
 
-    /// The directories from `below` upwards, as the kernel knows them.
+    /// Returns the cached path from a directory upwards, and whether it ends at the mount's root or
+    /// at the directory `moved`.
     fn way_up(&self, moved: Option<Gfid>, mut below: NodeId) -> FsResult<(Vec<Step>, End)> {
         let mut way = Vec::new();
         while way.len() < ANCESTORS_MAX {
@@ -162,10 +167,12 @@ impl Fs {
         Err(FsError::Loop)
     }
 
-    /// Whether each of these, whose parents live in one replica set, still has its name.
+    /// Verifies that each given directory still has its recorded parent and name, and fails with
+    /// ESTALE otherwise. All parents must be in one replica set.
     ///
-    /// A lookup would not do. An interrupted rename of an ancestor to another set outlives its
-    /// caller's lock, and could close a cycle later. A rename to the same name settles it first.
+    /// A lookup is not enough: an interrupted rename of an ancestor to another set outlives its
+    /// caller's lock, and could close a cycle later. Renaming each entry to itself settles such a
+    /// rename first.
     fn look_at(&self, caller: Caller, steps: &[Step]) -> FsResult<()> {
         let stay = |step: &Step| {
             let name = Bytes::copy_from_slice(&step.name);
@@ -182,7 +189,7 @@ impl Fs {
         let mut answer = self.ask(caller, stays, &[], Effect::Repeatable)?;
         for at in 0..steps.len() {
             match answer.take(at) {
-                // The kernel looks the whole way up anew on ESTALE.
+                // On ESTALE the kernel resolves the whole path again.
                 Err(FsError::NotFound) => return Err(FsError::Stale),
                 other => drop(other?),
             }

@@ -13,28 +13,29 @@ use super::{Fs, FsResult, KillSetId, is_ordinary};
 use crate::cache::{Attrs, NodeId};
 use mortar_client::session::Effect;
 
-/// Longest name and value of an xattr the kernel lets through.
+/// The kernel's limits on the length of an xattr name and value.
 const NAME_BYTES_MAX: usize = 255;
 const VALUE_BYTES_MAX: usize = 65_536;
 
-/// As what the list of names is kept.
+/// The cache key of an inode's list of xattr names.
 const ALL_NAMES: &[u8] = b"";
 
 const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
 const ACL_DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// A value or a list, or how long it is.
+/// The result of GETXATTR or LISTXATTR.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum XattrAnswer {
     /// The caller asked for the length only.
     Len(u32),
-    /// The bytes.
+    /// The value or the list of names.
     Bytes(Bytes),
 }
 
 impl Fs {
-    /// One value; `room` 0 asks for its length. What is known of the object is answered without asking the
-    /// brick: `ls -l` and every first write ask for some that it does not have.
+    /// Returns the value of an extended attribute, or only its length if the buffer size is 0. Uses
+    /// the caches where possible, because `ls -l` and every first write query attributes that
+    /// usually do not exist.
     pub fn getxattr(
         &self,
         caller: Caller,
@@ -70,7 +71,8 @@ impl Fs {
         fit(value.ok_or(FsError::NoAttribute)?, room)
     }
 
-    /// The names, each ended by NUL; `room` 0 asks for the length of the list.
+    /// Returns an inode's extended attribute names, each NUL-terminated, or only the length of the
+    /// list if the buffer size is 0.
     pub fn listxattr(&self, caller: Caller, node: NodeId, room: u32) -> FsResult<XattrAnswer> {
         let gfid = self.inodes.gfid(node)?;
         let attrs = self.inodes.fresh(node).map(|(attrs, _)| attrs);
@@ -95,7 +97,7 @@ impl Fs {
         };
         let is_ordinary = is_ordinary(&caller);
         let is_left_out = |name: &[u8]| {
-            // A brick of an older release names its host's labels too.
+            // Bricks of older releases also list their host's security labels.
             is_host_label(name.strip_suffix(b"\0").unwrap_or(name))
                 || is_ordinary && name.starts_with(b"trusted.")
         };
@@ -110,7 +112,8 @@ impl Fs {
         fit(names, room)
     }
 
-    /// Sets a value; `flags` as setxattr(2) has them. An access ACL may clear setgid.
+    /// Sets an extended attribute, with `flags` as in setxattr(2). Setting an access ACL may clear
+    /// setgid.
     pub fn setxattr(
         &self,
         caller: Caller,
@@ -148,8 +151,8 @@ impl Fs {
             && name == Wish::XATTR.as_bytes()
         {
             info!(
-                "{} = '{}' is refused: a folder can have the value 'together' or 'spread', and nothing else \
-                 can have any",
+                "cannot set {} to '{}': the value must be 'together' or 'spread', and only \
+                 directories accept it",
                 Wish::XATTR,
                 value.escape_ascii()
             );
@@ -159,7 +162,7 @@ impl Fs {
         Ok(())
     }
 
-    /// Removes a value.
+    /// Removes an extended attribute.
     pub fn removexattr(&self, caller: Caller, node: NodeId, name: &[u8]) -> FsResult<()> {
         let gfid = self.inodes.gfid(node)?;
         let kind = presence_of(name)?;
@@ -172,11 +175,11 @@ impl Fs {
         let outcome = self.change_op(caller, op::Op::Removexattr(remove), Effect::Once);
         self.note_refusal(caller, &outcome);
         let (_, sent_at) = match (outcome, kind) {
-            // Taking away an ACL that is not there is no error.
+            // Removing an ACL that does not exist is not an error.
             (Err(FsError::NoAttribute), Presence::AclAccess | Presence::AclDefault) => {
                 return Ok(());
             }
-            // The kernel takes it away before a write, and another mount has done so a moment ago.
+            // The kernel removes the capability before a write, and another mount has just done so.
             (Err(FsError::NoAttribute), Presence::Capability) if was_there => return Ok(()),
             (outcome, _) => outcome?,
         };
@@ -184,7 +187,8 @@ impl Fs {
         Ok(())
     }
 
-    /// Whether the kernel came by a name, which may hold another object by now.
+    /// Returns whether the request may have reached the inode through a stale dentry: the file is
+    /// not open on this mount, and the request is not a retry after ESTALE.
     fn comes_by_name(&self, caller: Caller, node: NodeId, gfid: Gfid) -> bool {
         !self.handles.is_open(gfid) && !self.retries.is_second_try(caller.pid, node)
     }
@@ -195,7 +199,8 @@ impl Fs {
         }
     }
 
-    /// The presence bits kept must not be older than this mount's own change.
+    /// Expires an inode's cached attributes if they predate this mount's xattr change sent at
+    /// `sent_at`, so that their xattr presence bits are not stale.
     fn expire_if_not_told(&self, node: NodeId, sent_at: std::time::Instant) {
         if self
             .inodes
@@ -207,9 +212,11 @@ impl Fs {
     }
 }
 
-/// The bit that says whether an object has anything of this name's kind. Labels of a host's security
-/// modules are not supported, as on other file systems of FUSE: where such a module runs, the kernel
-/// answers for it and does not ask.
+/// Returns the presence bit that tells whether an inode has any xattr of the class of `name`, or an
+/// error if the name is invalid or unsupported.
+///
+/// Labels of the host's security modules are unsupported, as on other FUSE file systems. Where such
+/// a module is active, the kernel handles them without a request.
 fn presence_of(name: &[u8]) -> FsResult<Presence> {
     if name.len() > NAME_BYTES_MAX {
         return Err(FsError::Range);
@@ -229,8 +236,8 @@ fn presence_of(name: &[u8]) -> FsResult<Presence> {
     }
 }
 
-/// Whether values of this kind are remembered. Those that say who may do what are not: the kernel remembers ACLs
-/// itself, and takes capabilities away by what it is told.
+/// Returns whether xattrs of the class `kind` are cached. ACLs and file capabilities are not: the
+/// kernel caches ACLs itself, and relies on the reply to decide whether to clear capabilities.
 fn is_kept(kind: Presence) -> bool {
     matches!(
         kind,
@@ -247,7 +254,8 @@ fn fit(bytes: Bytes, room: u32) -> FsResult<XattrAnswer> {
     }
 }
 
-/// Whether the caller is in a group. Its supplementary groups do not come with the request.
+/// Returns whether the caller is a member of the group `gid`. Reads supplementary groups from
+/// `/proc`, because FUSE requests do not carry them.
 fn in_group(caller: &Caller, gid: u32) -> bool {
     caller.gid == gid
         || std::fs::read_to_string(format!("/proc/{}/status", caller.pid)).is_ok_and(|status| {

@@ -20,10 +20,10 @@ fn the_kernel_never_gets_older_attributes_than_it_has() {
     let inodes = table();
     let before = Instant::now();
     inodes.look_up(&object(9, 5, 500), Instant::now()).unwrap();
-    // Sent before the newer one came, so it was overtaken.
+    // Requested before the newer attributes arrived, so this reply was reordered.
     assert_eq!(inodes.learn(&object(9, 4, 400), before).unwrap().size, 500);
     assert_eq!(inodes.fresh(NodeId(9)).unwrap().0.size, 500);
-    // Sent afterwards: the history itself is another now.
+    // Requested afterwards: the server's history itself has changed.
     let afterwards = Instant::now() + Duration::from_millis(2);
     let learned = inodes.learn(&object(9, 4, 400), afterwards).unwrap();
     assert_eq!(learned.size, 400);
@@ -50,7 +50,7 @@ fn two_objects_with_one_number_are_told_apart() {
         ..object(9, 1, 0)
     };
     assert_eq!(inodes.look_up(&twin, Instant::now()), Err(FsError::Io));
-    // A reply about the twin changes nothing of the first.
+    // A reply about the colliding object does not affect the first.
     inodes.learn(&Object { size: 77, ..twin }, Instant::now());
     assert_eq!(inodes.fresh(NodeId(9)).unwrap().0.size, 0);
 }
@@ -59,20 +59,20 @@ fn two_objects_with_one_number_are_told_apart() {
 fn the_kernel_is_behind_until_it_is_told() {
     let inodes = table();
     let node = inodes.look_up(&object(9, 5, 0), Instant::now()).unwrap().0;
-    assert!(!inodes.kernel_is_behind(node, 6), "it was told nothing yet");
+    assert!(!inodes.kernel_is_behind(node, 6), "no size was reported yet");
     inodes.tell(node, 5);
     assert!(!inodes.kernel_is_behind(node, 5));
     inodes.learn(&object(9, 6, 0), Instant::now());
     assert!(inodes.kernel_is_behind(node, 6));
     inodes.tell(node, 6);
     assert!(!inodes.kernel_is_behind(node, 6));
-    // However long ago it was told: nobody knows when it took the reply.
+    // The TTL does not matter: it is unknown when the kernel received the reply.
     let inodes = Inodes::new(Gfid::ROOT, Duration::ZERO);
     inodes.look_up(&object(9, 5, 0), Instant::now()).unwrap();
     inodes.tell(node, 5);
     inodes.learn(&object(9, 6, 0), Instant::now());
     assert!(inodes.kernel_is_behind(node, 6));
-    // The kernel keeps its size when it writes a page back.
+    // The kernel keeps its cached size on writeback.
     inodes.wrote(node, 7, Wrote::FromPageCache);
     assert!(inodes.kernel_is_behind(node, 7));
     inodes.wrote(node, 7, Wrote::ByCall);
@@ -97,24 +97,24 @@ fn pages_are_kept_only_when_nobody_else_wrote() {
     assert_eq!(
         inodes.validate(node, 8),
         Cached::Stale,
-        "of unknown content"
+        "the page content is unknown"
     );
 }
 
-/// Two processes of one mount are granted a shared lock at once: the second one read what the
-/// kernel was still to drop for the first.
+/// Two processes on one mount are granted a shared lock at the same time. The second must not read
+/// the pages that the kernel has yet to invalidate for the first.
 #[test]
 fn pages_that_are_being_dropped_are_right_for_nobody() {
     let inodes = table();
     inodes.look_up(&object(9, 5, 0), Instant::now()).unwrap();
     let node = NodeId(9);
     inodes.validate(node, 5);
-    assert_eq!(inodes.validate(node, 6), Cached::Stale, "the first one's");
-    assert_eq!(inodes.validate(node, 6), Cached::Stale, "the second one's");
+    assert_eq!(inodes.validate(node, 6), Cached::Stale, "first process");
+    assert_eq!(inodes.validate(node, 6), Cached::Stale, "second process");
     inodes.wrote(node, 7, Wrote::ByCall);
     assert!(!inodes.has_pages(node, 7));
     inodes.dropped(node, 6);
-    assert_eq!(inodes.validate(node, 7), Cached::Stale, "7 came meanwhile");
+    assert_eq!(inodes.validate(node, 7), Cached::Stale, "version 7 was written meanwhile");
     inodes.dropped(node, 7);
     assert_eq!(inodes.validate(node, 7), Cached::Current);
 }

@@ -1,5 +1,5 @@
-//! The attributes of entries whose objects live in other replica sets than their directory. All sets are asked
-//! at once, for many objects in a request.
+//! Fetches the attributes of directory entries whose objects are stored in other replica sets than
+//! the directory. The sets are queried in parallel, with many objects per request.
 
 use std::collections::BTreeMap;
 
@@ -11,23 +11,25 @@ use mortar_proto::data::{Caller, GetAttr, Object, Op, ReadDirPage, op};
 use super::super::{Fs, FsResult};
 use super::Detail;
 
-/// Objects that one request asks for.
+/// Maximum number of objects in one request.
 const ASKED_AT_ONCE: usize = 64;
 
-/// What became of an entry's object.
+/// The result of fetching the attributes of one entry.
 #[derive(Clone, Copy, Debug)]
 enum Found {
     Object(Object),
     Gone,
-    /// Its set is down, or it may have moved to another one: the name is listed without attributes.
+    /// The replica set is down, or the object may have migrated. The entry is listed without
+    /// attributes.
     Unknown,
 }
 
 impl Fs {
-    /// Adds the objects that a page lacks. An entry whose object is gone loses its gfid.
+    /// Fills in the attributes of those entries in a READDIRPLUS `page` whose objects are stored in
+    /// other replica sets. Clears the gfid of an entry whose object was deleted.
     ///
     /// # Errors
-    /// When a set answers, but not as it should.
+    /// If a replica set replies with an unexpected error or an empty result.
     pub(super) fn add_objects(
         &self,
         caller: Caller,
@@ -74,7 +76,8 @@ impl Fs {
         Ok(())
     }
 
-    /// Of objects of one set, in their order.
+    /// Fetches the attributes of `gfids` from the replica set `set`. Returns one result per gfid,
+    /// in order.
     fn objects_in(&self, caller: Caller, set: SetIndex, gfids: &[Gfid]) -> FsResult<Vec<Found>> {
         let session = self.router.session_with(set)?;
         let layout = self.router.layout();
@@ -100,7 +103,7 @@ impl Fs {
             if answer.results.is_empty() {
                 return Err(FsError::Io);
             }
-            // The first that is gone ends the request.
+            // The request stops at the first missing object.
             for result in &answer.results {
                 found.push(match (result.objects.first(), result.errno) {
                     (Some(object), 0) if object.mode != 0 => {

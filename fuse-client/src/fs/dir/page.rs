@@ -1,4 +1,4 @@
-//! The page that the reader of an open directory is at, and the cookies of its entries.
+//! The current page of an open directory, and the READDIR cookies of its entries.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,31 +8,31 @@ use mortar_proto::data::{DirEntry, ReadDirPage};
 use super::super::listings::{Name, Whole};
 use super::{Detail, Seen};
 
-/// Cookies of the start, of `.` and of `..`; entries come after.
+/// Cookies of the start, of `.` and of `..`. All other entries have higher cookies.
 pub(super) const START: u64 = 0;
 pub(super) const DOT: u64 = 1;
 pub(super) const DOT_DOT: u64 = 2;
-/// Bits that number entries whose hashes share the top 59.
+/// Cookie bits that number the entries whose hashes share the top 59 bits.
 const NUMBER_BITS: u32 = 4;
 const NUMBER_MAX: u64 = (1 << NUMBER_BITS) - 1;
-/// Bits of the hash that a cookie does not hold.
+/// Low bits of the hash that a cookie omits.
 const HASH_BITS_LOST: u32 = 5;
 
-/// Where the reader of an open directory is: the page it reads from.
+/// The read state of an open directory, including its current page of entries.
 #[derive(Debug, Default)]
 pub struct Listing {
     pub(super) entries: Vec<Item>,
-    /// The cookie after which the page begins; `None` = there is no page.
+    /// The cookie after which the page starts; `None` = no page is loaded.
     pub(super) from: Option<u64>,
-    /// No entries follow the page.
+    /// This is the last page of the directory.
     pub(super) end: bool,
     pub(super) detail: Detail,
     pub(super) sent_at: Option<Instant>,
-    /// Until the first listing begins.
+    /// The directory version at OPENDIR; kept until the first listing starts.
     pub(super) opened: Option<Seen>,
-    /// It is listed from these, not from pages.
+    /// A cached complete listing, which is served instead of pages.
     pub(super) whole: Option<Arc<Whole>>,
-    /// Names of the pages so far, when they were read from the beginning on.
+    /// The entries of all pages so far, if they were read from the start. Cached once complete.
     pub(super) gathered: Option<Whole>,
 }
 
@@ -43,18 +43,20 @@ pub(super) struct Item {
 }
 
 impl Listing {
-    /// The first page, if there is one.
+    /// Loads the first page of a directory, if `page` is `Some`. If more pages follow, starts
+    /// collecting the entries for the listing cache.
     pub(super) fn take_first(&mut self, seen: &Seen, page: Option<ReadDirPage>, detail: Detail) {
         let Some(page) = page else {
             return;
         };
-        // A single page comes as soon as the directory's attributes.
+        // A single page is not worth caching: fetching it is as fast as fetching the attributes.
         let is_large = !page.end && seen.data_counter != 0;
         self.gathered = is_large.then(|| Whole::new(seen.data_counter, seen.sent_at));
         self.turn(DOT_DOT, page, detail, seen.sent_at);
     }
 
-    /// Turns to the page that follows the cookie `after`.
+    /// Replaces the current page with `page`, which follows the cookie `after`, and assigns cookies
+    /// to its entries.
     pub(super) fn turn(&mut self, after: u64, page: ReadDirPage, detail: Detail, sent_at: Instant) {
         let mut last = after;
         self.end = page.end || page.entries.is_empty();
@@ -83,7 +85,8 @@ impl Listing {
         }
     }
 
-    /// Where in the page the entry after `offset` is; `None` = it is not in it.
+    /// Returns the index in the current page of the entry after the cookie `offset`. `None` if the
+    /// page does not contain that position or lacks the attributes that `detail` requires.
     pub(super) fn position(&self, offset: u64, detail: Detail) -> Option<usize> {
         if detail == Detail::Objects && self.detail == Detail::Names {
             return None;
@@ -107,7 +110,8 @@ impl Item {
     }
 }
 
-/// The cookie of an entry with this hash that follows the entry with cookie `last`.
+/// Returns the READDIR cookie for an entry with the name hash `hash` that follows the entry with
+/// the cookie `last`.
 fn cookie_after(last: u64, hash: u64) -> u64 {
     let first = (hash >> HASH_BITS_LOST << NUMBER_BITS).max(DOT_DOT + 1);
     if last > DOT_DOT && last >> NUMBER_BITS == first >> NUMBER_BITS {
@@ -117,7 +121,7 @@ fn cookie_after(last: u64, hash: u64) -> u64 {
     }
 }
 
-/// The lowest hash that the entry of a cookie can have.
+/// Returns the lowest name hash that maps to the READDIR cookie `cookie`.
 pub(super) fn hash_before(cookie: u64) -> u64 {
     cookie >> NUMBER_BITS << HASH_BITS_LOST
 }

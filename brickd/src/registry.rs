@@ -1,14 +1,15 @@
-//! The peer registry: a small Raft-replicated state of peers, volumes, bricks, options and epochs.
+//! The peer registry: a small Raft-replicated store of peers, volumes, bricks, options and epochs.
 //!
-//! A brickd that was never joined is in no pool: its view is empty. The first proposal or probe
-//! made *on* it founds a pool of one; a probe made *of* it joins it to the prober's pool. It also
-//! joins when its own pool has no other peer and no volume.
+//! A brickd that has never joined a pool has an empty view. The first proposal or probe issued *on*
+//! it creates a single-peer pool; a probe *of* it adds it to the prober's pool. A probe also
+//! succeeds if its own pool has no other peer and no volume.
 //!
-//! The view is the applied state of this peer: it can be read without a quorum, and may be old.
-//! [`Registry::barrier`] makes it current. Changes go through [`Registry::propose`] from any peer.
+//! The view is this peer's applied state: it is readable without quorum and may be stale.
+//! [`Registry::barrier`] brings it up to date. Any peer can submit changes through
+//! [`Registry::propose`].
 //!
-//! Raft runs on two threads of its own and writes through a third, so that neither a busy brick
-//! nor a slow disk delays a heartbeat.
+//! Raft runs on two dedicated threads and writes through a third, so that neither a busy brick nor
+//! a slow disk delays a heartbeat.
 
 mod catch_up;
 mod claims;
@@ -69,34 +70,34 @@ use state::State;
 use transport::GrpcTransport;
 use types::PoolMeta;
 
-/// Threads that run Raft.
+/// Number of worker threads that run Raft.
 const THREADS: usize = 2;
-/// The registry's file in the data directory.
+/// Name of the registry database in the data directory.
 const FILE: &str = "registry.redb";
-/// All its files there.
+/// Names of the registry's files in the data directory.
 pub const FILES: [&str; 2] = [FILE, identity::FILE];
 
-/// What a registry needs to know of its host.
+/// Host-specific settings of the registry.
 #[derive(Clone, Debug)]
 pub struct RegistryConfig {
-    /// Where `identity` and `registry.redb` are kept. An empty one makes a new peer.
+    /// Directory that holds `identity` and `registry.redb`. An empty directory yields a new peer.
     pub data_dir: PathBuf,
-    /// The name under which other peers reach this host.
+    /// Host name that other peers use to reach this host.
     pub advertise_host: String,
-    /// The port under which they reach it.
+    /// Port that other peers use to reach this host.
     pub port: u16,
-    /// When Raft acts.
+    /// Raft timeouts and log compaction thresholds.
     pub timing: Timing,
 }
 
-/// This peer's registry. Clones are handles of the same one.
+/// Handle to this peer's registry. Clones refer to the same registry.
 #[derive(Clone)]
 pub struct Registry {
     inner: Arc<Inner>,
     threads: Arc<Threads>,
 }
 
-/// Owns the threads, so that the last handle ends them, from wherever it is dropped.
+/// Owns the runtime and shuts it down without blocking, so the last handle can be dropped anywhere.
 struct Threads(Option<Runtime>);
 
 impl Drop for Threads {
@@ -107,42 +108,43 @@ impl Drop for Threads {
     }
 }
 
-/// What the parts of the registry share.
+/// State shared by all parts of the registry.
 pub(crate) struct Inner {
     config: RegistryConfig,
     identity: Mutex<Identity>,
-    /// Random. Hosts that were cloned from one image share the identity, but not this.
+    /// Random process id. Distinguishes hosts cloned from one image, which share the identity.
     process: u64,
     life: RwLock<Life>,
     connections: Connections,
-    /// Raft has connections of its own, so that nothing queues before a heartbeat.
+    /// Dedicated Raft connections, so that heartbeats never queue behind other traffic.
     raft_connections: Connections,
-    /// Held while this peer founds, joins, leaves, invites or removes: one at a time.
+    /// Serializes pool operations on this peer: create, join, leave, probe and detach.
     pool_lock: tokio::sync::Mutex<()>,
-    /// Held while the leader changes Raft's membership: one at a time.
+    /// Serializes the leader's changes to the Raft membership.
     membership_lock: tokio::sync::Mutex<()>,
     catch_up: catch_up::CatchUp,
     stopping: watch::Sender<bool>,
 }
 
-/// What this peer's membership of one generation of one pool consists of.
+/// Storage, applied state and Raft node for this peer's membership in one pool generation.
 #[derive(Clone)]
 struct Life {
     disk: Disk,
     applied: Applied,
-    /// None = in no pool.
+    /// `None` if this peer is in no pool.
     node: Option<Arc<Node>>,
 }
 
 impl Registry {
-    /// Opens or makes the registry in the data directory and takes part in the pool it belongs to.
+    /// Opens or creates the registry in the data directory and, if this peer belongs to a pool,
+    /// starts its Raft node.
     ///
     /// # Errors
-    /// [`RegistryError::Storage`] when the data directory cannot be used.
+    /// [`RegistryError::Storage`] if the data directory is unusable.
     pub async fn start(config: RegistryConfig) -> Result<Self, RegistryError> {
         mortar_common::private::directory(&config.data_dir)
             .map_err(|error| RegistryError::storage(&config.data_dir, error))?;
-        // A log that is gone is never begun again under the same id.
+        // A lost Raft log must never be recreated under the same peer id.
         let identity = match config.data_dir.join(FILE).exists() {
             true => Identity::load_or_make(&config.data_dir)?,
             false => Identity::renew(&config.data_dir)?,
@@ -163,69 +165,72 @@ impl Registry {
         Ok(Registry { inner, threads })
     }
 
-    /// The folder in which this peer keeps its state.
+    /// Returns the directory that holds this peer's persistent state.
     pub fn data_dir(&self) -> &Path {
         self.inner.data_dir()
     }
 
-    /// The applied state of this peer. Works without a quorum; may be older than the leader's.
+    /// Returns this peer's applied registry view. Needs no quorum, so it may lag behind the
+    /// leader's.
     pub fn view(&self) -> Arc<View> {
         self.inner.life().applied.view()
     }
 
-    /// Told of each new view; several changes may come as one.
+    /// Subscribes to registry view updates. Consecutive updates may be coalesced.
     pub fn subscribe(&self) -> watch::Receiver<Arc<View>> {
         self.inner.life().applied.subscribe()
     }
 
-    /// Whether the pool went on without this peer. Readers of the views are told of a change.
+    /// Returns whether `registry recover` on another peer has superseded this peer's pool
+    /// generation. View subscribers are woken when the status changes.
     pub fn standing(&self) -> Standing {
         let node = self.inner.node();
         node.map_or(Standing::Newest, |node| node.standing.get())
     }
 
-    /// Peers of this pool that live in another generation of it, since one of them was recovered: they
-    /// are to be probed.
+    /// Returns the ids of peers that run a different generation of this pool after a `registry
+    /// recover`, and so must be probed again.
     pub fn apart(&self) -> BTreeSet<u64> {
         let node = self.inner.node();
         node.map_or_else(BTreeSet::new, |node| node.standing.apart())
     }
 
-    /// How many peers decide together; 0 while that changes, and in no pool.
+    /// Returns the number of Raft voters, or 0 during a membership change and outside a pool.
     pub fn voters(&self) -> usize {
         self.inner.node().map_or(0, |node| node.voters())
     }
 
-    /// Who this peer is. One that leaves its pool is another one from then on.
+    /// Returns this peer's id. A peer gets a new id when it leaves its pool.
     pub fn id(&self) -> PeerId {
         PeerId(self.inner.identity().peer)
     }
 
-    /// This peer, as the pool knows it.
+    /// Returns this peer's record from the view, or one built from the local settings if it has
+    /// none.
     pub fn local(&self) -> Peer {
         self.inner.local()
     }
 
-    /// The peers' connections, for calls of their services.
+    /// Returns the shared cache of gRPC channels to other peers.
     pub fn connections(&self) -> &Connections {
         &self.inner.connections
     }
 
-    /// Changes the registry, from whichever peer leads. Founds a pool of one on a peer that is in
-    /// none. When this returns an outcome, this peer's view has it too, if it could catch up in
-    /// time. A proposal that has to be sent again is never applied twice.
+    /// Submits `command` to the Raft leader and returns its outcome. Creates a single-peer pool
+    /// first if this peer is in none. On return the local view includes the change, unless it
+    /// failed to catch up in time. A retried proposal is never applied twice.
     ///
     /// # Errors
-    /// Within about 2 s: [`RegistryError::NoQuorum`] and [`RegistryError::NoLeader`] when nothing
-    /// was changed, [`RegistryError::Unknown`] when that cannot be said. A refusal is no error: it
-    /// is in the outcome.
+    /// Within about 2 s: [`RegistryError::NoQuorum`] or [`RegistryError::NoLeader`] if nothing was
+    /// changed, [`RegistryError::Unknown`] if the result is unknown. A command that the state
+    /// machine rejects is not an error: the reason is in the outcome.
     pub async fn propose(&self, command: Command) -> Result<Outcome, RegistryError> {
         self.run(|inner| async move { inner.propose(command, always()).await })
             .await
     }
 
-    /// A linearizable read: the view as it was, or became, after this was called. On a peer in no
-    /// pool it is the empty view.
+    /// Performs a linearizable read: returns a view that includes every change committed before the
+    /// call. Returns the empty view on a peer that is in no pool.
     ///
     /// # Errors
     /// [`RegistryError::NoQuorum`] or [`RegistryError::NoLeader`] within about 2 s.
@@ -233,11 +238,11 @@ impl Registry {
         self.run(|inner| async move { inner.barrier().await }).await
     }
 
-    /// As [`Registry::propose`], for a thread that is not async. Once `wanted` says no it is sent
-    /// to nobody any more.
+    /// Blocking, cancellable version of [`Registry::propose`]. Stops retrying once `wanted` returns
+    /// false, unless an earlier attempt may already have reached a leader.
     ///
     /// # Errors
-    /// As [`Registry::propose`], and [`RegistryError::NotWanted`].
+    /// As [`Registry::propose`], and [`RegistryError::NotWanted`] if cancelled.
     pub fn propose_while(
         &self,
         command: Command,
@@ -246,7 +251,7 @@ impl Registry {
         self.run_blocking(|inner| async move { inner.propose(command, wanted).await })
     }
 
-    /// As [`Registry::barrier`], for a thread that is not async.
+    /// Performs a linearizable read of the view; blocking version of [`Registry::barrier`].
     ///
     /// # Errors
     /// As [`Registry::barrier`].
@@ -254,17 +259,17 @@ impl Registry {
         self.run_blocking(|inner| async move { inner.barrier().await })
     }
 
-    /// Stops taking part, and closes the file. The view stays readable.
+    /// Stops the Raft node and closes the database. The view stays readable.
     pub async fn shutdown(&self) {
         let stopped = self.run(|inner| async move {
             inner.stop().await;
             Ok(())
         });
-        // Fails only when the threads have ended already.
+        // Fails only if the runtime has already stopped.
         drop(stopped.await);
     }
 
-    /// Runs on the registry's own threads: its timers and connections live there.
+    /// Runs `work` on the registry's runtime, which drives its timers and connections.
     async fn run<T, F, W>(&self, work: W) -> Result<T, RegistryError>
     where
         T: Send + 'static,
@@ -283,7 +288,7 @@ impl Registry {
         let (done, told) = std::sync::mpsc::sync_channel(1);
         let work = work(Arc::clone(&self.inner));
         self.handle()?.spawn(async move {
-            // Whoever asked waits below.
+            // The caller is blocked in `recv` below.
             drop(done.send(work.await));
         });
         told.recv().map_err(RegistryError::stopped)?
@@ -291,7 +296,7 @@ impl Registry {
 
     fn handle(&self) -> Result<Handle, RegistryError> {
         let runtime = self.threads.0.as_ref().map(Runtime::handle).cloned();
-        runtime.ok_or_else(|| RegistryError::stopped("its threads have ended"))
+        runtime.ok_or_else(|| RegistryError::stopped("its runtime has shut down"))
     }
 }
 
@@ -311,7 +316,7 @@ impl Inner {
         let path = config.data_dir.join(FILE);
         let (disk, stored) =
             Disk::open(&path).map_err(|error| RegistryError::storage(&path, error))?;
-        // The file has to survive a power cut together with the identity that goes with it.
+        // Sync the directory: the database must survive a power failure along with its identity.
         std::fs::File::open(&config.data_dir)
             .and_then(|folder| folder.sync_all())
             .map_err(|error| RegistryError::storage(&config.data_dir, error))?;
@@ -346,8 +351,9 @@ impl Inner {
                 inner.finish_founding_later();
             }
             Some(pool) => {
-                // The identity was lost: this is a new peer, and the old one's log is not its own.
-                tracing::info!("forgetting the log of the former peer {:016x}", pool.peer);
+                // The identity was lost, so this is a new peer and must not reuse the old peer's
+                // log.
+                tracing::info!("peer identity changed: discarding the Raft log of former peer {:016x}", pool.peer);
                 inner.begin_life(None, State::default()).await?;
             }
             None => {}
@@ -401,7 +407,7 @@ impl Inner {
         })
     }
 
-    /// Starts Raft on what the disk holds.
+    /// Starts a Raft node from the persisted state `stored` and installs it as the current node.
     async fn take_part(
         self: &Arc<Self>,
         pool: PoolMeta,
@@ -431,7 +437,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Ends the membership there is, empties the file, and begins another, or none.
+    /// Shuts down the current Raft node, wipes the database and resets the applied state to
+    /// `state`. Then starts a new node for `pool`, if given.
     async fn begin_life(
         self: &Arc<Self>,
         pool: Option<PoolMeta>,
@@ -469,7 +476,7 @@ impl Inner {
         if let Some(node) = &life.node
             && let Err(error) = node.raft.shutdown().await
         {
-            tracing::info!("Raft had ended already: {error}");
+            tracing::info!("Raft had already stopped at registry shutdown: {error}");
         }
         self.set_life(Life {
             node: None,
@@ -479,7 +486,7 @@ impl Inner {
             .await
             .is_err()
         {
-            tracing::info!("the registry's file was closed by the end of its thread");
+            tracing::info!("registry database was closed by its thread exiting during shutdown");
         }
     }
 }

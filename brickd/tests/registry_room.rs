@@ -1,8 +1,8 @@
-//! What a long life of the registry costs: disk and memory stay bounded. Alone in its process, because
-//! it keeps the disk busy and looks at the memory.
+//! Checks that the disk and memory usage of a long-running registry stay bounded. Runs in its own
+//! process, because it keeps the disk busy and measures memory.
 
 #[path = "registry/fixture.rs"]
-#[allow(dead_code, reason = "it is that of the registry's other tests")]
+#[allow(dead_code, reason = "the fixture is shared with the other registry tests")]
 mod fixture;
 
 use std::path::Path;
@@ -11,9 +11,9 @@ use brickd::registry::Timing;
 use fixture::{agree, create, end, option, pool, slow, wait};
 
 const CHANGES: usize = 10_000;
-/// Changes on their way at once, as from several administrators' scripts.
+/// Number of concurrent changes, as from several admin scripts.
 const AT_ONCE: usize = 32;
-/// More than compaction should ever leave.
+/// Upper bound on the database size with compaction working.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 const MEMORY_BYTES_MAX: u64 = 64 << 20;
 
@@ -67,9 +67,9 @@ async fn ten_thousand_changes_leave_disk_and_memory_small() {
         .await;
         assert!(status.applied as usize >= CHANGES, "{status:?}");
         let bytes = file_bytes(host.dir.path());
-        println!("{CHANGES} changes: a file of {bytes} bytes, {grown} bytes of memory more");
+        println!("{CHANGES} changes: database is {bytes} bytes, memory grew by {grown} bytes");
         assert!(bytes < FILE_BYTES_MAX, "the file has {bytes} bytes");
     }
-    assert!(grown < MEMORY_BYTES_MAX, "{grown} bytes of memory more");
+    assert!(grown < MEMORY_BYTES_MAX, "memory grew by {grown} bytes");
     end(hosts).await;
 }

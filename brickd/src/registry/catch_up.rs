@@ -1,7 +1,8 @@
-//! The view of other peers, for a peer whose own log is behind.
+//! Fetches newer views from other peers while this peer's log is behind.
 //!
-//! Under `pool admin-allow` a peer accepts Raft messages only from addresses in its view. It learns
-//! of a leader that joined in its absence from the peers that it knows.
+//! Under `pool admin-allow`, a peer accepts Raft messages only from addresses in its view. If the
+//! leader joined while this peer was offline, this peer learns of it from the peers it already
+//! knows.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,16 +14,16 @@ use mortar_proto::registry::{Peer, View};
 use super::transport::MESSAGE_BYTES_MAX;
 use super::{Inner, Registry};
 
-/// The others are asked at most this often, and have this long to answer.
+/// Minimum interval between fetches, and the timeout of each.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 
-/// The newest view that another peer has sent.
+/// Time of the last fetch, and the newest view received from another peer.
 #[derive(Default)]
 pub struct CatchUp(Mutex<(Option<Instant>, Option<Arc<View>>)>);
 
 impl Registry {
-    /// A later view of this pool than the applied one, if a peer has sent one. Asks
-    /// them in the background, so a later call may succeed.
+    /// Returns a view of this pool, fetched from another peer, that is newer than the local one.
+    /// Fetching runs in the background, so a later call may succeed after `None`.
     pub fn newer_view(&self) -> Option<Arc<View>> {
         let own = self.view();
         let catch_up = self.inner.catch_up.0.lock();

@@ -1,16 +1,18 @@
-//! Locks and members: names that services hold for as long as they renew them.
+//! Claims: leased names (locks and group memberships) that services hold as long as they renew
+//! them.
 //!
-//! A claim is taken and ended by commands of the registry. Renewals are not in the log: the leader notes when it heard
-//! of each holder, and ends the claims of those that it has not heard of for too long. Two never hold one lock, because
-//! a holder counts its time from before it asks, and the leader from after:
+//! Registry commands acquire and end claims. Renewals are not logged: the leader tracks each
+//! holder's last renewal in memory and ends the claims that expire. A lock never has two holders,
+//! because the holder measures its TTL from before its request and the leader from after it:
 //!
-//! - A renewal counts only when a quorum has confirmed, after it came, that this peer leads.
-//! - A new leader counts from when it began to lead.
-//! - Once the leader has decided to end a claim it takes no renewal of it any more, and its decision holds in its own
-//!   term only.
+//! - A renewal counts only if a quorum confirms this peer's leadership after the renewal arrives.
+//! - A new leader starts all TTLs when it takes over.
+//! - Once the leader has decided to expire a claim it rejects renewals of that claim. The decision
+//!   is valid only in the leader's own term.
 //!
-//! Of two voters none can end a claim without the other. While one is away the other therefore confirms what its own
-//! registry has, so that a service goes on when the other host dies; no lock passes on until both are there.
+//! With two voters, neither can end a claim without the other. While one is down, the other
+//! therefore confirms renewals from its local state, so a service survives the loss of the other
+//! host. No lock changes hands until both are up.
 
 mod heard;
 mod serve;
@@ -33,21 +35,23 @@ use super::types::Change;
 pub use heard::Heard;
 pub use serve::ClaimsService;
 
-/// How often the leader looks for claims whose holder is silent, in milliseconds.
+/// Interval at which the leader checks for expired claims, in milliseconds.
 const OVERDUE_LOOK_MS: u64 = 250;
-/// Longest wait for a quorum, or for a claim to be ended, in milliseconds.
+/// Timeout for confirming leadership or committing an expiry, in milliseconds.
 const END_MS: u64 = 500;
-/// Longest wait for a leader that takes a renewal, in milliseconds. Then the holder asks another peer.
+/// Timeout for a leader to accept a renewal, in milliseconds. The holder then tries another peer.
 pub(super) const RENEW_MS: u64 = 500;
-/// With two voters: how much longer the leader waits after both were apart, in milliseconds. More than a renewal takes.
+/// Extra grace period after the two voters of a pool reconnect, in milliseconds. Longer than a
+/// renewal takes.
 const REUNION_MS: u64 = 5000;
 
-/// Whether a command ends a claim for a leader whose term is over.
+/// Returns whether `command` is a claim expiry that a leader decided in a term other than `term`,
+/// and so must be ignored.
 pub fn is_late(command: &Command, term: u64) -> bool {
     matches!(&command.what, Some(What::EndClaim(end)) if end.term != 0 && end.term != term)
 }
 
-/// Ends the claims of those that are silent, while this peer leads, until the registry ends.
+/// Periodically ends expired claims while this peer is the leader. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
     loop {
         tokio::time::sleep(Duration::from_millis(OVERDUE_LOOK_MS)).await;
@@ -88,13 +92,14 @@ impl Inner {
                     name = claim.name,
                     holder = claim.holder,
                     ?ended,
-                    "a silent holder loses its claim"
+                    "claim expired: its holder did not renew it in time"
                 );
             }
         }
     }
 
-    /// Notes with the leader that the holder of a claim lives.
+    /// Renews claim `id` with the leader, retrying until `RENEW_MS` has passed. Then falls back to
+    /// local confirmation, which works only in a two-voter pool.
     async fn renew_claim(self: &Arc<Self>, id: u64) -> Result<ClaimReply, RegistryError> {
         let deadline = Instant::now() + Duration::from_millis(RENEW_MS);
         loop {
@@ -109,7 +114,8 @@ impl Inner {
         }
     }
 
-    /// `None` = nobody could say.
+    /// Makes one attempt to renew claim `id` with the leader. Returns `None` if no leader replied
+    /// by `until`.
     async fn try_to_renew(
         &self,
         id: u64,
@@ -133,7 +139,8 @@ impl Inner {
         Ok(answer.ok().and_then(Result::ok).map(|it| it.into_inner()))
     }
 
-    /// As the leader. `None` = it does not lead.
+    /// Handles a renewal of claim `id` as the leader. Returns `None` if this peer's leadership is
+    /// not confirmed by `until`.
     async fn lead_renewal(&self, node: &Node, id: u64, until: Instant) -> Option<ClaimReply> {
         if !node.is_founded() || !leads(node, until).await {
             return None;
@@ -144,7 +151,8 @@ impl Inner {
         Some(reply(held))
     }
 
-    /// Of two voters, while the other one does not answer: nobody can end the claim.
+    /// Confirms claim `id` from the local log when the other of two voters is unreachable, since
+    /// the claim cannot be ended without this peer. Returns an error in any other case.
     async fn confirm_alone(self: &Arc<Self>, id: u64) -> Result<ClaimReply, RegistryError> {
         let (reachable, voters) = self.count_voters().await;
         let standing = self.node().map(|node| node.standing.get());
@@ -158,7 +166,8 @@ impl Inner {
         match (reachable, voters, newest) {
             (1, 2, Some(true)) => Ok(ClaimReply {
                 held: true,
-                why: "the other peer does not answer: until it does, nobody else can take this"
+                why: "the other peer is unreachable; no other holder can acquire this claim until \
+                     it is back"
                     .to_owned(),
                 is_taken: false,
             }),

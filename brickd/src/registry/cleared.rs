@@ -1,10 +1,11 @@
-//! Whether this peer may take part in its Raft yet. What it has promised in its former lives the
-//! others are asked ([`super::recall`]); here is what follows from their answers.
+//! Keeps a restarted peer out of Raft until other peers confirm that its state was not rolled back.
+//! [`super::recall`] queries them for what this peer has acknowledged; this module evaluates the
+//! replies.
 //!
-//! They are counted by the newest membership that a peer which answered knows to be committed: who
-//! was away for long may find that all those it knew have left. And no peer's message is answered
-//! before that peer was asked, so that a peer which knew of nobody when its data directory was saved
-//! is found out too.
+//! The quorum of replies is counted against the newest committed membership that any replier knows,
+//! because all the members known to a long-offline peer may have left. In addition, no peer's Raft
+//! message is handled before that peer has been queried. This detects the rollback even if the data
+//! directory was saved before this peer knew any other.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,10 +16,11 @@ use super::disk::Stored;
 use super::recall::Position;
 use super::types::StoredMembership;
 
-/// Peers heard in one life; a pool has fewer, but they come and go. Those beyond are not listened to.
+/// Maximum number of repliers tracked per Raft instance; further ones are ignored. A pool has fewer
+/// peers, but they come and go.
 const HEARD_MAX: usize = 1024;
 
-/// What this peer had when its life began.
+/// This peer's Raft position and membership as loaded from disk at startup.
 #[derive(Clone, Debug, Default)]
 pub struct Past {
     position: Position,
@@ -26,7 +28,7 @@ pub struct Past {
 }
 
 impl Past {
-    /// Of what the disk holds.
+    /// Extracts the Raft position and the newest membership from the persisted state.
     pub fn of(stored: &Stored) -> Past {
         let in_log = stored.entries.values().rev().find_map(|entry| {
             let membership = entry.get_membership()?;
@@ -41,27 +43,27 @@ impl Past {
     }
 }
 
-/// What another peer answered.
+/// Another peer's reply to a rollback query.
 #[derive(Clone, Debug)]
 pub struct Told {
-    /// Who answered.
+    /// Id of the replying peer.
     pub peer: u64,
-    /// How far it has seen this peer.
+    /// Highest position that the replier has seen this peer acknowledge.
     pub position: Position,
-    /// The newest membership that it knows to be committed.
+    /// Newest membership that the replier knows to be committed.
     pub membership: StoredMembership,
 }
 
-/// Whether this peer may speak to other Rafts and answer them. Clones share it.
+/// Gate that decides whether this peer may send and handle Raft messages. Clones share state.
 #[derive(Clone, Debug)]
 pub struct Cleared(Arc<Mutex<Heard>>);
 
 #[derive(Debug, Default)]
 struct Heard {
     me: u64,
-    /// `None`: this life began with nothing, and nothing was promised before it.
+    /// `None` for a Raft instance that started with an empty log and so has nothing to lose.
     past: Option<Past>,
-    /// By which the answers are counted.
+    /// Membership against which the quorum of replies is counted.
     membership: StoredMembership,
     peers: BTreeSet<u64>,
     rounds: u64,
@@ -70,7 +72,7 @@ struct Heard {
     looks: Looks,
 }
 
-/// Whether somebody is asking the others.
+/// Whether a background task is querying the other peers.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Looks {
     #[default]
@@ -79,12 +81,13 @@ enum Looks {
 }
 
 impl Cleared {
-    /// For a life that begins with nothing.
+    /// Creates an open gate, for a Raft instance that starts with an empty log.
     pub fn at_once() -> Self {
         Cleared(Arc::default())
     }
 
-    /// For a life that goes on with what was on the disk.
+    /// Creates a gate for peer `me`, which resumes from the persisted state `past` and must be
+    /// checked for a rollback.
     pub fn after(me: u64, past: Past) -> Self {
         Cleared(Arc::new(Mutex::new(Heard {
             me,
@@ -94,36 +97,41 @@ impl Cleared {
         })))
     }
 
-    /// Whether this life began with nothing.
+    /// Returns whether the Raft instance started with an empty log rather than from persisted
+    /// state.
     pub fn is_of_new_life(&self) -> bool {
         self.heard().past.is_none()
     }
 
-    /// Whether it may.
+    /// Returns whether the rollback check has passed, so that this peer may take part in Raft.
     pub fn is(&self) -> bool {
         self.heard().is_cleared()
     }
 
-    /// Whether this peer was asked in this life, or need not be.
+    /// Returns whether `peer` has replied to a rollback query since startup, or no check is needed.
     pub fn has_asked(&self, peer: u64) -> bool {
         let heard = self.heard();
         heard.past.is_none() || heard.peers.contains(&peer)
     }
 
-    /// Takes an answer. `own` is the newest membership in this peer's log now.
+    /// Records a peer's reply to a rollback query. `own` is the newest membership now in the local
+    /// log.
     ///
-    /// What a peer has seen counts at its first answer only: later it has seen this life too.
+    /// Only a peer's first reply is checked for a higher position: later ones also reflect what
+    /// this peer has acknowledged since startup.
     pub fn hear(&self, told: Told, own: &StoredMembership) {
         self.heard().hear(told, own);
     }
 
-    /// What this peer has and what it had, when it was found out to have less.
+    /// Returns this peer's position at startup and the higher one it once had, if a rollback was
+    /// detected.
     pub fn behind(&self) -> Option<(Position, Position)> {
         let heard = self.heard();
         Some((heard.past.as_ref()?.position, heard.behind?))
     }
 
-    /// That it could not become a new peer, and why. False = that was known.
+    /// Records why resetting this peer to a new identity failed. Returns false if the reason is
+    /// unchanged.
     pub fn fail(&self, why: String) -> bool {
         let mut heard = self.heard();
         let is_new = heard.failure != why;
@@ -131,24 +139,27 @@ impl Cleared {
         is_new
     }
 
-    /// Why it could not become a new peer; empty = that did not happen.
+    /// Returns why resetting this peer to a new identity failed, or an empty string if it has not
+    /// failed.
     pub fn failure(&self) -> String {
         self.heard().failure.clone()
     }
 
-    /// Whom to ask, with their addresses.
+    /// Returns the ids and addresses of the other Raft members, which the rollback check must
+    /// query.
     pub fn others(&self) -> Vec<(u64, String)> {
         let heard = self.heard();
         let others = heard.membership.nodes().filter(|(id, _)| **id != heard.me);
         others.map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// All others were asked once more.
+    /// Records that one round of queries to all other members has finished.
     pub fn end_round(&self) {
         self.heard().rounds += 1;
     }
 
-    /// Whether the caller is to ask the others until [`Cleared::end_look`].
+    /// Returns true if the gate is closed and no task is querying peers yet. The caller must then
+    /// query them until [`Cleared::end_look`] returns true.
     pub fn begin_look(&self) -> bool {
         let mut heard = self.heard();
         let begins = !heard.is_cleared() && heard.looks == Looks::Not;
@@ -158,7 +169,8 @@ impl Cleared {
         begins
     }
 
-    /// Whether there is nothing left to ask.
+    /// Marks the querying task as finished and returns true if the gate is open; otherwise returns
+    /// false.
     pub fn end_look(&self) -> bool {
         let mut heard = self.heard();
         let ends = heard.is_cleared();
@@ -185,7 +197,8 @@ impl Heard {
         if is_first && past.position.is_behind(told.position) {
             self.behind = self.behind.or(Some(told.position));
         }
-        // Nothing is committed without the only voter: it was there, and has forgotten it.
+        // Nothing commits without the sole voter, so this peer once had that membership and lost
+        // it.
         if is_newer && is_only_voter(self.me, &own) {
             let had = Position::new(*told.membership.log_id(), None);
             self.behind = self.behind.or(Some(had));
@@ -201,7 +214,8 @@ impl Heard {
             || self.behind.is_none() && (self.rounds > 0 || is_alone) && self.is_enough()
     }
 
-    /// Whether, with this peer, so many have answered that they could decide something.
+    /// Returns whether the repliers and this peer form a majority of every voter set of the
+    /// membership.
     fn is_enough(&self) -> bool {
         let configs = self.membership.membership().get_joint_config();
         configs.iter().all(|voters| {
@@ -234,7 +248,7 @@ mod tests {
 
     const ME: u64 = 2;
 
-    /// All vote; made at this index.
+    /// Returns a membership at log `index` in which all nodes are voters.
     fn of(index: u64, voters: &[u64]) -> StoredMembership {
         let nodes = voters.iter().map(|id| (*id, BasicNode::default()));
         let membership = Membership::new(
@@ -277,10 +291,10 @@ mod tests {
         assert!(!peer.is() && !peer.has_asked(1));
         peer.hear(told(1, 9, &three), &three);
         assert!(peer.is() && peer.has_asked(1) && !peer.has_asked(3));
-        // It has seen this life by now.
+        // Peer 1's second reply includes progress since startup, so it is ignored.
         peer.hear(told(1, 12, &three), &three);
         assert!(peer.is());
-        // This one has not.
+        // Peer 3's first reply counts.
         peer.hear(told(3, 12, &three), &three);
         assert!(!peer.is());
         assert_eq!(peer.behind(), Some((at(9), at(12))));
@@ -296,7 +310,7 @@ mod tests {
         peer.hear(told(4, 9, &new), &old);
         assert!(peer.is() && peer.end_look());
         assert_eq!(peer.others().len(), 2);
-        // A larger one needs more, but not once it is in the own log.
+        // A larger membership needs more replies, unless it is already in the local log.
         let larger = of(60, &[1, ME, 4, 5, 6, 7, 8, 9, 10]);
         peer.hear(told(5, 0, &larger), &larger);
         assert!(peer.is());
@@ -304,7 +318,7 @@ mod tests {
         assert!(!peer.is() && peer.begin_look());
         peer.hear(told(8, 0, &larger), &new);
         assert!(peer.is());
-        // One from the past changes nothing.
+        // An older membership is ignored.
         peer.hear(told(1, 0, &old), &new);
         assert!(peer.is());
     }
@@ -313,12 +327,12 @@ mod tests {
     fn the_only_voter_waits_for_nobody_and_can_have_missed_nothing() {
         let alone = of(0, &[ME]);
         let peer = after(9, &alone);
-        assert!(peer.is() && !peer.begin_look(), "nobody is to be asked");
-        // Made in this life, and in its log.
+        assert!(peer.is() && !peer.begin_look(), "there is no peer to query");
+        // The membership was created since startup and is in the local log.
         let two = of(20, &[1, ME]);
         peer.hear(told(1, 0, &two), &two);
         assert!(peer.is() && peer.behind().is_none());
-        // Made in a life that it has forgotten.
+        // The membership was created before the rollback and is missing locally.
         let peer = after(9, &alone);
         peer.hear(told(1, 0, &two), &alone);
         assert!(!peer.is() && peer.behind().is_some());
@@ -330,7 +344,7 @@ mod tests {
     fn a_life_that_begins_with_nothing_asks_nobody() {
         let peer = Cleared::at_once();
         assert!(peer.is() && peer.has_asked(7) && !peer.begin_look());
-        // One that was saved before it had heard of anybody does.
+        // State saved before any other peer was known still requires the check.
         let nobody = StoredMembership::default();
         let peer = Cleared::after(ME, Past::default());
         assert!(peer.is() && !peer.has_asked(7));

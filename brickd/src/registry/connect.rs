@@ -1,4 +1,5 @@
-//! Connections to other peers, kept and shared: few, opened when first used, closed when silent.
+//! A bounded cache of gRPC channels to other peers. Channels connect lazily and disconnect when
+//! keepalive pings time out.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,24 +11,23 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::network::{address, host_port};
 
-/// Longest wait for a connection, in milliseconds.
+/// Connect timeout, in milliseconds.
 pub const CONNECT_TIMEOUT_MS: u64 = 1000;
-/// Connections kept; the one unused for longest goes first. More than a pool has voters.
+/// Cache capacity; the least recently used channel is evicted first. Exceeds the number of voters.
 const CHANNELS_MAX: usize = 64;
-/// A connection is made anew after this, in milliseconds: the name of its host may lead elsewhere by now.
+/// Age at which a channel is replaced, in milliseconds: its host name may now resolve differently.
 const AGE_MAX_MS: u64 = 60_000;
-/// One to a wrong peer is made anew after this, in milliseconds.
+/// Age at which a channel that reaches the wrong peer is replaced, in milliseconds.
 const WRONG_AGE_MAX_MS: u64 = 2_000;
-/// How often a silent connection is asked whether it lives, in milliseconds: after a cut in the
-/// network TCP alone would wait for minutes.
+/// Keepalive ping interval, in milliseconds. TCP alone takes minutes to detect a network partition.
 const PING_EVERY_MS: u64 = 2000;
-/// How long that question may stay unanswered, in milliseconds.
+/// Keepalive ping timeout, in milliseconds.
 const PING_TIMEOUT_MS: u64 = 2000;
 
-/// A cache of channels, newest used last. Clones share it.
+/// An LRU cache of channels, most recently used last. Clones share the cache.
 ///
-/// A channel connects when it is first used and again when the connection is lost; a call fails at
-/// once while the peer refuses, and after [`CONNECT_TIMEOUT_MS`] while it is silent.
+/// A channel connects on first use and reconnects when needed. A call fails immediately if the peer
+/// refuses the connection, and after [`CONNECT_TIMEOUT_MS`] if it does not respond.
 #[derive(Clone)]
 pub struct Connections {
     runtime: Handle,
@@ -42,7 +42,7 @@ struct Kept {
 }
 
 impl Connections {
-    /// An empty cache whose connections live on `runtime`.
+    /// Creates an empty channel cache whose connections run on `runtime`.
     pub fn new(runtime: Handle) -> Self {
         Connections {
             runtime,
@@ -51,7 +51,8 @@ impl Connections {
         }
     }
 
-    /// The same for Raft, whose heartbeats must not wait for a new connection without need.
+    /// Creates an empty cache whose channels never expire by age, so that Raft heartbeats do not
+    /// wait for needless reconnects.
     pub fn for_ever(runtime: Handle) -> Self {
         Connections {
             age_max: None,
@@ -59,17 +60,17 @@ impl Connections {
         }
     }
 
-    /// A new channel to a peer, of which nobody else knows: to see whether it can be reached now.
+    /// Opens an uncached channel to `peer`, for testing whether the peer is reachable right now.
     ///
     /// # Errors
-    /// A sentence, when the peer's host and port make no address.
+    /// A message if the peer's host and port are not a valid address.
     pub fn open_new(&self, peer: &Peer) -> Result<Channel, String> {
         self.open(&address(peer))
     }
 
     fn open(&self, address: &str) -> Result<Channel, String> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| format!("'{address}' is no address: {error}"))?
+            .map_err(|error| format!("invalid address '{address}': {error}"))?
             .connect_timeout(Duration::from_millis(CONNECT_TIMEOUT_MS))
             .tcp_nodelay(true)
             .http2_keep_alive_interval(Duration::from_millis(PING_EVERY_MS))
@@ -79,7 +80,8 @@ impl Connections {
         Ok(endpoint.connect_lazy())
     }
 
-    /// Another peer answers at this address than the one that was meant: perhaps the name leads elsewhere by now.
+    /// Reports that an unexpected peer replied at `address`. Drops the cached channel, unless it is
+    /// very recent, so that the host name is resolved again.
     pub fn is_wrong(&self, address: &str) {
         let limit = Duration::from_millis(WRONG_AGE_MAX_MS);
         self.lock()
@@ -90,26 +92,27 @@ impl Connections {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The channel to a peer.
+    /// Returns the cached channel to `peer`, creating it if needed.
     ///
     /// # Errors
-    /// A sentence, when the peer's host and port make no address.
+    /// A message if the peer's host and port are not a valid address.
     pub fn channel(&self, peer: &Peer) -> Result<Channel, String> {
         self.to_address(&address(peer))
     }
 
-    /// The channel to a host's port.
+    /// Returns the cached channel to `host` and `port`, creating it if needed.
     ///
     /// # Errors
-    /// A sentence, when host and port make no address.
+    /// A message if the host and port are not a valid address.
     pub fn to_host(&self, host: &str, port: u16) -> Result<Channel, String> {
         self.to_address(&host_port(host, u32::from(port)))
     }
 
-    /// The channel to HOST:PORT.
+    /// Returns the cached channel to `address` (HOST:PORT), creating it if it is missing or
+    /// expired.
     ///
     /// # Errors
-    /// A sentence, when that is no address.
+    /// A message if the address is invalid.
     pub fn to_address(&self, address: &str) -> Result<Channel, String> {
         let mut channels = self.lock();
         if let Some(at) = channels.iter().position(|kept| kept.address == address)

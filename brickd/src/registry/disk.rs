@@ -1,8 +1,8 @@
-//! The one file of the registry, `registry.redb`, and the one thread that writes it.
+//! The registry database, `registry.redb`, and its single writer thread.
 //!
-//! Everything is read once, at the start; after that the file is only written. Writes are done in
-//! the order they were asked for, many in one transaction, each fsynced before it is answered, so
-//! that Raft's own threads never wait for the disk.
+//! The database is read once at startup and only written afterwards. Writes are applied in
+//! submission order, batched into transactions, and fsynced before they are acknowledged. Raft's
+//! threads therefore never wait for the disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,34 +23,34 @@ use super::types::{Entry, IoFlushed, LogId, PoolMeta, SnapshotMeta, Vote};
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
-/// Writes that may wait for the thread; whoever asks for more waits itself.
+/// Capacity of the write queue; submitters block when it is full.
 const QUEUE_MAX: usize = 1024;
-/// Writes put into one transaction.
+/// Maximum number of writes per transaction.
 const BATCH_MAX: usize = 512;
-/// How long a write that nobody waits for may stay in memory, in milliseconds.
+/// How long a lazy write may stay in memory, in milliseconds.
 const LAZY_MS: u64 = 50;
-/// Disk space taken at the start. Compaction keeps the file far smaller.
+/// Disk space preallocated at startup. Compaction keeps the file far smaller.
 const ROOM_BYTES: u64 = 32 << 20;
-/// How often it is asked for.
+/// Number of preallocation attempts.
 const KEEP_TRIES: u32 = 3;
-/// Memory redb may use to cache pages: the file is only read at the start.
+/// Size of redb's page cache. Small, because the file is only read at startup.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// One step of a write.
+/// One database mutation within a write.
 pub enum Put {
-    /// One entry of the log.
+    /// Stores a log entry at an index.
     Entry(u64, Vec<u8>),
-    /// Drops entries from this index on.
+    /// Deletes the log entries at and after this index.
     DropFrom(u64),
-    /// Drops entries up to this index.
+    /// Deletes the log entries up to and including this index.
     DropUpTo(u64),
-    /// Sets what is kept under a key.
+    /// Sets a metadata value.
     Meta(Key, Vec<u8>),
-    /// Drops everything.
+    /// Deletes the whole log and all metadata.
     Clear,
 }
 
-/// What is kept beside the log.
+/// Keys of the metadata table.
 #[derive(Clone, Copy)]
 pub enum Key {
     Pool,
@@ -80,13 +80,13 @@ impl Key {
     }
 }
 
-/// Who is told when a write is durable.
+/// How the completion of a write is reported.
 pub enum Then {
-    /// Nobody: written with the next one, or after a short while.
+    /// Not reported. The write is flushed with the next one, or after a short delay.
     Lazy,
-    /// Raft, about log entries.
+    /// Through Raft's flush callback for log entries.
     Flushed(IoFlushed),
-    /// Somebody who waits.
+    /// Through a channel to a waiting caller.
     Done(oneshot::Sender<io::Result<()>>),
 }
 
@@ -99,7 +99,7 @@ impl Then {
         match self {
             Then::Lazy => {}
             Then::Flushed(flushed) => flushed.io_completed(result()),
-            // Whoever asked may have been stopped meanwhile.
+            // The caller may have been cancelled.
             Then::Done(done) => drop(done.send(result())),
         }
     }
@@ -111,7 +111,7 @@ struct Write {
     then: Then,
 }
 
-/// What the file held when it was opened.
+/// The database contents loaded at startup.
 #[derive(Default)]
 pub struct Stored {
     pub pool: Option<PoolMeta>,
@@ -125,11 +125,11 @@ pub struct Stored {
     pub left_behind: Option<Newer>,
 }
 
-/// The writing thread's handle.
+/// Handle to the writer thread.
 ///
-/// A Raft that was stopped may still have writes on their way when its successor starts on an
-/// emptied file. So every writer carries the number of its life, and writes of a former life are
-/// refused.
+/// A stopped Raft instance may still have writes in flight when its successor starts on the wiped
+/// database. Each handle therefore carries an instance number, and writes from an earlier instance
+/// are rejected.
 #[derive(Clone)]
 pub struct Disk {
     shared: Arc<Shared>,
@@ -143,7 +143,8 @@ struct Shared {
 }
 
 impl Disk {
-    /// Opens or makes the file and reads it.
+    /// Opens or creates the database, starts the writer thread, and returns its handle with the
+    /// loaded contents.
     pub fn open(path: &Path) -> Result<(Self, Stored), String> {
         let file = mortar_common::private::file().read(true).open(path);
         let database = Database::builder()
@@ -173,7 +174,8 @@ impl Disk {
         ))
     }
 
-    /// Hands a write to the thread. `then` is told when it is durable or has failed.
+    /// Queues `puts` for the writer thread. `then` is notified when they are durable or have
+    /// failed.
     pub fn write(&self, puts: Vec<Put>, then: Then) {
         let queue = lock(&self.shared.queue).clone();
         let write = Write {
@@ -188,20 +190,20 @@ impl Disk {
         if let Some(write) = left {
             write
                 .then
-                .tell(&Err(io::Error::other("the registry's file is closed")));
+                .tell(&Err(io::Error::other("the registry database is closed")));
         }
     }
 
-    /// Writes and waits until it is durable.
+    /// Writes `puts` and waits until they are durable.
     pub async fn write_durable(&self, puts: Vec<Put>) -> io::Result<()> {
         let (done, told) = oneshot::channel();
         self.write(puts, Then::Done(done));
         told.await
-            .unwrap_or_else(|_| Err(io::Error::other("the registry's file is closed")))
+            .unwrap_or_else(|_| Err(io::Error::other("the registry database is closed")))
     }
 
-    /// Empties the file and begins a new life in it, with `pool` as all it holds. Handles of
-    /// former lives can write no more.
+    /// Wipes the database, stores `pool` if given, and returns a handle for the next Raft instance.
+    /// Writes through earlier handles fail from then on.
     pub async fn begin_life(&self, pool: Option<&PoolMeta>) -> io::Result<Self> {
         let life = self.shared.life.fetch_add(1, Ordering::SeqCst) + 1;
         let disk = Disk {
@@ -216,21 +218,21 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Writes what waits, closes the file and waits for that.
+    /// Flushes the queued writes, closes the database and joins the writer thread.
     pub fn close(&self) {
         lock(&self.shared.queue).take();
         if let Some(thread) = lock(&self.shared.thread).take() {
-            // A panic there was reported when it happened.
+            // A panic in the thread has already been reported.
             drop(thread.join());
         }
     }
 }
 
-/// Takes the disk space that the file needs as it grows, so that a full disk does not end this
-/// peer's part in the registry: a write that fails is final.
+/// Preallocates space for the database to grow into. A failed write is fatal, so a full disk would
+/// otherwise take this peer out of the registry.
 ///
-/// The process before this one gave that space back as it ended. A full disk has it only when it has written down
-/// that it is free.
+/// The previous process released the space on exit, but a full file system can reuse it only after
+/// a sync. Hence the `syncfs` and retry on `ENOSPC`.
 fn keep_room(path: &Path) {
     let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
     let kept = std::fs::OpenOptions::new()
@@ -248,7 +250,7 @@ fn keep_room(path: &Path) {
             Ok(kept?)
         });
     if let Err(error) = kept {
-        tracing::info!("no room is kept for the registry's file: {error}");
+        tracing::info!("cannot preallocate space for the registry database: {error}");
     }
 }
 
@@ -256,12 +258,12 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The one encoding of what this module tree keeps and sends.
+/// Serializes `value` as JSON, the registry's encoding for stored data and Raft messages.
 pub fn to_json<T: serde::Serialize>(value: &T) -> io::Result<Vec<u8>> {
     serde_json::to_vec(value).map_err(io::Error::other)
 }
 
-/// The reverse of [`to_json`].
+/// Deserializes a value written by [`to_json`].
 pub fn from_json<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     serde_json::from_slice(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
@@ -283,7 +285,7 @@ fn read(database: &Database) -> Result<Stored, String> {
         value
             .map(|bytes| from_json(bytes.value()))
             .transpose()
-            .map_err(|error| format!("'{}' is damaged: {error}", key.name()))
+            .map_err(|error| format!("metadata key '{}' is corrupt: {error}", key.name()))
     }
     stored.pool = get(&meta, Key::Pool)?;
     stored.vote = get(&meta, Key::Vote)?;
@@ -297,7 +299,7 @@ fn read(database: &Database) -> Result<Stored, String> {
             .get(Key::Snapshot.name())
             .map_err(|error| words(&error))?;
         let bytes = bytes
-            .ok_or("a snapshot is named and missing")?
+            .ok_or("snapshot metadata exists but the snapshot is missing")?
             .value()
             .to_vec();
         stored.snapshot = Some((of, bytes));
@@ -310,15 +312,16 @@ fn read(database: &Database) -> Result<Stored, String> {
     for row in log.iter().map_err(|error| words(&error))? {
         let (index, bytes) = row.map_err(|error| words(&error))?;
         let entry = from_json(bytes.value())
-            .map_err(|error| format!("log entry {} is damaged: {error}", index.value()))?;
+            .map_err(|error| format!("log entry {} is corrupt: {error}", index.value()))?;
         stored.entries.insert(index.value(), entry);
     }
     Ok(stored)
 }
 
-/// The thread: takes what waits, writes it in one transaction, tells who asked.
+/// Runs the writer thread: commits queued writes in batches, one transaction each, and reports the
+/// results. Rejects writes whose instance number is not the current one.
 fn write_all(database: Database, writes: Receiver<Write>, life: &AtomicU64) {
-    // Once a write failed the file is behind what Raft believes: nothing after it may succeed.
+    // After a failed write the file lags behind Raft's state, so all later writes must fail too.
     let mut failed: Option<io::Error> = None;
     let mut lazy: Vec<Write> = Vec::new();
     loop {
@@ -351,7 +354,7 @@ fn write_all(database: Database, writes: Receiver<Write>, life: &AtomicU64) {
                 Some(error) => Err(io::Error::new(error.kind(), error.to_string())),
             };
             if let (None, Err(error)) = (&failed, &result) {
-                tracing::error!("the registry's file cannot be written: {error}");
+                tracing::error!("cannot write the registry database: {error}");
                 failed = Some(io::Error::new(error.kind(), error.to_string()));
             }
             for write in batch {
@@ -368,7 +371,7 @@ fn commit(database: &Database, batch: &[Write]) -> io::Result<()> {
     if batch.is_empty() {
         return Ok(());
     }
-    // redb's default durability: the file is fsynced when commit returns.
+    // With redb's default durability, the file is fsynced before commit returns.
     let transaction = database.begin_write().map_err(io::Error::other)?;
     {
         let mut log = transaction.open_table(LOG).map_err(io::Error::other)?;

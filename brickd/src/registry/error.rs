@@ -1,54 +1,53 @@
-//! Why the registry could not do what it was asked.
+//! Errors of registry operations.
 
-/// An error of the registry, in words for the administrator.
+/// A registry error. The `Display` text is meant for the administrator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegistryError {
-    /// Too few voters answer. Nothing was changed.
+    /// Too few voters are reachable. Nothing was changed.
     #[error("no quorum: {reachable} of {voters} voters reachable")]
     NoQuorum {
-        /// Voters that answered, this peer among them.
+        /// Number of reachable voters, including this peer.
         reachable: usize,
-        /// Voters there are.
+        /// Total number of voters.
         voters: usize,
     },
-    /// Enough voters live, but none leads at the moment. Nothing was changed.
+    /// A majority of voters is reachable, but no leader is elected. Nothing was changed.
     #[error("the registry has no leader yet ({reachable} of {voters} voters reachable): try again")]
     NoLeader {
-        /// Voters that answered, this peer among them.
+        /// Number of reachable voters, including this peer.
         reachable: usize,
-        /// Voters there are.
+        /// Total number of voters.
         voters: usize,
     },
-    /// The change was sent and no answer came: it may be applied, now or later.
+    /// The change was sent but no reply arrived. It may have been applied, or may be applied later.
     #[error(
-        "no answer within {waited_ms} ms ({reachable} of {voters} voters reachable): the change \
-         may still be applied; look before you repeat it"
+        "no reply from the registry within {waited_ms} ms ({reachable} of {voters} voters \
+         reachable): the change may still be applied; check before you retry"
     )]
     Unknown {
-        /// How long was waited, in milliseconds.
+        /// Time spent waiting, in milliseconds.
         waited_ms: u64,
-        /// Voters that answered afterwards, this peer among them.
+        /// Number of voters reachable afterwards, including this peer.
         reachable: usize,
-        /// Voters there are.
+        /// Total number of voters.
         voters: usize,
     },
-    /// Whoever proposed it has thought better of it before it was sent to a leader. Nothing was
-    /// changed.
-    #[error("the change is not wanted any more")]
+    /// The caller cancelled the proposal before it reached a leader. Nothing was changed.
+    #[error("the registry change was cancelled")]
     NotWanted,
-    /// Refused; the sentence says why and what to do. Nothing was changed.
+    /// The request was rejected; the message gives the reason and the remedy. Nothing was changed.
     #[error("{0}")]
     Refused(String),
     /// The data directory cannot be read or written.
-    #[error("cannot keep the registry in {path}: {reason}")]
+    #[error("registry storage error in {path}: {reason}")]
     Storage {
-        /// File or folder.
+        /// Path of the affected file or directory.
         path: String,
-        /// What went wrong.
+        /// The underlying error.
         reason: String,
     },
     /// The registry of this peer was stopped or has failed.
-    #[error("the registry of this peer does not run: {0}")]
+    #[error("the registry is not running on this peer: {0}")]
     Stopped(String),
 }
 

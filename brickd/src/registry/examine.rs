@@ -1,4 +1,4 @@
-//! What a peer finds out about the way from itself to the others: for `mortar doctor`.
+//! Connectivity checks from this peer to the others, for `mortar doctor`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, UNIX_EPOCH};
@@ -10,15 +10,17 @@ use mortar_proto::registry::Peer;
 
 use super::Registry;
 
-/// What is said of a way that leads to a wrong peer.
+/// Problem reported when a peer's address reaches a different member of the pool.
 pub const ANOTHER_PEER: &str = "another peer answers there";
-/// Of a way to a host that has lost its data directory.
+/// Problem reported when a peer's address reaches an unknown peer, as after the loss of a data
+/// directory.
 pub const NEW_PEER: &str = "a new peer answers there";
-/// Longest time for finding a name's addresses, and for a peer's answer.
+/// Timeout for resolving a host name, and for a peer's reply.
 const STEP_MAX: Duration = Duration::from_secs(1);
 
 impl Registry {
-    /// Looks up every other peer, and asks it who it is.
+    /// Resolves and contacts every other peer and verifies its identity. Returns the results with
+    /// this peer's clock and release.
     pub async fn examine(&self) -> Examined {
         let (view, me) = (self.view(), self.local());
         let others = view.peers.values().filter(|peer| peer.id != me.id);

@@ -1,4 +1,4 @@
-//! Who this peer is: a random id made with the data directory.
+//! This peer's identity: a random id created along with the data directory.
 
 use std::fs;
 use std::io::{self, Write};
@@ -13,31 +13,31 @@ pub const FILE: &str = "identity";
 
 /// This peer's id and the uuid that `peer status` shows.
 ///
-/// An empty data directory makes a new one, so a host that lost its disk is a new peer and can
-/// never be taken for the old one, which promised things it has forgotten. So does leaving a pool:
-/// Raft must never see one id with two logs.
+/// An empty data directory gets a new identity, so a host that lost its disk is never mistaken for
+/// the old peer, whose votes and acknowledgements it has forgotten. Leaving a pool also creates a
+/// new identity: Raft must never see one id with two logs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Raft's node id; 16 hex digits in the file.
+    /// Raft node id, stored as 16 hex digits.
     #[serde(with = "hex")]
     pub peer: u64,
-    /// 8-4-4-4-12 hex digits.
+    /// UUID in 8-4-4-4-12 hex format.
     pub uuid: String,
 }
 
 impl Identity {
-    /// The identity kept in `data_dir`; made, and made durable, if there is none.
+    /// Loads the identity from `data_dir`, or creates and persists one if the file is missing.
     pub fn load_or_make(data_dir: &Path) -> Result<Self, RegistryError> {
         let path = data_dir.join(FILE);
         match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
-                .map_err(|error| RegistryError::storage(&path, format!("not readable: {error}"))),
+                .map_err(|error| RegistryError::storage(&path, format!("cannot parse the peer identity: {error}"))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Self::renew(data_dir),
             Err(error) => Err(RegistryError::storage(&path, error)),
         }
     }
 
-    /// A new identity, durable in `data_dir` when this returns.
+    /// Generates a new random identity and durably stores it in `data_dir`, replacing any old one.
     pub fn renew(data_dir: &Path) -> Result<Self, RegistryError> {
         let identity = Identity {
             peer: PeerId::random().0,

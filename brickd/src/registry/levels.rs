@@ -1,14 +1,16 @@
-//! What all members of a pool can do, so that no peer meets what its release does not know.
+//! The pool level (like GlusterFS's op-version), which keeps peers from receiving anything their
+//! release does not support.
 //!
-//! Every release has a level ([`wire::LEVEL`]) and says it wherever it greets. A command of the registry
-//! needs the level of the release that brought it ([`level_of`]): it is proposed only when every member
-//! has that level, and from then on the pool has it (`View.level`), so that nobody below it joins.
-//! What is not a command, such as a format that peers give each other, asks
-//! [`Registry::require_level`] first.
+//! Every release has a level ([`wire::LEVEL`]) and advertises it in every handshake. A registry
+//! command requires the level of the release that introduced it ([`level_of`]) and is proposed only
+//! if every member has that level. Applying it raises the pool level (`View.level`), and hosts
+//! below the pool level cannot join. Features other than commands, such as formats exchanged
+//! between peers, call [`Registry::require_level`] first.
 //!
-//! A member that is away has the level that it last said. A new member comes with its level (`Peer.level`), so
-//! that all know it as soon as they know the member. Each peer asks those whose level is below its own: they may
-//! have been upgraded. Members that joined through an older release are asked too.
+//! An offline member keeps the level it last reported. A new member's record includes its level
+//! (`Peer.level`), so all peers learn both together. Each peer polls the members whose level is
+//! below its own, since they may have been upgraded, and those that joined through an older
+//! release.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -26,19 +28,19 @@ use super::node::Node;
 use super::{Inner, Registry};
 use crate::options;
 
-/// Longest wait for a peer to say what it can do, in milliseconds.
+/// Timeout of a level query, in milliseconds.
 const ASK_MS: u64 = 500;
-/// How often those that cannot do as much as this peer are asked again, in milliseconds.
+/// Interval for polling members whose level is below this peer's, in milliseconds.
 const AGAIN_MS: u64 = 5000;
-/// The same while one of them has never said what it can do.
+/// Polling interval while some member's level is unknown, in milliseconds.
 const FIRST_AGAIN_MS: u64 = 500;
-/// Peers remembered; a pool has fewer.
+/// Maximum number of peers whose level is recorded; a pool has fewer.
 const KNOWN_MAX: usize = 256;
 
-/// The level of the first release that knows this command.
+/// Returns the level of the first release that supports `command`.
 ///
-/// A command with a new field that changes what it means is a new command here. Whoever adds one gives
-/// it the level that [`wire::LEVEL`] has then grown to.
+/// A new field that changes a command's meaning counts as a new command. Give each new command the
+/// value that [`wire::LEVEL`] is raised to for it.
 pub fn level_of(command: &Command) -> u32 {
     match &command.what {
         Some(What::SetOptions(command))
@@ -80,16 +82,16 @@ fn sets_access(command: &SetOptions) -> bool {
         .any(|key| command.options.contains_key(*key))
 }
 
-/// The levels that the other peers last said. Written down with the next write of the registry's file.
+/// The levels last reported by other peers. Persisted lazily, with the next database write.
 #[derive(Clone)]
 pub struct Levels {
     disk: Disk,
-    /// Taken before the lock of the disk's queue.
+    /// Lock order: before the write queue's lock.
     known: Arc<Mutex<BTreeMap<u64, u32>>>,
 }
 
 impl Levels {
-    /// As they were written down.
+    /// Restores the peers' last reported levels, moving them out of `stored`.
     pub fn new(disk: Disk, stored: &mut Stored) -> Self {
         Levels {
             disk,
@@ -104,15 +106,16 @@ impl Levels {
             return;
         }
         known.insert(peer, level);
-        // Plain numbers are always fit for JSON. Handed over under the lock: an older map must not
-        // be written after a newer one.
+        // Serializing integers cannot fail. Queue the write under the lock, so that an older map is
+        // never written after a newer one.
         if let Ok(written) = to_json(&*known) {
             self.disk
                 .write(vec![Put::Meta(Key::Levels, written)], Then::Lazy);
         }
     }
 
-    /// What a member can do, as it last said or else when it joined. `None` = nobody has told.
+    /// Returns the level that `peer` last reported, or else the one it joined with. `None` if
+    /// unknown.
     fn of(&self, peer: &Peer) -> Option<u32> {
         let said = self.known().get(&peer.id).copied();
         said.or((peer.level > 0).then_some(peer.level))
@@ -124,7 +127,8 @@ impl Levels {
 }
 
 impl Registry {
-    /// What every other member of the pool is known to be able to do.
+    /// Returns the lowest level among the other pool members, counting an unknown level as 0.
+    /// Returns this release's level if there are no other members.
     pub fn level_of_others(&self) -> u32 {
         let others = self.inner.node().map(|node| {
             let others = self.inner.others(&node).into_iter();
@@ -133,16 +137,17 @@ impl Registry {
         others.flatten().unwrap_or(wire::LEVEL)
     }
 
-    /// Passes when every member of the pool has at least this level, also those that are away.
+    /// Checks that every pool member, including offline ones, supports at least `level`.
     ///
     /// # Errors
-    /// [`RegistryError::Refused`] with the hosts that lack it, or that never said what they can do.
+    /// [`RegistryError::Refused`], naming the hosts whose level is too low or unknown.
     pub async fn require_level(&self, level: u32) -> Result<(), RegistryError> {
         self.run(move |inner| async move { inner.require_level(level).await })
             .await
     }
 
-    /// As [`Registry::require_level`], for a thread that is not async.
+    /// Checks that every pool member supports at least `level`; blocking version of
+    /// [`Registry::require_level`].
     ///
     /// # Errors
     /// As [`Registry::require_level`].
@@ -167,19 +172,21 @@ impl Inner {
         }
     }
 
-    /// Why a host cannot join this pool: it would meet what it does not know.
+    /// Returns an error message if the level that `host` advertises in `speaks` is below the pool
+    /// level, so that it cannot join.
     pub(super) fn refusal_of_level(&self, host: &str, speaks: &Speaks) -> Option<String> {
         let used = self.life().applied.state().view.level;
         (speaks.level < used).then(|| {
             format!(
-                "{host} runs Mortar {}, which does not know all that this pool uses: upgrade Mortar \
-                 on {host}, then probe it again",
+                "{host} runs Mortar {}, which does not support all features that this pool uses: \
+                 upgrade Mortar on {host}, then probe it again",
                 speaks.release
             )
         })
     }
 
-    /// A peer of this pool with what it can do as far as this one knows, for a host that joins.
+    /// Returns `peer` with its level set to the latest known value (0 if unknown), for the member
+    /// list sent to a joining host.
     pub(super) fn with_level(&self, peer: Peer) -> Peer {
         let level = match self.node() {
             Some(node) if node.pool.peer != peer.id => node.levels.of(&peer).unwrap_or(0),
@@ -188,14 +195,14 @@ impl Inner {
         Peer { level, ..peer }
     }
 
-    /// This peer has joined a pool, whose members it was told.
+    /// Records the levels in the member list that this peer received on joining a pool.
     pub(super) fn note_levels(&self, members: &[Peer]) {
         let Some(node) = self.node() else { return };
         let told = members.iter().filter(|peer| peer.level > 0);
         told.for_each(|peer| node.levels.note(peer.id, peer.level));
     }
 
-    /// The members but this one, as the view has them.
+    /// Returns the records of all pool members except this peer.
     fn others(&self, node: &Node) -> Vec<Peer> {
         let life = self.life();
         let state = life.applied.state();
@@ -220,7 +227,8 @@ impl Inner {
     }
 }
 
-/// Asks those that are not known to do as much as this peer, until the registry ends.
+/// Polls the level of members not known to be at this release's level. Runs until the registry
+/// stops.
 pub async fn run(inner: Weak<Inner>) {
     loop {
         let mut pause_ms = AGAIN_MS;
@@ -254,14 +262,14 @@ fn refusal(level: u32, others: &[Peer], level_of: impl Fn(&Peer) -> Option<u32>)
     let old = hosts(&|known| known.is_some_and(|known| known < level));
     if !old.is_empty() {
         return Some(format!(
-            "not all peers know this yet: upgrade Mortar on {old}"
+            "not all peers support this feature yet: upgrade Mortar on {old}"
         ));
     }
     let unknown = hosts(&|known| known.is_none());
     (!unknown.is_empty()).then(|| {
         format!(
-            "it is not known whether {unknown} can do this, as it does not answer: start brickd there, \
-             or detach the peer"
+            "cannot determine whether {unknown} supports this feature: no reply; start brickd \
+             there, or detach the peer"
         )
     })
 }

@@ -1,4 +1,4 @@
-//! What peers and commands ask of the bricks of a host.
+//! The interface through which peers and admin commands reach this host's bricks.
 
 use std::net::IpAddr;
 
@@ -7,31 +7,32 @@ use mortar_proto::control::{
     RootNamesRequest, VolumeHealReply, VolumeHealRequest,
 };
 
-/// See [`LocalBricks::refused_connections`].
+/// Statistics returned by [`LocalBricks::refused_connections`].
 #[derive(Clone, Copy, Default)]
 pub struct RefusedConnections {
-    /// Since the start of the process.
+    /// Connections refused since the process started.
     pub total: u64,
-    /// Whether there was one in the last minute.
+    /// Whether a connection was refused in the last minute.
     pub is_recent: bool,
 }
 
-/// What the control plane may ask of this host's bricks. Calls may block on the disk: call them
-/// from a thread that may.
+/// Control-plane operations on this host's bricks. Calls may block on disk I/O, so make them from a
+/// thread that is allowed to block.
 pub trait LocalBricks: Send + Sync {
-    /// The state of this host's bricks of `volume` (empty = of all volumes).
+    /// Returns the state of this host's bricks of `volume`, or of all volumes if `volume` is empty.
     fn states(&self, volume: &str) -> Vec<BrickState>;
-    /// Connections that the host has refused for lack of resources. Does not block.
+    /// Returns statistics on connections that this host refused for lack of resources. Does not
+    /// block.
     fn refused_connections(&self) -> RefusedConnections {
         RefusedConnections::default()
     }
-    /// Checks, makes or undoes a brick folder for `volume create`.
+    /// Validates, creates or rolls back a brick directory for `volume create`.
     fn prepare(&self, request: &PrepareBrickRequest) -> PrepareBrickReply;
-    /// Starts a heal, or reports on it, for this host's bricks of a volume.
+    /// Starts a heal, or reports heal status, on this host's bricks of a volume.
     fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply;
-    /// What a brick of this host holds, a page of it: for `volume check`.
+    /// Returns one page of a local brick's contents, for `volume check`.
     fn check(&self, request: &CheckRequest) -> CheckPage;
-    /// The names in the root of a volume, as this host has seen them last; none for who may not mount it.
-    /// `ends`: the addresses of the connection, of who asks and ours.
+    /// Returns the entries of a volume's root directory as this host last saw them, or none if the
+    /// caller may not mount the volume. `ends` holds the connection's remote and local address.
     fn root_names(&self, request: &RootNamesRequest, ends: Option<(IpAddr, IpAddr)>) -> RootNames;
 }

@@ -1,4 +1,5 @@
-//! Raft's log and vote: all of it in memory, which compaction keeps small, and on the disk.
+//! Raft log and vote storage. Everything is held in memory, which compaction keeps small, and
+//! persisted to disk.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,7 +14,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use super::disk::{Disk, Key, Put, Stored, Then, to_json};
 use super::types::{Entry, IoFlushed, LogId, Types, Vote};
 
-/// The log of one Raft; a clone reads and writes the same log.
+/// The log of one Raft node. Clones share the same log.
 #[derive(Clone)]
 pub struct Log {
     disk: Disk,
@@ -29,7 +30,7 @@ struct Memory {
 }
 
 impl Log {
-    /// The log as it was found on the disk.
+    /// Restores the Raft log and vote from `stored`, moving the entries out of it.
     pub fn new(disk: Disk, stored: &mut Stored) -> Self {
         let memory = Memory {
             vote: stored.vote,
@@ -43,7 +44,7 @@ impl Log {
         }
     }
 
-    /// The entries behind this index, whether they are known to be committed or not.
+    /// Returns all log entries after `index`, committed or not.
     pub fn behind(&self, index: u64) -> Vec<Entry> {
         let memory = self.memory();
         let entries = memory.entries.range(index + 1..);
@@ -105,7 +106,7 @@ impl RaftLogStorage<Types> for Log {
             return Ok(());
         };
         self.memory().committed = Some(committed);
-        // Only how soon a restarted peer shows its newest state depends on this, so nobody waits.
+        // Written lazily: this only affects how soon a restarted peer shows its latest state.
         self.disk.write(
             vec![Put::Meta(Key::Committed, to_json(&committed)?)],
             Then::Lazy,
@@ -138,7 +139,7 @@ impl RaftLogStorage<Types> for Log {
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let from = last.map_or(0, |last| last.index + 1);
         self.memory().entries.split_off(&from);
-        // Waited for: an entry that is gone must not come back after a crash.
+        // Wait for durability: a truncated entry must not reappear after a crash.
         self.disk.write_durable(vec![Put::DropFrom(from)]).await
     }
 

@@ -1,4 +1,4 @@
-//! The state machine as Raft drives it: applies changes, publishes views, makes snapshots.
+//! The Raft state machine: applies changes, publishes views and builds snapshots.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,10 +15,10 @@ use super::disk::{Disk, Key, Put, Stored, Then, from_json, to_json};
 use super::state::State;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 
-/// The applied state, shared by Raft, which changes it, and all who read it.
+/// The applied state, shared between Raft, which updates it, and its readers.
 ///
-/// A Raft that was stopped may still be applying when its successor starts; each has a state of
-/// its own, and only the newest publishes.
+/// A stopped Raft instance may still be applying entries when its successor starts. Each has its
+/// own state, and only the newest publishes views.
 #[derive(Clone)]
 pub struct Applied {
     state: Arc<Mutex<State>>,
@@ -37,34 +37,35 @@ impl Default for Applied {
 }
 
 impl Applied {
-    /// The state, locked: hold it for a look only.
+    /// Locks the applied state. Hold the guard only briefly.
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest view.
+    /// Returns the most recently published view.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.views.borrow())
     }
 
-    /// Told of each new view.
+    /// Subscribes to newly published views.
     pub fn subscribe(&self) -> watch::Receiver<Arc<View>> {
         self.views.subscribe()
     }
 
-    /// Wakes the readers although the view is the same: something beside it has changed.
+    /// Wakes the view subscribers without changing the view, to signal a change of related state.
     pub fn tell_again(&self) {
         self.views.send_modify(|_same| {});
     }
 
-    /// What takes the place of this one, with the same readers.
+    /// Creates a successor that holds `state` and keeps the subscribers. `self` stops publishing
+    /// views.
     pub fn next(&self, state: State) -> Self {
         let next = Applied {
             state: Arc::new(Mutex::new(state)),
             newest: Arc::new(AtomicBool::new(true)),
             views: self.views.clone(),
         };
-        // Under the channel's lock, so that nothing of this one is published after it.
+        // Switch under the channel's lock, so that the predecessor cannot publish afterwards.
         self.views.send_if_modified(|last| {
             self.newest.store(false, Ordering::SeqCst);
             let view = next.state().view.clone();
@@ -94,7 +95,7 @@ impl Applied {
     }
 }
 
-/// The state machine of one Raft.
+/// The state machine of one Raft node.
 pub struct Machine {
     disk: Disk,
     applied: Applied,
@@ -103,11 +104,12 @@ pub struct Machine {
     current: Current,
 }
 
-/// The newest snapshot, shared with the builder that replaces it.
+/// The latest snapshot, shared with the builder that replaces it.
 type Current = Arc<Mutex<Option<(SnapshotMeta, Vec<u8>)>>>;
 
 impl Machine {
-    /// The machine as the newest snapshot on the disk has it; Raft applies the log behind it.
+    /// Restores the state machine from the stored snapshot, if any. Raft then replays the later
+    /// entries.
     pub fn new(disk: Disk, applied: Applied, stored: &mut Stored) -> io::Result<Self> {
         let mut machine = Machine {
             disk,
@@ -168,7 +170,7 @@ impl RaftStateMachine<Types> for Machine {
             self.last = Some(log_id);
             answers.extend(responder.map(|responder| (responder, outcome)));
         }
-        // Published first: whoever is answered finds its change in the view.
+        // Publish before replying, so that a proposer finds its change in the view.
         if changed {
             self.applied.publish();
         }
@@ -207,7 +209,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// Makes one snapshot of the state as it was when the builder was asked for.
+/// Builds one snapshot of the state as of the builder's creation.
 pub struct Builder {
     disk: Disk,
     current: Current,
@@ -228,8 +230,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-/// Keeps a snapshot unless a newer one is kept. Writes are asked for in the order in which they
-/// become current, so that the disk never ends with the older one.
+/// Persists a snapshot and makes it current, unless a newer one already is. The write is queued
+/// under the lock, so an older snapshot never overwrites a newer one on disk.
 async fn save(disk: &Disk, current: &Current, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<()> {
     let puts = vec![
         Put::Meta(Key::SnapshotMeta, to_json(meta)?),
@@ -248,5 +250,5 @@ async fn save(disk: &Disk, current: &Current, meta: &SnapshotMeta, bytes: &[u8])
         disk.write(puts, Then::Done(done));
     }
     told.await
-        .unwrap_or_else(|_| Err(io::Error::other("the registry's file is closed")))
+        .unwrap_or_else(|_| Err(io::Error::other("the registry database is closed")))
 }

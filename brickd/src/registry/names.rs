@@ -1,18 +1,18 @@
-//! The names of hosts, compared in one way wherever a host is looked for by its name.
+//! Host name matching, shared by all lookups of a peer by name.
 
 use mortar_proto::registry::Peer;
 
-/// Whether two names are one host's: as in DNS, the case of letters does not count.
+/// Returns whether two host names are equal, ignoring case as DNS does.
 pub fn same_host(one: &str, other: &str) -> bool {
     one.eq_ignore_ascii_case(other)
 }
 
-/// Whether `peer` is called `host`, by any of its names.
+/// Returns whether `host` matches the primary host name or an alias of `peer`, ignoring case.
 pub fn is_called(peer: &Peer, host: &str) -> bool {
     names(peer).any(|name| same_host(name, host))
 }
 
-/// All names of a peer: first the one that the pool has for it.
+/// Returns all host names of `peer`: the primary name first, then its aliases.
 pub fn names(peer: &Peer) -> impl Iterator<Item = &str> {
     let others = peer.other_names.iter().map(String::as_str);
     std::iter::once(peer.host.as_str()).chain(others)

@@ -1,5 +1,5 @@
-//! Raft's messages to other peers. How they travel is a [`Transport`]: gRPC between brickds, a
-//! double that can be cut in tests.
+//! Outgoing Raft RPCs. A [`Transport`] carries them: gRPC between brickds, or a partitionable test
+//! double.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -22,30 +22,30 @@ use super::machine::Applied;
 use super::recall::{Position, Seen};
 use super::types::{Snapshot, SnapshotMeta, Types, Vote};
 
-/// How long after a failed message the next one is tried, in milliseconds: a peer that comes back
-/// is to be repaired at once.
+/// Retry delay after a failed RPC, in milliseconds. Short, so that a returning peer catches up at
+/// once.
 const RETRY_MS: u64 = 100;
 
-/// A peer may take so long to write down log entries: its disk can be slow, and the entries many. With the
-/// time of a heartbeat the same entries would be sent again and again, and nothing would be decided.
+/// Minimum timeout for an append that carries entries, which may be many and go to a slow disk.
+/// With the heartbeat timeout, the same entries would be resent forever and nothing would commit.
 const ENTRIES_WITHIN: Duration = Duration::from_secs(2);
 
-/// Which message.
+/// The type of a Raft RPC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rpc {
-    /// A candidate asks for a vote.
+    /// A candidate requests a vote.
     Vote,
-    /// A peer asks whether it would get votes; nothing changes.
+    /// A peer checks whether it could win an election, without changing any state.
     PreVote,
     /// Log entries, or the leader's heartbeat.
     Append,
-    /// The whole state, for a peer that is behind the compacted log.
+    /// The whole state, for a peer that needs entries that were compacted away.
     Snapshot,
-    /// The leader names its successor.
+    /// The leader transfers leadership to another voter.
     TransferLeader,
 }
 
-/// Whom a message is for.
+/// The destination of an RPC.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// The peer's id.
@@ -54,17 +54,17 @@ pub struct Target {
     pub address: String,
 }
 
-/// Why a message was not answered.
+/// Why an RPC got no reply.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TransportError {
-    /// The peer cannot be reached, or not in time, or does not take part.
+    /// The peer is unreachable, timed out, or is not taking part in Raft.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Carries one message and its answer.
+/// Carries Raft RPCs and their replies.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends and waits for the answer, at most for `timeout`.
+    /// Sends one Raft RPC to a peer and waits up to `timeout` for the serialized reply.
     fn call(
         &self,
         to: Target,
@@ -74,7 +74,7 @@ pub trait Transport: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
 }
 
-/// A snapshot as it travels.
+/// Wire format of a snapshot RPC.
 #[derive(Serialize, Deserialize)]
 pub struct SnapshotMessage {
     pub vote: Vote,
@@ -82,7 +82,7 @@ pub struct SnapshotMessage {
     pub bytes: Vec<u8>,
 }
 
-/// Makes the links of one Raft.
+/// Creates the per-peer RPC clients of one Raft node.
 pub struct Links {
     pub transport: Arc<dyn Transport>,
     pub applied: Applied,
@@ -103,7 +103,7 @@ impl RaftNetworkFactory<Types> for Links {
     }
 }
 
-/// The way to one peer.
+/// Raft RPC client for one peer.
 pub struct Link {
     target: u64,
     first_address: String,
@@ -119,7 +119,7 @@ impl Link {
         question: &Q,
         timeout: Duration,
     ) -> Result<A, RPCError<Types>> {
-        // The view knows a peer's newest address; a peer that was just added is not in it yet.
+        // Prefer the view, which has the current address. A newly added peer is not in it yet.
         let known = self
             .applied
             .state()
@@ -139,18 +139,18 @@ impl Link {
     }
 }
 
-/// How far a peer has come that has taken all of this.
+/// Returns the log position and vote term that a follower has once it accepts `request`.
 fn position_of(request: &AppendEntriesRequest<Types>) -> Position {
     let last = request.entries.last().map(|entry| entry.log_id());
     Position::new(last.max(request.prev_log_id), Some(request.vote))
 }
 
-/// HOST:PORT of a peer, an IPv6 address in brackets.
+/// Formats the address of `peer` as HOST:PORT, with brackets around an IPv6 address.
 pub fn address(peer: &mortar_proto::registry::Peer) -> String {
     host_port(&peer.host, peer.port)
 }
 
-/// HOST:PORT, an IPv6 address in brackets.
+/// Formats HOST:PORT, with brackets around an IPv6 address.
 pub fn host_port(host: &str, port: u32) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -191,7 +191,8 @@ impl RaftNetworkV2<Types> for Link {
         Ok(answer)
     }
 
-    // Not left to the default, which grants: a peer that cannot be asked has granted nothing.
+    // Overrides the default, which grants the pre-vote: an unreachable peer must not count as a
+    // grant.
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<Types>,
@@ -216,7 +217,7 @@ impl RaftNetworkV2<Types> for Link {
             closed = cancel => Err(StreamingError::Closed(closed)),
             answer = self.call(Rpc::Snapshot, &message, option.hard_ttl()) => {
                 let answer: SnapshotResponse<Types> = answer?;
-                // A peer that has promised a newer leader answers with that vote, and has installed
+                // A peer that has voted for a newer leader replies with that vote and installs
                 // nothing.
                 if answer.vote == message.vote {
                     self.seen

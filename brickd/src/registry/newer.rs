@@ -1,10 +1,11 @@
-//! Whether this peer's pool went on without it. `registry recover` on another peer begins a newer
-//! generation; who was away hears of it when it meets somebody of that generation.
+//! Detects that this peer's pool generation was superseded. `registry recover` on another peer
+//! starts a newer generation; a peer that was offline learns of it by contacting a member of that
+//! generation.
 //!
-//! A peer that starts, or has no quorum, is left behind then: what it knows of the pool is the past,
-//! and its bricks answer nothing until it is probed from there. It remembers that over a restart, as
-//! the others may be away the next time. A peer that has a quorum goes on: both pools are in use, and
-//! which one takes the other in is for the administrator to say.
+//! A peer that is starting up, or has no quorum, then marks itself superseded: its registry is
+//! obsolete, and its bricks serve nothing until it is probed from the newer generation. The mark is
+//! persisted, because the other peers may be offline at the next start. A peer that has quorum
+//! continues: both generations are in use, and the administrator decides which absorbs the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -20,68 +21,69 @@ use super::network::address;
 use super::node::Node;
 use super::types::PoolMeta;
 
-/// Between two looks, in milliseconds.
+/// Interval between polls, in milliseconds.
 const LOOK_MS: u64 = 1000;
-/// Longest wait for one peer's answer, in milliseconds: a start waits for the first look.
+/// Timeout for one peer's reply, in milliseconds. Startup waits for the first poll.
 const ASK_MS: u64 = 500;
-/// Peers asked in one look after the first.
+/// Maximum number of peers queried in each poll after the first.
 const ASKED_MAX: usize = 8;
 
-/// A generation of this peer's pool that began without it.
+/// A newer generation of this peer's pool that was started without this peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Newer {
-    /// Its number.
+    /// The generation number.
     pub generation: u64,
-    /// Who told of it.
+    /// Id of the peer that reported the generation.
     pub peer: u64,
-    /// That peer's host.
+    /// Host name of the reporting peer.
     pub host: String,
 }
 
 impl Newer {
-    /// What the administrator is told of the peer `me` that was left behind.
+    /// Returns the message that tells the administrator how to bring back the superseded host `me`.
     pub fn advice(&self, me: &str) -> String {
         let Newer {
             generation, host, ..
         } = self;
         format!(
-            "the pool went on without {me}, in generation {generation} on {host}: run 'mortar peer \
-             probe {me}' on {host}; or, if {host} is lost for good, 'mortar registry recover --force' \
-             on {me}"
+            "the pool was recovered without {me} and is at generation {generation} on {host}: \
+             run 'mortar peer probe {me}' on {host}; or, if {host} is permanently lost, 'mortar \
+             registry recover --force' on {me}"
         )
     }
 }
 
-/// What this peer's generation of its pool is, as far as it has heard.
+/// Whether this peer's pool generation is the current one, as far as it knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Standing {
-    /// This life has just begun, and nobody was asked yet.
+    /// The peer has just started and has not polled the others yet.
     Unknown,
-    /// It knows of no newer one, or has a quorum all the same.
+    /// No newer generation is known, or this generation still has quorum.
     #[default]
     Newest,
-    /// The pool went on without it.
+    /// The pool was recovered into a newer generation without this peer.
     LeftBehind(Newer),
 }
 
-/// What another peer says of itself.
+/// The pool and generation that another peer reports for itself.
 #[derive(Clone, Debug)]
 struct Answer {
     peer: u64,
     host: String,
     pool: u64,
     generation: u64,
-    /// 0 = it does not say.
+    /// 0 if not reported.
     generation_id: u64,
-    /// Its generation has a quorum, and it takes part.
+    /// The peer is an active member of a generation that has quorum.
     goes_on: bool,
 }
 
-/// What follows from the answers, for a peer without a quorum.
+/// Computes the next generation status of a peer without quorum from its current status `now`, its
+/// own pool metadata `mine` and the other peers' replies.
 fn judge(now: &Standing, mine: &PoolMeta, answers: &[Answer]) -> Standing {
     let of_pool = || answers.iter().filter(|answer| answer.pool == mine.pool);
-    // Who merely restarts belongs to those that went on.
+    // A restarting peer stays with its own generation if that is still active.
     let is_with_mine =
         |answer: &Answer| answer.generation_id == mine.generation_id && answer.goes_on;
     if *now == Standing::Unknown && of_pool().any(is_with_mine) {
@@ -105,7 +107,7 @@ fn judge(now: &Standing, mine: &PoolMeta, answers: &[Answer]) -> Standing {
     }
 }
 
-/// Runs until the registry ends.
+/// Periodically polls other peers for a newer pool generation. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
     let mut asked = 0;
     loop {
@@ -123,8 +125,9 @@ pub async fn run(inner: Weak<Inner>) {
 }
 
 impl Inner {
-    /// Asks others of which generation they are, in a large pool some of them from the one at `from`
-    /// on, and keeps what follows.
+    /// Queries other peers for their pool generation, then updates and returns this peer's
+    /// generation status. In a large pool, polls after the first query only a window of peers at
+    /// offset `from`.
     pub(super) async fn look_for_newer(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -155,7 +158,8 @@ impl Inner {
         next
     }
 
-    /// Whether the peer that told of a newer generation answers, and is of one still.
+    /// Returns whether the peer that reported `newer` is reachable and still in a newer generation
+    /// of this pool.
     pub(super) async fn is_met(&self, newer: &Newer) -> bool {
         let (Some(node), Some(peer)) = (self.node(), self.peer(newer.peer)) else {
             return false;
@@ -166,7 +170,7 @@ impl Inner {
         })
     }
 
-    /// All peers that the registry or Raft's membership knows, with their hosts and addresses.
+    /// Returns the id, host and address of every other peer in the view or the Raft membership.
     fn all_met(&self, node: &Node) -> Vec<(u64, String, String)> {
         let metrics = node.metrics();
         let members = metrics.membership_config.membership().nodes();
@@ -189,7 +193,7 @@ impl Inner {
         let mut client = PoolClient::new(channel);
         let asked = async {
             let who = client.identify(Empty {}).await.ok()?.into_inner();
-            // Older ones tell it in another place.
+            // Older releases report the generation only in the status reply.
             let generation = match who.generation {
                 0 => client.status(Empty {}).await.ok()?.get_ref().generation,
                 generation => generation,
@@ -208,7 +212,8 @@ impl Inner {
             .ok()?
     }
 
-    /// Takes up another standing: durably before anybody acts on it.
+    /// Sets the generation status to `next`, persisting it before waking the view subscribers. Does
+    /// nothing if `node` is no longer the current Raft node.
     async fn stand(&self, node: &Arc<Node>, next: Standing) {
         let life = self.life();
         if !life.node.as_ref().is_some_and(|now| Arc::ptr_eq(now, node)) {
@@ -218,36 +223,37 @@ impl Inner {
             Standing::LeftBehind(newer) => Some(newer),
             Standing::Newest | Standing::Unknown => None,
         };
-        // Plain numbers and a name are always fit for JSON.
+        // Serializing integers and a string cannot fail.
         if let Ok(written) = to_json(&newer)
             && (newer.is_some() || node.standing.get() != Standing::Unknown)
         {
             let puts = vec![Put::Meta(Key::LeftBehind, written)];
             if let Err(error) = life.disk.write_durable(puts).await {
                 tracing::info!(
-                    "that the pool went on without this peer is not written down: {error}"
+                    "cannot persist whether this peer's pool generation is superseded: {error}"
                 );
             }
         }
         if let Some(newer) = newer {
             let advice = newer.advice(&self.local().host);
-            tracing::warn!("this peer's bricks answer nothing: {advice}");
+            tracing::warn!("this peer's bricks will not serve requests: {advice}");
         }
         node.standing.set(next);
         life.applied.tell_again();
     }
 }
 
-/// The standing of one life, and who was met, to be read by all.
+/// Shared generation status of one Raft instance, and the peers found in other generations.
 #[derive(Debug, Default)]
 pub struct Stands {
     now: Mutex<Standing>,
-    /// Peers of this pool that answered last from another generation of it. Taken alone.
+    /// Peers whose last reply came from another generation of this pool. Leaf lock.
     apart: Mutex<BTreeSet<u64>>,
 }
 
 impl Stands {
-    /// Of a life that goes on with what was on the disk.
+    /// Creates the tracker for a restarted peer: superseded if the persisted `left_behind` is set,
+    /// otherwise unknown until the first poll.
     pub fn after(left_behind: Option<Newer>) -> Self {
         let standing = left_behind.map_or(Standing::Unknown, Standing::LeftBehind);
         Stands {
@@ -256,13 +262,13 @@ impl Stands {
         }
     }
 
-    /// As it is now.
+    /// Returns the current generation status.
     pub fn get(&self) -> Standing {
         lock(&self.now).clone()
     }
 
-    /// Peers that are to be probed: another generation of the pool is theirs. Nobody for a peer that
-    /// was left behind: it is to be probed itself.
+    /// Returns the peers that run another generation of the pool and must be probed again. Empty
+    /// unless this peer's generation is current: a superseded peer must itself be probed.
     pub fn apart(&self) -> BTreeSet<u64> {
         match self.get() {
             Standing::Newest => lock(&self.apart).clone(),
@@ -344,7 +350,7 @@ mod tests {
         assert_eq!(
             judge(&[answer(2, 6, 9, 71)]),
             Standing::Newest,
-            "another pool"
+            "different pool"
         );
         assert_eq!(
             judge(&[answer(2, 5, 3, 71), answer(3, 5, 4, 72)]),
@@ -352,8 +358,8 @@ mod tests {
         );
     }
 
-    /// A rogue recovery on a host that was cut off must not stop the majority, one restart after the
-    /// other.
+    /// A rogue recovery on a partitioned host must not take down the majority as its peers restart
+    /// one by one.
     #[test]
     fn who_restarts_among_those_that_go_on_goes_on_with_them() {
         let others = [
@@ -380,7 +386,7 @@ mod tests {
             answer(4, 6, 2, 71),
         ];
         stands.met(&mine(2), &others);
-        // Older ones tell the number alone.
+        // Older releases report only the generation number.
         stands.met(&mine(2), &[answer(5, 5, 1, 0), answer(6, 5, 2, 0)]);
         assert_eq!(stands.apart().into_iter().collect::<Vec<_>>(), [2, 5]);
         stands.met(&mine(2), &[answer(2, 5, 2, MINE)]);
@@ -390,11 +396,11 @@ mod tests {
     #[test]
     fn who_was_left_behind_stays_so_until_the_other_came_over() {
         let now = left(2, 3);
-        assert_eq!(judge(&now, &mine(2), &[]), now, "it is away");
+        assert_eq!(judge(&now, &mine(2), &[]), now, "the reporting peer is offline");
         assert_eq!(
             judge(&now, &mine(2), &[answer(2, 0, 0, 0)]),
             now,
-            "it is in no pool"
+            "the reporting peer is in no pool"
         );
         assert_eq!(judge(&now, &mine(2), &[answer(3, 5, 2, MINE)]), now);
         let came = [answer(2, 5, 2, MINE)];

@@ -1,4 +1,4 @@
-//! One Raft: this peer's part in one generation of one pool.
+//! This peer's Raft node for one generation of one pool.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,25 +20,26 @@ use super::recall::Seen;
 use super::state::State;
 use super::types::{Metrics, PoolMeta, Raft, Snapshot};
 
-/// When Raft acts, in milliseconds, and when it compacts, in log entries.
+/// Raft timeouts, in milliseconds, and compaction thresholds, in log entries.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// Between two heartbeats of the leader.
+    /// Interval between the leader's heartbeats.
     pub heartbeat_ms: u64,
-    /// Shortest wait of a follower, after the leader's lease has ended, before it stands.
+    /// Minimum time a follower waits, after the leader's lease expires, before starting an
+    /// election.
     pub election_min_ms: u64,
-    /// Longest such wait; also the leader's lease.
+    /// Maximum election timeout; also the length of the leader's lease.
     pub election_max_ms: u64,
-    /// Entries after which a snapshot is made.
+    /// Number of log entries between snapshots.
     pub snapshot_every: u64,
-    /// Entries kept behind the newest snapshot, so that a peer that was away for a moment is
-    /// repaired from the log.
+    /// Entries retained before the latest snapshot, so that a briefly offline peer catches up from
+    /// the log.
     pub log_kept: u64,
 }
 
 impl Default for Timing {
-    /// For one LAN: a killed leader is replaced within 450 to 600 ms and two round trips. A vote
-    /// has to be fsynced within `election_min_ms`.
+    /// Returns timings for a single LAN: a killed leader is replaced within 450 to 600 ms plus two
+    /// round trips. A vote must be fsynced within `election_min_ms`.
     fn default() -> Self {
         Timing {
             heartbeat_ms: 50,
@@ -50,34 +51,35 @@ impl Default for Timing {
     }
 }
 
-/// Longest time for sending and installing a snapshot, in milliseconds.
+/// Timeout for sending and installing a snapshot, in milliseconds.
 const SNAPSHOT_MS: u64 = 5000;
-/// Entries in one message.
+/// Maximum number of log entries per append RPC.
 const ENTRIES_PER_MESSAGE: u64 = 300;
 
-/// A running Raft.
+/// A running Raft node.
 pub struct Node {
     /// openraft's handle.
     pub raft: Raft,
-    /// Which pool and generation this is.
+    /// The pool and generation that this node belongs to.
     pub pool: PoolMeta,
-    /// What this peer remembers of the others.
+    /// The positions that other peers have acknowledged.
     pub seen: Seen,
-    /// What they can do.
+    /// The levels that other peers have reported.
     pub levels: Levels,
-    /// Whether it takes part already.
+    /// Keeps the node out of Raft until the rollback check has passed.
     pub cleared: Cleared,
-    /// Whether the pool went on without this peer.
+    /// Whether this generation has been superseded.
     pub standing: Stands,
     log: Log,
-    /// What the generation begins with is in the log.
+    /// Whether the generation's bootstrap commands are in the log.
     founded: AtomicBool,
-    /// Of those who hold claims.
+    /// Claim renewal times, tracked while this peer is the leader.
     heard: Mutex<Heard>,
 }
 
 impl Node {
-    /// Starts Raft on what the disk holds. It votes and leads as soon as this returns.
+    /// Starts a Raft node from the persisted state `stored`. It can vote and lead as soon as this
+    /// returns.
     pub async fn start(
         pool: PoolMeta,
         timing: &Timing,
@@ -94,12 +96,12 @@ impl Node {
             election_timeout_max: timing.election_max_ms,
             install_snapshot_timeout: SNAPSHOT_MS,
             max_payload_entries: ENTRIES_PER_MESSAGE,
-            // A peer further behind than the log reaches gets a snapshot in any case.
+            // A peer that lags by more than the retained log needs a snapshot anyway.
             replication_lag_threshold: timing.snapshot_every + timing.log_kept,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_every),
             max_in_snapshot_log_to_keep: timing.log_kept,
             enable_pre_vote: Some(true),
-            // The committed index is written lazily, so a restarted leader has to be elected.
+            // The committed index is written lazily, so a restarted leader must be re-elected.
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),
             ..Config::default()
@@ -109,7 +111,7 @@ impl Node {
         let seen = Seen::new(disk.clone(), &mut stored);
         let levels = Levels::new(disk.clone(), &mut stored);
         let machine = Machine::new(disk, applied.clone(), &mut stored)
-            .map_err(|error| format!("the snapshot is damaged: {error}"))?;
+            .map_err(|error| format!("the snapshot is corrupt: {error}"))?;
         let links = Links {
             transport,
             applied,
@@ -136,12 +138,13 @@ impl Node {
         })
     }
 
-    /// When this peer, as the leader, heard of those who hold claims. Locked for a look only.
+    /// Locks the leader's record of claim renewals. Hold the guard only briefly.
     pub fn heard(&self) -> MutexGuard<'_, Heard> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes this peer the only voter of a new Raft; nothing if it has a log already.
+    /// Initializes a new Raft cluster with this peer, at `address`, as the only voter. Does nothing
+    /// if the node is already initialized.
     pub async fn initialize(&self, address: String) -> Result<(), String> {
         if self
             .raft
@@ -158,7 +161,7 @@ impl Node {
             .map_err(|error| error.to_string())
     }
 
-    /// Answers a message of another peer's Raft.
+    /// Handles a Raft RPC from another peer and returns the serialized reply.
     pub async fn answer(&self, rpc: Rpc, body: &[u8]) -> io::Result<Vec<u8>> {
         let raft = &self.raft;
         match rpc {
@@ -196,8 +199,9 @@ impl Node {
         }
     }
 
-    /// The state with all of this peer's log: what another peer led and acknowledged is known here as
-    /// committed only with its next message, which may never come.
+    /// Returns a copy of the applied state with all remaining local log entries applied, committed
+    /// or not. A follower learns that an acknowledged entry is committed only from the leader's
+    /// next message, which may never arrive.
     pub fn newest_state(&self, applied: &Applied) -> State {
         let mut state = applied.state().clone();
         let last = self.metrics().last_applied.map_or(0, |log_id| log_id.index);
@@ -209,23 +213,23 @@ impl Node {
         state
     }
 
-    /// Whether what the generation begins with is applied. Until then nothing else is taken: a change
-    /// that came first would be lost under the state that the generation starts from.
+    /// Returns whether the generation's bootstrap commands have been applied. No other change is
+    /// accepted before then, because the generation's initial state would overwrite it.
     pub fn is_founded(&self) -> bool {
         self.founded.load(Ordering::SeqCst)
     }
 
-    /// What the generation begins with is applied.
+    /// Records that the generation's bootstrap commands have been applied.
     pub fn set_founded(&self) {
         self.founded.store(true, Ordering::SeqCst);
     }
 
-    /// Raft's newest numbers.
+    /// Returns the latest Raft metrics.
     pub fn metrics(&self) -> Metrics {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Voters of the membership, if it is known here to be committed; 0 else.
+    /// Returns the number of voters, or 0 if the membership is joint or not known to be committed.
     pub fn voters(&self) -> usize {
         let metrics = self.metrics();
         let membership = &metrics.membership_config;
@@ -238,13 +242,14 @@ impl Node {
         }
     }
 
-    /// Whether this generation of the pool is in use, as far as this peer knows: somebody leads it, and
-    /// no newer one was met.
+    /// Returns whether this pool generation is active as far as this peer knows: it has a leader
+    /// and is not superseded.
     pub fn goes_on(&self) -> bool {
         self.standing.get() == Standing::Newest && self.metrics().current_leader.is_some()
     }
 
-    /// Whether this peer leads this generation of the pool, as far as it knows.
+    /// Returns whether this peer is in generation `generation_id` and considers itself the leader.
+    /// Does not confirm leadership with a quorum.
     pub fn leads_in(&self, generation_id: u64) -> bool {
         self.pool.generation_id == generation_id
             && self.raft.metrics().borrow_watched().current_leader == Some(self.pool.peer)

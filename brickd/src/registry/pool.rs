@@ -1,8 +1,8 @@
-//! Who is in the pool: founding, joining, inviting, leaving, recovering.
+//! Pool membership: creating, joining, leaving and recovering a pool.
 //!
-//! What keeps late messages from undoing newer memberships: each membership carries the inviter's
-//! log index (`joined_at`), each dismissal the index of the removal, and an older one is ignored.
-//! A peer that leaves takes a new id, so Raft never sees one id with two logs.
+//! Delayed messages cannot undo a newer membership: each membership carries the inviter's log index
+//! (`joined_at`), each leave request carries the index of the removal, and the older one is
+//! ignored. A peer that leaves takes a new id, so Raft never sees one id with two logs.
 
 mod invite;
 mod restore;
@@ -30,15 +30,16 @@ use super::state::State;
 use super::types::{Change, PoolMeta};
 use super::{Inner, Registry};
 
-/// Between two looks at what is waited for, in milliseconds.
+/// Polling interval while waiting for a condition, in milliseconds.
 const LOOK_MS: u64 = 20;
-/// Longest time for a founder to propose what its pool begins with, in milliseconds.
+/// Timeout for committing a generation's bootstrap commands, in milliseconds.
 const FOUND_MS: u64 = 5000;
-/// Between two tries to do so, in milliseconds.
+/// Delay between bootstrap attempts, in milliseconds.
 const FOUND_AGAIN_MS: u64 = 500;
 
 impl Registry {
-    /// Asked of this peer by a pool that invites it. A refusal is in the reply.
+    /// Handles another peer's request that this peer join its pool. A rejection is reported in the
+    /// reply.
     pub async fn join(&self, request: JoinRequest) -> JoinReply {
         let judged = request.asks_only;
         let joined = self
@@ -59,11 +60,11 @@ impl Registry {
         }
     }
 
-    /// `registry recover`: this peer alone begins a new generation of its pool from what it last
-    /// applied. The others belong to it again when they are probed.
+    /// Implements `registry recover`: starts a new pool generation from this peer's latest state,
+    /// with this peer as the only member. The other peers rejoin when they are probed.
     ///
     /// # Errors
-    /// [`RegistryError::Refused`] without `force`, on a peer in no pool, and while there is a
+    /// [`RegistryError::Refused`] without `force`, on a peer in no pool, and while the registry has
     /// quorum.
     pub async fn recover(&self, force: bool) -> Result<(), RegistryError> {
         self.run(move |inner| async move { inner.recover(force).await })
@@ -79,7 +80,7 @@ fn put_peer(peer: Peer) -> Command {
     put_peer_for(peer, 0)
 }
 
-/// The peer takes the place of another one; of none with 0.
+/// Builds the command that adds `peer` in place of the peer with id `replaces` (0 = none).
 fn put_peer_for(peer: Peer, replaces: u64) -> Command {
     let put = PutPeer {
         peer: Some(peer),
@@ -98,7 +99,7 @@ impl Inner {
         }
     }
 
-    /// Founds a pool of one, if this peer is in none.
+    /// Creates a single-peer pool if this peer is not in a pool yet.
     pub(super) async fn found_if_alone(self: &Arc<Self>) -> Result<(), RegistryError> {
         if self.node().is_some() {
             return Ok(());
@@ -127,11 +128,12 @@ impl Inner {
             ],
         };
         self.found(meta, State::default()).await?;
-        tracing::info!("founded a pool");
+        tracing::info!("created a new pool with this peer as its only member");
         Ok(())
     }
 
-    /// Proposes what the pool begins with. Repeating it after a crash changes nothing more.
+    /// Initializes Raft and commits the generation's bootstrap commands. Idempotent, so it can be
+    /// repeated after a crash.
     async fn finish_founding(self: &Arc<Self>) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
             return Ok(());
@@ -175,8 +177,8 @@ impl Inner {
         written.map_err(|error| RegistryError::storage(&self.file(), error))
     }
 
-    /// Goes on with a founding that was stopped in between, or did not end in time, until it is done:
-    /// nothing else is taken before.
+    /// Spawns a task that retries an interrupted or timed-out pool bootstrap until it completes. No
+    /// other change is accepted before then.
     pub(super) fn finish_founding_later(self: &Arc<Self>) {
         let inner = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -184,7 +186,7 @@ impl Inner {
                 match inner.finish_founding().await {
                     Ok(()) => return,
                     Err(_) if *inner.stopping.borrow() => return,
-                    Err(error) => tracing::info!("the pool's founding is not finished: {error}"),
+                    Err(error) => tracing::info!("pool bootstrap is incomplete and will be retried: {error}"),
                 }
                 drop(inner);
                 tokio::time::sleep(Duration::from_millis(FOUND_AGAIN_MS)).await;
@@ -192,7 +194,7 @@ impl Inner {
         });
     }
 
-    /// The log index this peer has applied.
+    /// Returns the index of the last Raft log entry applied on this peer, or 0 if there is none.
     fn log_applied(&self) -> u64 {
         let applied = self.node().and_then(|node| node.metrics().last_applied);
         applied.map_or(0, |log_id| log_id.index)
@@ -200,7 +202,7 @@ impl Inner {
 
     async fn join(self: &Arc<Self>, request: JoinRequest) -> Result<(Peer, String), RegistryError> {
         let Ok(_one_at_a_time) = self.pool_lock.try_lock() else {
-            return refused("a peer command is running on that host: try again after some time");
+            return refused("another peer command is running on that host: try again later");
         };
         self.check_running()?;
         let identity = self.identity();
@@ -214,7 +216,7 @@ impl Inner {
         let names_a_pool = request.pool != 0 && (request.generation_id != 0 || request.asks_only);
         if asked.id != identity.peer || !names_a_pool {
             return refused(format!(
-                "{} is another peer than it was: probe again",
+                "the peer identity of {} changed during the probe: probe again",
                 asked.host
             ));
         }
@@ -243,14 +245,15 @@ impl Inner {
         Ok((peer, note))
     }
 
-    /// What changes for this host's volumes with the pool, in sentences; empty = nothing.
+    /// Returns a notice for the administrator on how joining the pool affects the bricks and
+    /// volumes of this host, `me`. Empty if it does not.
     fn note_on_join(&self, request: &JoinRequest, me: &str) -> String {
         let mut notes = Vec::new();
         let left = self.bricks_left_out(request);
         if !left.is_empty() {
             notes.push(format!(
-                "{me} has bricks that are none of this pool any more: {}. They stay as they are, and \
-                 nobody serves them; copy from there what you still need",
+                "{me} has bricks that no longer belong to this pool: {}. They are left untouched \
+                 and are not served; copy any data that you still need from them",
                 left.join(", ")
             ));
         }
@@ -262,15 +265,15 @@ impl Inner {
         };
         for name in request.stopped.iter().filter(is_started) {
             notes.push(format!(
-                "volume {name} was in use on {me} and is stopped in this pool: 'mortar volume start \
-                 {name}' starts it"
+                "volume {name} was running on {me} but is stopped in this pool: run 'mortar \
+                 volume start {name}' to start it"
             ));
         }
         notes.join(". ")
     }
 
-    /// Bricks of this host, with their volumes, that the inviting pool does not have: it was recovered
-    /// without this host, and gave their places away or never knew them.
+    /// Lists, as "PATH of volume NAME", the local bricks that the inviting pool does not have. That
+    /// pool was recovered without this host, and has replaced those bricks or never knew them.
     fn bricks_left_out(&self, request: &JoinRequest) -> Vec<String> {
         let (Some(node), Some(known)) = (self.node(), &request.bricks) else {
             return Vec::new();
@@ -309,7 +312,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether this peer may give up what it has for the pool that invites it.
+    /// Decides whether this peer may discard its registry state to join the inviting pool, and
+    /// under which identity. `host` names this peer in error messages.
     fn may_join(&self, request: &JoinRequest, host: &str) -> Result<Joining, RegistryError> {
         let Some(node) = self.node() else {
             return Ok(Joining::AsIs);
@@ -323,7 +327,7 @@ impl Inner {
             } else if request.index > applied.max(mine.joined_at) && !listed {
                 Ok(Joining::Renewed)
             } else {
-                refused(format!("{host} is in the pool already"))
+                refused(format!("{host} is already in the pool"))
             };
         }
         if mine.pool == request.pool {
@@ -332,8 +336,8 @@ impl Inner {
             let serves_alone = members == 1;
             if serves_alone && let [left, ..] = &self.bricks_left_out(request)[..] {
                 return refused(format!(
-                    "{host} serves {left}, which this pool does not have: what was written there \
-                     would be out of sight. Copy it from a mount of {host}, delete the volume there, \
+                    "{host} serves {left}, which this pool does not have: its data would become \
+                     inaccessible. Copy the data from a mount of {host}, delete the volume there, \
                      and probe again"
                 ));
             }
@@ -341,13 +345,13 @@ impl Inner {
                 Ok(Joining::AsIs)
             } else if request.generation == mine.generation {
                 refused(format!(
-                    "{host} was recovered too, and has other peers: run 'mortar peer detach HOST' on \
-                     {host} for each of them, then probe again"
+                    "{host} was also recovered and has other peers: run 'mortar peer detach \
+                     HOST' on {host} for each of them, then probe again"
                 ))
             } else {
                 refused(format!(
-                    "{host} is in generation {} of this pool, with other peers: run 'mortar peer \
-                     probe' there for the peers of this one",
+                    "{host} is in the newer generation {} of this pool and has other peers: run \
+                     'mortar peer probe' there for each peer of this generation",
                     mine.generation
                 ))
             };
@@ -372,7 +376,8 @@ impl Inner {
         Ok(renewed)
     }
 
-    /// Forgets the pool, if the dismissal speaks of this membership and not of a former one.
+    /// Leaves the pool: takes a new identity and wipes the registry state. Reports failure and does
+    /// nothing if `request` refers to an earlier membership or another generation.
     pub(super) async fn leave(
         self: &Arc<Self>,
         request: &LeaveRequest,
@@ -380,7 +385,7 @@ impl Inner {
         let _one_at_a_time = self.pool_lock.lock().await;
         let stays = Done {
             failed: true,
-            message: "not of this membership".to_owned(),
+            message: "the leave request does not match this peer's current membership".to_owned(),
         };
         let Some(node) = self.node() else {
             return Ok(stays);
@@ -396,7 +401,8 @@ impl Inner {
         Ok(Done::default())
     }
 
-    /// A member refused this peer's message because it was detached at a log index.
+    /// Leaves `pool` in the background, after a member reported that this peer was detached at log
+    /// index `at`.
     pub(super) fn hear_of_detachment(self: &Arc<Self>, pool: &PoolMeta, at: u64) {
         let request = LeaveRequest {
             pool: pool.pool,
@@ -406,7 +412,7 @@ impl Inner {
         let inner = Arc::clone(self);
         tokio::spawn(async move {
             if let Err(error) = inner.leave(&request).await {
-                tracing::info!("the pool could not be left yet: {error}");
+                tracing::info!("this peer was detached but cannot leave the pool yet: {error}");
             }
         });
     }
@@ -417,9 +423,9 @@ impl Inner {
         };
         if !force {
             return refused(
-                "this peer alone would begin a new generation of the pool from what it last \
-                 knew; every other peer has to be probed again, and changes that only they know \
-                 are lost. Say --force if the quorum cannot come back",
+                "recovery would start a new generation of the pool from this peer's last known \
+                 state; every other peer must then be probed again, and changes known only to \
+                 them are lost. Use --force if quorum cannot be restored",
             );
         }
         if let Standing::LeftBehind(newer) = self.look_for_newer(&node, 0).await {
@@ -432,21 +438,23 @@ impl Inner {
         self.begin_generation(0).await
     }
 
-    /// Refuses a recovery beside a newer generation that is in use.
+    /// Rejects a recovery if the peer that reported the newer generation `newer` is still running
+    /// it.
     async fn check_lost(&self, newer: &Newer) -> Result<(), RegistryError> {
         if !self.is_met(newer).await {
             return Ok(());
         }
         let (host, me) = (&newer.host, self.local().host);
         refused(format!(
-            "the pool goes on without this peer, in generation {} on {host}: run 'mortar peer probe \
-             {me}' there. To go on with what this peer has instead, stop the brickd of {host} first",
+            "the pool is running without this peer, at generation {} on {host}: run 'mortar peer \
+             probe {me}' there. To continue from this peer's state instead, first stop brickd on \
+             {host}",
             newer.generation
         ))
     }
 
-    /// Begins another generation of the pool, with this peer as its only member and all that it
-    /// knows; its number is above `after` and every one that is known here.
+    /// Starts a new pool generation from this peer's entire log, with this peer as the only member.
+    /// Its number exceeds `after` and every generation known locally.
     pub(super) async fn begin_generation(
         self: &Arc<Self>,
         after: u64,
@@ -465,8 +473,8 @@ impl Inner {
             .await
     }
 
-    /// Begins a generation of a pool with what `view` shows, and with `me` as its only member: in the place of the
-    /// peer `replaces`, if that is not 0.
+    /// Bootstraps the given pool generation from `view`, with `me` as its only member. `me` takes
+    /// the place of the peer with id `replaces`, unless that is 0.
     async fn found_generation(
         self: &Arc<Self>,
         (pool, generation): (u64, u64),
@@ -492,7 +500,7 @@ impl Inner {
             ],
         };
         self.found(meta, State::showing(view)).await?;
-        tracing::info!("began generation {generation} of the pool {pool:016x}");
+        tracing::info!("started generation {generation} of pool {pool:016x}");
         Ok(())
     }
 
@@ -506,12 +514,13 @@ impl Inner {
     }
 }
 
-/// How a peer enters the pool that invites it.
+/// How a peer joins the inviting pool.
 enum Joining {
-    /// It did so before, for this or another invitation, and waits to hear from the leader.
+    /// It has already accepted this or another invitation and is waiting for the leader's first
+    /// message.
     Again,
-    /// Under the id it has.
+    /// With its current id.
     AsIs,
-    /// Under a new id: it was a member and was detached.
+    /// With a new id, because it was a member and was detached.
     Renewed,
 }

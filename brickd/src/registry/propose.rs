@@ -1,4 +1,4 @@
-//! Changes and linearizable reads, from whichever peer leads.
+//! Proposals and linearizable reads, routed to the current leader.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -21,38 +21,39 @@ use super::levels::level_of;
 use super::node::Node;
 use super::types::Change;
 
-/// Longest time a proposal or a barrier takes, in milliseconds, but for the count of voters.
+/// Timeout of a proposal or barrier, in milliseconds, excluding the final count of reachable
+/// voters.
 pub const PROPOSE_MS: u64 = 2000;
-/// Longest wait for a change that was sent on, in milliseconds, while a majority of the voters
-/// answers: then only their disks are slow.
+/// Extended timeout for an in-flight change, in milliseconds. Applies while a majority of voters is
+/// reachable, which means that only their disks are slow.
 const SLOW_MS: u64 = 10_000;
-/// Longest time a detachment takes: it changes Raft's membership first.
+/// Timeout of a peer detach, in milliseconds. Longer, because it first changes the Raft membership.
 const DETACH_MS: u64 = 10_000;
-/// Longest wait for one leader's answer before looking for another, in milliseconds.
+/// Timeout of one attempt, in milliseconds, after which the leader is looked up again.
 const ATTEMPT_MS: u64 = 700;
-/// Longest wait of a leader for a quorum's word that it still leads, in milliseconds: less than
-/// [`ATTEMPT_MS`], so that who sent the change learns that it was not taken.
+/// Timeout for a leader to confirm its leadership with a quorum, in milliseconds. Less than
+/// [`ATTEMPT_MS`], so that the sender learns that its change was not accepted.
 const CONFIRM_MS: u64 = 500;
-/// Between two looks for a leader, in milliseconds.
+/// Interval between leader lookups, in milliseconds.
 pub const LOOK_MS: u64 = 20;
-/// Longest wait for a voter to say that it lives, in milliseconds.
+/// Timeout of a voter reachability check, in milliseconds.
 const COUNT_MS: u64 = 500;
-/// Metadata of a proposal that was forwarded: its id. It is not forwarded again.
+/// gRPC metadata key for the id of a forwarded proposal. Such a request is not forwarded again.
 pub const CHANGE_ID: &str = "mortar-change-id";
-/// Metadata of what was forwarded: the sender's generation of the pool. A peer that was left
-/// behind by a recovery must neither change the new generation nor believe that it reads it.
+/// gRPC metadata key for the pool generation of a forwarding peer. A peer superseded by a recovery
+/// must neither modify the new generation nor mistake its reads for current ones.
 pub const GENERATION_ID: &str = "mortar-generation-id";
-/// Metadata of a refusal: nothing was done, another peer may be asked.
+/// gRPC metadata key that marks an error as having had no effect, so another peer may be tried.
 pub const NOT_TAKEN: &str = "mortar-not-taken";
 
-/// How one try to have a change made ended.
+/// The result of one attempt to commit a change.
 #[derive(Debug)]
 pub enum Attempt {
-    /// It was applied or refused for good.
+    /// The change was applied or definitively rejected.
     Answered(Outcome),
-    /// Nothing happened: there is no leader, or it is another one.
+    /// The attempt had no effect: there is no leader, or the leader has changed.
     NotTaken,
-    /// It may happen or have happened.
+    /// The change may have been applied, or may be applied later.
     Unknown,
 }
 
@@ -70,7 +71,8 @@ impl Inner {
         self.submit_while(change, &wanted).await
     }
 
-    /// Has a change made, however often it has to be sent: its id makes that safe.
+    /// Submits `change` to the leader, retrying until it is decided or times out. The change id
+    /// makes retries idempotent.
     pub(super) async fn submit(self: &Arc<Self>, change: Change) -> Result<Outcome, RegistryError> {
         self.submit_while(change, &always()).await
     }
@@ -136,7 +138,7 @@ impl Inner {
         }
     }
 
-    /// Makes a change as the leader, once the generation has begun.
+    /// Commits `change` as the leader. Does not accept it until the generation is bootstrapped.
     pub(super) async fn lead(
         &self,
         node: &Node,
@@ -149,7 +151,8 @@ impl Inner {
         }
     }
 
-    /// Makes a change as the leader, also one of those with which a generation begins.
+    /// Confirms leadership and commits `change`, even during bootstrap. For a peer removal, first
+    /// removes the peer from the Raft membership.
     pub(super) async fn commit(
         &self,
         node: &Node,
@@ -164,8 +167,8 @@ impl Inner {
                 Err(_late) => return Ok(Attempt::Unknown),
             }
         }
-        // A leader whose followers are gone still takes changes until its lease ends, and then
-        // nobody can say what becomes of them: without a quorum nothing is taken.
+        // A leader that has lost its followers still accepts changes until its lease expires, and
+        // their fate would be unknown. Confirm the quorum first.
         let confirmed = until.min(Instant::now() + Duration::from_millis(CONFIRM_MS));
         if !leads(node, confirmed).await {
             return Ok(Attempt::NotTaken);
@@ -219,7 +222,8 @@ impl Inner {
         }
     }
 
-    /// The view index that a read started now has to have seen; `None` = nobody could say.
+    /// Obtains from the leader the view index that a linearizable read must wait for. Returns
+    /// `None` if no leader confirmed one by `until`.
     async fn read_index(&self, until: Instant) -> Result<Option<u64>, RegistryError> {
         let node = self
             .node()
@@ -244,13 +248,14 @@ impl Inner {
         })
     }
 
-    /// As the leader: the view index that a read started now has to have seen.
+    /// Confirms leadership and returns the view index that a linearizable read must wait for.
+    /// Returns `None` if leadership is not confirmed by `until` or bootstrap is incomplete.
     pub(super) async fn lead_read(&self, node: &Node, until: Instant) -> Option<u64> {
         let leads = node.is_founded() && leads(node, until).await;
         leads.then(|| self.life().applied.state().view.index)
     }
 
-    /// Waits until this peer's view has reached an index. False = not in time.
+    /// Waits until the local view has reached `index`. Returns false on timeout.
     async fn catch_up(&self, index: u64, deadline: Instant) -> bool {
         let mut views = self.life().applied.subscribe();
         let caught_up = views.wait_for(|view| view.index >= index);
@@ -263,7 +268,7 @@ impl Inner {
         self.life().applied.state().view.peers.get(&id).cloned()
     }
 
-    /// How many voters answer, this peer among them, and how many there are.
+    /// Contacts every voter and returns `(reachable, total)`. This peer counts as reachable.
     pub(super) async fn count_voters(&self) -> (usize, usize) {
         let Some(node) = self.node() else {
             return (0, 0);
@@ -279,8 +284,8 @@ impl Inner {
         )
     }
 
-    /// What another peer's registry says of itself; `None` when it does not answer, or belongs to
-    /// another pool by now.
+    /// Queries the registry status of `peer`. Returns `None` if it is unreachable, or replies with
+    /// another peer id or pool generation.
     pub(super) async fn ask_status(&self, peer: u64) -> Option<RegistryStatusReply> {
         let channel = self.connections.channel(&self.peer(peer)?).ok()?;
         let limit = Duration::from_millis(COUNT_MS);
@@ -291,7 +296,8 @@ impl Inner {
     }
 }
 
-/// Asks a quorum whether this peer still leads, and applies what was committed by then.
+/// Returns whether a quorum confirms this peer's leadership by `until` (Raft ReadIndex). On
+/// success, everything committed so far has been applied locally.
 pub async fn leads(node: &Node, until: Instant) -> bool {
     let read = async {
         let linearizer = node.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
@@ -300,11 +306,12 @@ pub async fn leads(node: &Node, until: Instant) -> bool {
     matches!(timeout_at(until, read).await, Ok(Some(_)))
 }
 
-/// A request as one peer forwards it to another of its generation.
+/// Wraps `message` in a gRPC request marked as forwarded, with the change `id` and this peer's
+/// generation id as metadata.
 pub fn forwarded<T>(message: T, node: &Node, id: u64) -> Request<T> {
     let mut request = Request::new(message);
     for (key, value) in [(CHANGE_ID, id), (GENERATION_ID, node.pool.generation_id)] {
-        // Sixteen hex digits are always fit for metadata.
+        // Hex digits are always valid metadata.
         if let Ok(value) = format!("{value:016x}").parse() {
             request.metadata_mut().insert(key, value);
         }
@@ -320,7 +327,8 @@ fn no_leader(reachable: usize, voters: usize) -> RegistryError {
     }
 }
 
-/// Whether a failed call cannot have reached a leader: it said so, or there was no connection.
+/// Returns whether a failed RPC definitely had no effect: the peer marked it as not accepted, or no
+/// connection was established.
 fn surely_not_taken(status: &Status) -> bool {
     if status.metadata().contains_key(NOT_TAKEN) {
         return true;

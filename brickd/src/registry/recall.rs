@@ -1,14 +1,14 @@
-//! A peer whose data directory was put back to an older state has forgotten what it acknowledged and
-//! for whom it voted, and must not speak as the peer that it was: an entry that it and one other
-//! held would be lost, and it would vote twice in one term.
+//! Detects that this peer's data directory was rolled back to an older state. Such a peer has
+//! forgotten its acknowledgements and votes and must not continue under its old id: an entry held
+//! only by it and one other peer would be lost, and it could vote twice in one term.
 //!
-//! So each peer remembers of the others the newest entry and vote that they have *answered* for, which
-//! is on their disk (what a leader sends may not be on its own yet), and a peer that starts asks them
-//! before it takes any part. It waits for so many answers that together
-//! with itself they are a quorum, without which nothing could go on anyway, and asks each other peer
-//! before it answers the first message of that one. Who hears that it once had more becomes a new
-//! peer, in no pool: the administrator probes it again. What follows from the answers is decided in
-//! [`super::cleared`].
+//! Each peer therefore records the latest entry and vote that every other peer has *acknowledged*,
+//! and so has on disk (a leader may send entries that are not on its own disk yet). A starting peer
+//! queries these records before it takes part in Raft. It waits until the repliers and itself form
+//! a quorum, without which nothing could commit anyway, and it queries each other peer before
+//! handling that peer's first message. If it learns that it once had a higher position, it becomes
+//! a new peer outside any pool, and the administrator must probe it again. [`super::cleared`]
+//! evaluates the replies.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,28 +29,28 @@ use super::state::State;
 use super::transport::detached_at;
 use super::types::{LogId, StoredMembership, Vote};
 
-/// Longest wait for one peer's answer, in milliseconds.
+/// Timeout for one peer's reply, in milliseconds.
 const ASK_MS: u64 = 500;
-/// Between two rounds of questions, in milliseconds.
+/// Delay between rounds of queries, in milliseconds.
 const AGAIN_MS: u64 = 100;
-/// Between two tries to become a new peer, in milliseconds.
+/// Delay between attempts to reset to a new identity, in milliseconds.
 const RENEW_AGAIN_MS: u64 = 1000;
-/// Peers remembered; a pool has fewer.
+/// Maximum number of peers whose position is recorded; a pool has fewer.
 const SEEN_MAX: usize = 256;
 
-/// How far a peer's log and vote have come.
+/// A peer's Raft progress: its last log entry and the term of its vote.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Position {
-    /// Term of the last entry: a log that ends in an older term is older, however long.
+    /// Term of the last entry. A log that ends in an older term is older, regardless of its length.
     pub log_term: u64,
-    /// Its index.
+    /// Index of the last entry.
     pub last_log: u64,
     /// Term of the vote.
     pub vote_term: u64,
 }
 
 impl Position {
-    /// Of these.
+    /// Builds a position from the last log id and the vote. Missing values count as 0.
     pub fn new(last: Option<LogId>, vote: Option<Vote>) -> Self {
         Position {
             log_term: last.map_or(0, |last| last.leader_id.term),
@@ -59,7 +59,8 @@ impl Position {
         }
     }
 
-    /// Of what the disk holds.
+    /// Returns the position of the persisted state, taking the log, purged entries and snapshot
+    /// into account.
     pub fn stored(stored: &Stored) -> Self {
         let last = stored.entries.last_key_value();
         let last = last.map(|(_, entry)| entry.log_id());
@@ -67,7 +68,7 @@ impl Position {
         Position::new(last.max(stored.purged).max(snapshot), stored.vote)
     }
 
-    /// Whether the other is further in either.
+    /// Returns whether `other` has a later log entry or a higher vote term.
     pub fn is_behind(self, other: Position) -> bool {
         self.log() < other.log() || self.vote_term < other.vote_term
     }
@@ -86,16 +87,17 @@ impl Position {
     }
 }
 
-/// What this peer remembers of the others. Written down with the next write of the registry's file.
+/// The highest position that each other peer has acknowledged. Persisted lazily, with the next
+/// database write.
 #[derive(Clone)]
 pub struct Seen {
     disk: Disk,
-    /// Taken before the lock of the disk's queue.
+    /// Lock order: before the write queue's lock.
     peers: Arc<Mutex<BTreeMap<u64, Position>>>,
 }
 
 impl Seen {
-    /// As it was written down.
+    /// Restores the peers' acknowledged positions, moving them out of `stored`.
     pub fn new(disk: Disk, stored: &mut Stored) -> Self {
         Seen {
             disk,
@@ -103,7 +105,7 @@ impl Seen {
         }
     }
 
-    /// A peer has answered for this.
+    /// Records that `peer` has acknowledged `position`. A recorded position never decreases.
     pub fn note(&self, peer: u64, position: Position) {
         let mut peers = self.peers();
         let known = peers.get(&peer).copied();
@@ -112,15 +114,15 @@ impl Seen {
             return;
         }
         peers.insert(peer, newest);
-        // Plain numbers are always fit for JSON. Handed over under the lock: an older map must not
-        // be written after a newer one.
+        // Serializing integers cannot fail. Queue the write under the lock, so that an older map is
+        // never written after a newer one.
         if let Ok(written) = to_json(&*peers) {
             self.disk
                 .write(vec![Put::Meta(Key::Seen, written)], Then::Lazy);
         }
     }
 
-    /// What is remembered of a peer.
+    /// Returns the highest position that `peer` has acknowledged, or zero if none is recorded.
     pub fn of(&self, peer: u64) -> Position {
         self.peers().get(&peer).copied().unwrap_or_default()
     }
@@ -131,8 +133,9 @@ impl Seen {
 }
 
 impl Inner {
-    /// Asks the others what this peer has promised, in the background, until it is cleared or a new
-    /// peer.
+    /// Spawns the rollback check, unless it has passed or is already running. The task queries
+    /// other peers until the check passes, or resets this peer to a new identity if it was rolled
+    /// back.
     pub(super) fn look_into_past_later(self: &Arc<Self>, node: &Arc<Node>) {
         if node.cleared.begin_look() {
             let (inner, node) = (Arc::clone(self), Arc::clone(node));
@@ -151,7 +154,8 @@ impl Inner {
                     return;
                 };
                 if node.cleared.fail(error.to_string()) {
-                    tracing::error!("this peer could not become a new one yet: {error}");
+                    tracing::error!("cannot reset this peer's identity after a data directory rollback; \
+                         retrying: {error}");
                 }
                 tokio::time::sleep(Duration::from_millis(RENEW_AGAIN_MS)).await;
                 continue;
@@ -175,8 +179,9 @@ impl Inner {
         }
     }
 
-    /// Asks another peer what it remembers of this one; nothing when it does not answer, or is of
-    /// another pool or generation.
+    /// Queries the peer at `address` for the position that this peer has acknowledged, and passes
+    /// the reply to the rollback gate. Ignores timeouts and peers of another pool or generation.
+    /// Leaves the pool if the reply says that this peer was detached.
     pub(super) async fn ask_to_recall(self: &Arc<Self>, node: &Arc<Node>, address: &str) {
         let Ok(channel) = self.connections.to_address(address) else {
             return;
@@ -220,14 +225,16 @@ impl Inner {
         tracing::error!(
             has = ?has,
             had = ?had,
-            "the data directory of {host} was put back to an older state: it cannot go on as the \
-             peer that it was, and is a new one, in no pool. Run 'mortar peer probe {host}' on \
-             another peer: it takes this one back, with its bricks"
+            "the data directory of {host} was rolled back to an older state: this host now has a \
+             new peer identity and is in no pool. Run 'mortar peer probe {host}' on another peer \
+             to add it back with its bricks"
         );
         Ok(())
     }
 
-    /// Answers another peer that asks what is remembered of it.
+    /// Replies to a restarted peer's rollback query with the highest position that peer has
+    /// acknowledged. Returns an empty reply to a peer of another pool or generation, and `Err` with
+    /// the log index of the removal to a detached peer.
     pub(super) fn recall(&self, request: &RecallRequest) -> Result<RecallReply, u64> {
         let life = self.life();
         let Some(node) = life.node else {
@@ -240,7 +247,7 @@ impl Inner {
             return Err(at);
         }
         let seen = node.seen.of(request.peer);
-        // Without it the answer is counted by what the other knows itself.
+        // If this is empty, the requester counts the reply against the membership that it knows.
         let membership = to_json(&node.metrics().committed_membership_config);
         Ok(RecallReply {
             member: true,
@@ -253,7 +260,8 @@ impl Inner {
     }
 }
 
-/// What an answer says; `None` = it is of no use.
+/// Decodes a reply to a rollback query. Returns `None` if it is malformed or comes from a
+/// non-member.
 fn told(reply: &RecallReply) -> Option<Told> {
     let membership = match reply.membership.as_slice() {
         [] => StoredMembership::default(),
@@ -284,7 +292,7 @@ mod tests {
         assert!(at(1, 5).is_behind(at(2, 5)) && at(2, 4).is_behind(at(1, 5)));
         assert!(!at(2, 5).is_behind(at(2, 5)) && !at(9, 9).is_behind(Position::default()));
         assert_eq!(at(1, 5).joined(at(2, 4)), at(2, 5));
-        // A new leader may have cut off what an old one had sent.
+        // A new leader may have truncated entries that an old leader had sent.
         let newer = Position {
             log_term: 4,
             ..at(1, 5)

@@ -1,4 +1,4 @@
-//! The registry's gRPC services: Raft's messages, and what peers and clients ask of a pool.
+//! The registry's gRPC services: Raft RPCs, and pool requests from peers and clients.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,11 +28,11 @@ use super::transport::{DETACHED, MESSAGE_BYTES_MAX, NOT_CLEARED};
 use super::types::Change;
 use super::{LocalBricks, Registry};
 
-/// What is to be healed is told to so many at a time: it takes a walk over the brick. The others wait,
-/// and who has given up waiting costs nothing.
+/// Maximum number of concurrent heal reports, each of which walks the brick. Further requests
+/// queue, and cost nothing if they are cancelled while queued.
 const REPORTS_AT_ONCE: usize = 2;
 
-/// The services to add to this peer's gRPC server.
+/// Creates the `Raft` and `Pool` services to add to this peer's gRPC server.
 pub fn services(
     registry: &Registry,
     bricks: Arc<dyn LocalBricks>,
@@ -53,14 +53,14 @@ pub fn services(
     )
 }
 
-/// Raft's messages.
+/// gRPC service that handles Raft RPCs from other peers.
 pub struct RaftService {
     registry: Registry,
 }
 
 impl RaftService {
-    /// Asks who sends a message what it remembers of this peer. On the registry's own threads, so
-    /// that it goes on when the sender does not wait for it.
+    /// Runs the rollback query against the sender of a Raft RPC, at `address`. The query runs on
+    /// the registry's runtime, so it completes even if the sender cancels the RPC.
     async fn ask_sender(&self, node: &Arc<Node>, address: String) -> Result<(), Status> {
         let node = Arc::clone(node);
         let asked = self.registry.run(move |inner| async move {
@@ -85,7 +85,7 @@ impl RaftService {
             return Err(Status::failed_precondition("this peer is in another pool"));
         }
         if message.to != pool.peer {
-            return Err(Status::failed_precondition("this is another peer"));
+            return Err(Status::failed_precondition("the message is addressed to a different peer id"));
         }
         let detached = life.applied.state().detached_at(message.from);
         if let Some(at) = detached {
@@ -151,7 +151,7 @@ impl Raft for RaftService {
     }
 }
 
-/// What peers and clients ask of a pool.
+/// gRPC service that handles pool requests from peers and clients.
 pub struct RegistryService {
     registry: Registry,
     bricks: Arc<dyn LocalBricks>,
@@ -159,7 +159,7 @@ pub struct RegistryService {
 }
 
 impl RegistryService {
-    /// Asks this host's bricks, which may block on the disk.
+    /// Calls `ask` with this host's bricks on a blocking thread, since it may wait for disk I/O.
     async fn ask_bricks<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&dyn LocalBricks) -> T + Send + 'static,
@@ -215,7 +215,7 @@ impl Pool for RegistryService {
             id,
             command: request.into_inner(),
         };
-        // The sender gives up sooner; this bounds what is left behind.
+        // The sender times out sooner; this deadline bounds the abandoned work.
         let until = Instant::now() + 5 * Duration::from_millis(PROPOSE_MS);
         let attempt = self.registry.run(move |inner| async move {
             match inner.node() {
@@ -229,7 +229,7 @@ impl Pool for RegistryService {
             Attempt::Answered(outcome) => Ok(Response::new(outcome)),
             Attempt::NotTaken => Err(not_taken()),
             Attempt::Unknown => Err(Status::unknown(
-                "it is not known whether the change was made",
+                "the registry change may or may not have been applied",
             )),
         }
     }
@@ -258,7 +258,7 @@ impl Pool for RegistryService {
         });
         Ok(Response::new(match index.await.map_err(status)? {
             Some(index) => reply(index, ""),
-            None => reply(0, "this peer does not lead"),
+            None => reply(0, "this peer is not the registry leader"),
         }))
     }
 
@@ -372,7 +372,9 @@ impl Pool for RegistryService {
 
 type Watch = tokio::sync::watch::Receiver<Arc<View>>;
 
-/// The next view to send: at first the current one, unless the reader has it, then each new one.
+/// Returns the next view for a watch stream, with the next stream state. `first` is set only on the
+/// first call, to the view index that the client already has: the current view is then returned at
+/// once unless its index matches. Otherwise waits for an update.
 async fn next_view(
     (mut views, first): (Watch, Option<u64>),
 ) -> Option<(View, (Watch, Option<u64>))> {
@@ -388,18 +390,18 @@ async fn next_view(
 }
 
 async fn stopped(mut stopping: tokio::sync::watch::Receiver<bool>) {
-    // An error means that the registry is gone, which is the same.
+    // An error means that the registry was dropped, which also counts as stopped.
     drop(stopping.wait_for(|stopping| *stopping).await);
 }
 
-/// What a peer says with a request that it forwards.
+/// The metadata that a peer attaches to a forwarded request.
 pub struct Forwarded {
     id: u64,
-    /// Of the pool, as the sender knows it.
+    /// Id of the sender's pool generation.
     pub generation_id: u64,
 }
 
-/// `None` = the request comes at first hand.
+/// Parses the forwarding metadata of a request. Returns `None` if the request was not forwarded.
 pub fn forwarded(metadata: &MetadataMap) -> Option<Result<Forwarded, Status>> {
     let number = |key| {
         let digits = metadata.get(key)?.to_str().ok()?;
@@ -408,21 +410,21 @@ pub fn forwarded(metadata: &MetadataMap) -> Option<Result<Forwarded, Status>> {
     metadata.get(CHANGE_ID)?;
     let read = number(CHANGE_ID).zip(number(GENERATION_ID));
     let read = read.map(|(id, generation_id)| Forwarded { id, generation_id });
-    Some(read.ok_or_else(|| Status::invalid_argument("ids are 16 hex digits")))
+    Some(read.ok_or_else(|| Status::invalid_argument("invalid forwarding metadata: ids must be 16 hex digits")))
 }
 
-/// Nothing was done: this peer does not lead.
+/// Returns the gRPC error for a request that had no effect because this peer is not the leader.
 pub fn not_taken() -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(NOT_TAKEN, tonic::metadata::MetadataValue::from_static("1"));
     Status::with_metadata(
         tonic::Code::Unavailable,
-        "this peer does not lead",
+        "this peer is not the registry leader",
         metadata,
     )
 }
 
-/// An error of the registry, as gRPC tells it.
+/// Converts a registry error to a gRPC `Unavailable` status.
 pub fn status(error: RegistryError) -> Status {
     Status::unavailable(error.to_string())
 }

@@ -1,5 +1,6 @@
-//! What the registry holds and how a command changes it: pure, deterministic, the same on every
-//! peer. No clock, no random number, no disk; a refusal is a sentence and changes nothing.
+//! The registry's state and the commands that change it. Pure and deterministic, so all peers reach
+//! the same state: no clock, randomness or I/O. A rejected command returns a message and changes
+//! nothing.
 
 mod claims;
 mod copies;
@@ -22,29 +23,29 @@ use super::names::same_host;
 use super::types::Change;
 use replace::Data;
 
-/// Former epochs kept of a replica set, oldest dropped first.
+/// Maximum number of past epochs kept per replica set; the oldest is dropped first.
 pub const HISTORY_MAX: usize = 64;
-/// Peers of a pool.
+/// Maximum number of peers in a pool.
 pub const PEERS_MAX: usize = 256;
-/// Volumes of a pool.
+/// Maximum number of volumes in a pool.
 pub const VOLUMES_MAX: usize = 1024;
-/// Bricks of a volume.
+/// Maximum number of bricks in a volume.
 pub const BRICKS_MAX: usize = 1024;
-/// Locks and members of groups.
+/// Maximum number of claims (locks and group memberships) in a pool.
 pub const CLAIMS_MAX: usize = 1024;
-/// Answers kept so that a proposal that is sent again is answered, not repeated.
+/// Size of the reply cache that deduplicates retried proposals.
 const ANSWERS_MAX: usize = 1024;
-/// Detached peers remembered so that their late messages are refused.
+/// Number of detached peers remembered in order to reject their delayed messages.
 const DETACHED_MAX: usize = 1024;
 
-/// The state machine's whole state: the view and what only the registry itself needs.
+/// The complete replicated state: the public view plus the registry's internal bookkeeping.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct State {
-    /// What everybody sees.
+    /// The state published to peers and clients.
     pub view: View,
-    /// Peers that belong to Raft's membership. After `registry recover` a peer may still be in
-    /// the view, because its bricks are, and be no member until it is probed again.
+    /// Peers that belong in the Raft membership. After `registry recover`, a peer can remain in the
+    /// view because of its bricks, yet not be a member until it is probed again.
     pub members: BTreeSet<u64>,
     /// Detached peers with the log index of their removal, oldest first.
     pub detached: VecDeque<(u64, u64)>,
@@ -52,7 +53,7 @@ pub struct State {
 }
 
 impl State {
-    /// A state that shows `view` and knows nothing else.
+    /// Creates a state that holds `view`, with no members, detached peers or cached replies.
     pub fn showing(view: View) -> Self {
         State {
             view,
@@ -60,7 +61,8 @@ impl State {
         }
     }
 
-    /// Applies one change found at `log_index`. A change whose id was seen is answered again.
+    /// Applies the change at `log_index`. A retried change, recognized by its id, returns its
+    /// cached outcome.
     pub fn apply(&mut self, log_index: u64, change: &Change) -> Outcome {
         if change.id != 0
             && let Some((_, outcome)) = self.answers.iter().find(|(id, _)| *id == change.id)
@@ -86,7 +88,7 @@ impl State {
         outcome
     }
 
-    /// The log index at which this peer was detached, if it was.
+    /// Returns the log index at which `peer` was detached, or `None` if no detach is on record.
     pub fn detached_at(&self, peer: u64) -> Option<u64> {
         self.detached
             .iter()
@@ -94,7 +96,8 @@ impl State {
             .map(|(_, at)| *at)
     }
 
-    /// Keeps what stands beside the view in step with a command that was applied.
+    /// Updates the member set and the list of detached peers after `command` was applied to the
+    /// view.
     fn follow(&mut self, log_index: u64, command: &Command) {
         match &command.what {
             Some(What::PutPeer(PutPeer {
@@ -124,8 +127,9 @@ impl State {
         }
     }
 
-    /// Two members cannot have one address: a host that lost its data directory is a new peer, which
-    /// takes the old one's place or waits until that is detached.
+    /// Returns an error message if `command` adds a peer at the host and port of another member. A
+    /// host that lost its data directory is a new peer: it must replace the old one or wait for its
+    /// detach.
     fn name_clash(&self, command: &Command) -> Option<String> {
         let Some(What::PutPeer(PutPeer {
             peer: Some(peer),
@@ -149,8 +153,9 @@ impl State {
     }
 }
 
-/// Applies one command to the view. A command that was applied already is answered as applied.
-/// The index of the outcome is the view's.
+/// Applies `command` to `view` and returns the outcome with the resulting view index. A rejected
+/// command leaves the view unchanged. An already applied command is reported as successful where it
+/// can be recognized.
 pub fn apply(view: &mut View, command: &Command) -> Outcome {
     match change(view, command) {
         Ok(()) => {
@@ -172,16 +177,16 @@ fn change(view: &mut View, command: &Command) -> Result<(), String> {
     match command
         .what
         .as_ref()
-        .ok_or("an empty command: is that peer of a newer version?")?
+        .ok_or("empty or unknown registry command: does the sending peer run a newer release?")?
     {
         What::PutPeer(PutPeer { peer, replaces }) => put_peer(
             view,
-            peer.as_ref().ok_or("a peer without content")?,
+            peer.as_ref().ok_or("malformed command: the peer record is missing")?,
             *replaces,
         ),
         What::RemovePeer(RemovePeer { id }) => remove_peer(view, *id),
         What::CreateVolume(CreateVolume { volume }) => {
-            create_volume(view, volume.as_ref().ok_or("a volume without content")?)
+            create_volume(view, volume.as_ref().ok_or("malformed command: the volume definition is missing")?)
         }
         What::SetVolumeStatus(command) => set_volume_status(view, command),
         What::DeleteVolume(command) => delete_volume(view, &command.volume),
@@ -220,7 +225,7 @@ fn change(view: &mut View, command: &Command) -> Result<(), String> {
         }
         What::FoundPool(command) => {
             if view.pool != 0 {
-                return Err("the pool is founded already".to_owned());
+                return Err("the pool has already been created".to_owned());
             }
             view.pool = command.pool;
             view.generation = 1;
@@ -252,7 +257,7 @@ fn put_peer(view: &mut View, peer: &Peer, replaces: u64) -> Result<(), String> {
         let is_there = same_host(&old.host, &peer.host) && old.port == peer.port;
         if !is_there || old.id == peer.id {
             return Err(format!(
-                "{} is not the host of the peer that is replaced",
+                "{} is not the host of the peer being replaced",
                 peer.host
             ));
         }
@@ -266,7 +271,7 @@ fn put_peer(view: &mut View, peer: &Peer, replaces: u64) -> Result<(), String> {
     }
     if !view.peers.contains_key(&peer.id) && view.peers.len() >= PEERS_MAX {
         return Err(format!(
-            "the pool has {PEERS_MAX} peers, which is the most it can have"
+            "the pool has reached the limit of {PEERS_MAX} peers"
         ));
     }
     view.peers.insert(peer.id, peer.clone());
@@ -307,7 +312,7 @@ fn create_volume(view: &mut View, volume: &Volume) -> Result<(), String> {
     }
     if view.volumes.len() >= VOLUMES_MAX {
         return Err(format!(
-            "the pool has {VOLUMES_MAX} volumes, which is the most it can have"
+            "the pool has reached the limit of {VOLUMES_MAX} volumes"
         ));
     }
     check_bricks(view, volume)?;
@@ -318,7 +323,7 @@ fn create_volume(view: &mut View, volume: &Volume) -> Result<(), String> {
 
 fn check_bricks(view: &View, volume: &Volume) -> Result<(), String> {
     if volume.bricks.is_empty() || volume.bricks.len() > BRICKS_MAX {
-        return Err(format!("a volume has 1 to {BRICKS_MAX} bricks"));
+        return Err(format!("a volume must have 1 to {BRICKS_MAX} bricks"));
     }
     let mut ids = BTreeSet::new();
     let mut places = BTreeSet::new();
@@ -331,7 +336,7 @@ fn check_bricks(view: &View, volume: &Volume) -> Result<(), String> {
         };
         let place = format!("{}:{}", peer.host, brick.path);
         if brick.id == 0 || !ids.insert(brick.id) {
-            return Err(format!("the brick {place} has no id of its own"));
+            return Err(format!("the brick {place} has no unique id"));
         }
         if !places.insert((brick.peer, &brick.path)) {
             return Err(format!("Found duplicate exports {place}"));
@@ -341,7 +346,8 @@ fn check_bricks(view: &View, volume: &Volume) -> Result<(), String> {
     Ok(())
 }
 
-/// Refuses a brick that cannot join `volume`, which may be about to change.
+/// Checks that `brick` can be added to `volume`: its host is in the pool, and its id and path are
+/// unused. `volume` may hold changes that are not in `view` yet.
 fn check_new_brick(view: &View, volume: &Volume, brick: &Brick) -> Result<(), String> {
     let Some(peer) = view.peers.get(&brick.peer) else {
         return Err(format!(
@@ -358,7 +364,8 @@ fn check_new_brick(view: &View, volume: &Volume, brick: &Brick) -> Result<(), St
     check_unused(view, brick, None, &place)
 }
 
-/// Refuses a brick whose id or place a volume has, but for the brick `beside` that it replaces.
+/// Checks that no volume uses the id, or the host and path, of `brick`. Ignores the brick `beside`,
+/// which is being replaced. `place` is HOST:PATH for the error message.
 fn check_unused(
     view: &View,
     brick: &Brick,
@@ -385,14 +392,14 @@ fn check_sets(volume: &Volume) -> Result<(), String> {
         for brick in &set.bricks {
             if !known.contains(brick) || !placed.insert(*brick) {
                 return Err(format!(
-                    "set {} of the volume names a wrong brick",
+                    "replica set {} of the volume lists an unknown or duplicate brick",
                     set.index
                 ));
             }
         }
     }
     if placed != known {
-        return Err("every brick of a volume belongs to one replica set".to_owned());
+        return Err("every brick of a volume must belong to exactly one replica set".to_owned());
     }
     let sets: BTreeSet<u32> = volume.sets.iter().map(|set| set.index).collect();
     let layout = volume.layout().map_err(|error| error.to_string())?;
@@ -419,7 +426,7 @@ fn set_volume_status(view: &mut View, command: &SetVolumeStatus) -> Result<(), S
             Err(format!("Volume {name} is not in the started state"))
         }
         (_, VolumeStatus::VolumeCreated) => Err(format!(
-            "Volume {name} exists; it can be started or stopped"
+            "Volume {name} already exists; it can only be started or stopped"
         )),
     }
 }
@@ -451,8 +458,8 @@ fn set_brick_status(view: &mut View, command: &SetBrickStatus) -> Result<(), Str
     Ok(())
 }
 
-/// Compare-and-set on (number, id). The epoch that is replaced and those a copy made alone go to
-/// the history.
+/// Replaces a replica set's epoch by compare-and-set on (number, id). The replaced epoch and any
+/// standalone epochs (created without quorum) are appended to the history.
 fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
     let name = volume.name.clone();
@@ -464,7 +471,7 @@ fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
     let next = command
         .next
         .as_ref()
-        .ok_or("a change of epoch without the next epoch")?;
+        .ok_or("malformed command: the next epoch is missing")?;
     let now = set.epoch.clone().unwrap_or_default();
     if now.id == next.id && now.number == next.number
         || set
@@ -500,7 +507,7 @@ fn check_epoch(set: &ReplicaSet, now: &Epoch, next: &Epoch) -> Result<(), String
         ));
     }
     if next.in_sync.is_empty() || next.primary != 0 && !next.lists(next.primary) {
-        return Err("an epoch names the copies in sync, its primary among them".to_owned());
+        return Err("an epoch must list the in-sync replicas, including its primary".to_owned());
     }
     if let Some(copy) = next
         .in_sync

@@ -1,4 +1,4 @@
-//! `mortar registry status`: what every registry says of itself, gathered.
+//! `mortar registry status`: collects the Raft status of every member.
 
 use mortar_proto::control::{RegistryMember, RegistryStatusReply};
 use openraft::ServerState;
@@ -6,24 +6,26 @@ use openraft::ServerState;
 use super::error::RegistryError;
 use super::{Inner, Registry};
 
-/// The state of a peer that has not heard yet what it had promised before it started.
-const WAITS: &str = "waits to hear from a majority of the voters before it takes part";
+/// Status text of a peer whose startup rollback check has not passed yet.
+const WAITS: &str = "waiting for a majority of the voters to reply before rejoining the registry";
 
-/// The state of a peer that has forgotten what it had promised. `why` it is no new one yet.
+/// Returns the status text of a peer whose data directory was rolled back. `why` is the error that
+/// keeps it from resetting its identity, or empty.
 fn put_back(why: &str) -> String {
-    let state = "was put back to an older state and takes no part until it is a new peer";
+    let state = "was rolled back to an older state and is inactive until it is reset to a new peer \
+         identity";
     match why {
         "" => state.to_owned(),
-        why => format!("{state}, which fails: {why}"),
+        why => format!("{state}; the reset failed: {why}"),
     }
 }
 
 impl Registry {
-    /// Leader, term, applied index, voters, and who is lagging. Asks every member, each for at
-    /// most half a second; works without a quorum.
+    /// Returns the Raft status: leader, term, applied index, and each member's role, reachability
+    /// and lag. Queries every member with a 500 ms timeout; needs no quorum.
     ///
     /// # Errors
-    /// [`RegistryError::Stopped`] when the registry's threads have ended.
+    /// [`RegistryError::Stopped`] if the registry's runtime has shut down.
     pub async fn status(&self) -> Result<RegistryStatusReply, RegistryError> {
         self.run(|inner| async move { Ok(inner.status().await) })
             .await
@@ -57,7 +59,8 @@ impl Inner {
         status
     }
 
-    /// What this registry knows without asking anybody. `matched` and `lag` of the others stay 0.
+    /// Returns the Raft status from local state only. Each member's `reachable`, `matched` and
+    /// `lag` are left unset.
     pub(super) fn own_status(&self) -> RegistryStatusReply {
         let local = self.identity().peer;
         let Some(node) = self.node() else {

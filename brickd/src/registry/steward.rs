@@ -1,6 +1,6 @@
-//! Raft's membership follows the pool: the leader adds each new peer as a learner and makes it a
-//! voter when it has caught up, one change at a time, always by joint consensus. A learner
-//! also takes the place of a dead voter.
+//! The membership reconciler, which keeps the Raft membership in line with the pool. The leader
+//! adds each new peer as a learner and promotes it once it has caught up, one change at a time and
+//! always by joint consensus. It also replaces dead voters with learners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -18,20 +18,21 @@ use super::propose::Attempt;
 use super::state::State;
 use super::types::{Change, Metrics};
 
-/// Voters of a pool; others learn.
+/// Maximum number of voters; additional peers are learners.
 pub const VOTERS_MAX: usize = 7;
-/// How often the leader looks, in milliseconds.
+/// Reconciliation interval, in milliseconds.
 const LOOK_MS: u64 = 100;
-/// Entries a learner may lack when it is made a voter.
+/// Maximum lag, in log entries, at which a learner can be promoted.
 const LAG_MAX: u64 = 50;
-/// A learner that was silent for longer is not made a voter, in milliseconds.
+/// A learner unresponsive for longer than this is not promoted, in milliseconds.
 const SILENCE_MS: u64 = 1000;
-/// A voter that was silent for this long is replaced by a learner, in milliseconds.
+/// A voter unresponsive for this long is replaced by a learner, in milliseconds.
 const DEAD_MS: u64 = 10_000;
-/// Longest wait for one change of the membership, in milliseconds; it is looked at again then.
+/// Timeout of one membership change, in milliseconds, after which the membership is re-evaluated.
 const CHANGE_MS: u64 = 5000;
 
-/// Voters of a pool with so many peers: odd, but for a pool of two, in which both vote.
+/// Returns the target number of voters for a pool of `peers` peers: the largest odd number up to
+/// `VOTERS_MAX` that fits, except that both peers of a two-peer pool vote.
 pub fn voters_wanted(peers: usize) -> usize {
     match peers.min(VOTERS_MAX) {
         2 => 2,
@@ -40,7 +41,7 @@ pub fn voters_wanted(peers: usize) -> usize {
     }
 }
 
-/// What the membership is.
+/// Summary of the current Raft membership.
 #[derive(Clone, Debug, Default)]
 struct Membership {
     voters: BTreeSet<u64>,
@@ -48,19 +49,20 @@ struct Membership {
     joint: bool,
 }
 
-/// The next change of the membership.
+/// One change to the Raft membership.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Ends a change that a former leader left half-way.
+    /// Completes a joint-consensus change that a previous leader left unfinished.
     Flatten,
     AddLearners(BTreeSet<u64>),
     SetVoters(BTreeSet<u64>),
     RemoveLearners(BTreeSet<u64>),
 }
 
-/// What has to be done next so that the membership is what the pool wants. `ready` are the
-/// learners that have caught up; of the voters, those that are `silent` are the first to go: a dead
-/// one that stays in the place of a living one may leave no quorum.
+/// Returns the next change that brings the Raft membership `now` in line with the pool's `members`,
+/// or `None` if none is needed or possible. `ready` holds the learners that have caught up.
+/// `silent` (unresponsive) voters are demoted first, since keeping a dead voter over a live one
+/// could lose quorum.
 fn next_step(
     local: u64,
     members: &BTreeSet<u64>,
@@ -71,7 +73,7 @@ fn next_step(
     if now.joint {
         return Some(Step::Flatten);
     }
-    // A pool that is just being founded names nobody yet.
+    // A pool that is still bootstrapping has no members yet.
     if !members.contains(&local) {
         return None;
     }
@@ -85,7 +87,7 @@ fn next_step(
         .union(ready)
         .filter(|id| members.contains(id))
         .count();
-    // Never an even number on the way from three to five; never fewer because some are not ready.
+    // Avoid an even count when growing from three to five, and never shrink because learners lag.
     let reachable = if able >= wanted {
         wanted
     } else {
@@ -110,9 +112,10 @@ fn next_step(
     (!gone.is_empty()).then_some(Step::RemoveLearners(gone))
 }
 
-/// Swaps dead voters for learners that are ready, so that the next failure leaves a majority too.
+/// Returns the change that swaps `dead` voters for `ready` learners, so that quorum survives the
+/// next failure too. Returns `None` if there is nothing to swap or no live majority.
 fn replace_dead(now: &Membership, ready: &BTreeSet<u64>, dead: &BTreeSet<u64>) -> Option<Step> {
-    // Without a majority the change cannot commit, and would stay in the way.
+    // Without a majority the change cannot commit, and would block later changes.
     if who_lacks(&now.voters, dead).is_some() {
         return None;
     }
@@ -124,7 +127,8 @@ fn replace_dead(now: &Membership, ready: &BTreeSet<u64>, dead: &BTreeSet<u64>) -
     (voters != now.voters).then_some(Step::SetVoters(voters))
 }
 
-/// Runs until the registry ends.
+/// Reconciles the Raft membership with the pool while this peer is the leader, and logs leader
+/// changes and fatal Raft errors. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
     let mut leader = None;
     let mut leads_since = tokio::time::Instant::now();
@@ -144,7 +148,7 @@ pub async fn run(inner: Weak<Inner>) {
         if metrics.current_leader != Some(node.pool.peer) {
             continue;
         }
-        // Somebody is being detached: that comes first.
+        // A detach in progress takes priority.
         let Ok(_one_at_a_time) = inner.membership_lock.try_lock() else {
             continue;
         };
@@ -153,7 +157,7 @@ pub async fn run(inner: Weak<Inner>) {
             let metrics = node.metrics();
             let (now, ready) = (membership(&metrics), ready(&metrics));
             next_step(node.pool.peer, &members, &now, &ready, silent).or_else(|| {
-                // A new leader has heard of nobody yet.
+                // A new leader has no heartbeat history yet.
                 let dead = Duration::from_millis(DEAD_MS);
                 let can_tell = leads_since.elapsed() >= dead && silent.len() * 2 < now.voters.len();
                 can_tell.then(|| replace_dead(&now, &ready, &silent_for(&metrics, dead)))?
@@ -168,13 +172,14 @@ pub async fn run(inner: Weak<Inner>) {
                 .await
                 .is_err()
             {
-                tracing::info!("a change of the registry's membership waits for a quorum");
+                tracing::info!("registry membership change timed out waiting for quorum");
             }
         }
     }
 }
 
-/// Whether there is another leader than before.
+/// Logs the leader and returns true if the current (term, leader) differs from `last`, which is
+/// updated.
 fn tell_of_leader(inner: &Inner, metrics: &Metrics, last: &mut Option<(u64, u64)>) -> bool {
     let Some(leader) = metrics.current_leader else {
         return false;
@@ -183,24 +188,24 @@ fn tell_of_leader(inner: &Inner, metrics: &Metrics, last: &mut Option<(u64, u64)
     let is_new = last.replace(now) != Some(now);
     if is_new {
         let host = host_of(inner, leader);
-        tracing::info!("{host} leads the registry in term {}", metrics.current_term);
+        tracing::info!("{host} is the registry leader in term {}", metrics.current_term);
     }
     is_new
 }
 
-/// A peer as people know it.
+/// Returns the host name of peer `id` for messages, or the id in hex if the peer is unknown.
 fn host_of(inner: &Inner, id: u64) -> String {
     inner
         .peer(id)
         .map_or_else(|| format!("{id:016x}"), |peer| peer.host)
 }
 
-/// Raft's own log is switched off; that it gave up is for people to see.
+/// Logs a fatal Raft error once, because openraft's own logging is disabled.
 fn tell_of_failure(metrics: &Metrics, told: &mut bool) {
     if let Err(error @ (Fatal::StorageError(_) | Fatal::Panicked)) = &metrics.running_state
         && !std::mem::replace(told, true)
     {
-        tracing::error!("this peer takes no part in the registry until it is restarted: {error}");
+        tracing::error!("Raft failed; this peer is out of the registry until brickd is restarted: {error}");
     }
 }
 
@@ -213,7 +218,7 @@ fn membership(metrics: &Metrics) -> Membership {
     }
 }
 
-/// The learners that have nearly all of the log and were heard of just now.
+/// Returns the learners eligible for promotion: nearly caught up and recently responsive.
 fn ready(metrics: &Metrics) -> BTreeSet<u64> {
     let (Some(replication), Some(heartbeat)) = (&metrics.replication, &metrics.heartbeat) else {
         return BTreeSet::new();
@@ -231,8 +236,9 @@ fn ready(metrics: &Metrics) -> BTreeSet<u64> {
     learners.filter(|id| has_log(id) && speaks(id)).collect()
 }
 
-/// The voters that do not answer. A new leader has heard of nobody yet, so they get the time to. Later nobody
-/// waits: while a dead voter is in the place of a living one, one more failure stops the registry.
+/// Returns the unresponsive voters. A new leader has no heartbeat history, so this waits for
+/// replies until `SILENCE_MS` after `leads_since`. It waits no longer: while a dead voter holds a
+/// live peer's seat, one more failure stops the registry.
 async fn who_is_silent(node: &Node, leads_since: tokio::time::Instant) -> BTreeSet<u64> {
     let deadline = leads_since + Duration::from_millis(SILENCE_MS);
     loop {
@@ -244,7 +250,7 @@ async fn who_is_silent(node: &Node, leads_since: tokio::time::Instant) -> BTreeS
     }
 }
 
-/// The other voters that were not heard of for this long.
+/// Returns the other voters that have not acknowledged a heartbeat within `silence`.
 fn silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet<u64> {
     let Some(heartbeat) = &metrics.heartbeat else {
         return BTreeSet::new();
@@ -278,21 +284,23 @@ async fn take_step(inner: &Arc<Inner>, node: &Node, step: Step) {
         hosts.join(", ")
     };
     let done = match &step {
-        Step::Flatten => "the old voters of the registry are let go".to_owned(),
-        Step::AddLearners(ids) => format!("{} gets the registry's log", hosts(ids)),
+        Step::Flatten => "completed an interrupted change of the registry's voters".to_owned(),
+        Step::AddLearners(ids) => format!("added {} to the registry as learner", hosts(ids)),
         Step::SetVoters(ids) => format!("the registry's voters are {}", hosts(ids)),
-        Step::RemoveLearners(ids) => format!("{} gets no log of the registry any more", hosts(ids)),
+        Step::RemoveLearners(ids) => format!("removed learner {} from the registry", hosts(ids)),
     };
     match node.raft.change_membership(change, true).await {
         Ok(_) => tracing::info!("{done}"),
-        Err(error) => tracing::info!("the registry's membership could not be changed: {error}"),
+        Err(error) => tracing::info!("cannot change the registry's Raft membership: {error}"),
     }
 }
 
 impl Inner {
-    /// As the leader: takes a peer out of Raft's membership, before its removal from the pool is
-    /// proposed. So whoever is out of the pool is surely out of Raft, and may forget its log.
-    /// `None` = done; else how the attempt ended already.
+    /// Removes peer `id` from the Raft membership, on the leader, before `change` removes it from
+    /// the pool. A detached peer is thus always out of Raft and may discard its log. If `id` is the
+    /// leader itself, transfers leadership instead.
+    ///
+    /// Returns `None` if `change` can now be committed; otherwise the result of the attempt.
     pub(super) async fn dismiss(
         &self,
         node: &Node,
@@ -325,8 +333,8 @@ impl Inner {
             let silent = who_is_silent(node, tokio::time::Instant::now()).await;
             if let Some(missing) = who_lacks(&voters, &silent) {
                 let refusal = format!(
-                    "without {} the registry would have no majority, as {} does not answer: bring that \
-                     host back, or detach it first",
+                    "detaching {} would leave the registry without quorum, because {} is \
+                     unreachable: bring that host back, or detach it first",
                     host_of(self, id),
                     host_of(self, missing)
                 );
@@ -343,13 +351,15 @@ impl Inner {
     }
 }
 
-/// One of the voters whose silence leaves the others without a majority.
+/// Returns one of the `silent` voters if the remaining `voters` are not a majority, otherwise
+/// `None`.
 fn who_lacks(voters: &BTreeSet<u64>, silent: &BTreeSet<u64>) -> Option<u64> {
     let missing = || voters.intersection(silent);
     (2 * missing().count() >= voters.len()).then(|| missing().next().copied())?
 }
 
-/// One change of the membership; `None` = committed.
+/// Performs one Raft membership change. Returns `None` if it committed, otherwise how the attempt
+/// failed.
 async fn changed(
     node: &Node,
     change: ChangeMembers<u64, BasicNode>,
@@ -383,7 +393,7 @@ mod tests {
 
     #[test]
     fn nobody_is_detached_who_leaves_no_majority() {
-        // Two of three are left, and one of these is dead: nothing could be committed any more.
+        // Two of three voters remain and one of them is dead, so nothing could commit.
         assert_eq!(who_lacks(&set(&[1, 2]), &set(&[2])), Some(2));
         assert_eq!(who_lacks(&set(&[1, 3]), &set(&[2])), None);
         assert_eq!(who_lacks(&set(&[1]), &set(&[2])), None);
@@ -422,8 +432,8 @@ mod tests {
         );
     }
 
-    /// One of four was dead, and another was detached: of the three left the dead one and another
-    /// stayed voters, which are no quorum.
+    /// With one of four peers dead and another detached, keeping the dead one as a voter loses
+    /// quorum.
     #[test]
     fn a_voter_that_is_silent_goes_before_one_that_speaks() {
         let four = set(&[1, 2, 3, 4]);

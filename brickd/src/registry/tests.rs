@@ -1,4 +1,4 @@
-//! Raft over the real store and a network double that can be cut.
+//! Raft tests on the real storage layer and a partitionable fake network.
 
 mod papers;
 mod seen;
@@ -23,10 +23,10 @@ use super::network::{Rpc, Target, Transport, TransportError};
 use super::node::{Node, Timing};
 use super::types::{Change, PoolMeta};
 
-/// Longest wait for what a test expects.
+/// Timeout for any condition that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Slower than the default, so that a busy machine elects nobody by accident.
+/// Returns slower timings than the default, to avoid spurious elections on a busy machine.
 fn slow() -> Timing {
     Timing {
         heartbeat_ms: 100,
@@ -36,17 +36,17 @@ fn slow() -> Timing {
     }
 }
 
-/// All nodes, which links are cut, what was sent.
+/// The fake network: its nodes, partitioned links and message counters.
 #[derive(Default)]
 struct Network {
     nodes: Mutex<BTreeMap<u64, Arc<Node>>>,
     cut: Mutex<BTreeSet<(u64, u64)>>,
     appends: AtomicUsize,
     snapshots: AtomicUsize,
-    /// Requests for a vote that met a cut link.
+    /// Number of vote requests dropped by a partition.
     votes_cut: AtomicUsize,
     quiet: AtomicBool,
-    /// What a peer takes to write down log entries.
+    /// Simulated time for a peer to persist log entries.
     entries_take_ms: AtomicU64,
 }
 
@@ -70,7 +70,7 @@ impl Network {
     }
 }
 
-/// The network as one node sees it.
+/// One node's transport over the fake network.
 struct Wire {
     from: u64,
     network: Arc<Network>,
@@ -113,7 +113,7 @@ impl Transport for Wire {
             };
             let answer = tokio::time::timeout(timeout, answer).await;
             let answer = answer.map_err(|_| failed("late"))?;
-            // A link that was cut meanwhile loses the answer too.
+            // A partition that began during the call drops the reply too.
             if network.is_cut(from, to.id) {
                 return Err(failed("cut"));
             }
@@ -123,7 +123,7 @@ impl Transport for Wire {
     }
 }
 
-/// One peer of a [`Cluster`].
+/// Storage and applied state of one peer in a [`Cluster`].
 struct Place {
     dir: TempDir,
     applied: Applied,
@@ -138,7 +138,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts n peers that know of each other; `elect` says whether they may stand at once.
+    /// Starts a cluster of `peers` voters. `elect` enables automatic elections from the start.
     async fn start(peers: u64, timing: Timing, elect: bool) -> Self {
         let network = Arc::<Network>::default();
         network.quiet.store(!elect, Ordering::Relaxed);
@@ -153,7 +153,8 @@ impl Cluster {
         let members: BTreeMap<u64, BasicNode> = (1..=peers)
             .map(|id| (id, BasicNode::new(format!("peer{id}"))))
             .collect();
-        // All of them, with the same members, and nobody's vote reaches another meanwhile.
+        // Initialize all nodes with the same members while partitioned, so that no vote gets
+        // through.
         let all: Vec<u64> = (1..=peers).collect();
         all.iter().for_each(|id| cluster.network.cut(*id, &all));
         for id in 1..=peers {
@@ -164,9 +165,9 @@ impl Cluster {
                 .await
                 .unwrap();
         }
-        // Each asks all others at once. What comes after the mending may make one of them leader,
-        // with a log that is longer than the others'.
-        wait("the first tries to have met the cut links", || async {
+        // Each node requests votes immediately. A request delivered after the partition heals could
+        // elect a leader, whose log would then be longer than the others'.
+        wait("the initial vote requests to be dropped", || async {
             let asked = cluster.network.votes_cut.load(Ordering::Relaxed);
             (asked as u64 >= peers * (peers - 1)).then_some(())
         })
@@ -215,7 +216,8 @@ impl Cluster {
         node
     }
 
-    /// Stops a peer as a crash would: nothing is told to anybody.
+    /// Stops peer `id` without notifying the others, as a crash would, and returns its data
+    /// directory.
     async fn stop(&mut self, id: u64) -> TempDir {
         let node = self.network.nodes.lock().unwrap().remove(&id).unwrap();
         node.raft.shutdown().await.unwrap();
@@ -235,7 +237,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until exactly these peers agree on a leader among them.
+    /// Waits until all `peers` agree on a leader among them, and returns its id.
     async fn leader_of(&self, peers: &[u64]) -> u64 {
         wait("a leader", || async {
             let leaders: BTreeSet<Option<u64>> = peers
@@ -250,13 +252,13 @@ impl Cluster {
         .await
     }
 
-    /// Has the leader of `peers` make a change, finding the leader again if it moved.
+    /// Commits `command` through the leader of `peers`, retrying if the leader changes.
     async fn write(&self, peers: &[u64], command: Command) -> Outcome {
         let change = Change {
             id: mortar_common::ids::random_id(),
             command,
         };
-        wait("a change to be made", || async {
+        wait("a change to commit", || async {
             let leader = self.leader_of(peers).await;
             let raft = self.node(leader).raft.clone();
             let write =
@@ -278,7 +280,7 @@ impl Cluster {
     }
 }
 
-/// Waits until `look` finds something.
+/// Polls `look` until it returns a value. Panics on timeout, with `what` in the message.
 async fn wait<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnMut() -> F) -> T {
     let begin = Instant::now();
     loop {

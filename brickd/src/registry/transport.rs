@@ -1,4 +1,4 @@
-//! Raft's messages over gRPC.
+//! The gRPC transport for Raft RPCs.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,14 +16,14 @@ use super::connect::Connections;
 use super::network::{Rpc, Target, Transport, TransportError, address};
 use super::types::PoolMeta;
 
-/// Largest message between registries: a snapshot of a full registry stays below it.
+/// Maximum size of a message between registries. A snapshot of a full registry fits.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// The words of a refusal by a peer that does not know yet what it had promised before it started.
-pub const NOT_CLEARED: &str = "this peer asks the others first what it has promised";
-/// Metadata of a refusal: the log index at which the sender was detached.
+/// Error text of a peer whose startup rollback check has not passed yet.
+pub const NOT_CLEARED: &str = "this peer is still verifying with other peers that its Raft state was not rolled back";
+/// gRPC metadata key of a rejection: the log index at which the sender was detached.
 pub const DETACHED: &str = "mortar-detached";
 
-/// Sends for one membership of one peer.
+/// Sends the Raft RPCs of this peer for one pool generation.
 pub struct GrpcTransport {
     registry: Weak<Inner>,
     connections: Connections,
@@ -80,7 +80,7 @@ impl Transport for GrpcTransport {
                 }
             };
             let answer = tokio::time::timeout(timeout, call).await.map_err(|_| {
-                TransportError::Failed(format!("no answer in {} ms", timeout.as_millis()))
+                TransportError::Failed(format!("no reply in {} ms", timeout.as_millis()))
             })?;
             match answer {
                 Ok(answer) => Ok(answer.into_inner().body),
@@ -101,7 +101,8 @@ impl Transport for GrpcTransport {
     }
 }
 
-/// The index at which this peer was detached, if that is why it was refused.
+/// Extracts from a gRPC error's metadata the log index at which this peer was detached. Returns
+/// `None` if the error has another cause.
 pub(super) fn detached_at(metadata: &MetadataMap) -> Option<u64> {
     metadata.get(DETACHED)?.to_str().ok()?.parse().ok()
 }

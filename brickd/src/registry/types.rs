@@ -1,17 +1,18 @@
-//! The types Raft is made of here. openraft is named in this module tree only.
+//! openraft type configuration and the types stored with the log. Only the registry module uses
+//! openraft.
 
 use std::fmt;
 
 use mortar_proto::registry::{Command, Outcome};
 use serde::{Deserialize, Serialize};
 
-/// One proposal as Raft's log holds it.
+/// One proposal, as stored in the Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Change {
-    /// Random id of the proposal, by which a resent one is known; 0 = none.
+    /// Random id used to deduplicate retries; 0 disables deduplication.
     pub id: u64,
-    /// What is to be changed.
+    /// The command to apply.
     pub command: Command,
 }
 
@@ -22,7 +23,7 @@ impl fmt::Display for Change {
 }
 
 openraft::declare_raft_types!(
-    /// Mortar's choice of openraft's types.
+    /// Mortar's openraft type configuration.
     pub Types:
         D = Change,
         R = Outcome,
@@ -40,21 +41,21 @@ pub type IoFlushed = openraft::storage::IOFlushed<Types>;
 pub type Metrics = openraft::RaftMetrics<Types>;
 pub type Raft = openraft::Raft<Types, super::machine::Machine>;
 
-/// Which pool, and which of its generations, a Raft log belongs to.
+/// Identifies the pool and generation that a Raft log belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PoolMeta {
-    /// Whose log this is: a log found under another identity is not continued.
+    /// Id of the peer that owns the log. A log found under another identity is discarded.
     pub peer: u64,
-    /// Random id of the pool; stays over `registry recover`.
+    /// Random id of the pool; unchanged by `registry recover`.
     pub pool: u64,
-    /// Counts recoveries; for people.
+    /// Human-readable generation number, raised by each recovery.
     pub generation: u64,
-    /// Random id of the generation: two that were founded without each other differ here.
+    /// Random id of the generation. Distinguishes generations that were started independently.
     pub generation_id: u64,
-    /// The inviter's log index when this peer was invited, 0 for a founder: what is older than
-    /// this and speaks of this peer's membership speaks of a former one.
+    /// The inviter's log index when this peer was invited, or 0 if it bootstrapped the generation.
+    /// Older messages about this peer's membership refer to an earlier membership.
     pub joined_at: u64,
-    /// What the founder still has to propose. Kept until it is applied, so that a crash in
-    /// between loses nothing.
+    /// Bootstrap commands still to be proposed. Persisted until applied, so that they survive a
+    /// crash.
     pub founding: Vec<Command>,
 }

@@ -1,4 +1,4 @@
-//! Killed leaders, lost quorums, wiped disks, recovery.
+//! Leader failure, quorum loss and forced recovery.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -25,11 +25,11 @@ async fn without_a_quorum_the_view_is_read_and_changes_are_refused() {
     let lost = hosts.pop().unwrap().kill().await;
     let alone = &hosts[0].registry;
     let begin = Instant::now();
-    // At once, also where the peer that led has not noticed the loss yet: nothing is taken of which
-    // nobody could say what became of it.
+    // Rejected outright, even if the leader has not noticed the loss yet: it accepts no change
+    // whose fate would be unknown.
     let error = alone.propose(option("v01", "lost")).await.unwrap_err();
     assert_eq!(error.to_string(), "no quorum: 1 of 2 voters reachable");
-    // Whoever thinks better of it while there is no leader has it sent to nobody.
+    // A proposal cancelled while there is no leader is never sent.
     let asked = Arc::new(AtomicU32::new(0));
     let (registry, counted) = (alone.clone(), Arc::clone(&asked));
     let wanted = Arc::new(move || counted.fetch_add(1, Ordering::Relaxed) < 3);
@@ -64,7 +64,7 @@ async fn without_a_quorum_the_view_is_read_and_changes_are_refused() {
         .count();
     assert_eq!((status.members.len(), reachable), (2, 1));
 
-    // Back again, all goes on; also from the restarted side.
+    // Once the peer is back, changes work again, also from the restarted peer.
     hosts.push(Host::revive(lost).await);
     wait("a quorum", || async {
         hosts[1].registry.barrier().await.ok()
@@ -81,7 +81,7 @@ async fn without_a_quorum_the_view_is_read_and_changes_are_refused() {
     stranger.kill().await;
 }
 
-/// With the timings of production: how long a pool of three is without a leader.
+/// Measures how long a pool of three is leaderless, with production timings.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_leader_is_replaced_and_nothing_is_lost() {
     let mut hosts = pool(3, Timing::default()).await;
@@ -104,7 +104,7 @@ async fn a_killed_leader_is_replaced_and_nothing_is_lost() {
         let status = hosts[0].registry.status().await.unwrap();
         let at = leader(&hosts, &status);
         let killed = hosts.remove(at);
-        // Not waited for: the clock runs from here.
+        // Do not wait for the kill to finish: timing starts here.
         let begin = Instant::now();
         let killed = tokio::spawn(killed.kill());
         let value = format!("round {round}");
@@ -115,17 +115,17 @@ async fn a_killed_leader_is_replaced_and_nothing_is_lost() {
             .unwrap();
         assert_eq!(outcome.refusal, "");
         println!(
-            "killed the leader: a change was made {:?} later",
+            "killed the leader: a change committed {:?} later",
             begin.elapsed()
         );
         longest = longest.max(begin.elapsed());
         let dead = killed.await.unwrap();
         hosts.push(Host::revive(dead).await);
-        let barrier = wait("the killed one to take part", || async {
+        let barrier = wait("the killed peer to rejoin", || async {
             hosts[2].registry.barrier().await.ok()
         });
         assert_eq!(barrier.await.volumes["v01"].options["test.key"], value);
-        wait("a settled leader", || async {
+        wait("a stable leader", || async {
             let status = hosts[0].registry.status().await.unwrap();
             ids.contains(&status.leader).then_some(())
         })
@@ -166,7 +166,7 @@ async fn a_lost_quorum_is_recovered_by_force() {
     left.registry.recover(true).await.unwrap();
     let view = left.registry.barrier().await.unwrap();
     assert_eq!((view.generation, view.pool), (2, before.pool));
-    assert!(view.index > before.index, "readers that resume see it");
+    assert!(view.index > before.index, "resuming watchers see the new view");
     assert_eq!(view.volumes, before.volumes);
     assert_eq!(
         left.registry
@@ -178,17 +178,17 @@ async fn a_lost_quorum_is_recovered_by_force() {
     );
     assert_eq!(left.voters().await, 1);
 
-    // It stays recovered over a restart.
+    // The recovery survives a restart.
     let left = Host::revive(left.kill().await).await;
     wait("a leader", || async { left.registry.barrier().await.ok() }).await;
     assert_eq!(left.registry.view().generation, 2);
 
-    // The other one speaks for a former generation: it changes nothing until it is probed again.
+    // The other peer is in the old generation and can change nothing until it is probed again.
     let other = Host::revive(lost).await;
     assert!(other.registry.propose(option("v01", "old")).await.is_err());
     let joined = left.probe(&other).await.unwrap();
     assert!(matches!(joined, Invited::Joined(_)), "{joined}");
-    assert_eq!(other.id(), ids[1], "its bricks are still its own");
+    assert_eq!(other.id(), ids[1], "the peer keeps its id, and so its bricks");
     let hosts = [left, other];
     wait("both to vote", || async {
         (hosts[0].voters().await == 2).then_some(())

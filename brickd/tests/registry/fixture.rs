@@ -1,4 +1,4 @@
-//! Registries as several hosts have them.
+//! Test fixture that runs the registries of several simulated hosts.
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -48,7 +48,7 @@ impl LocalBricks for NoBricks {
     }
 }
 
-/// Slower than the default, so that a busy machine elects nobody by accident.
+/// Returns slower timings than the default, to avoid spurious elections on a busy machine.
 pub fn slow() -> Timing {
     Timing {
         heartbeat_ms: 100,
@@ -58,12 +58,12 @@ pub fn slow() -> Timing {
     }
 }
 
-/// One brickd as far as the registry is concerned.
+/// A simulated brickd: a registry and its gRPC server.
 pub struct Host {
     pub dir: Arc<TempDir>,
     pub address: SocketAddr,
     pub registry: Registry,
-    /// Its own, so that its connections die with it.
+    /// A dedicated runtime, so that killing the host closes its connections.
     server: Runtime,
     timing: Timing,
 }
@@ -107,20 +107,21 @@ impl Host {
         }
     }
 
-    /// Ends it as far as others can see. Its folder stays.
+    /// Stops the host's server and registry. Returns its data directory, address and timings for a
+    /// restart.
     pub async fn kill(self) -> (Arc<TempDir>, SocketAddr, Timing) {
         self.server.shutdown_background();
         self.registry.shutdown().await;
         (self.dir, self.address, self.timing)
     }
 
-    /// A host of its own on another address of this machine.
+    /// Starts a host with an empty data directory on the given local `address`.
     pub async fn at(address: SocketAddr, timing: Timing) -> Self {
         Self::revive((Arc::new(tempfile::tempdir().unwrap()), address, timing)).await
     }
 
     pub async fn revive((dir, address, timing): (Arc<TempDir>, SocketAddr, Timing)) -> Self {
-        // Connections of the former life may linger for a moment.
+        // Connections from the previous run may linger briefly.
         let listener = wait("the port", || async {
             let socket = tokio::net::TcpSocket::new_v4().ok()?;
             socket.set_reuseaddr(true).ok()?;
@@ -165,7 +166,7 @@ pub async fn wait<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl F
     }
 }
 
-/// A pool of n hosts, all probed from the first.
+/// Starts a pool of `hosts` hosts, all probed from the first.
 pub async fn pool(hosts: usize, timing: Timing) -> Vec<Host> {
     let mut all = vec![Host::new(timing.clone()).await];
     for _ in 1..hosts {
@@ -221,7 +222,7 @@ pub fn option(volume: &str, value: &str) -> Command {
 }
 
 pub async fn agree(hosts: &[Host]) {
-    wait("all to have one view", || async {
+    wait("all views to converge", || async {
         let first = hosts[0].registry.view();
         hosts
             .iter()

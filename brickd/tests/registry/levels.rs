@@ -1,4 +1,4 @@
-//! Peers of different releases in one pool: what all of them can do.
+//! Pool level checks with peers of different releases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,8 +21,9 @@ use super::{Host, end, pool, slow, wait};
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// Greets and joins as release 0.1.0 does, which compares versions for equality; upgraded, as this
-/// one. It does nothing else: to Raft it is a peer that is away.
+/// Fake peer that identifies itself and joins like release 0.1.0, which requires equal wire
+/// versions, or like this release once `upgraded` is set. It implements nothing else, so Raft sees
+/// it as offline.
 #[derive(Clone, Default)]
 struct OldPeer {
     upgraded: Arc<AtomicBool>,
@@ -124,14 +125,14 @@ async fn what_an_old_peer_does_not_know_waits_for_its_upgrade() {
 
     old.upgraded.store(true, Ordering::Relaxed);
     registry.require_level(wire::LEVEL).await.unwrap();
-    // What it said last counts while it is away.
+    // An offline peer keeps its last reported level.
     serves.abort();
     assert!(serves.await.unwrap_err().is_cancelled());
     registry.require_level(wire::LEVEL).await.unwrap();
     end(hosts).await;
 }
 
-/// Until it knows, a primary leaves out what older copies would not understand.
+/// Until a new member's level is known, a primary omits features that older replicas lack.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_know_at_once_what_a_new_one_can_do() {
     let mut hosts = pool(2, slow()).await;

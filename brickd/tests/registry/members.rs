@@ -1,4 +1,4 @@
-//! Who comes, who goes, and what peers and clients are answered.
+//! Peer probe and detach, and the pool service's replies to peers and clients.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 
 use super::{Host, agree, create, end, leader, option, pool, slow, wait};
 
-// It needs the sandbox's /etc/hosts: a minimal root cannot resolve localhost.
+// Needs the sandbox's /etc/hosts: a minimal root cannot resolve localhost.
 #[test_macros::needs_root]
 #[tokio::test(flavor = "multi_thread")]
 async fn two_hosts_make_a_pool_and_both_vote() {
@@ -29,7 +29,7 @@ async fn two_hosts_make_a_pool_and_both_vote() {
     assert_eq!(view.generation, 1);
     assert_eq!(view.peers[&hosts[1].id()], hosts[1].registry.local());
 
-    // From either, to either, in gluster's words.
+    // Redundant probes in either direction print GlusterFS's messages.
     assert_eq!(
         hosts[1].probe(&hosts[0]).await.unwrap().to_string(),
         format!(
@@ -41,7 +41,7 @@ async fn two_hosts_make_a_pool_and_both_vote() {
         hosts[0].probe(&hosts[0]).await.unwrap().to_string(),
         "Probe on localhost not needed"
     );
-    // Another name of a member is remembered.
+    // Probing a member by another name records an alias.
     hosts[0]
         .registry
         .invite("localhost", hosts[1].port())
@@ -52,7 +52,7 @@ async fn two_hosts_make_a_pool_and_both_vote() {
         ["localhost"]
     );
 
-    // Changes and reads work from both, whoever leads.
+    // Changes and reads work from both peers, whichever is the leader.
     let ids = [hosts[0].id(), hosts[1].id()];
     for (at, host) in hosts.iter().enumerate() {
         let outcome = host
@@ -128,7 +128,7 @@ async fn a_probe_that_cannot_work_says_why_and_changes_nothing() {
             .contains("Transport endpoint is not connected"),
         "{error}"
     );
-    // A port that talks something else.
+    // A port that speaks another protocol.
     let stranger = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = stranger.local_addr().unwrap().port();
     let talks = tokio::spawn(async move {
@@ -151,7 +151,7 @@ async fn a_probe_that_cannot_work_says_why_and_changes_nothing() {
     end(other).await;
 }
 
-/// Another wire version is refused by the side that is asked, too.
+/// The probed peer also rejects an incompatible wire version.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_of_another_version_joins_nothing() {
     let fresh = Host::new(slow()).await;
@@ -172,7 +172,7 @@ async fn a_peer_of_another_version_joins_nothing() {
     fresh.kill().await;
 }
 
-/// A peer with a brick, the asking one itself, one nobody knows.
+/// Asserts that detach is rejected for a peer with a brick, the local peer and an unknown peer.
 async fn refuses_to_detach(hosts: &[Host]) {
     let error = hosts[2]
         .registry
@@ -201,7 +201,7 @@ async fn refuses_to_detach(hosts: &[Host]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn voters_stay_odd_and_a_detached_peer_is_free_again() {
     let mut hosts = pool(4, slow()).await;
-    assert_eq!(hosts[0].voters().await, 3, "the fourth learns");
+    assert_eq!(hosts[0].voters().await, 3, "the fourth peer is a learner");
     let fourth = hosts.pop().unwrap();
     let ids = [hosts[0].id(), hosts[1].id()];
     assert_eq!(
@@ -216,7 +216,7 @@ async fn voters_stay_odd_and_a_detached_peer_is_free_again() {
 
     refuses_to_detach(&hosts).await;
 
-    // A voter goes, the learner takes its place.
+    // Detach a voter; the learner is promoted in its place.
     let gone = hosts.pop().unwrap();
     let (old_id, old_port) = (gone.id(), gone.port());
     hosts[1]
@@ -231,11 +231,11 @@ async fn voters_stay_odd_and_a_detached_peer_is_free_again() {
         (voters == 3 && status.members.len() == 3).then_some(())
     })
     .await;
-    assert!(gone.registry.view().peers.is_empty(), "it forgot the pool");
-    assert_ne!(gone.id(), old_id, "and is a new peer");
+    assert!(gone.registry.view().peers.is_empty(), "the detached peer forgot the pool");
+    assert_ne!(gone.id(), old_id, "the detached peer has a new id");
     assert_eq!(gone.port(), old_port);
 
-    // It may come back, and stays although the old dismissal comes late.
+    // The detached peer can rejoin, and ignores a delayed leave request.
     assert!(matches!(
         hosts[0].probe(&gone).await.unwrap(),
         Invited::Joined(_)
@@ -275,7 +275,7 @@ async fn the_leader_can_be_detached_and_a_dead_peer_too() {
     .await;
     lead.kill().await;
 
-    // A third that is dead is detached only by force, and hears of it when it returns.
+    // A dead peer can be detached only by force, and finds out when it restarts.
     let third = Host::new(slow()).await;
     hosts[0].probe(&third).await.unwrap();
     wait("three voters", || async {
@@ -297,7 +297,7 @@ async fn the_leader_can_be_detached_and_a_dead_peer_too() {
     hosts[0].registry.remove(PeerId(id), true).await.unwrap();
     assert_eq!(hosts[0].registry.view().peers.len(), 2);
     let third = Host::revive(dead).await;
-    wait("it to hear that it was detached", || async {
+    wait("the peer to learn that it was detached", || async {
         (third.id() != id && third.registry.view().peers.is_empty()).then_some(())
     })
     .await;
@@ -350,12 +350,12 @@ async fn a_message_of_another_pool_is_refused() {
     assert_eq!(
         status.message(),
         "this peer is in another pool",
-        "of another generation"
+        "same pool, different generation"
     );
     host.kill().await;
 }
 
-/// A peer that takes no part is not counted, whatever answers on its port.
+/// A peer in no pool creates its own on the first change.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unjoined_peer_founds_its_own_pool_when_it_is_used() {
     let host = Host::new(slow()).await;
@@ -371,11 +371,11 @@ async fn an_unjoined_peer_founds_its_own_pool_when_it_is_used() {
         .unwrap();
     let view = host.registry.view();
     assert_ne!(view.pool, 0);
-    // Its own pool has a volume now: another pool cannot take it.
+    // Its pool now has a volume, so it cannot join another pool.
     let other = Host::new(slow()).await;
     let error = other.probe(&host).await.unwrap_err().to_string();
     assert!(error.contains("already part of another cluster"), "{error}");
-    // The other, founded for the probe and still alone, can be taken.
+    // The other host's pool, created by the failed probe, is empty, so that host can join.
     assert!(matches!(
         host.probe(&other).await.unwrap(),
         Invited::Joined(_)
@@ -389,7 +389,7 @@ async fn an_unjoined_peer_founds_its_own_pool_when_it_is_used() {
 async fn a_view_is_watched_and_resumed() {
     let host = Host::new(slow()).await;
     let mut client = host.client().await;
-    // An unjoined brickd serves its empty view, and founds its pool with the first change.
+    // A brickd in no pool serves an empty view, and creates its pool on the first change.
     let mut views = client
         .watch_view(WatchViewRequest::default())
         .await
@@ -415,7 +415,7 @@ async fn a_view_is_watched_and_resumed() {
     let mut resumed = client.watch_view(resume).await.unwrap().into_inner();
     host.registry.propose(option("v01", "x")).await.unwrap();
     let next = resumed.message().await.unwrap().unwrap();
-    assert_eq!(next.index, last.index + 1, "nothing it had already");
+    assert_eq!(next.index, last.index + 1, "the known view is not resent");
 
     let identity = client.identify(Empty {}).await.unwrap().into_inner();
     assert_eq!(
@@ -440,7 +440,7 @@ async fn a_view_is_watched_and_resumed() {
         (host.id(), "leader")
     );
 
-    // Streams end with the registry, so that the server can end.
+    // Watch streams end when the registry stops, so that the server can shut down.
     host.registry.shutdown().await;
     assert!(resumed.message().await.unwrap().is_none());
     let error = host.registry.propose(option("v01", "y")).await.unwrap_err();
@@ -448,7 +448,7 @@ async fn a_view_is_watched_and_resumed() {
     host.kill().await;
 }
 
-/// Two members probe the same new peer at once: it joins once.
+/// A new peer that two members probe concurrently joins only once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_probed_from_two_sides_joins_once() {
     let mut hosts = pool(2, slow()).await;
@@ -470,8 +470,8 @@ async fn a_peer_probed_from_two_sides_joins_once() {
     end(hosts).await;
 }
 
-/// In DNS the case of letters does not count: nor does it for what a peer is called.
-// It needs the sandbox's /etc/hosts: a minimal root cannot resolve localhost.
+/// Peer host names are case-insensitive, as in DNS.
+// Needs the sandbox's /etc/hosts: a minimal root cannot resolve localhost.
 #[test_macros::needs_root]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_lost_its_directory_is_known_in_any_case() {
@@ -489,7 +489,7 @@ async fn a_host_that_lost_its_directory_is_known_in_any_case() {
         ("localhost", 0)
     );
 
-    // Both vote: the one that is left is a quorum only when it is recovered.
+    // Both peers vote, so the survivor has quorum only after a recovery.
     wait("both to vote", || async {
         (first.voters().await == 2).then_some(())
     })
@@ -511,7 +511,7 @@ async fn a_host_that_lost_its_directory_is_known_in_any_case() {
     end(hosts).await;
 }
 
-/// A host that has another address is found again when it is probed by that.
+/// A member whose address has changed is found again by probing the new address.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_moved_to_another_address_is_used_there() {
     const MOVED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
@@ -519,7 +519,7 @@ async fn a_member_that_moved_to_another_address_is_used_there() {
     let id = hosts[1].id();
     let (dir, address, timing) = hosts.remove(1).kill().await;
     let moved = Host::revive((dir, (MOVED, address.port()).into(), timing)).await;
-    let probed = wait("a quorum of the two that stayed", || async {
+    let probed = wait("a quorum of the two remaining peers", || async {
         let probed = hosts[0].registry.invite("127.0.0.3", address.port()).await;
         probed.ok()
     })
@@ -534,7 +534,7 @@ async fn a_member_that_moved_to_another_address_is_used_there() {
     end(hosts).await;
 }
 
-/// A name of a living peer that leads to another host now does not give that host its place.
+/// If a live peer's alias resolves to another host, that host does not replace the peer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_leads_to_another_host_throws_nobody_out() {
     const ALIAS: &str = "127.0.0.2";
@@ -567,9 +567,9 @@ async fn a_name_that_leads_to_another_host_throws_nobody_out() {
     assert_eq!(hosts[1].id(), known.id);
     assert!(stranger.registry.view().peers.is_empty());
 
-    // Silence is no proof that it is gone.
+    // Being unreachable does not prove that the peer is gone.
     let silent = hosts.remove(1).kill().await;
-    let error = wait("a quorum of the two that are left", || async {
+    let error = wait("a quorum of the two remaining peers", || async {
         let probed = hosts[0].registry.invite(ALIAS, stranger.port()).await;
         let error = probed.unwrap_err().to_string();
         (!error.contains("quorum is not met")).then_some(error)
@@ -579,7 +579,7 @@ async fn a_name_that_leads_to_another_host_throws_nobody_out() {
         error.contains("that peer may still live: probe 127.0.0.1"),
         "{error}"
     );
-    assert_eq!(stranger.id(), before.0, "it was asked for nothing");
+    assert_eq!(stranger.id(), before.0, "the other host's id is unchanged");
     hosts.push(Host::revive(silent).await);
     agree(&hosts).await;
     assert_eq!(hosts[2].id(), known.id);

@@ -1,4 +1,4 @@
-//! `registry recover` on one peer, on both, and what the others find when they come back.
+//! `registry recover` on one or both peers, and the behaviour of peers that return afterwards.
 
 use brickd::registry::{Invited, Standing, Timing};
 use mortar_proto::registry::{Command, DeleteVolume, command::What};
@@ -24,7 +24,7 @@ fn value(host: &Host) -> String {
 }
 
 async fn left_behind(host: &Host) {
-    wait("it to hear of the newer generation", || async {
+    wait("the peer to detect the newer generation", || async {
         is_left_behind(host).then_some(())
     })
     .await;
@@ -34,7 +34,7 @@ fn is_left_behind(host: &Host) -> bool {
     matches!(host.registry.standing(), Standing::LeftBehind(_))
 }
 
-/// Two hosts with a volume.
+/// Starts a pool of two hosts with one volume.
 async fn two(timing: Timing) -> Vec<Host> {
     let hosts = pool(2, timing).await;
     let ids = [hosts[0].id(), hosts[1].id()];
@@ -44,8 +44,8 @@ async fn two(timing: Timing) -> Vec<Host> {
     hosts
 }
 
-/// Who was away hears that the pool went on without it, remembers that, and makes no pool of its own
-/// beside the newer one.
+/// A returning peer detects that its generation is superseded, persists that, and refuses to start
+/// a competing generation.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_away_is_left_behind_until_it_is_probed() {
     let mut hosts = two(slow()).await;
@@ -64,9 +64,9 @@ async fn who_was_away_is_left_behind_until_it_is_probed() {
 
     let left = left.kill().await;
     let lost = Host::revive(lost.kill().await).await;
-    assert!(is_left_behind(&lost), "at once: nobody is there to tell it");
+    assert!(is_left_behind(&lost), "the status is persisted: no other peer is up");
     let left = Host::revive(left).await;
-    let joined = wait("the other to lead", || async {
+    let joined = wait("the recovered peer to become leader", || async {
         left.probe(&lost).await.ok()
     })
     .await;
@@ -78,7 +78,8 @@ async fn who_was_away_is_left_behind_until_it_is_probed() {
     end(hosts).await;
 }
 
-/// The newer generation is lost for good: the older one goes on, as the newest of all.
+/// If the newer generation is permanently lost, the superseded peer recovers into a still higher
+/// one.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_left_behind_can_be_recovered_when_the_others_are_lost() {
     let mut hosts = two(slow()).await;
@@ -102,7 +103,7 @@ async fn both_sides_recovered_are_one_pool_when_one_probes_the_other() {
     for host in two(slow()).await {
         dead.push(host.kill().await);
     }
-    // Each recovers while the other is away.
+    // Each peer recovers while the other is down.
     for at in 0..2 {
         let host = Host::revive(dead.remove(0)).await;
         recover(&host).await;
@@ -111,7 +112,7 @@ async fn both_sides_recovered_are_one_pool_when_one_probes_the_other() {
     }
     let one = Host::revive(dead.remove(0)).await;
     let two = Host::revive(dead.remove(0)).await;
-    wait("both to lead their own", || async {
+    wait("each peer to lead its own generation", || async {
         let both = (one.registry.barrier().await, two.registry.barrier().await);
         (both.0.is_ok() && both.1.is_ok()).then_some(())
     })
@@ -120,7 +121,7 @@ async fn both_sides_recovered_are_one_pool_when_one_probes_the_other() {
         (value(&one), value(&two)),
         ("side 0".into(), "side 1".into())
     );
-    // What one side alone has is not dropped without a word.
+    // A volume that exists on only one side is not dropped silently.
     let made = two.registry.propose(create("mine", &[two.id()])).await;
     assert_eq!(made.unwrap().refusal, "");
     let refused = one.probe(&two).await.unwrap_err().to_string();
@@ -135,14 +136,14 @@ async fn both_sides_recovered_are_one_pool_when_one_probes_the_other() {
     let hosts = vec![one, two];
     agree(&hosts).await;
     assert_eq!(value(&hosts[1]), "side 0");
-    // Newer than both were: readers believe the newest that they have seen.
+    // Higher than both earlier generations, because clients follow the highest they have seen.
     assert_eq!(hosts[1].registry.view().generation, 3);
     let again = hosts[1].probe(&hosts[0]).await.unwrap();
     assert!(matches!(again, Invited::Already { .. }), "{again}");
     end(hosts).await;
 }
 
-/// The other peer learns that a change is committed only with the next message, which never comes.
+/// A follower learns of a commit only from the leader's next message, which here never arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_acknowledged_last_is_known_to_who_recovers() {
     let timing = Timing {

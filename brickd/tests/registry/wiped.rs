@@ -1,4 +1,4 @@
-//! Data directories that are lost, or put back to an older state.
+//! Data directories that are lost or rolled back to an older state.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ async fn three_voters(hosts: &[Host]) {
     .await;
 }
 
-/// The peer that each brick of the volume is on.
+/// Returns the peer id of each brick of `volume`.
 fn homes(host: &Host, volume: &str) -> Vec<u64> {
     let view = host.registry.view();
     view.volumes[volume]
@@ -45,7 +45,7 @@ fn homes(host: &Host, volume: &str) -> Vec<u64> {
         .collect()
 }
 
-/// A busy machine may need more than one try; setting the same value twice changes nothing.
+/// Sets the test option to `value`. Retries, as a busy machine may need; the change is idempotent.
 async fn change(host: &Host, value: &str) {
     let outcome = wait("a change", || async {
         host.registry.propose(option("v01", value)).await.ok()
@@ -53,7 +53,7 @@ async fn change(host: &Host, value: &str) {
     assert_eq!(outcome.await.refusal, "");
 }
 
-/// Three peers with a volume of a brick each.
+/// Starts three peers and a volume with one brick on each. Returns the hosts and their ids.
 async fn three() -> (Vec<Host>, Vec<u64>) {
     let hosts = pool(3, slow()).await;
     let ids: Vec<u64> = hosts.iter().map(Host::id).collect();
@@ -68,9 +68,10 @@ async fn three() -> (Vec<Host>, Vec<u64>) {
     (hosts, ids)
 }
 
-/// It is in no pool, under another id, until it is probed; then it has the bricks of the old one.
+/// Waits until `new` has a new id and no pool, probes it, and asserts that it takes over the bricks
+/// of peer `old`.
 async fn takes_its_place_again(hosts: &mut Vec<Host>, new: Host, old: u64) {
-    wait("it to be a new peer", || async {
+    wait("the host to get a new identity", || async {
         (new.id() != old && new.registry.view().peers.is_empty()).then_some(())
     })
     .await;
@@ -85,10 +86,10 @@ async fn takes_its_place_again(hosts: &mut Vec<Host>, new: Host, old: u64) {
     three_voters(hosts).await;
     agree(hosts).await;
     let view = hosts[0].registry.view();
-    assert_eq!(view.peers.len(), 3, "the old one is gone");
+    assert_eq!(view.peers.len(), 3, "the old peer is removed");
     assert!(!view.peers.contains_key(&old));
     assert_eq!(homes(&hosts[0], "v01")[2], hosts[2].id());
-    wait("the old one to be out of Raft too", || async {
+    wait("the old peer to leave the Raft membership", || async {
         let members = hosts[0].registry.status().await.unwrap().members;
         let there: Vec<u64> = members.iter().map(|member| member.id).collect();
         (there.len() == 3 && !there.contains(&old)).then_some(())
@@ -110,7 +111,8 @@ async fn a_wiped_peer_is_a_new_one_and_takes_its_old_place() {
     end(hosts).await;
 }
 
-/// A backup of the third peer's data, after which it acknowledged changes.
+/// Backs up the third peer's data directory, has that peer acknowledge more changes, and returns
+/// the now stale backup.
 async fn changed_after_a_backup(hosts: &mut Vec<Host>) -> TempDir {
     let dead = hosts.pop().unwrap().kill().await;
     let saved = save(&dead);
@@ -133,7 +135,7 @@ async fn a_peer_restored_from_an_old_backup_is_found_out() {
     end(hosts).await;
 }
 
-/// What they remember of each other outlives their own restarts.
+/// The acknowledged positions that peers record for each other survive restarts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_restored_while_all_were_down_is_found_out() {
     let (mut hosts, ids) = three().await;
@@ -150,7 +152,7 @@ async fn a_peer_restored_while_all_were_down_is_found_out() {
     for dead in dead {
         hosts.push(Host::revive(dead).await);
     }
-    wait("a quorum of the two", || async {
+    wait("a quorum of the other two peers", || async {
         hosts[0].registry.barrier().await.ok()
     })
     .await;
@@ -162,7 +164,8 @@ async fn a_peer_restored_while_all_were_down_is_found_out() {
     end(hosts).await;
 }
 
-/// Of two, the other alone is no quorum: it is recovered by force, and takes the restored one back.
+/// In a pool of two, the other peer has no quorum. It is recovered by force and then re-adds the
+/// restored peer.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_peers_the_restored_one_comes_back_after_a_recovery() {
     let mut hosts = pool(2, slow()).await;
@@ -176,7 +179,7 @@ async fn of_two_peers_the_restored_one_comes_back_after_a_recovery() {
     let dead = hosts.pop().unwrap().kill().await;
     let saved = save(&dead);
     hosts.push(Host::revive(dead).await);
-    wait("both to take part", || async {
+    wait("both peers to be active", || async {
         hosts[1].registry.barrier().await.ok()
     })
     .await;
@@ -184,7 +187,7 @@ async fn of_two_peers_the_restored_one_comes_back_after_a_recovery() {
     let dead = hosts.pop().unwrap().kill().await;
     restore(&saved, &dead);
     let restored = Host::revive(dead).await;
-    wait("it to be a new peer", || async {
+    wait("the host to get a new identity", || async {
         (restored.id() != ids[1] && restored.registry.view().peers.is_empty()).then_some(())
     })
     .await;
@@ -205,7 +208,7 @@ async fn of_two_peers_the_restored_one_comes_back_after_a_recovery() {
     end(hosts).await;
 }
 
-/// An ordinary restart, of one and of all, asks and is not taken for anything else.
+/// Ordinary restarts, of one peer or all, pass the rollback check.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_peer_is_who_it_was() {
     let (mut hosts, ids) = three().await;
@@ -235,7 +238,7 @@ async fn a_restarted_peer_is_who_it_was() {
     end(hosts).await;
 }
 
-/// Saved before it knew of anybody whom it could ask: the first message of another peer tells.
+/// The backup lists no other peer to query, so the first incoming Raft message triggers the check.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_restored_from_when_it_was_alone_is_found_out() {
     let alone = Host::new(slow()).await;
@@ -245,8 +248,8 @@ async fn a_peer_restored_from_when_it_was_alone_is_found_out() {
     let dead = alone.kill().await;
     let saved = save(&dead);
     let first = Host::revive(dead).await;
-    // Nobody is waited for.
-    wait("it to lead itself", || async {
+    // A sole member does not wait for other peers.
+    wait("the peer to elect itself", || async {
         first.registry.barrier().await.ok()
     })
     .await;
@@ -261,11 +264,11 @@ async fn a_peer_restored_from_when_it_was_alone_is_found_out() {
     agree(&hosts).await;
     assert_eq!(hosts[0].id(), old);
 
-    // It has led all the time: the others have seen nothing that it answered for.
+    // This peer was always the leader, so the others have recorded no acknowledgement from it.
     let dead = hosts.remove(0).kill().await;
     restore(&saved, &dead);
     let restored = Host::revive(dead).await;
-    wait("it to be a new peer", || async {
+    wait("the host to get a new identity", || async {
         (restored.id() != old && restored.registry.view().peers.is_empty()).then_some(())
     })
     .await;
@@ -279,18 +282,18 @@ async fn a_peer_restored_from_when_it_was_alone_is_found_out() {
     end(hosts).await;
 }
 
-/// What cannot be written now may be written later.
+/// If the new identity cannot be written, the reset is retried.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_cannot_be_a_new_one_tries_again() {
     let (mut hosts, ids) = three().await;
     let saved = changed_after_a_backup(&mut hosts).await;
     let dead = hosts.pop().unwrap().kill().await;
     restore(&saved, &dead);
-    // A folder in the place of the file that is to be written.
+    // A directory at the temporary file's path makes the write fail.
     let in_its_way = dead.0.path().join("identity.new");
     std::fs::create_dir(&in_its_way).unwrap();
     let restored = Host::revive(dead).await;
-    let state = wait("it to fail", || async {
+    let state = wait("the identity reset to fail", || async {
         let state = restored.registry.status().await.unwrap().state;
         state.contains("which fails").then_some(state)
     })
@@ -302,7 +305,7 @@ async fn a_peer_that_cannot_be_a_new_one_tries_again() {
     end(hosts).await;
 }
 
-/// While it was away, all whom it knew have left, and others have come.
+/// While the peer was offline, all the members it knew were detached and others joined.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_finds_its_pool_when_all_that_it_knew_have_left() {
     let mut hosts = pool(3, slow()).await;
@@ -311,10 +314,10 @@ async fn a_peer_finds_its_pool_when_all_that_it_knew_have_left() {
     let away = hosts.pop().unwrap();
     let id = away.id();
     let away = away.kill().await;
-    // So many that those who are there are a quorum after each change, though one is away.
+    // Add enough peers to keep quorum after each change, although one is offline.
     for _ in 0..3 {
         let host = Host::new(slow()).await;
-        wait("it to join", || async { hosts[0].probe(&host).await.ok() }).await;
+        wait("the new host to join", || async { hosts[0].probe(&host).await.ok() }).await;
         hosts.push(host);
     }
     wait("five voters", || async {
@@ -323,7 +326,7 @@ async fn a_peer_finds_its_pool_when_all_that_it_knew_have_left() {
     .await;
     for _ in 0..2 {
         let leaves = hosts.remove(0);
-        wait("it to be detached", || async {
+        wait("the old member to be detached", || async {
             let removed = hosts[1].registry.remove(PeerId(leaves.id()), true).await;
             let there = hosts[1].registry.view();
             (removed.is_ok() || !there.peers.contains_key(&leaves.id())).then_some(())
@@ -334,10 +337,10 @@ async fn a_peer_finds_its_pool_when_all_that_it_knew_have_left() {
     let back = Host::revive(away).await;
     hosts.push(back);
     agree(&hosts).await;
-    assert_eq!(hosts[3].id(), id, "it is who it was");
+    assert_eq!(hosts[3].id(), id, "the peer keeps its id");
     assert_eq!(hosts[0].registry.view().peers.len(), 4);
     three_voters(&hosts).await;
-    let outcome = wait("a change made on it", || async {
+    let outcome = wait("a change proposed on the returning peer", || async {
         let create = create("v01", &[id]);
         hosts[3].registry.propose(create).await.ok()
     });

@@ -1,21 +1,22 @@
-//! When the leader last heard of those who hold claims.
+//! The leader's record of when each claim was last renewed.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use mortar_proto::registry::Claim;
 
-/// What one peer knows in one term in which it leads.
+/// Renewal times that this peer has recorded as leader in one term.
 #[derive(Debug, Default)]
 pub struct Heard {
     term: u64,
     last: HashMap<u64, Instant>,
-    /// They are being ended: too late for a renewal.
+    /// Claims that are being expired and can no longer be renewed.
     ending: HashSet<u64>,
 }
 
 impl Heard {
-    /// Notes a renewal. False = it comes too late.
+    /// Records a renewal of claim `id` at `now`. Returns false if the claim is already being
+    /// expired.
     pub fn renew(&mut self, term: u64, id: u64, now: Instant) -> bool {
         self.begin(term);
         if self.ending.contains(&id) {
@@ -26,8 +27,8 @@ impl Heard {
         true
     }
 
-    /// The claims that were not renewed in time; from now on they cannot be. One that was not heard of in this term
-    /// counts from now, and `more`.
+    /// Returns the ids of the claims whose TTL has run out, and blocks their further renewal. The
+    /// TTL of a claim with no recorded renewal in `term` starts at `now + more`.
     pub fn overdue(
         &mut self,
         term: u64,
@@ -52,8 +53,8 @@ impl Heard {
         overdue
     }
 
-    /// This peer does not lead, or cannot know whether it does. What it decided to end stays decided: the command may
-    /// be on its way.
+    /// Clears the renewal times, for use when this peer's leadership is lost or unconfirmed.
+    /// Pending expiries are kept because their commands may be in flight.
     pub fn forget(&mut self) {
         self.last.clear();
     }
@@ -98,7 +99,7 @@ mod tests {
             !heard.renew(1, 2, begin + Duration::from_secs(11)),
             "too late"
         );
-        assert_eq!(overdue(&mut heard, 16), [1, 2], "2 is still there");
+        assert_eq!(overdue(&mut heard, 16), [1, 2], "claim 2 has not been removed yet");
     }
 
     #[test]
@@ -114,10 +115,10 @@ mod tests {
         assert!(heard.overdue(2, &claims, at(36), more).is_empty());
         assert_eq!(heard.overdue(2, &claims, at(38), more), [1]);
         heard.forget();
-        assert!(!heard.renew(2, 1, at(39)), "its end is decided");
+        assert!(!heard.renew(2, 1, at(39)), "the expiry is already decided");
         assert!(
             heard.renew(3, 1, at(39)),
-            "the next term knows nothing of that"
+            "pending expiries do not carry over to the next term"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What services ask: to hold a name, to keep it, to give it back.
+//! The `Claims` gRPC service: acquire, renew, release and list claims.
 
 use mortar_proto::control::claims_server::{Claims, ClaimsServer};
 use mortar_proto::control::{ClaimId, ClaimList, ClaimReply, Empty};
@@ -11,14 +11,14 @@ use super::super::network::address;
 use super::super::serve::{forwarded, not_taken, status};
 use super::RENEW_MS;
 
-/// The service, for the admin socket and for the port.
+/// gRPC service for claims, exposed on the admin socket and on the TCP port.
 #[derive(Clone)]
 pub struct ClaimsService {
     registry: Registry,
 }
 
 impl ClaimsService {
-    /// Of this registry.
+    /// Creates the `Claims` gRPC server backed by `registry`.
     pub fn server(registry: &Registry) -> ClaimsServer<Self> {
         ClaimsServer::new(ClaimsService {
             registry: registry.clone(),
@@ -44,7 +44,7 @@ impl Claims for ClaimsService {
             claim: Some(claim.clone()),
         };
         let mut reply = self.propose(What::TakeClaim(take)).await?;
-        // Any other refusal would be the same for ever.
+        // Only a conflict with another holder is worth retrying; other rejections are permanent.
         let view = self.registry.view();
         let mut others = view.claims.iter();
         let has_it = others.any(|it| (it.kind, &it.name) == (claim.kind, &claim.name));
@@ -83,7 +83,7 @@ impl Claims for ClaimsService {
     async fn list(&self, _request: Request<Empty>) -> Result<Response<ClaimList>, Status> {
         let (view, note) = match self.registry.barrier().await {
             Ok(view) => (view, String::new()),
-            Err(error) => (self.registry.view(), format!("this may be old: {error}")),
+            Err(error) => (self.registry.view(), format!("this list may be stale: {error}")),
         };
         Ok(Response::new(ClaimList {
             claims: view.claims.clone(),

@@ -1,4 +1,4 @@
-//! Peers come and go: `peer probe` and `peer detach`, from the side of the pool.
+//! `peer probe` and `peer detach`, as run on a member of the pool.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,30 +24,31 @@ use crate::registry::steward::voters_wanted;
 use crate::registry::types::{Change, PoolMeta};
 use crate::registry::{Inner, Registry};
 
-/// Longest wait for an answer of a peer that is probed, in milliseconds.
+/// Timeout for a probed peer's reply, in milliseconds.
 const PROBE_MS: u64 = 3000;
-/// Longest wait for a peer to join, in milliseconds: it writes to its disk what it is from now on.
+/// Timeout for a join request, in milliseconds. The joining peer persists its new membership first.
 const JOIN_MS: u64 = 10_000;
-/// Longest wait for a peer that joined to be counted by Raft, in milliseconds. It is in the pool
-/// all the same when that takes longer.
+/// Maximum wait for a new peer to enter the Raft membership, in milliseconds. The peer is in the
+/// pool even if this expires.
 const SETTLE_MS: u64 = 5000;
 
-/// How a probe ended well. Displayed, it is what `peer probe` prints.
+/// The result of a successful probe. Its `Display` text is the output of `peer probe`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Invited {
     /// The peer joined the pool.
     Joined(Peer),
-    /// The peer joined the pool, and has something to tell.
+    /// The peer joined the pool and returned a notice for the administrator.
     JoinedWith(Peer, String),
-    /// The host had lost its data directory: it is a new peer, with the bricks of the old one.
+    /// The host had lost its data directory. It joined as a new peer and took over the old peer's
+    /// bricks.
     Returned(Peer),
-    /// The host is this one.
+    /// The probed host is this host.
     Localhost,
-    /// The peer is in the pool already; the name it was probed by.
+    /// The peer is already in the pool.
     Already {
-        /// As it was probed.
+        /// Host name given to the probe.
         host: String,
-        /// As it was probed.
+        /// Port given to the probe.
         port: u16,
     },
 }
@@ -59,9 +60,9 @@ impl fmt::Display for Invited {
             Invited::JoinedWith(_, note) => write!(f, "success. {note}"),
             Invited::Returned(peer) => write!(
                 f,
-                "success. {0} had lost its data directory and is a new peer; it has the bricks of \
-                 the old one. Look at 'mortar volume status': a brick that was lost too is filled \
-                 by 'mortar volume reset-brick'",
+                "success. {0} had lost its data directory and joined as a new peer; it has the \
+                 bricks of the old one. Check 'mortar volume status': if a brick was lost too, \
+                 rebuild it with 'mortar volume reset-brick'",
                 peer.host
             ),
             Invited::Localhost => f.write_str("Probe on localhost not needed"),
@@ -73,11 +74,11 @@ impl fmt::Display for Invited {
 }
 
 impl Registry {
-    /// The whole of `peer probe` from this side: finds the peer, asks it to join, puts it into the
-    /// pool and waits until Raft counts it.
+    /// Implements `peer probe`: contacts the host, asks it to join, adds it to the pool, and waits
+    /// a bounded time for it to enter the Raft membership.
     ///
     /// # Errors
-    /// [`RegistryError::Refused`] with the sentence to print, when nothing was changed; else as
+    /// [`RegistryError::Refused`] with the message to print if nothing was changed; otherwise as
     /// [`Registry::propose`].
     pub async fn invite(&self, host: &str, port: u16) -> Result<Invited, RegistryError> {
         let host = host.to_owned();
@@ -85,11 +86,11 @@ impl Registry {
             .await
     }
 
-    /// Detaches a peer: out of Raft's membership, out of the pool, and told to forget it. With
-    /// `force` also when it does not answer.
+    /// Implements `peer detach`: removes `peer` from the Raft membership and the pool, then
+    /// notifies it. `force` allows detaching an unreachable peer.
     ///
     /// # Errors
-    /// [`RegistryError::Refused`] with the sentence to print, when nothing was changed; else as
+    /// [`RegistryError::Refused`] with the message to print if nothing was changed; otherwise as
     /// [`Registry::propose`], within about 10 s.
     pub async fn remove(&self, peer: PeerId, force: bool) -> Result<(), RegistryError> {
         self.run(move |inner| async move { inner.remove(peer.0, force).await })
@@ -118,7 +119,7 @@ impl Inner {
             Ok(Ok(greeting)) => {
                 let mut greeting = greeting.into_inner();
                 if greeting.generation == 0 && greeting.pool != 0 {
-                    // Older ones tell it in another place.
+                    // Older releases report the generation only in the status reply.
                     let status = tokio::time::timeout(limit, client.status(Empty {})).await;
                     if let Ok(Ok(status)) = status {
                         greeting.generation = status.get_ref().generation;
@@ -132,7 +133,7 @@ impl Inner {
                 status.message()
             )),
             Err(_late) => refused(format!(
-                "Probe returned with Connection timed out: no answer from {host} port {port} in \
+                "Probe returned with Connection timed out: no reply from {host} port {port} in \
                  {PROBE_MS} ms; check the host and its firewall"
             )),
         }
@@ -141,7 +142,7 @@ impl Inner {
     async fn invite(self: &Arc<Self>, host: &str, port: u16) -> Result<Invited, RegistryError> {
         let (channel, greeting) = match self.greet(host, port).await {
             Ok(greeted) => greeted,
-            // A member that is away stays one.
+            // An offline member is still a member.
             Err(_) if self.has_member(host, port) => {
                 let host = host.to_owned();
                 return Ok(Invited::Already { host, port });
@@ -196,7 +197,8 @@ impl Inner {
             self.check_gone(old, greeting.peer, host).await?;
         }
         if self.is_to_overtake(&node, &greeting) {
-            // The peer hears of a newer generation even if it does not join, and would give way to it.
+            // Do a dry run first: even if it does not join, the peer would see the newer generation
+            // and treat itself as superseded.
             let request = self.join_request(&node.pool, &greeting, host, port);
             would_join(channel.clone(), request).await?;
             self.begin_generation(greeting.generation).await?;
@@ -208,12 +210,12 @@ impl Inner {
         let reply = ask_to_join(channel, request).await?;
         let (peer, note) = match reply.peer {
             Some(peer) if reply.refusal.is_empty() => {
-                // An older release gives back only the fields that it knows.
+                // An older release echoes only the fields that it knows.
                 let level = greeting.speaks().level;
                 (Peer { level, ..peer }, reply.note)
             }
             _ if reply.refusal.is_empty() => {
-                return refused(format!("{host} gave no answer: probe again"));
+                return refused(format!("{host} sent an empty reply to the join request: probe again"));
             }
             _ => return refused(reply.refusal),
         };
@@ -249,8 +251,9 @@ impl Inner {
         members.any(|peer| is_called(peer, host) && peer.port == u32::from(port))
     }
 
-    /// Whether a host of this pool was recovered too, without this peer, and this one can take it in
-    /// under a newer generation than both: clients believe the newest that they have seen.
+    /// Returns whether this peer must start a new generation before admitting the probed host. True
+    /// if that host was recovered separately into an equal or higher generation and this peer is
+    /// the only member of its own. Clients follow the highest generation they have seen.
     fn is_to_overtake(&self, node: &Node, greeting: &Greeting) -> bool {
         let is_other = greeting.pool == node.pool.pool
             && greeting.generation_id != node.pool.generation_id
@@ -259,8 +262,8 @@ impl Inner {
         is_other && metrics.membership_config.membership().nodes().count() == 1
     }
 
-    /// The peer that was at this address before the one that answers there now: nothing of it is
-    /// left but what the pool knows of it.
+    /// Returns the registered peer at `host` and `port` whose id differs from `answers`, the id
+    /// that now replies there. Prefers a match on the primary host name over an alias.
     fn former_peer(&self, answers: u64, host: &str, port: u16) -> Option<Peer> {
         let life = self.life();
         let state = life.applied.state();
@@ -272,9 +275,9 @@ impl Inner {
             .cloned()
     }
 
-    /// Refuses when a former peer may live: a name that now leads to another host proves nothing.
-    /// It is gone when it answers at none of its names, and the host that the pool knows it by is
-    /// the one that was probed.
+    /// Rejects replacing the peer `old` if it may still be alive: a name that now resolves to
+    /// another host proves nothing. `old` counts as gone if it replies under none of its names and
+    /// its primary host name reaches the probed peer, whose id is `answers`.
     async fn check_gone(&self, old: &Peer, answers: u64, host: &str) -> Result<(), RegistryError> {
         let port = u16::try_from(old.port).unwrap_or_default();
         let asks = names(old)
@@ -286,9 +289,9 @@ impl Inner {
         let told = futures::future::join_all(asks).await;
         if let Some((name, _)) = told.iter().find(|(_, peer)| *peer == Some(old.id)) {
             return refused(format!(
-                "{host} is a name of the peer {}, which still answers on {name}, but another host \
-                 answers on {host} now: correct {host} in DNS and /etc/hosts, or probe the new host \
-                 by a name of its own",
+                "{host} is a name of the peer {}, which still responds at {name}, but a \
+                 different host now responds at {host}: correct {host} in DNS and /etc/hosts, or \
+                 probe the new host by its own name",
                 old.host
             ));
         }
@@ -297,17 +300,18 @@ impl Inner {
         };
         if !told.iter().all(is_its_host) {
             return refused(format!(
-                "{host} is another name of the peer {0}, but what answers there does not answer on \
-                 {0}, so that peer may still live: probe {0} if it has lost its data directory, or \
-                 probe the new host by a name of its own",
+                "{host} is an alias of the peer {0}, but the host that responds there does not \
+                 respond at {0}, so that peer may still be alive: probe {0} if it has lost its \
+                 data directory, or probe the new host by its own name",
                 old.host
             ));
         }
         Ok(())
     }
 
-    /// A member answered by this name: remembers it. Where it does not answer by the name that the pool has
-    /// for it, its host has another address now, and the pool uses this one.
+    /// Records `host` as an alias of the existing member that replied to a probe. If the member no
+    /// longer responds at its primary name, its address has changed and `host` becomes the primary
+    /// name.
     async fn add_name(
         self: &Arc<Self>,
         probed: &Greeting,
@@ -333,7 +337,7 @@ impl Inner {
         } else {
             peer.other_names.retain(|name| !same_host(name, host));
             let old = std::mem::replace(&mut peer.host, host.to_owned());
-            tracing::info!("{old} is reached as {host} from now on");
+            tracing::info!("peer {old} changed its address and is now reached as {host}");
             peer.other_names.push(old);
         }
         self.put(put_peer(peer)).await.map(drop)
@@ -400,7 +404,8 @@ impl Inner {
         }
     }
 
-    /// Puts a peer that agreed to join into the pool; sends it away again if that is refused.
+    /// Commits `put` to add a peer that has agreed to join, then waits a bounded time for the Raft
+    /// membership to settle. Tells the peer to leave again if `put` definitely failed.
     async fn admit(
         self: &Arc<Self>,
         pool: &PoolMeta,
@@ -477,8 +482,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Tells a peer that it is no member any more. If it does not hear it, it will be told when it
-    /// next speaks to a member.
+    /// Notifies `peer` that it was removed from the pool at log `index`. Best effort: otherwise the
+    /// peer finds out when it next contacts a member.
     async fn send_away(&self, pool: &PoolMeta, peer: &Peer, index: u64) {
         let request = LeaveRequest {
             pool: pool.pool,
@@ -491,7 +496,7 @@ impl Inner {
         let limit = Duration::from_millis(PROBE_MS);
         let told = tokio::time::timeout(limit, PoolClient::new(channel).leave(request)).await;
         if !matches!(told, Ok(Ok(_))) {
-            tracing::info!("{} could not be told that it was detached", peer.host);
+            tracing::info!("cannot notify {} that it was detached from the pool", peer.host);
         }
     }
 }
@@ -503,7 +508,8 @@ fn refuse_clone<T>(host: &str, original: &str) -> Result<T, RegistryError> {
     ))
 }
 
-/// Refuses when the peer would not join a newer generation of its pool. One of an older release is not asked.
+/// Sends a dry-run join request and fails if the peer would refuse to join a newer generation of
+/// its pool. Passes for older releases, which do not support the dry run.
 async fn would_join(channel: Channel, request: JoinRequest) -> Result<(), RegistryError> {
     let ask = JoinRequest {
         asks_only: true,

@@ -1,4 +1,4 @@
-//! A pool whose hosts have all lost their data directories goes on with what was written down of it.
+//! Restores a pool from a registry backup after all its hosts have lost their data directories.
 
 use std::sync::Arc;
 
@@ -12,11 +12,12 @@ use super::super::{Inner, Registry};
 use super::refused;
 
 impl Registry {
-    /// Begins another generation of the pool that `view` shows, with this peer as its only member. It takes the place
-    /// of the peer that this host was.
+    /// Starts a new generation of the pool from the backup `view`, with this peer as the only
+    /// member. This peer replaces the backup's peer that has the same host name and port.
     ///
     /// # Errors
-    /// A refusal when this peer is in a pool, or the view does not know this host.
+    /// [`RegistryError::Refused`] if this peer is already in a pool, or the backup does not list
+    /// this host.
     pub async fn restore(&self, view: View) -> Result<(), RegistryError> {
         self.run(move |inner| async move { inner.restore(view).await })
             .await
@@ -29,8 +30,8 @@ impl Inner {
         self.check_running()?;
         if self.node().is_some() {
             return refused(
-                "this host is in a pool already. To go on with the file instead, stop brickd on all hosts, and give \
-                 each an empty data directory",
+                "this host is already in a pool. To restore from the file instead, stop brickd \
+                 on all hosts and give each an empty data directory",
             );
         }
         let local = self.local();
@@ -38,8 +39,8 @@ impl Inner {
         let Some(old) = peers.find(|it| it.port == local.port && is_called(it, &local.host)) else {
             let hosts: Vec<&str> = view.peers.values().map(|it| it.host.as_str()).collect();
             return refused(format!(
-                "the file is of a pool of {}, and this host is called {}: start brickd here with --advertise and its \
-                 old name",
+                "the file describes a pool of {}, but this host is named {}: start brickd here \
+                 with --advertise and its old name",
                 hosts.join(", "),
                 local.host
             ));

@@ -1,15 +1,16 @@
-//! Names that services hold: locks, and their places in groups.
+//! State machine commands for claims: the locks and group memberships that services hold.
 
 use mortar_proto::registry::{Claim, ClaimKind, TakeClaim, View};
 
 use super::CLAIMS_MAX;
 
-/// Longest name of a lock, a group or a holder.
+/// Maximum length of a lock, group or holder name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The same claim again is answered as before.
+/// Validates a claim and adds it to the view. Fails if it is a lock that is already held. Repeating
+/// a claim with the same id succeeds.
 pub(super) fn take(view: &mut View, command: &TakeClaim) -> Result<(), String> {
-    let claim = command.claim.as_ref().ok_or("a claim without content")?;
+    let claim = command.claim.as_ref().ok_or("malformed command: the claim is missing")?;
     if view.claims.iter().any(|known| known.id == claim.id) {
         return Ok(());
     }
@@ -19,13 +20,13 @@ pub(super) fn take(view: &mut View, command: &TakeClaim) -> Result<(), String> {
     for name in [&claim.name, &claim.holder] {
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
             return Err(format!(
-                "'{}' is no name: it takes 1 to {NAME_BYTES_MAX} bytes without control characters",
+                "invalid name '{}': must be 1 to {NAME_BYTES_MAX} bytes without control characters",
                 name.escape_debug()
             ));
         }
     }
     let of_same = |known: &Claim| known.kind == claim.kind && known.name == claim.name;
-    // Members may share a name: a service is started anew before its old place ends.
+    // Group members may share a name: a service can restart before its old claim expires.
     if claim.kind() == ClaimKind::ClaimLock
         && let Some(holder) = view.claims.iter().find(|known| of_same(known))
     {
@@ -33,7 +34,7 @@ pub(super) fn take(view: &mut View, command: &TakeClaim) -> Result<(), String> {
     }
     if view.claims.len() >= CLAIMS_MAX {
         return Err(format!(
-            "the pool has {CLAIMS_MAX} locks and members, which is the most that it can"
+            "the pool has reached the limit of {CLAIMS_MAX} locks and group members"
         ));
     }
     view.claims.push(claim.clone());
@@ -68,7 +69,7 @@ mod tests {
         let mut view = View::default();
         let lock = |id, holder| claim(id, ClaimKind::ClaimLock, "notebook", holder);
         assert_eq!(apply_take(&mut view, lock(1, "a")), "");
-        assert_eq!(apply_take(&mut view, lock(1, "a")), "", "the same again");
+        assert_eq!(apply_take(&mut view, lock(1, "a")), "", "a retry succeeds");
         assert_eq!(apply_take(&mut view, lock(2, "b")), "a holds notebook");
         let end = EndClaim { id: 1, term: 0 };
         let what = Some(What::EndClaim(end));

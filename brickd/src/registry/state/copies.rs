@@ -1,8 +1,9 @@
-//! A volume gets more or fewer copies of its files: each replica set gains or loses the same number of
-//! bricks. Or one set moves to other disks: it gets as many copies again, and then loses the old ones.
+//! Changes a volume's replica count: every replica set gains or loses the same number of bricks.
+//! Also moves one set to other disks: the set's replicas are doubled, then the old ones are
+//! removed.
 //!
-//! As in [`super::replace`], only the set's own primary says who is in sync. A brick that the epoch lists
-//! stays, and a new one is filled by the heal.
+//! As in [`super::replace`], only the set's primary decides which replicas are in sync. A brick
+//! that the epoch lists cannot be removed, and a new brick is populated by heal.
 
 use std::collections::BTreeSet;
 
@@ -21,14 +22,14 @@ pub(super) fn change_copies(view: &mut View, command: &ChangeCopies) -> Result<(
         remove(&mut volume, *id)?;
     }
     for new in &command.add {
-        let brick = new.brick.as_ref().ok_or("a new copy without a brick")?;
+        let brick = new.brick.as_ref().ok_or("malformed command: a new replica has no brick")?;
         check_new_brick(view, &volume, brick)?;
         add(&mut volume, new)?;
     }
     let wrong = |bricks: usize| bricks != command.replica as usize || bricks == 0;
     if let Some(set) = volume.sets.iter().find(|set| wrong(set.bricks.len())) {
         return Err(format!(
-            "replica set {} of volume {name} would have {} bricks, and not {}",
+            "replica set {} of volume {name} would have {} bricks instead of {}",
             set.index,
             set.bricks.len(),
             command.replica
@@ -52,7 +53,7 @@ pub(super) fn move_set(view: &mut View, command: &MoveSet) -> Result<(), String>
         return Ok(());
     }
     if volume.bricks.len() + command.add.len() > BRICKS_MAX {
-        return Err(format!("a volume has 1 to {BRICKS_MAX} bricks"));
+        return Err(format!("a volume must have 1 to {BRICKS_MAX} bricks"));
     }
     for id in &command.remove {
         remove(&mut volume, *id)?;
@@ -69,7 +70,8 @@ pub(super) fn move_set(view: &mut View, command: &MoveSet) -> Result<(), String>
     let wrong = |copies: usize| copies != replica && copies != 2 * replica;
     if let Some(set) = volume.sets.iter().find(|set| wrong(set.bricks.len())) {
         return Err(format!(
-            "replica set {} of volume {name} would have {} bricks: it has {replica}, and {} while it moves",
+            "replica set {} of volume {name} would have {} bricks: it must have {replica}, or {} \
+             while it moves",
             set.index,
             set.bricks.len(),
             2 * replica
@@ -103,7 +105,7 @@ fn remove(volume: &mut Volume, id: u64) -> Result<(), String> {
     let in_sync = set.epoch.as_ref().map_or(&[][..], |epoch| &epoch.in_sync);
     if in_sync.iter().any(|copy| copy.brick == id) {
         return Err(format!(
-            "brick {id:016x} of volume {name} is still in sync: it is to be put out first"
+            "brick {id:016x} of volume {name} is still in sync: it must be evicted first"
         ));
     }
     set.bricks.retain(|brick| *brick != id);

@@ -1,7 +1,7 @@
-//! The definition of a volume as its bricks store it: a view with only that volume.
+//! Volume definitions as stored on bricks: a view that contains only that volume.
 //!
-//! A registry that is restored from an old backup may lack sets and bricks. The first brick that
-//! holds a later definition brings it forward.
+//! A registry restored from an old backup may lack replica sets and bricks. The first brick that
+//! holds a later definition rolls it forward.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,8 @@ use mortar_proto::registry::{Epoch, Peer, ReplicaSet, Restored, View, Volume};
 
 use super::super::names::is_called;
 
-/// What a brick of this volume stores. It is a valid backup of the registry too.
+/// Builds the definition that the bricks of `volume` store: `view` reduced to that volume, without
+/// claims. It is also a valid registry backup.
 pub fn of(view: &View, volume: &Volume) -> View {
     View {
         index: view.index,
@@ -23,7 +24,8 @@ pub fn of(view: &View, volume: &Volume) -> View {
     }
 }
 
-/// Whether two definitions differ only in their epochs, which bricks store anyway.
+/// Returns whether two volume definitions are equal, ignoring the view index, the pool level and
+/// epoch state. Bricks store their epochs separately.
 pub fn is_same(one: &View, other: &View) -> bool {
     let lasting = |view: &View| {
         let mut view = View {
@@ -39,7 +41,7 @@ pub fn is_same(one: &View, other: &View) -> bool {
     lasting(one) == lasting(other)
 }
 
-/// Marks each volume of a backup as restored from it.
+/// Marks every volume in `backup` as restored, recording the restore `id` and the backup's version.
 pub fn mark_restored(backup: &mut View, id: u64) {
     let mut volumes = std::mem::take(&mut backup.volumes);
     for volume in volumes.values_mut() {
@@ -48,8 +50,8 @@ pub fn mark_restored(backup: &mut View, id: u64) {
     backup.volumes = volumes;
 }
 
-/// Whether a stored definition is from after the backup of a restored volume, and from before the
-/// restore.
+/// Returns whether the definition `stored` on a brick is newer than the backup that `volume` was
+/// restored from, yet predates the restore. False if `volume` was never restored.
 pub fn is_later(stored: &View, volume: &Volume) -> bool {
     let (Some(restored), Some(theirs)) = (&volume.restored, stored.volumes.get(&volume.name))
     else {
@@ -61,8 +63,8 @@ pub fn is_later(stored: &View, volume: &Volume) -> bool {
             || theirs.rebalance.is_some() && volume.rebalance.is_none())
 }
 
-/// How new a definition is. A restore alone does not make it newer: a host that it has never reached
-/// may hold a later one.
+/// Returns the version of a definition as (generation, view index). A restore alone does not
+/// advance it, because a host that the restore never reached may hold a later definition.
 fn stamp_of(stored: &View, volume: &Volume) -> (u64, u64) {
     match &volume.restored {
         Some(from) if from.bricks == brick_ids(volume) => (from.generation, from.index),
@@ -70,11 +72,12 @@ fn stamp_of(stored: &View, volume: &Volume) -> (u64, u64) {
     }
 }
 
-/// Brings a restored volume forward. Options that were set since the restore stay.
+/// Rolls a restored volume forward to the definition `stored` on a brick, if that is newer than the
+/// backup. Options changed since the restore are kept.
 pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     let mut volumes = stored.volumes.values();
     let (Some(theirs), None) = (volumes.next(), volumes.next()) else {
-        return Err("a definition has exactly one volume".to_owned());
+        return Err("a volume definition must contain exactly one volume".to_owned());
     };
     let mut volume = super::volume_mut(view, &theirs.name)?.clone();
     let Some(restored) = volume
@@ -112,13 +115,14 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     Ok(())
 }
 
-/// The peer of each brick, by its stored id. Hosts have new ids after a restore. One that the pool
-/// does not know comes as it was stored, and becomes a member when it is probed.
+/// Maps the stored peer id of each brick of `volume` to the current peer record, since hosts get
+/// new ids after a restore. A peer unknown to the pool keeps its stored record and becomes a member
+/// when probed.
 fn peers_of(view: &View, stored: &View, volume: &Volume) -> Result<HashMap<u64, Peer>, String> {
     let mut peers = HashMap::new();
     for brick in &volume.bricks {
         let old = stored.peers.get(&brick.peer);
-        let old = old.ok_or("a brick of the definition has no host")?;
+        let old = old.ok_or("a brick in the volume definition has no host")?;
         let is_it = |peer: &&Peer| {
             peer.id == old.id || (peer.port == old.port && is_called(peer, &old.host))
         };
@@ -138,7 +142,7 @@ fn take_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>)
     for brick in &mut next.bricks {
         brick.peer = peers.get(&brick.peer).map_or(brick.peer, |peer| peer.id);
     }
-    // A set may have served since the restore.
+    // A replica set may have moved to a newer epoch since the restore.
     let number = |set: &ReplicaSet| set.epoch.as_ref().map(|epoch| epoch.number);
     for (set, ours) in next.sets.iter_mut().zip(&volume.sets) {
         let fits = |epoch: &Epoch| {
@@ -176,7 +180,8 @@ mod tests {
 
     use super::*;
 
-    /// At this index, a volume with one set for each brick. Brick N is on the host `hN`.
+    /// Returns a view at `index` with a volume that has one replica set per brick. Brick N is on
+    /// host `hN`.
     fn view(index: u64, bricks: &[u64]) -> View {
         let peer = |id: u64| Peer {
             id,

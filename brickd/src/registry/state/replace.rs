@@ -1,18 +1,18 @@
-//! A brick's place in its replica set is given to another one.
+//! Replaces a brick in its replica set.
 //!
-//! Who is in sync is for the set's own primary to change, which knows what was acknowledged where:
-//! a copy that the epoch lists is not dropped here. The new brick has an id that no brick had, so
-//! nothing that is known of the old one counts for it: it was never in sync, and all of it is to be
-//! filled.
+//! Only the set's primary, which knows what each replica has acknowledged, may change the in-sync
+//! list, so a replica that the epoch lists is not dropped here. The new brick has a fresh id and
+//! inherits nothing from the old one: it was never in sync and needs a full heal.
 
 use mortar_proto::registry::{Limits, ReplaceBrick, View, VolumeStatus};
 
 use super::{check_unused, volume_mut};
 
-/// The sentence for a copy that cannot go because nothing else holds the data.
+/// Error text for a replica that cannot be removed because no other replica has the data.
 pub(super) const ONLY_COPY: &str = "it holds the only up-to-date copy";
 
-/// `None` = not known.
+/// Combines two sets of file system limits into limits that satisfy both. `None` means unknown and
+/// imposes no limit.
 pub(super) fn limits_of_both(one: Option<Limits>, other: Option<Limits>) -> Option<Limits> {
     match (one, other) {
         (Some(one), Some(other)) => Some(one.of_both(other)),
@@ -20,12 +20,12 @@ pub(super) fn limits_of_both(one: Option<Limits>, other: Option<Limits>) -> Opti
     }
 }
 
-/// What becomes of the set's files.
+/// The fate of the replica set's data when a brick is replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Data {
-    /// Another copy has them.
+    /// Another replica holds the data.
     Kept,
-    /// The administrator has declared them lost.
+    /// The administrator has declared the data lost.
     Lost,
 }
 
@@ -37,14 +37,14 @@ pub(super) fn replace_brick(
     let new = command
         .with
         .as_ref()
-        .ok_or("a brick is replaced by nothing")?;
+        .ok_or("malformed command: the replacement brick is missing")?;
     let volume = volume_mut(view, &command.volume)?;
     let name = volume.name.clone();
     let old = command.brick;
     let known = |id: u64| volume.bricks.iter().any(|brick| brick.id == id);
     if !known(old) {
         return if known(new.id) {
-            Ok(()) // It was done already.
+            Ok(()) // Already applied.
         } else {
             Err(format!("brick {old:016x} is not part of volume {name}"))
         };
@@ -62,7 +62,7 @@ pub(super) fn replace_brick(
         }
     };
     if new.id == 0 || new.id == old {
-        return Err(format!("the brick {place} has no id of its own"));
+        return Err(format!("the brick {place} has no unique id"));
     }
     check_unused(view, new, Some(old), &place)?;
     let volume = volume_mut(view, &command.volume)?;
@@ -79,7 +79,7 @@ pub(super) fn replace_brick(
     }
     if data == Data::Kept && in_sync.iter().any(|copy| copy.brick == old) {
         return Err(format!(
-            "brick {old:016x} of volume {name} is still in sync: it is to be put out first"
+            "brick {old:016x} of volume {name} is still in sync: it must be evicted first"
         ));
     }
     if data == Data::Lost {

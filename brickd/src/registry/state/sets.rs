@@ -1,7 +1,7 @@
-//! A volume gets more replica sets, and is evened out.
+//! Commands that add replica sets to a volume and rebalance it.
 //!
-//! The layout comes with the command, made from one that its maker knew. If another change of the layout came
-//! first, the command is refused.
+//! A command carries the new layout, derived from the version that the proposer saw. It is rejected
+//! if the layout has changed since.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use mortar_proto::registry::{
 use super::replace::limits_of_both;
 use super::{BRICKS_MAX, check_new_brick, check_sets, volume_mut};
 
-/// Each says where objects of its time live.
+/// Maximum number of former layouts. Each locates the objects created while it was in effect.
 const FORMER_LAYOUTS_MAX: usize = 64;
 
 pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String> {
@@ -24,7 +24,7 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
     }
     check_version(&volume, command.expect_layout_version)?;
     if volume.bricks.len() + command.bricks.len() > BRICKS_MAX {
-        return Err(format!("a volume has 1 to {BRICKS_MAX} bricks"));
+        return Err(format!("a volume must have 1 to {BRICKS_MAX} bricks"));
     }
     for brick in &command.bricks {
         check_new_brick(view, &volume, brick)?;
@@ -34,13 +34,13 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
         let next = volume.sets.len();
         if set.index as usize != next {
             return Err(format!(
-                "the next replica set of volume {name} is {next}, and not {}",
+                "the next replica set of volume {name} must have index {next}, not {}",
                 set.index
             ));
         }
         if set.bricks.len() != volume.replica.max(1) as usize {
             return Err(format!(
-                "replica set {next} of volume {name} would have {} bricks, and not {}",
+                "replica set {next} of volume {name} would have {} bricks instead of {}",
                 set.bricks.len(),
                 volume.replica.max(1)
             ));
@@ -49,7 +49,7 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
     }
     if volume.former_layouts.len() >= FORMER_LAYOUTS_MAX {
         return Err(format!(
-            "volume {name} has grown {FORMER_LAYOUTS_MAX} times, which is the most that it can"
+            "volume {name} has reached the limit of {FORMER_LAYOUTS_MAX} expansions"
         ));
     }
     volume.former_layouts.push(FormerLayout {
@@ -105,22 +105,23 @@ fn check_version(volume: &Volume, expected: u64) -> Result<(), String> {
     match volume.layout_version == expected {
         true => Ok(()),
         false => Err(format!(
-            "the layout of volume {} has changed meanwhile: try again",
+            "the layout of volume {} was changed concurrently: try again",
             volume.name
         )),
     }
 }
 
-/// From the first time on files may live elsewhere than the layout says: that is a new version of it.
+/// Sets the rebalance state of a volume with at least two replica sets. The first rebalance bumps
+/// the layout version, because files may then live outside the set that the layout assigns.
 pub(super) fn set_rebalance(view: &mut View, command: &SetRebalance) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
     if volume.sets.len() < 2 {
         return Err(format!(
-            "volume {} has one replica set: there is nothing to even out",
+            "volume {} has only one replica set: there is nothing to rebalance",
             volume.name
         ));
     }
-    let rebalance = command.rebalance.ok_or("a rebalance without content")?;
+    let rebalance = command.rebalance.ok_or("malformed command: the rebalance state is missing")?;
     if volume.rebalance.is_none() {
         volume.layout_version += 1;
     }

@@ -1,4 +1,5 @@
-//! The state alone: what is applied, what is refused, in which words.
+//! Unit tests of the state machine: which commands are applied, which are rejected, and with what
+//! message.
 
 use mortar_proto::registry::{
     BrickStatus, Copy, DeleteVolume, FoundPool, Limits, ReplaceBrick, ResetOptions, SetOptions,
@@ -71,7 +72,7 @@ fn set_status(name: &str, status: VolumeStatus) -> Command {
     }))
 }
 
-/// A view with two peers and the volume v01, created.
+/// Returns a view with two peers and the volume v01, created but not started.
 fn two_peers() -> View {
     let mut view = View::default();
     for command in [
@@ -102,7 +103,7 @@ fn refused(view: &mut View, command: &Command, words: &str) {
         "{:?} lacks {words:?}",
         outcome.refusal
     );
-    assert_eq!(*view, before, "a refusal changes nothing");
+    assert_eq!(*view, before, "a rejected command changes nothing");
 }
 
 #[test]
@@ -183,7 +184,7 @@ fn create_refuses_what_cannot_be_served() {
         &create(gap),
         "slot 16383 belongs to no replica set",
     );
-    // The same volume again is the same command sent twice.
+    // Creating an identical volume counts as a retry.
     done(&mut view, &create(volume("v01", 10)));
 }
 
@@ -272,7 +273,7 @@ fn an_epoch_changes_only_from_the_one_expected() {
         &change_to((1, 100), epoch(2, 201, &[11]), vec![]),
         "is 2 (00000000000000c8), not 1 (0000000000000064): another change came first",
     );
-    // Sent again, also after a later change, it is answered as applied and changes nothing.
+    // A retry succeeds and changes nothing, even after a later epoch change.
     done(&mut view, &second);
     done(
         &mut view,
@@ -396,7 +397,7 @@ fn members_follow_the_peers_and_a_new_generation_begins_with_none() {
     );
     assert_eq!(state.members, BTreeSet::from([1, 2]));
     assert_eq!(state.detached_at(3), Some(5));
-    // A host that lost its data directory is a new peer, and the old one goes first.
+    // A host that lost its data directory is a new peer; the old one must be removed first.
     for host in ["gfs02", "GFS02"] {
         let refusal = state.apply(6, &change(0, put(4, host))).refusal;
         assert!(refusal.contains("probe it again"), "{refusal}");
@@ -482,7 +483,7 @@ fn new_brick(id: u64, peer: u64, path: &str) -> Brick {
     }
 }
 
-/// v01 runs on bricks 10 and 11, both in sync; gfs03 is there too.
+/// Returns a view with v01 started on bricks 10 and 11, both in sync, and a spare peer gfs03.
 fn started_with_a_spare() -> View {
     let mut view = two_peers();
     done(&mut view, &put(3, "gfs03"));
@@ -507,18 +508,18 @@ fn a_brick_that_is_out_is_replaced_in_its_place() {
     let volume = view.volumes["v01"].clone();
     assert_eq!(volume.sets[0].bricks, [77, 11]);
     assert_eq!(volume.bricks[0], new_brick(77, 3, "/b"));
-    assert_eq!(volume.sets[0].epoch, epoch, "the new copy is not in sync");
+    assert_eq!(volume.sets[0].epoch, epoch, "the new replica is not in sync");
     let limits = volume.limits.unwrap();
     assert_eq!(
         (limits.links, limits.xattr_bytes, limits.file_bytes),
         (500, 4_000, 1 << 30),
-        "what all disks can hold"
+        "the limits that all disks support"
     );
-    // Sent again it is answered as done; the peer of the old brick can go.
+    // A retry succeeds, and the old brick's peer can be detached.
     done(&mut view, &spare);
     assert_eq!(view.volumes["v01"], volume);
     done(&mut view, &command(What::RemovePeer(RemovePeer { id: 1 })));
-    // And the old brick is in no epoch any more.
+    // The old brick cannot appear in a new epoch.
     let back = ChangeEpoch {
         volume: "v01".to_owned(),
         set: 0,

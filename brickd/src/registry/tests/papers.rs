@@ -1,4 +1,4 @@
-//! The cases of Raft's founding papers.
+//! Classic scenarios from the Raft papers.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,26 +10,27 @@ use super::{Cluster, PATIENCE, found, put, slow, wait};
 use crate::registry::node::Timing;
 use crate::registry::types::Vote;
 
-/// A candidate whose voter has not answered by then stands again.
+/// Time after which a candidate that lacks its expected vote starts another election.
 const VOTES_COME_WITHIN: Duration = Duration::from_secs(2);
 
-/// Four nodes: two stand at once, each gets two votes of four, nobody wins. Then one does.
+/// Two of four nodes campaign at once and get two votes each, so neither wins. A later election
+/// succeeds.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_split_vote_and_then_a_winner() {
     let cluster = Cluster::start(4, slow(), false).await;
     for one in [1, 2] {
         cluster.network.cut(one, &[3, 4]);
     }
-    // Each peer's first entry is its own, and of two the one of the higher id counts as the longer
-    // log: 2 and 4 can have the votes of 1 and 3, not the other way round.
+    // Each peer writes its own first entry, and the one with the higher id counts as the newer log.
+    // So 1 and 3 can vote for 2 and 4, but not the reverse.
     let has_both_votes = |stands: u64| {
         let metrics = [stands, stands - 1].map(|id| cluster.node(id).metrics());
         let own = Vote::new(metrics[0].current_term, stands);
         metrics.iter().all(|metrics| metrics.vote == own)
     };
-    wait("both to have two votes", || async {
-        // Nobody stands by itself here. Again only where a message was late: on a slow machine two
-        // that stand again and again outrun their voters.
+    wait("both candidates to have two votes", || async {
+        // Automatic elections are off. Retry only for a candidate whose messages were late: on a
+        // slow machine, candidates that retry constantly outrun their voters.
         for stands in [2, 4] {
             if !has_both_votes(stands) {
                 let raft = &cluster.node(stands).raft;
@@ -46,7 +47,7 @@ async fn a_split_vote_and_then_a_winner() {
         None
     })
     .await;
-    // Two of four are no majority, however long they wait.
+    // Two of four votes are never a majority.
     tokio::time::sleep(Duration::from_millis(300)).await;
     for id in 1..=4 {
         assert_eq!(cluster.node(id).metrics().current_leader, None, "peer {id}");
@@ -59,12 +60,12 @@ async fn a_split_vote_and_then_a_winner() {
         let metrics = cluster.node(*id).metrics();
         metrics.state == ServerState::Leader && metrics.current_term == term
     });
-    assert_eq!(leaders.count(), 1, "one leader a term");
+    assert_eq!(leaders.count(), 1, "one leader per term");
     assert_eq!(cluster.write(&[1, 2, 3, 4], found(9)).await.refusal, "");
     cluster.end().await;
 }
 
-/// A candidate that lacks committed entries gets no vote, in whatever term it stands.
+/// A candidate that lacks committed entries gets no vote, regardless of its term.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stale_log_is_refused_the_vote() {
     let mut cluster = Cluster::start(3, slow(), true).await;
@@ -74,7 +75,7 @@ async fn a_stale_log_is_refused_the_vote() {
     let (stale, fresh) = (others[0], others[1]);
     cluster.network.cut(stale, &[1, 2, 3]);
     cluster.write(&[leader, fresh], put(7)).await;
-    wait("the fresh one to know that it is committed", || async {
+    wait("the up-to-date follower to apply the entry", || async {
         (cluster.view_index(fresh) == cluster.view_index(leader)).then_some(())
     })
     .await;
@@ -84,8 +85,8 @@ async fn a_stale_log_is_refused_the_vote() {
 
     let voter = cluster.node(fresh);
     let asks = |term, log| VoteRequest::new(Vote::new(term, stale), log);
-    wait("the lease of the dead leader to end", || async {
-        // As a question only: nothing changes by asking.
+    wait("the dead leader's lease to expire", || async {
+        // A pre-vote changes no state.
         let ours = voter
             .raft
             .pre_vote(asks(term + 9, voter.metrics().last_applied))
@@ -97,15 +98,15 @@ async fn a_stale_log_is_refused_the_vote() {
     assert!(!refused.vote_granted);
     cluster.network.mend();
     let winner = cluster.leader_of(&[stale, fresh]).await;
-    assert_eq!(winner, fresh, "only the one with the whole log can win");
-    wait("the stale one to be repaired", || async {
+    assert_eq!(winner, fresh, "only the peer with the complete log can win");
+    wait("the stale follower to catch up", || async {
         (cluster.view_index(stale) == cluster.view_index(fresh)).then_some(())
     })
     .await;
     cluster.end().await;
 }
 
-/// A follower hundreds of entries behind is repaired in a few messages, not one an entry.
+/// A follower hundreds of entries behind catches up in a few messages, not one per entry.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_far_behind_follower_is_repaired_quickly() {
     let cluster = Cluster::start(3, slow(), true).await;
@@ -121,13 +122,13 @@ async fn a_far_behind_follower_is_repaired_quickly() {
     let before = cluster.network.appends.load(Ordering::Relaxed);
     cluster.network.mend();
     let begin = Instant::now();
-    wait("the repair", || async {
+    wait("the follower to catch up", || async {
         (cluster.view_index(behind) >= index).then_some(())
     })
     .await;
     let messages = cluster.network.appends.load(Ordering::Relaxed) - before;
     println!(
-        "400 entries behind: repaired in {:?} with {messages} messages",
+        "400 entries behind: caught up in {:?} with {messages} messages",
         begin.elapsed()
     );
     assert!(
@@ -140,7 +141,7 @@ async fn a_far_behind_follower_is_repaired_quickly() {
     cluster.end().await;
 }
 
-/// A follower behind the compacted log gets a snapshot, and goes on from it.
+/// A follower that needs compacted entries gets a snapshot and continues from it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_behind_the_compacted_log_gets_a_snapshot() {
     let timing = Timing {
@@ -169,7 +170,7 @@ async fn a_follower_behind_the_compacted_log_gets_a_snapshot() {
     .await;
     cluster.network.mend();
     let index = cluster.view_index(leader);
-    wait("the repair", || async {
+    wait("the follower to catch up", || async {
         (cluster.view_index(behind) >= index).then_some(())
     })
     .await;
@@ -183,7 +184,7 @@ async fn a_follower_behind_the_compacted_log_gets_a_snapshot() {
     cluster.end().await;
 }
 
-/// A leader cut off from the others commits nothing, says so, and follows when it returns.
+/// A partitioned leader commits nothing, rejects writes, and becomes a follower when it reconnects.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cut_off_leader_cannot_commit_and_steps_aside() {
     let cluster = Cluster::start(3, slow(), true).await;
@@ -192,7 +193,7 @@ async fn a_cut_off_leader_cannot_commit_and_steps_aside() {
     let rest: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
     let index = cluster.view_index(old);
     cluster.network.cut(old, &[1, 2, 3]);
-    // Taken while its lease still runs, perhaps: it must not be answered as applied.
+    // The leader may accept this while its lease lasts, but must not acknowledge it.
     let lonely = cluster.node(old).raft.clone();
     let change = crate::registry::types::Change {
         id: 77,
@@ -202,8 +203,8 @@ async fn a_cut_off_leader_cannot_commit_and_steps_aside() {
     let new = cluster.leader_of(&rest).await;
     assert_ne!(new, old);
     cluster.write(&rest, put(8)).await;
-    assert_eq!(cluster.view_index(old), index, "it applied nothing");
-    // It takes nothing new either once its lease has ended.
+    assert_eq!(cluster.view_index(old), index, "the old leader applied nothing");
+    // Once its lease has expired, the old leader rejects new writes.
     let refused = cluster
         .node(old)
         .raft
@@ -216,7 +217,7 @@ async fn a_cut_off_leader_cannot_commit_and_steps_aside() {
         (cluster.node(old).metrics().current_leader == Some(new)).then_some(())
     })
     .await;
-    wait("it to have what the others have", || async {
+    wait("the old leader to catch up", || async {
         (cluster.places[&old].applied.view() == cluster.places[&new].applied.view()).then_some(())
     })
     .await;
@@ -230,7 +231,7 @@ async fn a_cut_off_leader_cannot_commit_and_steps_aside() {
     cluster.end().await;
 }
 
-/// With pre-vote a peer that was cut off returns without disturbing anybody.
+/// With pre-vote, a partitioned peer rejoins without forcing an election.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_was_cut_off_does_not_raise_the_term() {
     let cluster = Cluster::start(3, slow(), true).await;
@@ -239,10 +240,10 @@ async fn a_peer_that_was_cut_off_does_not_raise_the_term() {
     let lost = if leader == 1 { 2 } else { 1 };
     let term = cluster.node(leader).metrics().current_term;
     cluster.network.cut(lost, &[1, 2, 3]);
-    // Long enough for it to want to stand several times.
+    // Long enough for several election timeouts.
     tokio::time::sleep(Duration::from_millis(4000)).await;
     cluster.network.mend();
-    wait("it to follow again", || async {
+    wait("the partitioned peer to follow again", || async {
         (cluster.node(lost).metrics().current_leader == Some(leader)).then_some(())
     })
     .await;

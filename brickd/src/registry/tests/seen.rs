@@ -1,4 +1,4 @@
-//! What a peer remembers of what the others have answered for.
+//! Tests for recording the positions that other peers have acknowledged.
 
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::registry::network::Links;
 use crate::registry::recall::{Position, Seen};
 use crate::registry::types::{LogId, Vote};
 
-/// A peer that has voted for another since refuses the snapshot in the same message that takes it.
+/// A peer that has voted for a newer leader rejects a snapshot with the same reply type that
+/// accepts one. The rejection must not count as an acknowledgement.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_was_refused_counts_for_nothing() {
     let cluster = Cluster::start(3, slow(), true).await;
@@ -27,11 +28,11 @@ async fn a_snapshot_that_was_refused_counts_for_nothing() {
         sender.raft.get_snapshot().await.unwrap()
     })
     .await;
-    // Nobody may win an election: a peer that follows a leader grants no vote.
+    // Prevent any election from succeeding: a peer that follows a leader grants no vote.
     cluster.network.cut(leader, &[1, 2, 3]);
     cluster.network.cut(behind, &[1, 2, 3]);
 
-    // As it would be far ahead of the other.
+    // Fake a snapshot far ahead of the receiver's log.
     let old = sender.metrics().vote;
     let last = LogId::new(old.leader_id().to_owned(), 1000);
     snapshot.meta.last_log_id = Some(last);
@@ -65,7 +66,7 @@ async fn a_snapshot_that_was_refused_counts_for_nothing() {
     let after = sender.seen.of(behind);
     assert!(after.last_log < 1000, "{before:?} {after:?}");
 
-    // One that is taken counts.
+    // An accepted snapshot is recorded.
     let newer = Vote::new_committed(voter.metrics().current_term + 9, leader);
     snapshot.meta.last_log_id = Some(last);
     let sent = link.full_snapshot(newer, snapshot, pending(), option());
@@ -75,8 +76,8 @@ async fn a_snapshot_that_was_refused_counts_for_nothing() {
     cluster.end().await;
 }
 
-/// Raft's threads note at once, each of another peer: what is written last has all of it. That an
-/// older one came last was seen in every third round.
+/// When threads record different peers concurrently, the last write must contain all of them.
+/// Out-of-order writes showed up in about one round in three.
 #[test]
 fn what_is_written_last_is_the_newest() {
     const PEERS: u64 = 32;

@@ -1,4 +1,4 @@
-//! The store: openraft's own suite, restarts, size.
+//! Storage tests: openraft's conformance suite, restarts and size bounds.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ impl StoreBuilder<Types, Log, Machine, (TempDir, Closing)> for Stores {
     }
 }
 
-/// Closes the file when a case ends.
+/// Closes the database when a test case ends.
 struct Closing(Disk);
 
 impl Drop for Closing {
@@ -110,10 +110,10 @@ async fn ten_thousand_small_changes_keep_the_disk_bounded() {
     println!("10000 changes: {} KiB on the disk", bytes >> 10);
     assert!(bytes < 16 << 20, "{bytes} bytes on the disk");
 
-    // And what is there is all there was.
+    // The complete state survives a restart.
     cluster.open(1, dir).await;
     cluster.leader_of(&[1]).await;
-    wait("the state to return", || async {
+    wait("the state to be restored", || async {
         (cluster.view_index(1) == 10_001).then_some(())
     })
     .await;
@@ -127,7 +127,7 @@ async fn a_restarted_peer_shows_its_state_without_a_quorum() {
     for id in 1..=20 {
         cluster.write(&[1, 2], put(id)).await;
     }
-    // Applied and known to be committed here, on the disk a moment later.
+    // Once applied, the committed index reaches the disk shortly afterwards.
     wait("both to apply", || async {
         (cluster.view_index(2) == 21).then_some(())
     })
@@ -135,7 +135,7 @@ async fn a_restarted_peer_shows_its_state_without_a_quorum() {
     let alone = cluster.stop(2).await;
     drop(cluster.stop(1).await);
     cluster.open(2, alone).await;
-    wait("the state", || async {
+    wait("the state to be restored", || async {
         (cluster.view_index(2) == 21).then_some(())
     })
     .await;

@@ -1,4 +1,4 @@
-//! A volume gets more or fewer copies.
+//! Tests for changing a volume's replica count and for moving a replica set.
 
 use mortar_proto::registry::{ChangeCopies, MoveSet, NewCopy};
 use mortar_proto::wire::LEVEL_MOVES;
@@ -28,8 +28,8 @@ fn a_set_gets_a_copy_and_loses_one() {
     let volume = view.volumes["v01"].clone();
     assert_eq!((volume.replica, volume.bricks.len()), (3, 3));
     assert_eq!(volume.sets[0].bricks, [10, 11, 77]);
-    assert_eq!(volume.sets[0].epoch, epoch, "the new copy is not in sync");
-    // Sent again it is answered as done.
+    assert_eq!(volume.sets[0].epoch, epoch, "the new replica is not in sync");
+    // A retry succeeds and changes nothing.
     done(&mut view, &third);
     assert_eq!(view.volumes["v01"], volume);
 

@@ -1,4 +1,4 @@
-//! A volume gets more replica sets.
+//! Tests for adding replica sets and rebalancing.
 
 use mortar_common::Gfid;
 use mortar_common::placement::{Layout, SLOTS, Slot};
@@ -7,7 +7,7 @@ use mortar_proto::registry::{AddSets, Rebalance, RebalanceStatus, SetRebalance};
 
 use super::*;
 
-/// One more set of these bricks, of a volume with so many.
+/// Builds the command that adds one replica set of `bricks` to a volume that has `sets` sets.
 fn one_more(sets: u32, bricks: &[Brick]) -> AddSets {
     AddSets {
         volume: "v01".to_owned(),
@@ -41,7 +41,7 @@ fn a_volume_gets_another_set_once() {
     let born = |clock_us| Gfid::new(Slot::new(SLOTS - 1), clock_us, 4);
     assert_eq!([99, 100].map(|it| layout.home_of(born(it)).0), [0, 1]);
     assert_eq!(volume.layout_version, 1);
-    // Sent again it is answered as done.
+    // A retry succeeds and changes nothing.
     done(&mut view, &grow);
     assert_eq!(view.volumes["v01"], volume);
     let other = [new_brick(79, 3, "/c"), new_brick(80, 1, "/c")];
@@ -91,7 +91,7 @@ fn a_volume_of_several_sets_is_evened_out() {
     done(&mut view, &start);
     done(&mut view, &rebalance(RebalanceStatus::RebalanceStopped));
     let volume = &view.volumes["v01"];
-    // What has moved by then stays where it is.
+    // Files that have already migrated stay where they are.
     assert!(volume.layout().unwrap().has_relocated());
     assert_eq!(volume.layout_version, 2);
 }

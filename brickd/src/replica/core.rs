@@ -1,20 +1,20 @@
-//! The decision logic of one copy of a replica set: event in, commands out.
+//! The replication state machine of one replica: events in, commands out.
 //!
-//! No tokio, clock, disk, network or randomness: every method is an event that happened, takes the
-//! time (`now_ms`, CLOCK_BOOTTIME), changes this state and answers with [`Command`]s that the
-//! driver carries out in their order. The seeded simulator in the tests crate drives the same
-//! code.
+//! It uses no tokio, clock, disk, network or randomness. Each event method takes the current time
+//! (`now_ms`, CLOCK_BOOTTIME), updates the state and returns [`Command`]s, which the driver
+//! executes in order. The seeded simulator in the tests crate drives the same code.
 //!
-//! What is wanted follows from the state alone and is looked at again after each event and tick
-//! ([`epoch`]): whoever is lost is proposed out, a drained copy in, a dead primary replaced. So a
-//! lost message, an unanswered proposal or a late event delays, and never derails.
+//! Reconfiguration is level-triggered. After each event and tick, the state alone determines which
+//! epoch to propose: one that evicts a lost replica, adds a healed one, or replaces a dead primary.
+//! A lost message, an unanswered proposal or a late event therefore only causes a delay.
 //!
-//! Rules that every part keeps:
-//! - an epoch is acted in only when it is stored here ([`Command::Store`]); what it *forbids* holds
-//!   from the moment it is known;
-//! - one proposal at a time, made again unchanged until its outcome is known: whoever it adds is
-//!   waited for as if it were in, whoever it removes as if it were not out;
-//! - a copy that has asked for the primary's place answers no more beacons in the old epoch.
+//! Invariants:
+//! - A replica acts in an epoch only after storing it ([`Command::Store`]). The epoch's
+//!   *restrictions* apply as soon as it is known.
+//! - At most one proposal is in flight, and it is retried unchanged until its outcome is known.
+//!   Meanwhile the primary requires acks both from the replicas it adds and from those it removes.
+//! - A replica that has proposed itself as primary no longer replies to heartbeats of the old
+//!   epoch.
 
 mod awaited;
 mod epoch;
@@ -44,97 +44,99 @@ pub use awaited::Awaited;
 pub use siblings::{AloneWork, Pairing, Siblings};
 pub use types::*;
 
-/// Numbers left free when a copy becomes primary, so that none is used for two changes.
+/// Change numbers that a new primary skips, so that no number is assigned to two changes.
 pub const TAKEOVER_GAP: u64 = 1 << 20;
 
-/// Replication's decisions for one copy.
+/// The replication state machine of one replica.
 #[derive(Debug)]
 pub struct Core {
     me: BrickId,
     incarnation: Incarnation,
     timing: Timing,
-    /// State of the generator of epoch ids.
+    /// State of the PRNG that generates epoch ids.
     random: u64,
     role: Role,
 
-    /// The epoch acted in: it is stored.
+    /// The current epoch. It is already stored on disk.
     epoch: Epoch,
-    /// Epochs before it, newest last.
+    /// Ancestors of the current epoch, newest last.
     history: Vec<EpochRef>,
-    /// `epoch` was made here without the registry, which is not known to hold it.
+    /// The current epoch was created standalone, and the registry has not confirmed it.
     alone: bool,
-    /// The registry is known, or must be thought, to hold an older epoch than `epoch`.
+    /// The registry holds, or must be assumed to hold, an epoch older than the current one.
     unseen: bool,
-    /// Epochs before `epoch` that the registry has not seen, oldest first.
+    /// Ancestors of the current epoch that the registry has not seen, oldest first.
     lone: Vec<Epoch>,
-    /// A newer epoch that somebody named; its content is not known.
+    /// A newer epoch of which only the number and id are known.
     newer: Option<EpochRef>,
-    /// On its way to the disk.
+    /// The epoch that is being written to disk.
     storing: Option<Storing>,
     proposal: Option<Proposal>,
 
     view: Option<RegistryView>,
-    /// What this host's copies of other replica sets say.
+    /// State of this host's replicas of the volume's other replica sets.
     siblings: Siblings,
-    /// What this copy had recorded as durable when it started; `None` once it has taken changes in
-    /// this life.
+    /// The highest change number recorded as durable at startup. `None` once this incarnation has
+    /// accepted changes.
     synced_at_start: Option<u64>,
-    /// The newest change that its disk held when it started.
+    /// Number of the newest change on disk at startup.
     applied_at_start: u64,
-    /// See `StoredState::copied`.
+    /// The brick was a file-level copy at startup. See `StoredState::copied`.
     copied_at_start: bool,
-    /// Its disk holds an older state than it once told another copy.
+    /// The disk has lost changes that this replica once reported as synced.
     rolled_back: bool,
-    /// A linearizable read has been answered since the start.
+    /// A linearizable registry read has succeeded since startup.
     fresh: bool,
     started_ms: u64,
     ticked_ms: u64,
     entered_ms: u64,
-    /// When a quorum was first seen to answer in this epoch.
+    /// When a linearizable registry read first succeeded in this epoch.
     quorum_ms: Option<u64>,
     next_read_ms: u64,
     next_query_ms: u64,
     next_beacon_ms: u64,
     next_open_ms: u64,
-    /// Incarnations known to be over.
+    /// Brick incarnations that are known to have ended.
     dead: BTreeMap<(BrickId, Incarnation), Death>,
-    /// The last process of each copy that is known to be over: a life in it may be heard of later.
+    /// For each brick, the latest of its processes known to have ended. Kept because a brick
+    /// incarnation in that process may become known only later.
     ended: BTreeMap<BrickId, (Incarnation, Death)>,
-    /// What other copies said of themselves.
+    /// The latest state reported by each other replica.
     states: BTreeMap<BrickId, Seen>,
-    /// Since when a restarted listed brick may take over.
+    /// When this restarted member of the epoch became eligible to take over.
     eligible_ms: Option<u64>,
 
     last_number: u64,
     complete: u64,
 
-    // Primary.
+    // Used as primary.
     pending: BTreeMap<u64, Pending>,
     links: BTreeMap<BrickId, Link>,
     syncing: BTreeMap<BrickId, Syncing>,
     switch: Option<Switch>,
-    /// Its disk failed while others were in sync: the place is to be given away.
+    /// The disk failed while other replicas were in sync: one of them must be made primary.
     hand_over: bool,
-    /// This copy is the one to go on with, which is not proposed yet.
+    /// This replica was chosen as the survivor, and the epoch for that is not proposed yet.
     trust: Option<Trust>,
 
-    // Backup and syncing copy.
+    // Used as backup or syncing replica.
     last_beacon_ms: u64,
-    /// The longest lease that a primary was heard to take.
+    /// The longest lease duration that any primary has announced.
     longest_lease_ms: u64,
-    /// The same, and no silence is forgiven in it.
+    /// When the primary was last heard from. Unlike `last_beacon_ms`, not reset after a pause.
     primary_heard_ms: u64,
     client_heard_ms: Option<u64>,
-    /// When a client with a session last asked something of this copy as primary.
+    /// When a client with a session last sent a request to this replica as primary.
     client_here_ms: Option<u64>,
     incoming: Option<Incoming>,
-    /// Numbers received that are not known to be complete.
+    /// Numbers of received changes that are not known to be applied on all in-sync replicas.
     received: BTreeSet<u64>,
-    /// The primary whose own changes have come here: behind all it took over from another.
+    /// The primary from which a change that it ordered itself has arrived. Such a change follows
+    /// the whole tail that it inherited from its predecessor.
     heard_order_of: Option<(BrickId, Incarnation)>,
 }
 
-/// An epoch that is being stored.
+/// An epoch that is being written to disk, with the state that takes effect once it is durable.
 #[derive(Clone, Debug)]
 struct Storing {
     epoch: Epoch,
@@ -144,25 +146,25 @@ struct Storing {
     lone: Vec<Epoch>,
 }
 
-/// A compare-and-set whose outcome is not known.
+/// An epoch proposal: a compare-and-set in the registry whose outcome is not known yet.
 #[derive(Clone, Debug)]
 struct Proposal {
     expect: EpochRef,
     next: Epoch,
     lone: Vec<Epoch>,
     sent_ms: u64,
-    /// The registry said that it has no quorum.
+    /// The registry reported that it has no quorum.
     no_quorum: bool,
-    /// Whose word stands for the proofs that a brick would need.
+    /// Set if an override replaces the evidence that a takeover normally needs.
     trusted_by: Option<TrustedBy>,
 }
 
-/// Who says that a copy is the one to go on with.
+/// The authority by which a replica was chosen as the survivor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum TrustedBy {
-    /// The operator, whatever another copy did.
+    /// The administrator chose it, regardless of the changes on other replicas.
     Operator,
-    /// What another copy did is merged here, up to the epoch it was in.
+    /// The other replica's standalone changes are merged here, up to its last reported epoch.
     Merge,
 }
 
@@ -172,34 +174,35 @@ struct Trust {
     since_ms: u64,
 }
 
-/// The end of an incarnation.
+/// How and when an incarnation ended.
 #[derive(Clone, Copy, Debug)]
 struct Death {
     how: Gone,
     at_ms: u64,
 }
 
-/// What a copy said of itself, and when.
+/// The state that another replica reported, and when it arrived.
 #[derive(Clone, Debug)]
 struct Seen {
     state: PartnerState,
     at_ms: u64,
 }
 
-/// What a primary knows of a copy whose answers it requires.
+/// The primary's state for a replica whose acks it requires.
 #[derive(Clone, Debug)]
 struct Link {
     incarnation: Incarnation,
     up: bool,
-    /// Since when the stream is down, if it is.
+    /// When the stream went down. Meaningful only while it is down.
     down_ms: u64,
-    /// The last sign of life, or when its silence was forgiven.
+    /// When the replica was last heard from, or its silence timer was last reset.
     heard_ms: u64,
-    /// The last sign of life.
+    /// When the replica was last heard from.
     answered_ms: u64,
-    /// When the newest beacon that it answered in this epoch was sent.
+    /// Send time of the newest heartbeat that the replica acknowledged in this epoch.
     lease_ms: Option<u64>,
-    /// It must answer this number, of its predecessor's changes, before anything is read here.
+    /// The last change inherited from the previous primary. No read is served until the replica has
+    /// acknowledged it.
     behind: Option<Behind>,
     failed: bool,
 }
@@ -210,20 +213,20 @@ struct Behind {
     since_ms: u64,
 }
 
-/// A copy that is being healed by this primary.
+/// The primary's state for a replica that it is healing.
 #[derive(Clone, Debug)]
 struct Syncing {
     incarnation: Incarnation,
     up: bool,
-    /// Sent and not answered: number and when.
+    /// Unacknowledged changes: change number to send time.
     unanswered: BTreeMap<u64, u64>,
-    /// Not opened again before this.
+    /// Earliest time at which the stream may be reopened.
     not_before_ms: u64,
-    /// Nothing is marked for it any more.
+    /// No dirty records remain for the replica.
     quiet: bool,
 }
 
-/// A healed copy on its way into the epoch: numbering is paused.
+/// A healed replica's join into the epoch. Ordering of new changes is paused meanwhile.
 #[derive(Clone, Copy, Debug)]
 struct Switch {
     brick: BrickId,
@@ -231,98 +234,104 @@ struct Switch {
     stage: Stage,
 }
 
-/// How far a switch has come.
+/// Progress of a join.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// What is in flight is answered first.
+    /// Waiting for the changes in flight to be acknowledged.
     Draining,
-    /// The table is sent; the copy has not said that it holds it.
+    /// The session state was sent and is not acknowledged yet.
     Table,
-    /// Its answers are required, the epoch with it is proposed.
+    /// The replica's acks are required, and the epoch that includes it is proposed.
     Proposed,
 }
 
-/// The stream a primary opened to this copy.
+/// The replication stream that a primary has opened to this replica.
 #[derive(Clone, Copy, Debug)]
 struct Incoming {
     from: BrickId,
     incarnation: Incarnation,
 }
 
-/// A change that is not answered yet.
+/// An ordered change that has not been replied to yet.
 #[derive(Clone, Debug)]
 struct Pending {
     ordered_ms: u64,
-    /// In-sync copies that do not hold it yet.
+    /// In-sync replicas that have not acknowledged receipt yet.
     to_hold: BTreeSet<BrickId>,
-    /// In-sync copies that have not applied it yet.
+    /// In-sync replicas that have not applied the change yet.
     to_apply: BTreeSet<BrickId>,
-    /// When Apply was commanded here.
+    /// When the local apply was requested.
     apply_ms: Option<u64>,
-    /// This copy's disk was full when it was to be applied.
+    /// The local disk was full when the change was to be applied.
     waits_for_room: bool,
     applied_here: bool,
 }
 
 impl Core {
-    /// What this copy is.
+    /// Returns this replica's current role.
     pub fn role(&self) -> &Role {
         &self.role
     }
 
-    /// The epoch it acts in; number 0 before the first.
+    /// Returns the current epoch. Its number is 0 until the replica enters its first epoch.
     pub fn epoch(&self) -> &Epoch {
         &self.epoch
     }
 
-    /// Number and id of [`Core::epoch`].
+    /// Returns the number and id of the current epoch.
     pub fn epoch_ref(&self) -> EpochRef {
         history::reference(&self.epoch)
     }
 
-    /// Epochs before it, newest last.
+    /// Returns the ancestors of the current epoch, newest last.
     pub fn history(&self) -> &[EpochRef] {
         &self.history
     }
 
-    /// Whether this copy is closed because both sides went on alone, and was the only one of its side.
+    /// Returns whether this replica is fenced after a split-brain and is the only member of its
+    /// epoch.
     pub fn was_closed_alone(&self) -> bool {
         self.role == Role::Split && self.epoch.in_sync.len() == 1
     }
 
-    /// Whether this copy serves, and did not come by an epoch in which a client was served: the other side of a
-    /// split did, and is not merged yet.
+    /// Returns whether this replica is primary and `epoch` is neither its current epoch nor an
+    /// ancestor.
+    ///
+    /// For an epoch in which a client was served, this means that the other replica of a
+    /// split-brain served the client, and its changes are not merged yet.
     pub fn goes_on_without(&self, epoch: EpochRef) -> bool {
         let here = self.epoch_ref();
         epoch != here && self.is_primary() && !history::came_by(here, &self.history, epoch)
     }
 
-    /// Whether the epoch was made without the registry and the registry is not known to hold it.
+    /// Returns whether the current epoch was created standalone (without quorum) and the registry
+    /// has not confirmed it yet.
     pub fn alone(&self) -> bool {
         self.alone
     }
 
-    /// The brick that orders changes, as far as known.
+    /// Returns the primary of the current epoch, or `None` if there is none or a newer epoch is
+    /// known to exist.
     pub fn primary(&self) -> Option<BrickId> {
         (self.epoch.primary != 0 && self.newer.is_none()).then_some(BrickId(self.epoch.primary))
     }
 
-    /// In-sync copies of the epoch, this one included when it is one.
+    /// Returns the in-sync replicas of the current epoch, including this replica if it is in sync.
     pub fn in_sync(&self) -> Vec<(BrickId, Incarnation)> {
         self.epoch.in_sync.iter().map(history::pair).collect()
     }
 
-    /// Every change up to this number is applied on all in-sync copies.
+    /// Returns the number up to which all changes are applied on every in-sync replica.
     pub fn complete(&self) -> u64 {
         self.complete
     }
 
-    /// The highest change number known.
+    /// Returns the highest change number known to this replica.
     pub fn last_number(&self) -> u64 {
         self.last_number
     }
 
-    /// When the oldest change that is not answered was ordered.
+    /// Returns when the oldest change in flight was ordered, or `None` if none is in flight.
     pub fn oldest_pending_ms(&self) -> Option<u64> {
         self.pending
             .values()
@@ -330,19 +339,21 @@ impl Core {
             .map(|pending| pending.ordered_ms)
     }
 
-    /// Whether this copy still proposes the epoch of this id in the place of `expect`.
+    /// Returns whether this replica is still proposing to replace epoch `expect` with the epoch
+    /// whose id is `id`.
     pub fn proposes(&self, expect: EpochRef, id: u64) -> bool {
         self.proposal
             .as_ref()
             .is_some_and(|proposal| proposal.expect == expect && proposal.next.id == id)
     }
 
-    /// Copies whose answers this primary requires: the in-sync ones, and one on its way in.
+    /// Returns the replicas whose acks this primary requires: the in-sync backups and any replica
+    /// that is joining the epoch.
     pub fn required(&self) -> Vec<BrickId> {
         self.links.keys().copied().collect()
     }
 
-    /// Copies that this primary heals over a stream that is up.
+    /// Returns the replicas that this primary is healing and whose stream is up.
     pub fn syncing(&self) -> Vec<BrickId> {
         self.syncing
             .iter()
@@ -351,18 +362,19 @@ impl Core {
             .collect()
     }
 
-    /// Numbers this copy received and does not know to be applied everywhere: what it may have
-    /// and others lack when it comes back from being out.
+    /// Returns the numbers of received changes that are not known to be applied on all in-sync
+    /// replicas. After an eviction, this replica may have these changes while others lack them.
     pub fn tail(&self) -> Vec<u64> {
         self.received.iter().copied().collect()
     }
 
-    /// What another copy last said of itself.
+    /// Returns the state that replica `brick` last reported, if any.
     pub fn state_of(&self, brick: BrickId) -> Option<&PartnerState> {
         self.states.get(&brick).map(|seen| &seen.state)
     }
 
-    /// How the registry decides, as far as known.
+    /// Returns the registry's voting mode, assuming a normal quorum until the first registry view
+    /// arrives.
     pub fn votes(&self) -> Votes {
         self.view.as_ref().map_or(Votes::Quorum, |view| view.votes)
     }
@@ -384,7 +396,7 @@ impl Core {
         }
     }
 
-    /// The next of a sequence that is different for each incarnation (splitmix64); never 0.
+    /// Returns a nonzero pseudo-random epoch id (splitmix64, seeded per incarnation).
     fn random_id(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.random;

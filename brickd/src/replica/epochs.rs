@@ -1,4 +1,4 @@
-//! Epochs on their way to this copy's disk and to the registry.
+//! Persists a replica's epochs and sync progress, and sends its epoch proposals to the registry.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -10,13 +10,15 @@ use super::Replica;
 use super::core::{Proposed, Role};
 
 impl Replica {
-    /// Stores an epoch durably; one that is older than what is stored is let be.
+    /// Durably stores `epoch` with its history and standalone flag, then notifies the state
+    /// machine. Does nothing if a newer epoch is already stored.
     pub(super) fn store_epoch(self: &Arc<Self>, epoch: Epoch, history: Vec<EpochRef>, alone: bool) {
         let reference = EpochRef {
             number: epoch.number,
             id: epoch.id,
         };
-        // Nothing is done in an epoch that is not stored. Closing would not make room.
+        // The replica cannot act in an epoch until it is stored. On a full disk, wait: stopping the
+        // replica would not free any space.
         let stored = self.note_when_there_is_room(|| {
             let mut newest = self
                 .stored_epoch
@@ -40,7 +42,8 @@ impl Replica {
         }
     }
 
-    /// Stores that everything up to a number is durable here.
+    /// Records in `.mortar/volume` that all changes up to number `up_to` are durable on this
+    /// replica, along with the other replicas' sync progress.
     pub(super) fn store_synced(&self, up_to: u64) -> Result<(), crate::brick::BrickError> {
         let is_in_sync = matches!(self.role().0, Role::Primary | Role::Backup);
         let _one_at_a_time = self
@@ -57,13 +60,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Every change up to this number is durable here, and `.mortar/volume` says so.
+    /// Returns the change number up to which `.mortar/volume` records this replica as durable.
     pub fn recorded_sync(&self) -> u64 {
         self.recorded_sync.load(Ordering::Relaxed)
     }
 
-    /// Stores how far the other replicas have synced, if that has changed. A later rollback of one of
-    /// them is detected by it.
+    /// Stores the other replicas' sync progress if it has changed, so that a later rollback of one
+    /// of them can be detected.
     pub(super) fn store_recorded_syncs(self: &Arc<Self>) {
         if self.store.stored_state().recorded == self.absent.recorded_syncs() {
             return;
@@ -75,8 +78,10 @@ impl Replica {
         }
     }
 
-    /// Proposes an epoch. A copy that is closed meanwhile, because another one went on alone too,
-    /// does not have its own way of it made the registry's.
+    /// Asks the registry to replace epoch `expect` with `next`, and returns the outcome.
+    ///
+    /// The proposal is withdrawn if the state machine drops it meanwhile, so that a replica fenced
+    /// by a split-brain does not register its own history.
     pub(super) fn propose(
         self: &Arc<Self>,
         expect: EpochRef,

@@ -1,37 +1,37 @@
-//! Which changes must keep their order, and the queue that keeps it: a FIFO per key.
+//! Conflict keys, which define the changes that must stay in order, and the per-key FIFO that
+//! orders them.
 //!
-//! On a primary a request is admitted with [`keys_of_op`], then planned; on a backup a change is
-//! admitted in number order with [`keys_of_step`]. A primary holds at least the keys of the step
-//! it orders from planning to the local apply, so two changes that conflict have the order of
-//! their numbers on every copy, and a plan reads a state in which every ordered change that could
-//! touch what it reads is applied.
+//! A primary admits a request with [`keys_of_op`] and then plans it. A backup admits changes in
+//! sequence order with [`keys_of_step`]. The primary holds at least the step's keys from planning
+//! until the local apply. Conflicting changes are therefore applied in sequence order on every
+//! replica, and a plan sees the effects of every ordered change that could affect what it reads.
 //!
-//! What an operation does not name (the object a rename replaces, the object of an unlink without
-//! a gfid, whether a directory moves) is known only after planning. The plan then asks for more
-//! keys ([`crate::replica::primary::plan::Plan::MoreKeys`]): the ticket is finished and admitted again with the
-//! wider set. Nobody ever waits for a second key while holding a first one, so there is no
-//! deadlock.
+//! Some keys are known only after planning: the object that a rename replaces, the target of an
+//! unlink without a gfid, and whether a directory moves. The plan then requests more keys
+//! ([`crate::replica::primary::plan::Plan::MoreKeys`]), and the ticket is released and admitted
+//! again with the larger set. No ticket waits for a second key while holding a first, so there is
+//! no deadlock.
 //!
 //! # Modes
-//! | step | names | objects |
+//! | step | directory entries | objects |
 //! |---|---|---|
-//! | create, link | the name, if any: Change | parent: Use; the object: Change |
-//! | unlink, rmdir | the name: Change | parent: Use; the object: Remove |
-//! | rename | both names: Change | parents: Use; moved and whiteout: Change; replaced: Remove |
+//! | create, link | the entry, if any: Change | parent: Use; the object: Change |
+//! | unlink, rmdir | the entry: Change | parent: Use; the object: Remove |
+//! | rename | both entries: Change | parents: Use; moved and whiteout: Change; replaced: Remove |
 //! | write, setattr, xattrs, fallocate | | the object: Change |
 //! | copy of a range | | source: Use; target: Change |
 //! | fsync | | the object: Sync |
 //! | open, release | | the object: Use; its opens: Change; release, its locks: Change |
 //! | lock, unlock | | its locks: Change |
 //!
-//! So creates in one directory run in parallel (they merge its times by maximum), while a removal
-//! of the directory, or a change of its attributes or ACLs, which creates read, waits for all of
-//! them and holds up later ones. Every move of a directory to another parent takes the one Tree
-//! key, because whether it is valid depends on all ancestors.
+//! Creates in one directory thus run in parallel (its timestamps are merged by taking the maximum).
+//! Removing the directory, or changing the attributes or ACLs that creates read, waits for all
+//! earlier creates and blocks later ones. Every move of a directory to another parent takes the
+//! single Tree key, because its validity depends on all ancestors.
 //!
-//! The result that a change leaves in its session's table has no key: a client sends nothing before
-//! its SessionOpen is answered, and every copy has applied that by then; and of one slot the highest
-//! seq counts, whichever is applied last.
+//! Reply cache entries need no key. A client sends nothing before the reply to its SessionOpen,
+//! which every replica has applied by then. Within a slot the highest sequence number wins,
+//! whichever is applied last.
 
 mod queue;
 #[cfg(test)]
@@ -47,34 +47,35 @@ use crate::steps::{Effect, facts};
 
 pub use queue::KeyQueue;
 
-/// What changes can have in common.
+/// A resource on which two changes can conflict.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Key {
-    /// An object: its content, attributes, existence.
+    /// An object's content, attributes and existence.
     Object(Gfid),
-    /// A name in a directory, by its placement hash; names of equal hash share it.
+    /// A directory entry, identified by its parent and placement hash. Names with equal hashes
+    /// share the key.
     Name(Gfid, u64),
-    /// Who has an object open.
+    /// The set of sessions that have an object open.
     Opens(Gfid),
-    /// The locks of an object.
+    /// The file locks on an object.
     Locks(Gfid),
-    /// Begin and end of a session.
+    /// The start and end of a session.
     Session(SessionId),
-    /// Which directory lies below which.
+    /// The directory hierarchy of the whole replica set.
     Tree,
 }
 
-/// What is done with a key.
+/// The access mode in which a conflict key is held.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Mode {
-    /// Makes durable what came before: waits for earlier users and changes, and only a removal
-    /// waits for it. So a slow fsync holds up no writer.
+    /// Flushes earlier changes. Waits for earlier `Use`, `Change` and `Remove` holders, but blocks
+    /// only `Remove`, so a slow fsync does not block writers.
     Sync,
-    /// Needs it to exist and to stay as it is; any number at a time.
+    /// Shared access: the resource must exist and stay unchanged.
     Use,
-    /// Changes it: alone but for a Sync that came before.
+    /// Modifies the resource. Exclusive, except that an earlier `Sync` may still be running.
     Change,
-    /// Removes it or one of its names: alone.
+    /// Removes the resource or one of its directory entries. Exclusive.
     Remove,
 }
 
@@ -91,7 +92,8 @@ impl Mode {
         }
     }
 
-    /// Whether one that comes later in mode `later` must wait for one in this mode.
+    /// Returns whether a holder of a key in this mode blocks a later request for that key in mode
+    /// `later`.
     pub fn holds_up(self, later: Mode) -> bool {
         match self {
             Mode::Sync => later == Mode::Remove,
@@ -100,7 +102,7 @@ impl Mode {
         }
     }
 
-    /// The weakest mode that does for both.
+    /// Returns the weakest mode that covers both `self` and `other`.
     fn join(self, other: Mode) -> Mode {
         match (self, other) {
             (one, two) if one == two => one,
@@ -109,30 +111,30 @@ impl Mode {
         }
     }
 
-    /// Whether who holds this mode may do what `needed` allows.
+    /// Returns whether holding a key in this mode permits everything that `needed` permits.
     fn covers(self, needed: Mode) -> bool {
         self.join(needed) == self
     }
 }
 
-/// The keys of one change, each once.
+/// The conflict keys of one change, with their modes. Each key appears once.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Keys(Vec<(Key, Mode)>);
 
 impl Keys {
-    /// No key: conflicts with nothing.
+    /// Returns the empty key set, which conflicts with nothing.
     pub fn none() -> Self {
         Keys::default()
     }
 
-    /// Those of who changes this name.
+    /// Returns the conflict keys needed to change the entry `name` in directory `parent`.
     pub fn of_name(parent: Gfid, name: &[u8]) -> Self {
         let mut keys = Keys::none();
         keys.name(Some(parent), name);
         keys
     }
 
-    /// Adds a key; one that is there already gets the mode that does for both.
+    /// Adds `key` in `mode`. If the key is already present, upgrades it to a mode that covers both.
     pub fn add(&mut self, key: Key, mode: Mode) {
         match self.0.iter_mut().find(|(have, _)| *have == key) {
             Some((_, have)) => *have = have.join(mode),
@@ -140,7 +142,7 @@ impl Keys {
         }
     }
 
-    /// Whether who holds these keys may do what `needed` asks for.
+    /// Returns whether this set contains every key of `needed`, in a sufficient mode.
     pub fn covers(&self, needed: &Keys) -> bool {
         needed.0.iter().all(|(key, mode)| {
             self.0
@@ -149,7 +151,7 @@ impl Keys {
         })
     }
 
-    /// The keys that do for both.
+    /// Returns the union of both key sets. A key in both gets a mode that covers both.
     pub fn union(mut self, other: &Keys) -> Keys {
         for (key, mode) in &other.0 {
             self.add(*key, *mode);
@@ -157,12 +159,12 @@ impl Keys {
         self
     }
 
-    /// The keys with their modes.
+    /// Iterates over the keys and their modes.
     pub fn iter(&self) -> impl Iterator<Item = (Key, Mode)> + '_ {
         self.0.iter().copied()
     }
 
-    /// Whether there is none.
+    /// Returns whether the set contains no keys.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -173,7 +175,8 @@ impl Keys {
         }
     }
 
-    /// A name that is changed, in a directory that must stay.
+    /// Adds the keys for changing the entry `name` in `parent`: the entry exclusively and the
+    /// directory shared. Does nothing if `parent` is `None`.
     fn name(&mut self, parent: Option<Gfid>, name: &[u8]) {
         if let Some(parent) = parent {
             self.add(Key::Name(parent, name_hash(parent, name)), Mode::Change);
@@ -181,7 +184,8 @@ impl Keys {
         }
     }
 
-    /// The name of what is made, if it gets one.
+    /// Adds the keys for creating the entry `name` in `parent`. An empty name means an unnamed
+    /// object, which needs only the shared directory key.
     fn new_name(&mut self, parent: Option<Gfid>, name: &[u8]) {
         if name.is_empty() {
             self.object(parent, Mode::Use);
@@ -214,10 +218,11 @@ impl Keys {
     }
 }
 
-/// The keys of a client's operation, as far as it names them: what planning reads and changes.
-/// `previous` is the object the operation before it returned, meant by an absent gfid.
+/// Returns the conflict keys that can be derived from a client operation before planning. An
+/// omitted gfid stands for `previous`, the object returned by the preceding operation.
 ///
-/// Empty for reads: they see what is applied, and nothing is applied that a surviving copy lacks.
+/// Reads need no keys: they see only applied changes, and a change is applied only once every
+/// replica that could take over holds it.
 pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
     let mut keys = Keys::none();
     let Some(op) = &op.op else { return keys };
@@ -296,7 +301,7 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
             keys.object(op.pointer, Mode::Change);
         }
         OpKind::Repoint(op) => keys.object(op.pointer, Mode::Change),
-        // Its plan says which.
+        // Its keys are known only after planning.
         OpKind::EndMove(_) => {}
         OpKind::Relocate(op) => {
             keys.name(op.parent, &op.name);
@@ -314,10 +319,10 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
     keys
 }
 
-/// The keys of an ordered change: any two changes whose order matters share a key, in modes of
-/// which one holds up the other.
+/// Returns the conflict keys of an ordered change. Any two changes whose order matters share a key
+/// in conflicting modes.
 ///
-/// A `SyncStep` has none: who applies it waits for every change before it.
+/// A `SyncStep` has no keys, because applying it waits for all earlier changes.
 pub fn keys_of_step(change: &Change) -> Keys {
     change
         .step
@@ -325,7 +330,8 @@ pub fn keys_of_step(change: &Change) -> Keys {
         .map_or_else(Keys::none, |step| keys_of(step, SessionId(change.session)))
 }
 
-/// [`keys_of_step`] for a step that has no number yet; `session` is that of its request.
+/// Returns the conflict keys of a step that is not ordered yet, like [`keys_of_step`]. `session` is
+/// the session of the request.
 pub fn keys_of(step: &Step, session: SessionId) -> Keys {
     let mut keys = Keys::none();
     for effect in facts(step).effects() {
@@ -341,7 +347,7 @@ pub fn keys_of(step: &Step, session: SessionId) -> Keys {
                 keys.add(Key::Object(*gfid), Mode::Remove);
                 keys.locks(Some(*gfid));
             }
-            // With a change of the object, which has its key.
+            // Always accompanied by a change of the object, which takes the key.
             Effect::Writes(..) => {}
             Effect::Reads(gfid, _) | Effect::Needs(gfid) | Effect::Shows(gfid) => {
                 keys.add(Key::Object(*gfid), Mode::Use);

@@ -1,28 +1,28 @@
-//! What a copy waits for that may not serve.
+//! The reasons why a replica cannot serve yet.
 
 use mortar_common::BrickId;
 
-/// What a copy waits for before it may serve or be healed.
+/// The condition that a replica waits for before it can serve or be healed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Awaited {
-    /// The registry's first answer.
+    /// The first reply from the registry.
     Registry,
-    /// The answer of a quorum of the registry's voters.
+    /// A reply from a quorum of the registry's voters.
     Quorum,
-    /// The other one of the registry's two voters.
+    /// The second of the registry's two voters.
     OtherVoter,
-    /// The registry to show an epoch of this number.
+    /// The epoch with this number to appear in the registry.
     Epoch(u64),
-    /// A copy that holds newer data.
+    /// A replica that has newer data.
     Newer(BrickId),
-    /// A copy that may hold newer data.
+    /// A replica that may have newer data.
     PerhapsNewer(BrickId),
-    /// Any copy with what this one's disk once had and has lost.
+    /// Any replica that has the changes which this replica's disk has lost.
     LostState,
 }
 
 impl Awaited {
-    /// The copy that is waited for, if it is a certain one.
+    /// Returns the brick being waited for, or `None` if the wait is not for a specific brick.
     pub fn brick(self) -> Option<BrickId> {
         match self {
             Awaited::Newer(brick) | Awaited::PerhapsNewer(brick) => Some(brick),
@@ -34,21 +34,22 @@ impl Awaited {
         }
     }
 
-    /// A sentence for people. `name`: what they call the brick that is waited for.
+    /// Describes the wait for status output and logs. `name` is the display name of the brick being
+    /// waited for, if there is one.
     pub fn words(self, name: &str) -> String {
         match self {
-            Awaited::Registry => "waiting for the registry's answer".to_owned(),
+            Awaited::Registry => "waiting for the registry to reply".to_owned(),
             Awaited::Quorum => {
-                "waiting for the registry: no quorum of its voters has answered".to_owned()
+                "waiting for registry quorum: no majority of the voters has replied".to_owned()
             }
             Awaited::OtherVoter => {
-                "waiting for the registry: both of its voters are needed".to_owned()
+                "waiting for registry quorum: both voters must be online".to_owned()
             }
-            Awaited::Epoch(number) => format!("waiting for the registry to show epoch {number}"),
+            Awaited::Epoch(number) => format!("waiting for epoch {number} to appear in the registry"),
             Awaited::Newer(_) => format!("waiting for {name}: it holds newer data"),
             Awaited::PerhapsNewer(_) => format!("waiting for {name}: it may hold newer data"),
-            Awaited::LostState => "its disk holds an older state than this brick once had: \
-                                   waiting for a copy with the newer one"
+            Awaited::LostState => "this brick's disk was rolled back to an older state: waiting for a replica that \
+                 has the newer data"
                 .to_owned(),
         }
     }

@@ -1,4 +1,4 @@
-//! Learning epochs, storing them, acting in them.
+//! Epoch transitions: learning of an epoch, storing it and entering it.
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
@@ -10,13 +10,14 @@ use super::{
     TAKEOVER_GAP, Trust, TrustedBy,
 };
 
-/// Epoch numbers below this have a range of 2^40 change numbers each, so that even a copy that
-/// lost what it knew of the highest number uses none again.
+/// Each epoch numbered below this has its own range of 2^40 change numbers, so that no number is
+/// reused even by a replica that has lost track of the highest one.
 const RANGED_EPOCHS: u64 = 1 << 23;
 const RANGE_BITS: u32 = 40;
 
 impl Core {
-    /// The registry's word on the set: after a read that was asked for, or pushed.
+    /// Handles a registry view of this replica set, either pushed or returned by a requested read.
+    /// Adopts a newer epoch, and fences this replica if its epoch has diverged from the registry's.
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fresh |= view.linearizable;
@@ -38,7 +39,7 @@ impl Core {
             Relation::Newer => {
                 self.adopt(view.epoch.clone(), view.history.clone(), &mut out);
             }
-            // A peer's applied state may lag; a linearizable read does not.
+            // A peer's locally applied state may be stale; a linearizable read is not.
             Relation::Older => self.unseen |= view.linearizable,
             Relation::Diverged => {
                 let lags = !view.linearizable && theirs.number < self.epoch.number;
@@ -66,7 +67,8 @@ impl Core {
         out
     }
 
-    /// What came of the proposal that replaces `expect`.
+    /// Handles the outcome of the proposal to replace epoch `expect`. Ignores the outcome if that
+    /// proposal is no longer in flight.
     pub fn proposed(&mut self, expect: EpochRef, what: Proposed, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         let current = self
@@ -88,7 +90,7 @@ impl Core {
         out
     }
 
-    /// The epoch is durable in `.mortar/volume`.
+    /// Enters `epoch` after the driver has made it durable in `.mortar/volume`.
     pub fn stored(&mut self, epoch: EpochRef, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         let ours = |storing: &mut Storing| reference(&storing.epoch) == epoch;
@@ -99,8 +101,10 @@ impl Core {
         out
     }
 
-    /// All received changes are applied, the longest tail of the others too; `last_number` is the
-    /// highest number among them.
+    /// Completes a new primary's recovery and starts serving.
+    ///
+    /// The driver calls this after applying all received changes and the longest tail of the other
+    /// replicas. `last_number` is the highest number among those changes.
     pub fn recovered(&mut self, last_number: u64, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if self.role != Role::Recovering || self.newer.is_some() {
@@ -127,7 +131,8 @@ impl Core {
         out
     }
 
-    /// Takes an epoch of the registry's as the newest: stores it, then acts in it.
+    /// Starts storing a newer epoch from the registry; it is entered once durable. A primary that
+    /// the epoch replaces steps down immediately.
     pub(super) fn adopt(&mut self, epoch: Epoch, history: Vec<EpochRef>, out: &mut Vec<Command>) {
         let newest = self
             .storing
@@ -152,10 +157,11 @@ impl Core {
             self.lose_primaryship(out);
             self.become_role(Role::Out, out);
         }
-        // Whatever this copy proposed replaces an epoch that is replaced.
+        // Any proposal in flight is obsolete: the epoch it expects has been replaced.
         self.proposal = None;
         if self.view.is_some() {
-            // Another copy went on after the operator chose this one: its work is not to be given up.
+            // Another replica continued after the administrator chose this one. Its changes must
+            // not be discarded.
             self.trust = None;
         }
         let history = extended(&history, []);
@@ -171,15 +177,18 @@ impl Core {
         );
     }
 
-    /// Another copy is known to be in an epoch that is no ancestor of this one: it went alone
-    /// before the registry decided, perhaps late, what a copy had proposed.
+    /// Returns whether another replica is known to be in an epoch that diverges from `epoch`, whose
+    /// ancestors are `history`.
+    ///
+    /// This happens if that replica went standalone before the registry committed a delayed
+    /// proposal.
     fn is_beside_newer(&self, epoch: &Epoch, history: &[EpochRef]) -> bool {
         self.newer.is_some_and(|newer| {
             newer.number <= epoch.number && newer != reference(epoch) && !history.contains(&newer)
         })
     }
 
-    /// The registry holds what this copy proposed.
+    /// Handles the commit of this replica's proposal by starting to store the proposed epoch.
     fn committed(&mut self, out: &mut Vec<Command>) {
         let Some(proposal) = self.proposal.take() else {
             return;
@@ -191,7 +200,8 @@ impl Core {
             return self.split(out);
         }
         if reference(&proposal.next) == self.epoch_ref() {
-            // A correction. The word that ends going alone is a view that shows it.
+            // The proposal only registered the current epoch. Standalone mode ends when a registry
+            // view shows it.
             self.unseen = false;
             out.push(Command::ReadRegistry);
             return;
@@ -210,7 +220,8 @@ impl Core {
         self.store(storing, out);
     }
 
-    /// Whether nobody but this life of this copy may ever have acted in an epoch.
+    /// Returns whether this replica, in its current incarnation, is the primary and only member of
+    /// `epoch`.
     fn is_mine_alone(&self, epoch: &Epoch) -> bool {
         let me = Copy {
             brick: self.me.0,
@@ -219,9 +230,11 @@ impl Core {
         epoch.in_sync == [me] && epoch.primary == self.me.0
     }
 
-    /// The registry was given an epoch with this copy alone (by a primary that gave its place
-    /// away) while this copy went alone in another: nothing was done in the former. A new one
-    /// follows on both.
+    /// Creates a standalone epoch that descends from both the current epoch and the registry's
+    /// diverged one, when this replica is the only member of both.
+    ///
+    /// This happens if the old primary handed over to this replica while it was going standalone.
+    /// No change was made in the registry's epoch, so nothing is lost.
     fn supersede(&mut self, view: &RegistryView, out: &mut Vec<Command>) {
         if self.storing.is_some() || !self.is_mine_alone(&self.epoch) {
             return;
@@ -254,7 +267,8 @@ impl Core {
         }
         let is_chosen = proposal.trusted_by == Some(TrustedBy::Operator);
         self.proposal = None;
-        // The registry had taken this copy's own epoch when the choice was proposed.
+        // The registry had already committed this replica's own epoch when the administrator's
+        // choice was proposed.
         let is_mine = reference(&current) == self.epoch_ref();
         if current.number > self.epoch.number {
             self.heard_of(reference(&current), now_ms, out);
@@ -269,7 +283,8 @@ impl Core {
             }
         }
         if is_chosen && (is_mine || self.role == Role::Split) {
-            // The operator chose between two ways: that the other went on does not change the choice.
+            // The administrator chose between two diverged histories. The choice stands even if the
+            // other one has advanced.
             self.trust = Some(Trust {
                 by: TrustedBy::Operator,
                 since_ms: now_ms,
@@ -278,8 +293,9 @@ impl Core {
         self.read_registry(now_ms, out);
     }
 
-    /// The registry shows the epoch that this copy is in. If it was closed because another went
-    /// alone too, it is the side that goes on.
+    /// Handles a registry view that shows the current epoch: clears the standalone flag. If this
+    /// replica is that epoch's primary and was fenced by a split-brain, it is the survivor and
+    /// starts recovery.
     fn confirmed(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         self.unseen = false;
         self.lone.clear();
@@ -297,8 +313,10 @@ impl Core {
         }
     }
 
-    /// Of two sides that both went alone, whether this is the one to go on with: the registry still
-    /// shows the epoch in which they were one, and this copy was its primary.
+    /// Returns whether this replica, rather than `other`, survives a split-brain.
+    ///
+    /// Unless the volume's other replica sets decide, it survives if the registry still shows the
+    /// last common epoch and this replica was its primary.
     pub(super) fn is_base(&self, other: &PartnerState) -> bool {
         let theirs = match other.changed_nothing {
             true => AloneWork::None,
@@ -313,7 +331,8 @@ impl Core {
         })
     }
 
-    /// The registry, or another copy, went another way than this one did.
+    /// Fences this replica because its epoch history has diverged from the registry's or from
+    /// another replica's (split-brain).
     pub(super) fn split(&mut self, out: &mut Vec<Command>) {
         if matches!(self.role, Role::Split | Role::Stopped(_)) {
             return;
@@ -335,7 +354,8 @@ impl Core {
         self.storing = Some(storing);
     }
 
-    /// Acts in an epoch that is stored.
+    /// Makes a durably stored epoch the current one, and assumes the role that it assigns to this
+    /// replica.
     fn enter(&mut self, storing: Storing, now_ms: u64, out: &mut Vec<Command>) {
         let old = std::mem::replace(&mut self.epoch, storing.epoch);
         self.history = storing.history;
@@ -375,7 +395,7 @@ impl Core {
             self.keep_stream_of_primary();
             let stays = self.role == Role::Backup;
             self.become_role(Role::Backup, out);
-            // The driver must learn of a copy that is back also where the role stays the same.
+            // Notify the driver of a rejoined replica even though the role is unchanged.
             let is_new = |copy: &Copy| !old.in_sync.contains(copy);
             if stays && self.epoch.in_sync.iter().any(is_new) {
                 out.push(Command::RoleChanged(Role::Backup));
@@ -392,7 +412,7 @@ impl Core {
         }
     }
 
-    /// A stream of somebody who is not the primary any more counts for nothing.
+    /// Drops the incoming stream unless its sender is the primary of the current epoch.
     fn keep_stream_of_primary(&mut self) {
         let epoch = &self.epoch;
         self.incoming = self.incoming.filter(|stream| {
@@ -401,7 +421,8 @@ impl Core {
         });
     }
 
-    /// Still primary, with other copies in sync than before.
+    /// Applies the membership change from epoch `old` on a replica that remains primary: starts
+    /// dirty tracking for evicted replicas and ends the heals of those that joined.
     fn change_members(&mut self, old: &Epoch, now_ms: u64, out: &mut Vec<Command>) {
         for (brick, life) in old.in_sync.iter().map(history::pair) {
             let stays = history::listed(&self.epoch, brick) == Some(life);
@@ -417,7 +438,7 @@ impl Core {
                 unanswered,
             });
             if self.role == Role::Recovering {
-                // It has not given its tail, and may hold more of it than any other copy.
+                // Its tail was never fetched, and may be longer than that of any other replica.
                 out.push(Command::Doubt {
                     brick,
                     epoch: reference(old),
@@ -427,7 +448,7 @@ impl Core {
             out.push(Command::CloseStream(brick));
         }
         if self.alone {
-            // Also one that was only on its way in.
+            // Also drop a replica that was still joining.
             for brick in self.required() {
                 self.leave_if_unlisted(brick, out);
             }
@@ -446,7 +467,8 @@ impl Core {
             if brick != self.me && self.links.contains_key(&brick) {
                 out.push(Command::StopHeal(brick));
             } else if brick != self.me {
-                // Cannot happen while this copy alone proposes; then its silence is measured.
+                // Unreachable as long as only the primary adds replicas. If it does happen, the
+                // usual timeout applies.
                 self.links.insert(brick, Link::new(life, now_ms));
             }
         }
@@ -473,7 +495,8 @@ impl Core {
         out.push(Command::Recover);
     }
 
-    /// Marks for whoever was in sync and is not, as each in-sync copy keeps them.
+    /// Starts dirty tracking for each replica that was in sync in `old` and is not in the current
+    /// epoch. Every in-sync replica keeps such a heal log, not only the primary.
     fn mark_lost(&self, old: &Epoch, out: &mut Vec<Command>) {
         for (brick, life) in old.in_sync.iter().map(history::pair) {
             if brick != self.me && history::listed(&self.epoch, brick) != Some(life) {
@@ -488,9 +511,12 @@ impl Core {
         }
     }
 
-    /// A copy that went out with another primary than this one may hold changes that this one
-    /// never received. Not if it was that primary: it has applied only what all copies hold, but
-    /// for what it took over from another, and that it sends before anything of its own.
+    /// Requests a full comparison for an evicted replica that may hold changes which this replica
+    /// never received from the primary of `old`.
+    ///
+    /// None is needed if the evicted replica was that primary and its inherited tail has arrived
+    /// here. Apart from that tail, which it sends first, a primary applies only changes that all
+    /// replicas hold.
     fn doubt_lost(&self, brick: BrickId, life: Incarnation, old: &Epoch, out: &mut Vec<Command>) {
         let was_primary = old.primary == brick.0;
         let shared = self.heard_order_of == Some((brick, life)) || old.number == 1;

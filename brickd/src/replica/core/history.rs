@@ -1,26 +1,26 @@
-//! How two copies' epochs relate, read from their histories only.
+//! Ancestry of epochs, determined from epoch histories alone.
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{Copy, Epoch};
 
-/// Epochs kept before the newest: what the registry keeps too.
+/// Maximum number of ancestors in an epoch history. The registry uses the same limit.
 pub const HISTORY_MAX: usize = 64;
 
-/// What another's epoch is to mine.
+/// The relation of another epoch to the local one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Relation {
-    /// The same epoch.
+    /// Both are the same epoch.
     Same,
-    /// Theirs is an ancestor of mine.
+    /// The other epoch is an ancestor of the local one.
     Older,
-    /// Mine is an ancestor of theirs.
+    /// The local epoch is an ancestor of the other one.
     Newer,
-    /// Neither: both went their own way.
+    /// Neither epoch is an ancestor of the other.
     Diverged,
 }
 
-/// Number and id of an epoch.
+/// Returns the number and id of `epoch`.
 pub fn reference(epoch: &Epoch) -> EpochRef {
     EpochRef {
         number: epoch.number,
@@ -28,12 +28,13 @@ pub fn reference(epoch: &Epoch) -> EpochRef {
     }
 }
 
-/// A listed copy as ids.
+/// Returns the brick id and incarnation of an epoch member.
 pub fn pair(copy: &Copy) -> (BrickId, Incarnation) {
     (BrickId(copy.brick), Incarnation(copy.incarnation))
 }
 
-/// The incarnation an epoch lists for a brick.
+/// Returns the incarnation in which `brick` is a member of `epoch`, or `None` if it is not a
+/// member.
 pub fn listed(epoch: &Epoch, brick: BrickId) -> Option<Incarnation> {
     epoch
         .in_sync
@@ -43,21 +44,22 @@ pub fn listed(epoch: &Epoch, brick: BrickId) -> Option<Incarnation> {
         .map(|(_, life)| life)
 }
 
-/// The way that a copy came, or the registry.
+/// An epoch and its ancestors, as held by a replica or by the registry.
 #[derive(Clone, Copy, Debug)]
 pub struct Way<'a> {
-    /// Where it is.
+    /// The newest epoch.
     pub epoch: EpochRef,
-    /// Epochs before that.
+    /// Its ancestors, newest last.
     pub history: &'a [EpochRef],
-    /// It made the epoch alone, and the registry is not known to have it.
+    /// The epoch was created standalone, and the registry has not confirmed it.
     pub alone: bool,
 }
 
 impl Way<'_> {
-    /// Whether this way came by where `older` is. A history that was cut short is thought to hold what
-    /// is older than its oldest entry, unless that was made alone: then somebody may have work there
-    /// that is nowhere else.
+    /// Returns whether the epoch of `older` is this epoch or one of its ancestors.
+    ///
+    /// A truncated history is assumed to include any epoch older than its oldest entry, except a
+    /// standalone epoch, which may hold changes that exist nowhere else.
     fn came_by(&self, older: &Way<'_>) -> bool {
         let past = older.epoch;
         if past.number == 0 || self.epoch == past || self.history.contains(&past) {
@@ -68,7 +70,8 @@ impl Way<'_> {
     }
 }
 
-/// Whether who is in `epoch` now, with this history, came by where `past` is.
+/// Returns whether `past` is `epoch` itself or one of its ancestors. `history` is the history of
+/// `epoch`; if truncated, it is assumed to include all older epochs.
 pub fn came_by(epoch: EpochRef, history: &[EpochRef], past: EpochRef) -> bool {
     let way = |epoch, history| Way {
         epoch,
@@ -78,7 +81,8 @@ pub fn came_by(epoch: EpochRef, history: &[EpochRef], past: EpochRef) -> bool {
     way(epoch, history).came_by(&way(past, &[]))
 }
 
-/// What `theirs` is to `mine`.
+/// Returns whether the epoch of `theirs` is the same as, an ancestor of, a descendant of, or
+/// diverged from the epoch of `mine`.
 pub fn relation(mine: &Way<'_>, theirs: &Way<'_>) -> Relation {
     let (here, there) = (mine.epoch, theirs.epoch);
     if here == there {
@@ -92,7 +96,8 @@ pub fn relation(mine: &Way<'_>, theirs: &Way<'_>) -> Relation {
     }
 }
 
-/// A history with `more` at its end, cut to its bound.
+/// Returns the history `before` with `more` appended, skipping duplicates and epoch 0, and
+/// truncated to the newest `HISTORY_MAX` entries.
 pub fn extended(before: &[EpochRef], more: impl IntoIterator<Item = EpochRef>) -> Vec<EpochRef> {
     let mut all = before.to_vec();
     for epoch in more {

@@ -1,11 +1,11 @@
-//! Streams between copies, healing, and the switch of a healed copy into the epoch.
+//! Replication streams, heals, and the join of a healed replica into the epoch.
 //!
-//! The switch begins when nothing is marked for the copy:
+//! A join begins when no dirty records remain for the replica:
 //!
-//! 1. Numbering pauses, until all that was numbered is answered.
-//! 2. The copy gets the sessions, locks and results.
-//! 3. Its answers are required from the next number on.
-//! 4. It is proposed into the epoch.
+//! 1. Ordering pauses until all changes in flight are acknowledged.
+//! 2. The replica receives the session state: sessions, locks and the reply cache.
+//! 3. Its acks are required from the next change on.
+//! 4. An epoch that includes it is proposed.
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
@@ -13,16 +13,20 @@ use mortar_proto::data::EpochRef;
 use super::history::{self, Relation};
 use super::{Behind, Command, Core, Incoming, Link, Pending, Role, Stage, Switch, Syncing};
 
-/// A switch whose last answers take longer is given up for now: numbering must not stand still.
+/// Timeout for draining and sending the session state. A slower join is aborted and retried later,
+/// because ordering is paused meanwhile.
 const SWITCH_DRAIN_MS: u64 = 2_000;
-/// A stream that is not up is asked for again after this.
+/// Interval between attempts to open a stream that is down.
 pub(super) const OPEN_RETRY_MS: u64 = 250;
-/// What a copy said of itself counts for opening a stream while it is younger than this.
+/// Maximum age of a replica's reported state for opening a heal stream to it.
 const STATE_FRESH_MS: u64 = 3_000;
 
 impl Core {
-    /// A stream this copy opened is up; the other end holds every change it was sent up to
-    /// `last_number`. The driver resends what was not answered.
+    /// Handles an outgoing replication stream to `brick` coming up. Starts the heal if the replica
+    /// is syncing, and closes the stream if it is no longer wanted.
+    ///
+    /// The receiver holds every change it was sent up to `last_number`. The driver retransmits
+    /// unacknowledged changes.
     pub fn stream_up(
         &mut self,
         brick: BrickId,
@@ -38,7 +42,7 @@ impl Core {
         {
             link.up = true;
             link.hears(now_ms);
-            // It lacks a part of the predecessor's tail, which is sent before anything else.
+            // A replica that lacks part of the previous primary's tail is sent that part first.
             if let Some(behind) = &mut link.behind
                 && last_number >= behind.number
             {
@@ -59,14 +63,16 @@ impl Core {
         out
     }
 
-    /// Whether a [`Command::OpenStream`] with these values still holds.
+    /// Returns whether the stream requested by a [`Command::OpenStream`] with these arguments is
+    /// still needed.
     pub fn wants_stream(&self, brick: BrickId, incarnation: Incarnation, joined: bool) -> bool {
         let required = self.links.get(&brick).map(|link| link.incarnation);
         let healed = self.syncing.get(&brick).map(|copy| copy.incarnation);
         required.or(healed.filter(|_| !joined)) == Some(incarnation)
     }
 
-    /// A stream this copy opened is down.
+    /// Handles the loss of the outgoing replication stream to `brick`. Starts the stream timeout
+    /// for a backup, or suspends the heal of a syncing replica.
     pub fn stream_down(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(link) = self.links.get_mut(&brick) {
@@ -81,10 +87,11 @@ impl Core {
         out
     }
 
-    /// A primary opens a stream to this copy.
+    /// Accepts a replication stream from the primary `from`, and makes this replica a backup or a
+    /// heal target. `joined` is whether the sender considers this replica in sync.
     ///
     /// # Errors
-    /// A sentence; the primary tries again.
+    /// The reason for refusing the stream. The primary retries.
     pub fn accepts_stream(
         &mut self,
         from: BrickId,
@@ -95,8 +102,8 @@ impl Core {
     ) -> Result<Vec<Command>, String> {
         let mine = self.epoch_ref();
         match self.role {
-            Role::Stopped(ref reason) => return Err(format!("this copy is stopped: {reason}")),
-            Role::Split => return Err("this copy went on alone, as the other did".to_owned()),
+            Role::Stopped(ref reason) => return Err(format!("this replica is stopped: {reason}")),
+            Role::Split => return Err("this replica is fenced after a split-brain".to_owned()),
             Role::Primary
             | Role::Recovering
             | Role::Starting
@@ -107,34 +114,34 @@ impl Core {
         }
         if epoch != mine || self.storing.is_some() {
             if epoch.number > mine.number.max(self.newer.map_or(0, |newer| newer.number)) {
-                // From here on nothing is served; the next tick steps down and asks the registry.
+                // Stop serving now. The next tick steps down and reads the registry.
                 self.newer = Some(epoch);
                 self.next_read_ms = now_ms;
             }
             return Err(format!(
-                "epoch {} is not known here: this copy is in epoch {}",
+                "epoch mismatch: the stream is for epoch {}, but this replica is in epoch {}",
                 epoch.number, mine.number
             ));
         }
         if self.newer.is_some() {
-            return Err("a newer epoch than this one was heard of".to_owned());
+            return Err("the stream's epoch is stale: this replica has learned of a newer epoch".to_owned());
         }
         if self.is_primary() {
             return Err(format!(
-                "this copy is itself primary in epoch {}",
+                "this replica is itself the primary in epoch {}",
                 mine.number
             ));
         }
         if self.epoch.primary != from.0 || history::listed(&self.epoch, from) != Some(incarnation) {
             return Err(format!(
-                "brick {from} is not primary in epoch {}",
+                "brick {from} is not the primary in epoch {}",
                 mine.number
             ));
         }
         let listed = self.is_listed();
         if listed != joined {
             let word = if listed { "is" } else { "is not" };
-            return Err(format!("this copy {word} in sync in epoch {}", mine.number));
+            return Err(format!("membership mismatch: this replica {word} in sync in epoch {}", mine.number));
         }
         let mut out = Vec::new();
         self.incoming = Some(Incoming { from, incarnation });
@@ -143,10 +150,11 @@ impl Core {
         Ok(out)
     }
 
-    /// A change came over the stream of the primary.
+    /// Validates and records change `number`, received on the primary's replication stream.
+    /// `complete` is the number up to which all in-sync replicas have applied every change.
     ///
     /// # Errors
-    /// A sentence: the change may not be applied, and the stream is closed.
+    /// The reason for rejecting the change. The driver must not apply it, and closes the stream.
     pub fn received(
         &mut self,
         from: BrickId,
@@ -157,13 +165,13 @@ impl Core {
     ) -> Result<Vec<Command>, String> {
         let mut out = Vec::new();
         if !matches!(self.role, Role::Backup | Role::Syncing) {
-            return Err(format!("this copy takes no changes: it is {:?}", self.role));
+            return Err(format!("this replica does not accept replicated changes in role {:?}", self.role));
         }
         if self.incoming.is_none_or(|stream| stream.from != from) {
-            return Err(format!("brick {from} has no stream to this copy"));
+            return Err(format!("brick {from} has no open replication stream to this replica"));
         }
         if epoch.number > self.epoch.number {
-            // Its primary went on to an epoch that is on its way to this copy too.
+            // The primary has moved to a newer epoch, which has not reached this replica yet.
             if self
                 .storing
                 .as_ref()
@@ -172,7 +180,7 @@ impl Core {
                 self.heard_of(epoch, now_ms, &mut out);
             }
         } else if !self.knows(epoch) {
-            return Err(format!("epoch {} is not one of this copy's", epoch.number));
+            return Err(format!("the change's epoch {} is not in this replica's epoch history", epoch.number));
         }
         if epoch.number >= self.epoch.number {
             let sender = self
@@ -191,7 +199,8 @@ impl Core {
         Ok(out)
     }
 
-    /// Nothing is marked any more for this syncing copy: the switch begins.
+    /// Records that no dirty records remain for the syncing replica `brick`, so that its join into
+    /// the epoch can begin.
     pub fn heal_quiet(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(copy) = self.syncing.get_mut(&brick) {
@@ -201,16 +210,17 @@ impl Core {
         out
     }
 
-    /// A heal did not work; it is tried again later.
+    /// Aborts the failed heal of `brick` and schedules a retry after a delay.
     pub fn heal_failed(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.give_up_syncing(brick, now_ms, &mut out);
         out
     }
 
-    /// Begins the switch of a copy for which nothing is marked, one at a time.
+    /// Begins the join of a fully healed replica into the epoch, unless another join is in
+    /// progress.
     pub(super) fn begin_switch(&mut self, now_ms: u64) {
-        // Numbering would stand still for a change that may wait for long.
+        // A change that waits for free space could keep ordering paused for a long time.
         let waits = |pending: &Pending| pending.waits_for_room && !pending.applied_here;
         if self.role != Role::Primary || self.switch.is_some() || self.pending.values().any(waits) {
             return;
@@ -223,13 +233,15 @@ impl Core {
         });
     }
 
-    /// Whether a table is to be sent to this copy: its heal is done and all is answered.
+    /// Returns whether `brick` is waiting for the session state, the step of its join that follows
+    /// the heal and the drain of changes in flight.
     pub fn awaits_table(&self, brick: BrickId) -> bool {
         self.switch
             .is_some_and(|switch| switch.brick == brick && switch.stage == Stage::Table)
     }
 
-    /// This copy holds the table it was sent: from here on its answers are required.
+    /// Handles the joining replica's ack of the session state. From now on its acks are required,
+    /// and an epoch that includes it can be proposed.
     pub fn table_held(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(switch) = &mut self.switch
@@ -244,7 +256,8 @@ impl Core {
                 down_ms: now_ms,
                 heard_ms: now_ms,
                 answered_ms: now_ms,
-                // It cannot be in the new epoch, nor ask for this place, before now.
+                // The replica cannot have entered the new epoch, or proposed itself as primary,
+                // before now.
                 lease_ms: Some(now_ms),
                 behind: None,
                 failed: false,
@@ -255,8 +268,8 @@ impl Core {
         out
     }
 
-    /// Goes on with a switch: once all is answered, the table is sent. One that takes too long is
-    /// given up for now, as numbering stands still.
+    /// Advances a pending join: sends the session state once all changes in flight are
+    /// acknowledged. Aborts a join that takes too long, because ordering is paused meanwhile.
     pub(super) fn drain_switch(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(switch) = self.switch else { return };
         if switch.stage == Stage::Proposed {
@@ -281,7 +294,8 @@ impl Core {
         } else if now_ms >= switch.since_ms + SWITCH_DRAIN_MS {
             self.switch = None;
             if switch.stage == Stage::Table {
-                // A late word of this table must not be taken for one of the next.
+                // A late ack of this session state must not be mistaken for an ack of the next
+                // attempt.
                 return self.give_up_syncing(switch.brick, now_ms, out);
             }
             if let Some(copy) = self.syncing.get_mut(&switch.brick) {
@@ -291,7 +305,8 @@ impl Core {
         }
     }
 
-    /// Asks for the streams that should be up and are not.
+    /// Requests a replication stream to each backup or heal target whose stream is down. Runs only
+    /// on the primary, at most once per retry interval.
     pub(super) fn open_streams(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         if self.role != Role::Primary || now_ms < self.next_open_ms {
             return;
@@ -318,7 +333,8 @@ impl Core {
         }
     }
 
-    /// Copies that answered lately, are not in sync and may be healed from this one.
+    /// Updates the heal targets: replicas that replied recently, are out of sync, and whose epoch
+    /// is the current one or an ancestor.
     fn find_copies_to_heal(&mut self, now_ms: u64) {
         let bricks = self
             .view
@@ -340,8 +356,9 @@ impl Core {
             match self.syncing.get(&brick) {
                 Some(copy) if copy.up || copy.incarnation == life && heals => {}
                 _ if heals => {
-                    // After a crash a copy takes what it changed lately for as new as any number that it
-                    // can have used. What it gets from here on must be newer.
+                    // After a crash, a replica treats its recently changed objects as being as new
+                    // as any number it could have used. Changes sent from now on must have higher
+                    // numbers.
                     self.last_number = self.last_number.max(seen.state.last_number);
                     let copy = Syncing {
                         incarnation: life,
@@ -359,7 +376,8 @@ impl Core {
         }
     }
 
-    /// What each remaining copy must answer of its predecessor's changes before reads go out.
+    /// Requires every backup to acknowledge the previous primary's changes up to `number` before
+    /// reads are served.
     pub(super) fn expect_tail(&mut self, number: u64, now_ms: u64) {
         for link in self.links.values_mut() {
             link.behind = Some(Behind {
@@ -371,7 +389,7 @@ impl Core {
         }
     }
 
-    /// Whether the epoch lists this copy in this life.
+    /// Returns whether this replica, in its current incarnation, is a member of the current epoch.
     pub(super) fn is_listed(&self) -> bool {
         history::listed(&self.epoch, self.me) == Some(self.incarnation)
     }

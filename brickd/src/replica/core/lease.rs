@@ -1,4 +1,4 @@
-//! Beacons, the lease they give, and who is thought lost.
+//! Heartbeats, the primary's read lease, and failure detection.
 
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
@@ -9,10 +9,11 @@ use super::history::{self, Relation, Way};
 use super::{Command, Core, Link, NotNow, PartnerState, Role, Votes};
 
 impl Core {
-    /// Whether a read may be answered now. Ask as the answer leaves.
+    /// Checks that this replica is the primary and holds a valid read lease from every backup. Call
+    /// it just before sending a read reply.
     ///
     /// # Errors
-    /// [`NotNow`], when this copy is not the primary or has no lease.
+    /// [`NotNow`] if this replica is not the primary or has no lease.
     pub fn may_read(&self, now_ms: u64) -> Result<(), NotNow> {
         if self.role != Role::Primary || self.newer.is_some() {
             return Err(self.not_now());
@@ -28,15 +29,16 @@ impl Core {
         }
     }
 
-    /// A client with a session says that the primary has answered it just now.
+    /// Records a client's report that the primary has just replied to it. With two voters, this
+    /// keeps a backup from going standalone.
     pub fn client_heard(&mut self, now_ms: u64) {
         self.client_heard_ms = Some(now_ms);
     }
 
-    /// A client with a session asked this copy for something, or said that it lives.
+    /// Records a request or keepalive from a client with a session.
     ///
-    /// The first one after a while without any may mean that this copy's own way to the world is
-    /// back: the others are given the whole timeout to be heard again.
+    /// With two voters, the first one after an idle period restarts the other replicas' timeouts,
+    /// because it may mean that this host's own network has just come back.
     pub fn client_here(&mut self, now_ms: u64) {
         let lately = self
             .client_here_ms
@@ -47,19 +49,21 @@ impl Core {
         self.client_here_ms = Some(now_ms);
     }
 
-    /// A primary says how long its lease is. Its brick may have started when `network.ping-timeout` was longer.
+    /// Records the lease duration announced by a primary. It can exceed the local one if that brick
+    /// started with a longer `network.ping-timeout`.
     pub fn leased_for(&mut self, lease_ms: u64) {
         self.longest_lease_ms = self.longest_lease_ms.max(lease_ms);
     }
 
-    /// A primary that was silent for so long answers no reads any more.
+    /// Returns how long a primary must be silent before its read lease has certainly expired.
     pub(super) fn silence_ms(&self) -> u64 {
         self.timing
             .ping_timeout_ms
             .max(self.longest_lease_ms * 5 / 3)
     }
 
-    /// A beacon came.
+    /// Handles a heartbeat that replica `from` sent in `epoch` at time `sent`. A reply in the same
+    /// epoch renews the sender's read lease.
     pub fn beacon(
         &mut self,
         from: BrickId,
@@ -72,11 +76,12 @@ impl Core {
             return out;
         }
         let mine = self.epoch_ref();
-        // An answer carries no incarnation: a life that the sender does not mean gives none.
+        // A reply carries no incarnation, so only an incarnation that the sender is addressing may
+        // reply.
         let meant = self.is_listed() || self.role == Role::Syncing;
         if epoch == mine {
-            // A copy that asks for the primary's place, or knows of a newer epoch, vouches for
-            // nobody.
+            // A replica that has proposed itself as primary, or knows of a newer epoch, grants no
+            // lease.
             let settled = self.proposal.is_none() && self.storing.is_none();
             if BrickId(self.epoch.primary) == from && meant && settled && self.newer.is_none() {
                 self.last_beacon_ms = now_ms;
@@ -84,7 +89,8 @@ impl Core {
                 out.push(Command::AnswerBeacon { to: from, sent });
             }
         } else if epoch.number > mine.number {
-            // The answer shows that this copy lives; it gives no lease in an epoch unknown here.
+            // The reply shows that this replica is alive, but grants no lease in an epoch that is
+            // unknown here.
             self.heard_of(epoch, now_ms, &mut out);
             if meant {
                 out.push(Command::AnswerBeacon { to: from, sent });
@@ -93,13 +99,14 @@ impl Core {
             out.push(Command::Query(from));
             out.push(Command::AnswerBeacon { to: from, sent });
         } else {
-            // Shows an old primary that it is replaced.
+            // The reply tells a stale primary that it has been replaced.
             out.push(Command::AnswerBeacon { to: from, sent });
         }
         out
     }
 
-    /// A copy answered a beacon, in the epoch it is in.
+    /// Handles a heartbeat reply from replica `from`, which is in `epoch`. If that is the current
+    /// or the upcoming epoch, renews the read lease from `sent`, the heartbeat's send time.
     pub fn beacon_answer(
         &mut self,
         from: BrickId,
@@ -138,7 +145,8 @@ impl Core {
         out
     }
 
-    /// Somebody is in a newer epoch than this copy: it may go on only when it knows that epoch.
+    /// Handles evidence that a newer epoch exists: steps down as primary and reads the registry.
+    /// The replica cannot continue until it has learned that epoch.
     pub(super) fn heard_of(&mut self, epoch: EpochRef, now_ms: u64, out: &mut Vec<Command>) {
         let known = self
             .storing
@@ -152,7 +160,7 @@ impl Core {
             .as_ref()
             .map(|proposal| history::reference(&proposal.next));
         if proposed == Some(epoch) && self.is_primary() {
-            // The registry has committed what this primary proposed; its answer is on the way.
+            // The registry has committed this primary's own proposal; its reply is still in flight.
             return;
         }
         self.newer = Some(epoch);
@@ -160,7 +168,7 @@ impl Core {
         self.read_registry(now_ms, out);
     }
 
-    /// Ends a primaryship that a newer epoch has overtaken.
+    /// Gives up the primary role if a newer epoch is known to exist.
     pub(super) fn step_down(&mut self, out: &mut Vec<Command>) {
         if self.newer.is_some() && self.is_primary() {
             self.lose_primaryship(out);
@@ -168,7 +176,7 @@ impl Core {
         }
     }
 
-    /// What another copy's epoch is to this one's.
+    /// Returns how the epoch in another replica's `state` relates to this replica's epoch.
     pub(super) fn relation_to(&self, state: &PartnerState) -> Relation {
         self.relation_to_way(&Way {
             epoch: state.epoch.unwrap_or_default(),
@@ -177,7 +185,8 @@ impl Core {
         })
     }
 
-    /// What an epoch with the way to it is to this copy's.
+    /// Returns how the epoch of `theirs` relates to this replica's epoch, judging by both
+    /// histories.
     pub(super) fn relation_to_way(&self, theirs: &Way<'_>) -> Relation {
         let mine = Way {
             epoch: self.epoch_ref(),
@@ -187,7 +196,8 @@ impl Core {
         history::relation(&mine, theirs)
     }
 
-    /// Whether a copy whose answers are required is lost to this primary.
+    /// Returns whether the primary should evict `brick`: it has failed, died, left the replica set,
+    /// timed out or stalled.
     pub(super) fn is_lost(&self, brick: BrickId, link: &Link, now_ms: u64) -> bool {
         link.failed
             || self.is_dead(brick, link.incarnation)
@@ -196,15 +206,18 @@ impl Core {
             || self.is_stalled(brick, link, now_ms)
     }
 
-    /// Whether silence is all that speaks against it.
+    /// Returns whether `brick` has timed out but is not known to have failed, died or left the
+    /// replica set.
     pub(super) fn is_only_silent(&self, brick: BrickId, link: &Link, now_ms: u64) -> bool {
         let known = link.failed || self.is_dead(brick, link.incarnation) || self.is_stranger(brick);
         self.is_silent(link, now_ms) && !known
     }
 
-    /// Nothing was heard from it for the ping timeout, or its stream is down for as long. With two
-    /// voters a copy that is heard is given the stall timeout to take a stream: what puts it out
-    /// might be decided late, after it went alone.
+    /// Returns whether the replica behind `link` has been silent, or its stream down, for the ping
+    /// timeout.
+    ///
+    /// With two voters, the stall timeout applies to the stream instead, because an eviction could
+    /// be committed late, after that replica has gone standalone.
     pub(super) fn is_silent(&self, link: &Link, now_ms: u64) -> bool {
         let timeout_ms = self.timing.ping_timeout_ms;
         let stream_ms = if self.decides_alone() {
@@ -216,7 +229,7 @@ impl Core {
             || self.role == Role::Primary && !link.up && now_ms >= link.down_ms + stream_ms
     }
 
-    /// It answers, but has not applied a change for the stall timeout.
+    /// Returns whether `brick` has left a change unapplied for the stall timeout.
     fn is_stalled(&self, brick: BrickId, link: &Link, now_ms: u64) -> bool {
         let stalled = |since_ms: u64| now_ms >= since_ms + self.timing.stall_timeout_ms;
         link.behind.is_some_and(|behind| stalled(behind.since_ms))
@@ -227,7 +240,8 @@ impl Core {
                 .any(|pending| pending.to_apply.contains(&brick))
     }
 
-    /// Whether this copy's own disk keeps a change waiting for the stall timeout.
+    /// Returns whether a local apply has been outstanding for the stall timeout, which means that
+    /// this replica's disk hangs.
     pub(super) fn stalls_itself(&self, now_ms: u64) -> bool {
         self.pending.values().any(|pending| {
             !pending.applied_here

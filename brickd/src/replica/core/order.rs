@@ -1,4 +1,4 @@
-//! Numbering changes and counting their answers.
+//! Ordering of changes on the primary, and tracking of their acks.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +7,15 @@ use mortar_proto::data::EpochRef;
 
 use super::{Answer, Command, Core, NotNow, Ordered, Pending, Role, WaitFor};
 
-/// Changes in flight at most; beyond that an order waits.
+/// Maximum number of changes in flight. Further changes wait before they are ordered.
 pub const IN_FLIGHT_MAX: usize = 4096;
 
 impl Core {
-    /// Gives a change its number and says to whom it goes.
+    /// Assigns the next sequence number to a change, and returns it with the replicas to send the
+    /// change to. `wait` selects which acks the change needs.
     ///
     /// # Errors
-    /// [`NotNow`], when this copy is not the primary or cannot order at this moment.
+    /// [`NotNow`] if this replica is not the primary or cannot order changes at the moment.
     pub fn order(&mut self, wait: WaitFor, now_ms: u64) -> Result<Ordered, NotNow> {
         self.may_order(wait, now_ms)?;
         let number = self.last_number + 1;
@@ -55,7 +56,8 @@ impl Core {
         })
     }
 
-    /// A copy answered a change.
+    /// Handles the ack of change `number` from replica `from`, and applies or replies to the
+    /// changes that it unblocks.
     pub fn answered(
         &mut self,
         from: BrickId,
@@ -92,7 +94,7 @@ impl Core {
         if link.behind.is_some_and(|behind| number >= behind.number) {
             link.behind = None;
         }
-        // A stream is ordered: who answers a change holds all before it.
+        // Streams are ordered, so an ack implies receipt of all earlier changes.
         for pending in self
             .pending
             .range_mut(..=number)
@@ -112,7 +114,8 @@ impl Core {
         out
     }
 
-    /// The driver has applied this change here.
+    /// Records that the driver has applied change `number` locally, and replies to the client if
+    /// all backups have applied it too.
     pub fn applied(&mut self, number: u64, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(pending) = self.pending.get_mut(&number) {
@@ -125,8 +128,8 @@ impl Core {
         out
     }
 
-    /// Whether another copy in sync has applied a change that this one has not, and so could go on
-    /// without this one.
+    /// Returns whether an in-sync backup has applied the pending change `number`, and could
+    /// therefore continue without this replica.
     pub fn is_applied_elsewhere(&self, number: u64) -> bool {
         let has_applied = |pending: &Pending| {
             let mut others = self.links.keys();
@@ -135,7 +138,8 @@ impl Core {
         self.pending.get(&number).is_some_and(has_applied)
     }
 
-    /// The driver waits until this copy's disk has room for a change: the disk does not hang.
+    /// Records that the local apply of change `number` is waiting for free space. Restarts its
+    /// stall timer, so that a full disk is not mistaken for a hung one.
     pub fn waits_for_room(&mut self, number: u64, now_ms: u64) {
         if let Some(pending) = self.pending.get_mut(&number) {
             pending.apply_ms = Some(now_ms);
@@ -151,7 +155,7 @@ impl Core {
             return Err(NotNow::Wait);
         }
         match wait {
-            // Answered without a backup's word: the lease must vouch for it.
+            // No backup acknowledges such a change, so it needs the read lease.
             WaitFor::Nothing => self.may_read(now_ms),
             WaitFor::Everyone => Ok(()),
             WaitFor::Heal(brick) => match self.syncing.get(&brick) {
@@ -162,16 +166,17 @@ impl Core {
         }
     }
 
-    /// Why this copy serves nothing now.
+    /// Returns the reason why this replica cannot serve requests in its current role.
     pub(super) fn not_now(&self) -> NotNow {
         match &self.role {
-            // One that may not serve has heard of a newer epoch.
+            // A primary only gets here after learning of a newer epoch.
             Role::Primary => NotNow::NotPrimary(None),
             Role::Recovering | Role::Starting => NotNow::Wait,
             Role::Backup | Role::Syncing | Role::Out => NotNow::NotPrimary(self.primary()),
             Role::Waiting(awaited) => NotNow::Awaits(*awaited),
             Role::Split => NotNow::Closed(
-                "both copies went on alone: choose one with 'volume start V force BRICK'"
+                "split-brain: both replicas continued standalone; choose the surviving brick \
+                 with 'volume start V force BRICK'"
                     .to_owned(),
             ),
             Role::Stopped(reason) => match self.primary() {
@@ -181,7 +186,8 @@ impl Core {
         }
     }
 
-    /// All that a change goes to; noted as sent to each syncing copy.
+    /// Returns the replicas that change `number` must be sent to, and records it as unacknowledged
+    /// for each syncing replica among them.
     fn send_to_all(&mut self, number: u64, now_ms: u64) -> Vec<BrickId> {
         let mut to: Vec<BrickId> = self.links.keys().copied().collect();
         for (brick, copy) in self.syncing.iter_mut().filter(|(_, copy)| copy.up) {
@@ -191,7 +197,8 @@ impl Core {
         to
     }
 
-    /// Applies and answers whatever waits for nobody any more.
+    /// Emits a local apply for each pending change that all backups hold, and a client reply for
+    /// each one that is applied on all replicas.
     pub(super) fn flush(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let mut answered = Vec::new();
         for (number, pending) in &mut self.pending {
@@ -216,7 +223,7 @@ impl Core {
             .keys()
             .next()
             .map_or(self.last_number, |first| first - 1);
-        // Of a predecessor's changes a copy may still lack some.
+        // A replica may still lack some of the previous primary's changes.
         if self
             .links
             .values()
@@ -226,7 +233,8 @@ impl Core {
         }
     }
 
-    /// Drops a copy from all that waits for it; what it has not confirmed as applied.
+    /// Stops waiting for acks from `brick`, and returns the numbers of the pending changes that it
+    /// has not confirmed as applied.
     pub(super) fn stop_waiting_for(&mut self, brick: BrickId) -> Vec<u64> {
         let mut unanswered = Vec::new();
         for (number, pending) in &mut self.pending {
@@ -238,7 +246,7 @@ impl Core {
         unanswered
     }
 
-    /// A change's epoch, as the copies it was sent to should know it.
+    /// Returns whether `epoch` is the current epoch or is in this replica's epoch history.
     pub(super) fn knows(&self, epoch: EpochRef) -> bool {
         epoch == self.epoch_ref() || self.history.contains(&epoch)
     }

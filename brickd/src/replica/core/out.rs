@@ -1,23 +1,26 @@
-//! Copies that are lost, and the end of this one.
+//! Handling of dead and removed replicas, and of this replica's own failure or shutdown.
 //!
-//! When a brick is replaced, a running core learns the set's bricks from the registry's view. It asks the new
-//! one for its state, and stops healing the one that left (`is_stranger`). For a copy that no epoch ever listed
-//! everything is marked. What was noted for the old copy is dropped a second later (`Absent::forget_all_but`).
+//! When a brick is replaced, a running core learns the new brick list from the registry view. It
+//! queries the new brick's state and stops healing the removed one (`is_stranger`). A replica that
+//! was never in an epoch is marked entirely dirty. The old replica's heal log is dropped a second
+//! later (`Absent::forget_all_but`).
 //!
-//! An old brick whose host comes back later finds its id in no volume, and is not opened.
+//! If the old brick's host returns later, the brick's id is in no volume, so it is not opened.
 
 use mortar_common::{BrickId, Incarnation};
 
 use super::history::{self, reference};
 use super::{Command, Core, Death, Gone, Role, Stage, Syncing};
 
-/// Ends of incarnations remembered; of more, those that no epoch in use lists are forgotten.
+/// Maximum number of dead incarnations to remember. Beyond it, those that are neither in the
+/// current epoch nor joining it are forgotten.
 const DEAD_MAX: usize = 64;
-/// A copy whose heal failed is not tried again before this.
+/// Delay before a failed heal is retried.
 const HEAL_PAUSE_MS: u64 = 2_000;
 
 impl Core {
-    /// A copy is known to be gone, for good in this incarnation.
+    /// Handles proof that the given incarnation of `brick` has ended, which may trigger its
+    /// eviction or a failover.
     pub fn gone(
         &mut self,
         brick: BrickId,
@@ -31,8 +34,10 @@ impl Core {
         out
     }
 
-    /// The process that ran a copy is known to be gone. What is known of the copy by now may be of
-    /// the next process, and lives: only the lives that were in this one are over.
+    /// Handles proof that the brickd `process` which ran `brick` has ended.
+    ///
+    /// Only the brick's incarnations in that process are marked dead, because the brick may already
+    /// be running in a newer process.
     pub fn process_gone(
         &mut self,
         brick: BrickId,
@@ -46,7 +51,7 @@ impl Core {
             self.syncing.get(&brick).map(|copy| copy.incarnation),
         ];
         let death = Death { how, at_ms: now_ms };
-        // The first word stands here too.
+        // As for a single incarnation, the first report wins.
         if self
             .ended
             .get(&brick)
@@ -91,8 +96,10 @@ impl Core {
         }
     }
 
-    /// This copy's disk failed: final for this incarnation. A primary gives its place away; with
-    /// two voters let the driver say goodbye for the brick, so that the other asks for it at once.
+    /// Stops this replica for the rest of its incarnation because its disk has failed.
+    ///
+    /// A primary proposes another replica as its successor. With two voters it does not: the driver
+    /// should send a goodbye for the brick, so that the other replica takes over immediately.
     pub fn disk_failed(&mut self, reason: String, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fail(reason, &mut out);
@@ -100,8 +107,10 @@ impl Core {
         out
     }
 
-    /// This copy is told to stop: it serves nothing more. The driver says goodbye to the others,
-    /// of whom one asks for its place; giving the place away besides would race with that.
+    /// Stops this replica on request, without proposing a successor.
+    ///
+    /// The driver sends a goodbye to the other replicas, one of which takes over. A handover would
+    /// race with that.
     pub fn stop(&mut self, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fail("the brick was stopped".to_owned(), &mut out);
@@ -110,22 +119,24 @@ impl Core {
         out
     }
 
-    /// Steps down for good; a primary gives its place away.
+    /// Moves this replica to the final `Stopped` role. A primary also schedules a handover, unless
+    /// the registry has only two voters.
     pub(super) fn fail(&mut self, reason: String, out: &mut Vec<Command>) {
         if matches!(self.role, Role::Stopped(_)) {
             return;
         }
         if self.is_primary() {
             self.lose_primaryship(out);
-            // With two voters the other copy asks for the place itself, at a goodbye or after its
-            // timeout: a proposal of this one could be decided late, after the other went alone.
+            // With two voters the other replica takes over by itself, after a goodbye or a timeout.
+            // A handover proposal could be committed late, after that replica has gone standalone.
             self.hand_over = !self.decides_alone();
         }
         self.incoming = None;
         self.become_role(Role::Stopped(reason), out);
     }
 
-    /// Nothing that was ordered here is answered here any more; no stream goes out.
+    /// Tears down the primary's state: abandons pending changes without a reply, stops all heals
+    /// and closes all outgoing streams.
     pub(super) fn lose_primaryship(&mut self, out: &mut Vec<Command>) {
         let abandoned: Vec<u64> = std::mem::take(&mut self.pending).into_keys().collect();
         if !abandoned.is_empty() {
@@ -141,8 +152,8 @@ impl Core {
         }
     }
 
-    /// Copies that do not belong to the set any more are healed no further and say nothing. One
-    /// that the epoch still lists stays until it is put out.
+    /// Stops healing replicas that were removed from the replica set, and drops their reported
+    /// state. A replica that is still in the epoch is kept until it is evicted.
     pub(super) fn forget_strangers(&mut self, out: &mut Vec<Command>) {
         let heals = self.syncing.keys();
         let strangers: Vec<BrickId> = heals
@@ -158,13 +169,15 @@ impl Core {
         self.states = states;
     }
 
-    /// Whether a copy belongs neither to the set, as far as the registry is known, nor to the epoch.
+    /// Returns whether `brick` was removed from the replica set, according to the registry view,
+    /// and is not in the current epoch either.
     pub(super) fn is_stranger(&self, brick: BrickId) -> bool {
         let left = |view: &super::RegistryView| !view.bricks.contains(&brick);
         self.view.as_ref().is_some_and(left) && history::listed(&self.epoch, brick).is_none()
     }
 
-    /// A healed copy fell away: what it was sent and did not answer is marked again.
+    /// Stops healing `brick`, cancels its join, and marks the changes that it has not acknowledged
+    /// as dirty again.
     pub(super) fn stop_syncing(&mut self, brick: BrickId, out: &mut Vec<Command>) {
         if let Some(copy) = self.syncing.remove(&brick) {
             self.mark_again(brick, copy, out);
@@ -174,7 +187,8 @@ impl Core {
         }
     }
 
-    /// Its stream broke: the copy stays known, to be opened again.
+    /// Suspends the heal of `brick` after its stream broke. The replica remains a heal target, so
+    /// the stream is reopened later.
     pub(super) fn pause_syncing(&mut self, brick: BrickId, now_ms: u64, out: &mut Vec<Command>) {
         let Some(copy) = self.syncing.remove(&brick) else {
             return;
@@ -191,14 +205,14 @@ impl Core {
         if let Some(switch) = self.switch.filter(|switch| switch.brick == brick) {
             self.switch = None;
             if switch.stage == Stage::Table {
-                // The stream counts as that of a copy in sync since its table was sent: the same
-                // one would be refused for ever. The next is a new one.
+                // Once the session state is sent, the stream counts as that of an in-sync replica
+                // and would be refused forever. Close it, so that a new one is opened.
                 out.push(Command::CloseStream(brick));
             }
         }
     }
 
-    /// Ends a heal that did not work; it is tried again after a pause.
+    /// Aborts the heal of `brick`, closes its stream, and schedules a retry after `HEAL_PAUSE_MS`.
     pub(super) fn give_up_syncing(&mut self, brick: BrickId, now_ms: u64, out: &mut Vec<Command>) {
         if !self.syncing.contains_key(&brick) {
             return;
@@ -228,7 +242,8 @@ impl Core {
         if (brick, life) == (self.me, self.incarnation) {
             return;
         }
-        // A process that died took its vote along; a later, weaker word does not undo that.
+        // Keep the first report: a later, weaker one must not hide that the process and its vote
+        // are gone.
         self.dead.entry((brick, life)).or_insert(death);
         if self.dead.len() > DEAD_MAX {
             let (epoch, links) = (&self.epoch, &self.links);
@@ -241,7 +256,8 @@ impl Core {
         }
     }
 
-    /// What is known of the end of a life.
+    /// Returns how and when the given incarnation of `brick` ended, or `None` if it is not known to
+    /// have ended.
     pub(super) fn death_of(&self, brick: BrickId, life: Incarnation) -> Option<&Death> {
         let ended = self.ended.get(&brick);
         let with_it = ended.filter(|(process, _)| life.is_of(*process));
@@ -249,12 +265,13 @@ impl Core {
         known.or(with_it.map(|(_, death)| death))
     }
 
-    /// Whether a life is known to be over.
+    /// Returns whether the given incarnation of `brick` is known to have ended.
     pub(super) fn is_dead(&self, brick: BrickId, life: Incarnation) -> bool {
         self.death_of(brick, life).is_some()
     }
 
-    /// Whether its vote in the registry is gone too.
+    /// Returns whether the given incarnation of `brick` ended together with its brickd process, so
+    /// that the peer's registry vote is lost too.
     pub(super) fn died_with_its_vote(&self, brick: BrickId, life: Incarnation) -> bool {
         self.death_of(brick, life).is_some_and(|death| {
             matches!(

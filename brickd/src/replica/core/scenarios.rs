@@ -1,4 +1,4 @@
-//! Named scenarios, mostly of traces that break simpler designs.
+//! Scenario tests of the state machine, mostly event traces that break simpler designs.
 
 mod chosen;
 mod epochs;
@@ -36,7 +36,7 @@ fn order(bench: &mut Bench) -> u64 {
     ordered.number
 }
 
-// ------------------------------------------------------------ order and answers
+// ------------------------------------------------------------ ordering and acks
 
 #[test]
 fn a_change_is_applied_when_held_and_answered_when_applied_everywhere() {
@@ -109,7 +109,7 @@ fn a_copy_whose_disk_failed_is_put_out_before_the_change_is_answered() {
     assert_eq!(a.core.may_read(a.now), Ok(()));
 }
 
-// ------------------------------------------------------------ lost backups
+// ------------------------------------------------------------ eviction of backups
 
 #[test]
 fn a_dead_backup_goes_at_once_and_nothing_is_answered_before_it_is_out() {
@@ -125,7 +125,7 @@ fn a_dead_backup_goes_at_once_and_nothing_is_answered_before_it_is_out() {
     assert_eq!(
         proposal(&again),
         proposal(&commands),
-        "the same proposal is made again"
+        "the same proposal is retried"
     );
     let (_, commands) = a.commit(&again);
     assert!(commands.contains(&Command::Apply(number)));
@@ -165,15 +165,15 @@ fn a_primary_whose_own_disk_hangs_gives_its_place_away() {
         commands.extend(a.pass(1_000));
         a.answer_beacons();
     }
-    let (_, next, _) = proposal(&commands).expect("handed over");
+    let (_, next, _) = proposal(&commands).expect("a handover is proposed");
     assert_eq!((members(&next), next.primary), (vec![2], 2));
     assert!(commands.contains(&Command::Abandon(vec![number])));
     let why = "the disk has not finished a change for 20 s".to_owned();
     assert_eq!(a.core.role(), &Role::Stopped(why));
 }
 
-/// A host that was paused for minutes, with a change on its way to the disk: its copy, which may be
-/// the only one in sync, closed itself for good.
+/// Pausing a host for minutes during a local apply must not stop its replica, which may be the only
+/// one in sync.
 #[test]
 fn a_pause_is_no_hang_of_the_disk() {
     let mut a = Bench::primary(1, Votes::Quorum);
@@ -187,7 +187,7 @@ fn a_pause_is_no_hang_of_the_disk() {
     assert_eq!(a.core.role(), &Role::Primary);
     let answered = a.core.applied(number, a.now);
     assert!(answered.contains(&Command::Answer(number)), "{answered:?}");
-    // A disk that does hang is still seen.
+    // A disk that really hangs is still detected.
     order(&mut a);
     a.pass(21_000);
     assert!(matches!(a.core.role(), Role::Stopped(_)));
@@ -203,7 +203,7 @@ fn a_primary_that_stood_still_reads_before_it_thinks_anybody_lost() {
     assert_eq!(a.core.may_read(a.now), Err(NotNow::Wait));
 }
 
-// ------------------------------------------------------------ lease and takeover
+// ------------------------------------------------------------ lease and failover
 
 #[test]
 fn a_lease_ends_three_seconds_after_the_answered_beacon_was_sent() {
@@ -213,7 +213,7 @@ fn a_lease_ends_three_seconds_after_the_answered_beacon_was_sent() {
     assert_eq!(a.core.may_read(a.now), Ok(()));
     a.core
         .beacon_answer(B, EpochRef { number: 9, id: 0 }, 0, sent);
-    assert_eq!(a.core.role(), &Role::Out, "a newer epoch stops it at once");
+    assert_eq!(a.core.role(), &Role::Out, "a newer epoch makes the primary step down immediately");
     let mut a = Bench::primary(2, Votes::Quorum);
     a.pass(3_000);
     assert_eq!(a.core.may_read(a.now), Err(NotNow::Wait));
@@ -252,7 +252,7 @@ fn the_second_backup_waits_for_the_first() {
     };
     let mut b = Bench::backup(3, Votes::Quorum);
     let commands = die(&mut b);
-    assert_eq!(members(&proposal(&commands).expect("at once").1), [2, 3]);
+    assert_eq!(members(&proposal(&commands).expect("an immediate proposal").1), [2, 3]);
     let mut c = Bench::start(3, 3, Votes::Quorum, StoredState::default());
     c.learn(&epoch(1, 1, &[1, 2, 3], 1), &[]);
     assert_eq!(proposal(&die(&mut c)), None);
@@ -272,15 +272,15 @@ fn a_backup_is_told_that_another_copy_is_back() {
     let with = epoch(3, 3, &[1, 2, 3], 1);
     let commands = b.learn(&with, &[first, named(&without)]);
     assert!(commands.contains(&told), "{commands:?}");
-    // In another life, in one step.
+    // The replica is replaced by a new incarnation within a single epoch change.
     let mut again = epoch(4, 4, &[1, 2, 3], 1);
     again.in_sync[2].incarnation += 1;
     let commands = b.learn(&again, &[first, named(&without), named(&with)]);
     assert!(commands.contains(&told), "{commands:?}");
 }
 
-/// The watch of a peer that was cut off shows late that its process was another: by then the copy of
-/// the new one is healed, or in sync again.
+/// After a partition, a peer's watch may report the old process's end late, when the replica in the
+/// new process is already being healed or back in sync.
 #[test]
 fn a_late_word_of_a_dead_process_is_about_its_own_lives() {
     let (old, new) = (Incarnation(0x0a << 32), Incarnation(0x0b << 32));
@@ -298,15 +298,15 @@ fn a_late_word_of_a_dead_process_is_about_its_own_lives() {
         a.core.stream_up(B, lives, 0, a.now),
         [Command::StartHeal(B)]
     );
-    // Its own end counts.
+    // The death of the replica's current process does count.
     let commands = a.core.process_gone(B, new, Gone::ProcessDied, a.now);
     assert!(commands.contains(&Command::CloseStream(B)), "{commands:?}");
     a.state(2, lives, named(&second), &[]);
-    assert!(!has_open(&a.pass(600), lives), "it is dead");
+    assert!(!has_open(&a.pass(600), lives), "no stream is opened to a dead incarnation");
 }
 
-/// A volume is started and its first primary stopped at once: the other copy hears of that before it
-/// hears of the first epoch.
+/// A volume is started and its first primary is stopped immediately. The other replica learns of
+/// the shutdown before it learns of the first epoch.
 #[test]
 fn a_death_that_is_known_before_the_epoch_that_lists_it_counts() {
     let process = Incarnation(0x0a << 32);
@@ -316,11 +316,12 @@ fn a_death_that_is_known_before_the_epoch_that_lists_it_counts() {
     let mut first = epoch(1, 1, &[1, 2], 1);
     first.in_sync[0].incarnation = Incarnation::of_start(process, 1).0;
     let commands = b.learn(&first, &[]);
-    let next = stored(&commands).expect("it goes on alone at once");
+    let next = stored(&commands).expect("the replica goes standalone immediately");
     assert_eq!(members(next), [2]);
 }
 
-/// Both were one when this process was stopped; the other went on alone, and then lost its process.
+/// Both replicas were in sync when this process was paused. The primary may have gone standalone
+/// before its process died.
 #[test]
 fn a_copy_that_stood_still_asks_the_next_life_before_it_takes_the_place_of_a_dead_primary() {
     let mut b = Bench::backup(2, Votes::Two);
@@ -332,10 +333,10 @@ fn a_copy_that_stood_still_asks_the_next_life_before_it_takes_the_place_of_a_dea
     let commands = b.pass(1_000);
     assert_eq!((proposal(&commands), stored(&commands)), (None, None));
     assert!(commands.contains(&Command::Query(BrickId(1))));
-    // It did nothing alone after all.
+    // The restarted primary reports that it never went standalone.
     let commands = b.state(1, Incarnation(901), first, &[]);
     let next = proposal(&commands).map(|(_, next, _)| next);
-    let next = next.or(stored(&commands).cloned()).expect("it takes over");
+    let next = next.or(stored(&commands).cloned()).expect("the backup takes over");
     assert_eq!(members(&next), [2]);
 }
 

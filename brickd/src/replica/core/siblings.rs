@@ -1,41 +1,48 @@
-//! Two hosts without a witness, and several replica sets: the copies of one host go on alone together, or none
-//! of them does.
+//! Coordinates standalone mode across the replica sets of a volume on two hosts without a witness:
+//! either all replicas of a host go standalone, or none does.
 //!
-//! A name in one set leads to an object in another. So when both hosts went on alone, all sets must go on with
-//! the copies of the same host. The first set that has a copy on both hosts decides:
-//! - its copy goes alone on silence only if a client is here, and every set has a copy in sync on this host;
-//! - the others go alone when it has, also if their partner is heard again meanwhile;
-//! - only then does it meet the other side: one is closed, the other becomes the registry's;
-//! - the others of its host do the same.
+//! A directory entry in one set can point to an object in another. After a split-brain, all sets
+//! must therefore continue with the replicas of the same host. The *lead set*, the first set with a
+//! replica on both hosts, decides:
+//! - Its replica goes standalone on a timeout only if a client is active and every set has an
+//!   in-sync replica on this host.
+//! - The other sets then follow, even if their partner has become reachable again.
+//! - Only after that does the lead set resolve the split-brain: one replica is fenced, and the
+//!   other's epoch is registered.
+//! - The other replicas on each host do the same as its lead replica.
 //!
-//! If one host changed nothing while it was alone, the other one goes on.
+//! If one host changed nothing while standalone, the other host survives.
 //!
-//! The price: until a heal is done, the volume waits for a host that vanished without proof of its death.
+//! The cost: until a heal completes, the volume blocks on a host that disappears without proof of
+//! death.
 //!
-//! Three voters decide each epoch before anybody acts in it. There no copy asks its siblings.
+//! With three voters, every epoch is committed before any replica acts in it, so the sets need no
+//! coordination.
 
 use super::history::Relation;
 use super::{Command, Core, PartnerState, Role, Votes};
 
-/// What a copy is to the copies of other sets on its host.
+/// A replica's replication state, as seen by its siblings (the same host's replicas of the volume's
+/// other replica sets).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Pairing {
-    /// In sync with another copy.
+    /// In sync with another replica.
     Paired,
-    /// It went alone, and the registry does not know yet.
+    /// Standalone, in an epoch that the registry has not committed yet.
     Alone,
-    /// The only copy in sync, as the registry knows.
+    /// The only in-sync replica, in an epoch that the registry has committed.
     Sole,
-    /// Closed, because both hosts went on alone.
+    /// Fenced after a split-brain.
     Closed,
-    /// It starts and has not found out yet.
+    /// Starting; its role is not determined yet.
     Starting,
-    /// Not in sync, failed, or not there.
+    /// Out of sync, failed or missing.
     Away,
 }
 
 impl Pairing {
-    /// Whether the copy has a way of its own, for which the operator can decide with those of its host.
+    /// Returns whether a replica in this state can be one side of a split-brain. The
+    /// administrator's choice of a survivor applies to all such replicas of a host.
     pub fn is_a_side(self) -> bool {
         match self {
             Pairing::Alone | Pairing::Sole | Pairing::Closed => true,
@@ -44,36 +51,37 @@ impl Pairing {
     }
 }
 
-/// Whether a host changed anything while it was alone.
+/// Whether a host made changes while it was standalone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AloneWork {
-    /// Nothing: nobody misses its way.
+    /// No changes, so discarding its history loses nothing.
     None,
-    /// Something, or it is not known.
+    /// Changes were made, or it is unknown.
     Some,
 }
 
-/// What the other replica sets say to a copy.
+/// The input that a replica receives from its host's replicas of the volume's other replica sets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Siblings {
-    /// Nothing: there are none, or each set decides by itself.
+    /// There are no other sets, or this set decides independently.
     #[default]
     None,
-    /// This copy is of the set that decides.
+    /// This replica belongs to the lead set, which decides for the volume.
     Lead {
-        /// Every other set has a copy in sync on this host.
+        /// Every other set has an in-sync replica on this host.
         all_in_sync: bool,
-        /// None of them can still go alone.
+        /// No other set is still paired, so none can go standalone later.
         all_followed: bool,
-        /// Whether any copy of this host has what the other side lacks.
+        /// Whether any replica on this host has changes that the other host lacks.
         changed: AloneWork,
     },
-    /// Another set decides; this is what its copy on this host is.
+    /// Another set leads. Holds the state of the lead set's replica on this host.
     Follow(Pairing),
 }
 
 impl Siblings {
-    /// What the copy that decides hears of the others.
+    /// Builds the input for the lead set's replica from the states of the host's `others` replicas,
+    /// and from whether the host made changes while standalone.
     pub fn to_lead(others: impl Iterator<Item = Pairing>, changed: AloneWork) -> Self {
         let (mut all_in_sync, mut all_followed) = (true, true);
         for pairing in others {
@@ -89,7 +97,8 @@ impl Siblings {
 }
 
 impl Core {
-    /// What this copy is to those of other sets on its host.
+    /// Returns this replica's replication state for its siblings, the same host's replicas of the
+    /// volume's other replica sets.
     pub fn pairing(&self) -> Pairing {
         match &self.role {
             Role::Primary | Role::Recovering | Role::Backup => match self.epoch.in_sync.len() {
@@ -103,14 +112,16 @@ impl Core {
         }
     }
 
-    /// What the other replica sets say now.
+    /// Handles a state update from this host's replicas of the volume's other replica sets.
+    /// Following the lead set may fence this replica, unfence it or make it standalone.
     pub fn siblings(&mut self, siblings: Siblings, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if self.siblings != siblings {
             self.siblings = siblings;
             match siblings {
                 Siblings::Follow(Pairing::Closed) if self.unseen => self.split(&mut out),
-                // Both sides had closed, and the registry turned out to have this one's way.
+                // Both replicas were fenced, and the registry turned out to hold this host's
+                // history.
                 Siblings::Follow(Pairing::Sole) if self.was_closed_in_vain() => {
                     let same = self.epoch.clone();
                     self.begin_recovery(&same, now_ms, &mut out);
@@ -122,20 +133,24 @@ impl Core {
         out
     }
 
-    /// Whether this copy is closed, and the registry still has what both sides come from.
+    /// Returns whether this replica is a fenced primary that can resume, because the registry still
+    /// holds an ancestor of its epoch.
     fn was_closed_in_vain(&self) -> bool {
         let serves = self.is_listed() && self.epoch.primary == self.me.0;
         self.role == Role::Split && serves && self.unseen_expect().is_some()
     }
 
-    /// Two voters: whether the silence of the other copy may be answered by going on without it, if a
-    /// client is here.
+    /// Returns whether, with two voters, this replica may continue without a partner that has
+    /// merely timed out. This requires an active client and the consent of the sibling sets.
     pub(super) fn may_judge_silence(&self, now_ms: u64) -> bool {
         self.silence_counts(now_ms) && self.a_client_is_here(now_ms)
     }
 
-    /// Two voters: whether the silence of the other copy says anything to this one. Where sides are not
-    /// merged, a copy without a client goes its own way for nobody.
+    /// Returns whether the sibling sets allow this replica to act on its partner's timeout, with
+    /// two voters.
+    ///
+    /// Coordinated sets also require an active client: where split-brains are not merged, diverging
+    /// without one benefits nobody.
     pub(super) fn silence_counts(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
@@ -144,7 +159,8 @@ impl Core {
         }
     }
 
-    /// Whether this copy goes alone because the one that decides has.
+    /// Returns whether this replica must go standalone because the lead set's replica on this host
+    /// has done so.
     pub(super) fn follows_alone(&self) -> bool {
         self.siblings == Siblings::Follow(Pairing::Alone)
             && self.votes() == Votes::Two
@@ -153,11 +169,13 @@ impl Core {
             && !matches!(self.role, Role::Split | Role::Stopped(_))
     }
 
-    /// Whether what this copy did alone may meet the other side's: it is closed, or becomes the registry's.
+    /// Returns whether the sibling sets allow this replica to resolve a possible split-brain now,
+    /// by fencing itself or by registering its standalone epoch.
     pub(super) fn may_meet_the_other_side(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
-            // It has no side. The others may be in sync with their partners long since.
+            // This replica has not diverged. The other sets may have been back in sync with their
+            // partners for a long time.
             Siblings::Lead { .. } if !self.alone && !self.unseen => true,
             Siblings::Lead { all_followed, .. } => {
                 all_followed && self.knows_the_other_side(now_ms)
@@ -166,8 +184,8 @@ impl Core {
         }
     }
 
-    /// Whether the other copy has said what it is since this one went alone. If it says nothing though a
-    /// quorum answers, it is not waited for much longer.
+    /// Returns whether the partner has reported its state since this replica went standalone, or
+    /// has failed to for the ping timeout although the registry has quorum.
     fn knows_the_other_side(&self, now_ms: u64) -> bool {
         let mut others = self.states.values();
         let since_ms = self.entered_ms;
@@ -175,7 +193,8 @@ impl Core {
             || (self.quorum_ms).is_some_and(|met| now_ms >= met + self.timing.ping_timeout_ms)
     }
 
-    /// Whether the other side of the set that decides is known, and is the one to go on with.
+    /// Returns whether this replica is in the lead set and a diverged partner is known to be the
+    /// survivor of the split-brain.
     pub(super) fn loses_to_the_other_side(&self) -> bool {
         let is_apart = |state: &PartnerState| self.relation_to(state) == Relation::Diverged;
         let mut others = self.states.values().map(|seen| &seen.state);
@@ -183,8 +202,9 @@ impl Core {
             && others.any(|state| is_apart(state) && !self.is_base(state))
     }
 
-    /// Whether this is the side to go on with, where that is not left to the registry: the set that decides
-    /// has found out, or only one side changed anything.
+    /// Returns whether this replica survives a split-brain, if the lead set has decided or only one
+    /// host made changes (`theirs` is the other host's). `None` leaves the decision to the
+    /// registry.
     pub(super) fn is_base_by_siblings(&self, theirs: AloneWork) -> Option<bool> {
         match self.siblings {
             Siblings::Follow(Pairing::Sole) => Some(true),
@@ -194,7 +214,8 @@ impl Core {
         }
     }
 
-    /// Whether this host changed anything alone, as the other side is told.
+    /// Returns whether this host made changes while standalone, for reporting to the partner. A
+    /// replica outside the lead set always reports that it did.
     pub fn alone_work(&self) -> AloneWork {
         match self.siblings {
             Siblings::Lead { changed, .. } => changed,

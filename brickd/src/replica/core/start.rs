@@ -1,14 +1,15 @@
-//! A copy that starts: what it may do, and for whom it waits.
+//! Replica startup: when a restarted replica may take over, and which replica it must wait for.
 //!
-//! Two copies that both went alone find it out when they meet: their epochs have one number and different ids.
-//! One side goes on, the *base*. That is the one that has the registry's word, as a rule the old primary's. The
-//! other one closes ([`Role::Split`]) and is not written to. Until it has closed, both answer clients as
-//! primary. A client stays with the one that serves it.
+//! Two replicas that both went standalone detect the split-brain when they reconnect: their epochs
+//! have the same number but different ids. One of them, the *survivor*, continues. It is the one
+//! backed by the registry, usually the old primary. The other is fenced ([`Role::Split`]) and
+//! accepts no writes. Until then both serve clients as primary, and a client stays with the one
+//! that serves it.
 //!
-//! A copy that was put back to an older state does not take over. Each copy keeps how far the *others* had
-//! synced, in `.mortar/volume`. So its partner finds it out, also when both were restarted since.
-//! The registry keeps the same for a replica whose partners are all out.
-//! A rollback by less than one sync is not detected, so the replica with the newest change takes over.
+//! A replica whose disk was rolled back does not take over. Each replica stores in `.mortar/volume`
+//! how far the *others* have synced, so a partner detects the rollback even after both have
+//! restarted. The registry stores the same for a replica whose partners are all evicted. A rollback
+//! by less than one sync is not detected, so the replica with the newest change takes over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,16 +24,17 @@ use super::{
 };
 use crate::brick::store::StoredState;
 
-/// Listed bricks that restarted take over one after the other, this far apart.
+/// Stagger between the takeover attempts of restarted epoch members.
 const TAKEOVER_TURN_MS: u64 = 500;
-/// A copy that cannot decide for this long says what it waits for.
+/// Time after startup before a blocked replica reports what it is waiting for.
 const SAY_WAITING_MS: u64 = 1_000;
-/// A copy that the operator chose waits this long for the others to say which way they went.
+/// How long a replica chosen by the administrator waits for the others to report their epochs.
 const STATES_WITHIN_MS: u64 = 2_000;
 
 impl Core {
-    /// A brick starts, with what its `.mortar/volume` holds. `seed` makes the ids of the epochs it
-    /// proposes: random, new at each start.
+    /// Creates the state machine for a starting brick from the state stored in its
+    /// `.mortar/volume`, and returns it with its initial commands. `seed` generates epoch ids and
+    /// must be random and new at each start.
     pub fn start(
         me: BrickId,
         incarnation: Incarnation,
@@ -61,7 +63,7 @@ impl Core {
             synced_at_start: Some(stored.synced),
             applied_at_start: stored.applied,
             copied_at_start: stored.copied,
-            // Where there is no other copy, what is left is all there is.
+            // Without another replica, the remaining files are the best state there is.
             rolled_back: stored.emptied && epoch.in_sync.len() > 1,
             epoch,
             fresh: false,
@@ -97,13 +99,14 @@ impl Core {
         (core, vec![Command::ReadRegistry])
     }
 
-    /// Another copy said what it is. Pass only the answer to the newest query.
+    /// Handles another replica's reply to a state query, detecting restarts, rollbacks, newer
+    /// epochs and split-brain. Pass only the reply to the most recent query.
     pub fn copy_state(&mut self, state: PartnerState, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         let brick = BrickId(state.brick);
         let life = Incarnation(state.incarnation);
         let theirs = state.epoch.unwrap_or_default();
-        // It answers in another life than the one an epoch in use lists: that one is over.
+        // A reply from a different incarnation proves that the one in the epoch has ended.
         let lives = [
             history::listed(&self.epoch, brick),
             self.links.get(&brick).map(|link| link.incarnation),
@@ -120,8 +123,8 @@ impl Core {
         self.states.insert(brick, seen);
         match self.relation_to(&state) {
             Relation::Newer => self.heard_of(theirs, now_ms, &mut out),
-            // Both went alone. A copy that has the registry's word behind it goes on, or else the
-            // one that was primary before; the other is closed, with its version.
+            // Split-brain. The replica backed by the registry survives, or else the former primary.
+            // The other is fenced and keeps its data.
             Relation::Diverged if self.unseen || self.alone => {
                 let known = self.storing.is_some() || self.role == Role::Split;
                 if !known && self.may_meet_the_other_side(now_ms) && !self.is_base(&state) {
@@ -135,8 +138,9 @@ impl Core {
         out
     }
 
-    /// Another copy remembers of this one's former lives how far it had synced. Syncs of this life
-    /// say nothing of that.
+    /// Flags this replica as rolled back if the other replica's `state` records a higher synced
+    /// change number for it than its disk had at startup. Syncs of the current incarnation do not
+    /// count.
     fn compare_with_my_past(&mut self, state: &PartnerState) {
         let mine = |synced: &&CopySynced| synced.brick == self.me.0;
         let known = state.recorded.iter().find(mine);
@@ -145,8 +149,8 @@ impl Core {
         }
     }
 
-    /// The operator says that this brick's copy is the one to go on with (`volume start V force
-    /// BRICK`). On a primary: that what another copy did alone is given up.
+    /// Handles the administrator's choice of this replica as the survivor (`volume start V force
+    /// BRICK`). On a primary, this discards the standalone changes of other replicas.
     pub fn operator_trusts_me(&mut self, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if !matches!(self.role, Role::Stopped(_)) {
@@ -160,8 +164,11 @@ impl Core {
         out
     }
 
-    /// What this copy did alone, up to the epoch named, is merged here. `false`: it has gone on
-    /// since, or this copy does not serve any more.
+    /// Records that the standalone changes of `brick`, up to `epoch`, are merged into this replica,
+    /// which then resolves the split-brain as the survivor.
+    ///
+    /// Returns `false` if `brick` has since moved to another epoch or this replica is no longer
+    /// primary.
     pub fn merged(&mut self, brick: BrickId, epoch: EpochRef) -> bool {
         let at_this_epoch = |seen: &&Seen| seen.state.epoch == Some(epoch);
         let known = self.states.get(&brick).filter(at_this_epoch);
@@ -175,8 +182,11 @@ impl Core {
         true
     }
 
-    /// Whether another copy has not said yet which way it went. The registry may not show it, and a
-    /// way that is not named as an ancestor stays closed.
+    /// Returns whether to keep waiting, up to `STATES_WITHIN_MS`, for a replica that has not
+    /// reported its epoch since `since_ms`.
+    ///
+    /// The registry may not know that epoch, and the replica stays fenced unless the new epoch
+    /// lists it as an ancestor.
     fn awaits_other_ways(&self, since_ms: u64, now_ms: u64) -> bool {
         let has_said = |brick: &BrickId| {
             let said = |seen: &Seen| seen.at_ms >= since_ms;
@@ -188,7 +198,8 @@ impl Core {
         now_ms < since_ms + STATES_WITHIN_MS && !bricks.all(has_said)
     }
 
-    /// Proposes to go on with this copy, as soon as nothing else is on its way.
+    /// Proposes an epoch with this replica, the chosen survivor, as primary and all known diverged
+    /// epochs as ancestors. Waits until no other proposal is in flight.
     pub(super) fn settle_trust(&mut self, trust: Trust, now_ms: u64, out: &mut Vec<Command>) {
         let me = Copy {
             brick: self.me.0,
@@ -200,7 +211,8 @@ impl Core {
             if goes_on_with_me {
                 proposal.trusted_by = Some(trust.by);
             }
-            // One that was made before the other side was heard does not decide about its way.
+            // A proposal created before the other replica reported its epoch does not resolve that
+            // epoch.
             let other_ways = self.states.values().filter_map(|seen| seen.state.epoch);
             let names = |way: EpochRef| {
                 way.number == 0
@@ -235,8 +247,8 @@ impl Core {
             let known = self.history.contains(&named) && named.number < registry.number;
             epoch.number > 0 && named != expect && !known
         });
-        // Whatever way another copy went is named as an ancestor: so it knows that it is decided. That
-        // the registry knows an epoch does not say so: it may have passed its copies over.
+        // List every other replica's epoch as an ancestor, so that it sees the split-brain as
+        // resolved. Do so even if the registry knows the epoch: its members may have been bypassed.
         let others = self.states.values().filter_map(|seen| seen.state.epoch);
         let others = others.chain(self.newer).filter(|epoch| epoch.number > 0);
         lone.extend(others.map(|epoch| Epoch {
@@ -261,7 +273,8 @@ impl Core {
         self.propose(proposal, out);
     }
 
-    /// What a copy does that is not in sync and not being healed.
+    /// Decides the next step of a replica that is neither in sync nor being healed: wait, go
+    /// standalone or propose a takeover.
     pub(super) fn settle_start(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         if self.proposal.is_some() {
             return;
@@ -307,12 +320,13 @@ impl Core {
         self.take_over(now_ms, out);
     }
 
-    /// Whether this replica's disk is known to have lost changes that it had synced.
+    /// Returns whether this replica's disk is known to have lost changes that it had synced.
     pub fn is_rolled_back(&self) -> bool {
         self.rolled_back
     }
 
-    /// The value of `CopyState.applied_at_start`.
+    /// Returns the number of the newest change on disk at startup, which ranks this replica for a
+    /// takeover, or 0 if it is not a candidate. Reported as `CopyState.applied_at_start`.
     pub fn candidacy(&self) -> u64 {
         match self.role {
             Role::Starting | Role::Waiting(_) | Role::Out if !self.rolled_back => {
@@ -322,13 +336,15 @@ impl Core {
         }
     }
 
-    /// The value of `CopyState.copied`.
+    /// Returns whether the brick was a file-level copy, not yet compared with another replica, when
+    /// it started. Reported as `CopyState.copied`.
     pub fn was_copied(&self) -> bool {
         self.copied_at_start
     }
 
-    /// A listed replica that has restarted too, can take over, and ranks higher than this one: an
-    /// original before a file-level copy, then the one with newer changes.
+    /// Returns another restarted epoch member that is a better takeover candidate than this
+    /// replica, if any. An original brick ranks above a file-level copy; after that, newer changes
+    /// rank higher.
     fn better_candidate(&self, now_ms: u64) -> Option<BrickId> {
         let rank = (!self.copied_at_start, self.applied_at_start);
         let is_better = |(brick, seen): &(&BrickId, &Seen)| {
@@ -341,7 +357,8 @@ impl Core {
         self.states.iter().find(is_better).map(|(brick, _)| *brick)
     }
 
-    /// Not a copy of the newest epoch: whoever is primary heals it.
+    /// Sets the role of a replica that is not in the newest epoch: `Out` if the primary is alive to
+    /// heal it, otherwise waiting for that primary.
     fn settle_out(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let primary = BrickId(self.epoch.primary);
         if self.is_known_alive(primary, now_ms) {
@@ -350,8 +367,8 @@ impl Core {
         self.say_waiting(now_ms, Awaited::Newer(primary), out);
     }
 
-    /// Listed copies, other than this one, that are not proven to be over; with two voters also
-    /// those whose own history is not known.
+    /// Returns the other epoch members that are not proven dead. With two voters, also returns dead
+    /// members that are not yet known to have a compatible epoch history.
     fn copies_not_known_dead(&self) -> Vec<BrickId> {
         let others = self
             .epoch
@@ -368,7 +385,8 @@ impl Core {
             .collect()
     }
 
-    /// Whether the life after this one has said that nobody went another way in it.
+    /// Returns whether `brick` has restarted since the given incarnation and reported this
+    /// replica's epoch or an ancestor, which proves that it did not go standalone.
     fn is_compared(&self, brick: BrickId, life: Incarnation) -> bool {
         self.states.get(&brick).is_some_and(|seen| {
             let relation = self.relation_to(&seen.state);
@@ -377,8 +395,12 @@ impl Core {
         })
     }
 
-    /// Two voters: whether a copy that is dead can have gone alone before, as this one, which stood
-    /// still or was cut off, had not heard it for so long. Its next life tells, if there is one.
+    /// Returns whether, with two voters, the dead replica `brick` may have gone standalone before
+    /// it died.
+    ///
+    /// That is possible if this replica, paused or partitioned, last heard from it (`heard_ms`) at
+    /// least a ping timeout before its death. A report from its next incarnation settles the
+    /// question.
     pub(super) fn may_have_gone_alone(
         &self,
         brick: BrickId,
@@ -392,7 +414,8 @@ impl Core {
             && !self.is_compared(brick, life)
     }
 
-    /// It answered lately, in the life that the epoch lists.
+    /// Returns whether `brick` reported its state within the ping timeout, in the incarnation that
+    /// the epoch lists, and has not died since.
     fn is_known_alive(&self, brick: BrickId, now_ms: u64) -> bool {
         self.states.get(&brick).is_some_and(|seen| {
             let life = Incarnation(seen.state.incarnation);
@@ -402,7 +425,9 @@ impl Core {
         })
     }
 
-    /// Two voters, no registry: only a copy that had gone alone before it restarted may go on.
+    /// Returns whether this restarted replica may go standalone while a two-voter registry has no
+    /// quorum. It must have been standalone before the restart, or be following a standalone lead
+    /// set.
     fn serves_alone_again(&self, now_ms: u64) -> bool {
         let lead_is_alone = self.siblings == Siblings::Follow(Pairing::Alone);
         self.votes() == Votes::Two
@@ -413,8 +438,8 @@ impl Core {
             && now_ms >= self.started_ms + self.timing.ping_timeout_ms
     }
 
-    /// No listed incarnation lives and this is a listed brick: it takes over, after those that
-    /// should rather.
+    /// Proposes an epoch with only this restarted replica, after all incarnations in the current
+    /// epoch have died. Attempts are staggered, with the former primary first.
     fn take_over(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let listed: Vec<u64> = self.epoch.in_sync.iter().map(|copy| copy.brick).collect();
         let before = |brick: &&u64| **brick != self.epoch.primary;
@@ -439,7 +464,8 @@ impl Core {
         self.propose_members(vec![me], self.me, now_ms, out);
     }
 
-    /// The set was never started: the first brick makes epoch 1 with all whose state is known.
+    /// Proposes epoch 1 of a new replica set with all bricks that have reported. The first brick
+    /// proposes as soon as all have; otherwise each brick waits for a staggered timeout.
     fn settle_first_start(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(view) = &self.view else { return };
         let Some(turn) = view.bricks.iter().position(|brick| *brick == self.me) else {
@@ -475,8 +501,9 @@ impl Core {
         }
     }
 
-    /// Another copy went its own way, and this one is the registry's: what was thought to be a
-    /// newer epoch is none.
+    /// Stops treating `theirs` as a newer epoch once it turns out to have diverged from this
+    /// replica's registered epoch. Resumes as primary if this replica had stepped down and is the
+    /// only member.
     fn go_on_beside(&mut self, theirs: EpochRef, now_ms: u64, out: &mut Vec<Command>) {
         if self.newer != Some(theirs) {
             return;
@@ -492,7 +519,8 @@ impl Core {
         }
     }
 
-    /// A newer epoch is heard of, which the registry may not know: its maker is waited for.
+    /// Sets the `Waiting` role while a newer epoch is known only by number and id. The registry may
+    /// not have that epoch, so the role names the replica that is in it, if known.
     pub(super) fn await_newer(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(newer) = self.newer else { return };
         let silent_ms = self.timing.ping_timeout_ms + self.timing.witness_ms;

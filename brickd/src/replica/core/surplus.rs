@@ -1,4 +1,4 @@
-//! What a copy that goes out may hold and this one never received.
+//! Tests for when an evicted replica may hold changes that this replica never received.
 
 use mortar_common::BrickId;
 
@@ -23,7 +23,7 @@ fn a_backup_lost_with_its_primary_may_hold_what_the_other_never_got() {
     b.core
         .received(BrickId(1), 8, first, 7, b.now)
         .expect("received");
-    // Not the primary: it has applied nothing that this copy does not hold.
+    // The old primary is not suspect: it applied only changes that this replica holds.
     let commands = b.learn(&epoch(2, 2, &[2], 2), &[first]);
     assert_eq!(doubts(&commands), [(C, None)]);
 }

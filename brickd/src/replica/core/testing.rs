@@ -1,4 +1,4 @@
-//! One copy on a bench: tests play the driver, the registry and the other copies.
+//! A test harness for one replica. The test plays the driver, the registry and the other replicas.
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{CopyState, EpochRef};
@@ -7,7 +7,7 @@ use mortar_proto::registry::{Copy, Epoch};
 use super::{Command, Core, Proposed, RegistryView, Role, Timing, Votes};
 use crate::brick::store::StoredState;
 
-/// The incarnation a brick has unless a test says otherwise.
+/// Returns the default incarnation of `brick` in tests.
 pub fn life(brick: u64) -> Incarnation {
     Incarnation(brick * 11)
 }
@@ -35,7 +35,7 @@ pub fn named(epoch: &Epoch) -> EpochRef {
     }
 }
 
-/// A copy under test, brick 1 unless said otherwise, and its clock.
+/// The replica under test (brick 1 unless stated otherwise) and its simulated clock.
 pub struct Bench {
     pub core: Core,
     pub now: u64,
@@ -44,7 +44,7 @@ pub struct Bench {
 }
 
 impl Bench {
-    /// A copy that starts with what it has stored.
+    /// Starts brick `me` of a set of `bricks` replicas from the state `stored`.
     pub fn start(me: u64, bricks: u64, votes: Votes, stored: StoredState) -> Bench {
         let now = 1_000_000;
         let timing = Timing::default();
@@ -58,7 +58,7 @@ impl Bench {
         }
     }
 
-    /// A copy that restarted in a new incarnation, with this epoch stored.
+    /// Starts brick `me` in a new incarnation, with epoch `newest` stored on its disk.
     pub fn restarted(me: u64, bricks: u64, votes: Votes, newest: &Epoch, alone: bool) -> Bench {
         let stored = StoredState {
             epoch: Some(newest.clone()),
@@ -68,7 +68,7 @@ impl Bench {
         Self::restarted_with(me, bricks, votes, &stored)
     }
 
-    /// The same, with all that it has stored.
+    /// Starts brick `me` in a new incarnation, with the state `stored` on its disk.
     pub fn restarted_with(me: u64, bricks: u64, votes: Votes, stored: &StoredState) -> Bench {
         let now = 1_000_000;
         let timing = Timing::default();
@@ -81,7 +81,8 @@ impl Bench {
         }
     }
 
-    /// Brick 1, primary of an epoch with all bricks, all streams up, under a fresh lease.
+    /// Returns brick 1 as the primary of an epoch with all bricks, with all streams up and a fresh
+    /// lease.
     pub fn primary(bricks: u64, votes: Votes) -> Bench {
         let all: Vec<u64> = (1..=bricks).collect();
         let mut bench = Bench::start(1, bricks, votes, StoredState::default());
@@ -96,7 +97,7 @@ impl Bench {
         bench
     }
 
-    /// Brick 2, backup of brick 1.
+    /// Returns brick 2 as an in-sync backup of brick 1.
     pub fn backup(bricks: u64, votes: Votes) -> Bench {
         let all: Vec<u64> = (1..=bricks).collect();
         let mut bench = Bench::start(2, bricks, votes, StoredState::default());
@@ -128,14 +129,15 @@ impl Bench {
         self.core.view(view, self.now)
     }
 
-    /// The registry shows an epoch, the disk stores it; what is commanded then.
+    /// Delivers a linearizable registry view with `epoch` and completes its store. Returns the
+    /// commands emitted on entering the epoch.
     pub fn learn(&mut self, epoch: &Epoch, history: &[EpochRef]) -> Vec<Command> {
         let commands = self.view(epoch, history, true);
-        assert!(stored(&commands).is_some(), "nothing stored: {commands:?}");
+        assert!(stored(&commands).is_some(), "no epoch was stored: {commands:?}");
         self.core.stored(named(epoch), self.now)
     }
 
-    /// Time passes, in ticks; what is commanded meanwhile.
+    /// Advances the clock by `ms` in 50 ms ticks, and returns the commands emitted meanwhile.
     pub fn pass(&mut self, ms: u64) -> Vec<Command> {
         let mut all = Vec::new();
         let until = self.now + ms;
@@ -146,7 +148,7 @@ impl Bench {
         all
     }
 
-    /// Every copy whose answers are required answers a beacon sent now.
+    /// Delivers a reply to a heartbeat sent just now from every replica whose acks are required.
     pub fn answer_beacons(&mut self) {
         for brick in self.core.required() {
             let epoch = self.core.epoch_ref();
@@ -154,7 +156,8 @@ impl Bench {
         }
     }
 
-    /// The registry commits what is proposed in these commands, the disk stores it.
+    /// Commits the last proposal in `commands` and completes its store. Returns the new epoch and
+    /// the commands emitted on entering it.
     pub fn commit(&mut self, commands: &[Command]) -> (Epoch, Vec<Command>) {
         let (expect, next, _) = proposal(commands).expect("a proposal");
         let answer = self.core.proposed(expect, Proposed::Committed, self.now);
@@ -163,7 +166,7 @@ impl Bench {
         (next, commands)
     }
 
-    /// What another copy says of itself.
+    /// Delivers a state report from replica `brick`, and returns the resulting commands.
     pub fn state(
         &mut self,
         brick: u64,
@@ -182,7 +185,8 @@ impl Bench {
     }
 }
 
-/// The last proposal among commands.
+/// Returns the expected epoch, new epoch and unregistered ancestors of the last proposal in
+/// `commands`, if any.
 pub fn proposal(commands: &[Command]) -> Option<(EpochRef, Epoch, Vec<Epoch>)> {
     commands.iter().rev().find_map(|command| match command {
         Command::Propose { expect, next, lone } => Some((*expect, next.clone(), lone.clone())),
@@ -190,7 +194,7 @@ pub fn proposal(commands: &[Command]) -> Option<(EpochRef, Epoch, Vec<Epoch>)> {
     })
 }
 
-/// What is stored by these commands.
+/// Returns the epoch of the last `Store` command in `commands`, if any.
 pub fn stored(commands: &[Command]) -> Option<&Epoch> {
     commands.iter().rev().find_map(|command| match command {
         Command::Store { epoch, .. } => Some(epoch),
@@ -198,7 +202,7 @@ pub fn stored(commands: &[Command]) -> Option<&Epoch> {
     })
 }
 
-/// Who is in sync in an epoch.
+/// Returns the brick ids of the in-sync replicas of `epoch`.
 pub fn members(epoch: &Epoch) -> Vec<u64> {
     epoch.in_sync.iter().map(|copy| copy.brick).collect()
 }

@@ -1,4 +1,4 @@
-//! What goes into the state machine and what comes out of it.
+//! Inputs and outputs of the replication state machine.
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{CopyState, EpochRef};
@@ -6,22 +6,27 @@ use mortar_proto::registry::Epoch;
 
 use super::Awaited;
 
-/// Times the state machine lives by, in ms.
+/// Intervals and timeouts of the state machine, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// A primary beacons each in-sync backup this often.
+    /// Interval between the primary's heartbeats to each in-sync backup.
     pub beacon_ms: u64,
-    /// The primary serves while each in-sync backup answered a beacon sent less than this ago.
+    /// Duration of the read lease. The primary serves while every in-sync backup has acknowledged a
+    /// heartbeat sent less than this long ago.
     pub lease_ms: u64,
-    /// A silent copy is put out, a silent primary replaced, after this (`network.ping-timeout`).
+    /// Time after which a silent backup is evicted or a silent primary replaced
+    /// (`network.ping-timeout`).
     pub ping_timeout_ms: u64,
-    /// A copy whose oldest change is unapplied for this long is put out (`storage.stall-timeout`).
+    /// Time after which a replica that has not applied a change is evicted
+    /// (`storage.stall-timeout`).
     pub stall_timeout_ms: u64,
-    /// A first start waits this long for all bricks of the set before it goes without the others.
+    /// How long a new replica set waits for all its bricks before it starts without the missing
+    /// ones.
     pub first_start_ms: u64,
-    /// A proposal that was not answered is made again after this.
+    /// Interval between retries of an unanswered proposal.
     pub propose_retry_ms: u64,
-    /// With two voters: nobody goes alone while a client heard from the primary within this.
+    /// How long client activity counts as recent. With two voters, a backup does not go standalone
+    /// if a client has heard from the primary within this time.
     pub witness_ms: u64,
 }
 
@@ -40,8 +45,9 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// With these timeouts. A lease is over well before anybody may think its primary lost:
-    /// otherwise both that primary and the next would answer reads.
+    /// Returns the default timing with the given timeouts. Shortens the read lease if needed, so
+    /// that it expires well before a primary can be replaced; otherwise the old and the new primary
+    /// could both serve reads.
     pub fn with_timeouts(ping_timeout_ms: u64, stall_timeout_ms: u64) -> Self {
         let usual = Timing::default();
         Timing {
@@ -53,231 +59,245 @@ impl Timing {
     }
 }
 
-/// How the registry decides.
+/// The registry's voting mode, which depends on its number of voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Votes {
-    /// One voter, or three and more: nobody acknowledges alone before a quorum has committed it.
+    /// One voter, or three or more: a replica acts in an epoch only after a quorum has committed
+    /// it.
     Quorum,
-    /// Two voters: a running in-sync copy may go alone.
+    /// Two voters: a running in-sync replica may continue standalone, without quorum.
     Two,
 }
 
-/// What this copy is at the moment.
+/// A replica's current role in its replica set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// Started; has not yet learned what the set's epoch is.
+    /// Started, but does not know the set's current epoch yet.
     Starting,
-    /// May not serve until this is there or the operator decides.
+    /// Cannot serve until the condition is met or the administrator intervenes.
     Waiting(Awaited),
     /// Not in sync and not being healed.
     Out,
-    /// Receives changes and heals; serves nothing.
+    /// Being healed: receives changes but serves no clients.
     Syncing,
-    /// In sync, follows the primary.
+    /// In sync and following the primary.
     Backup,
-    /// Chosen as primary; applies what it holds before it serves.
+    /// Chosen as primary; applies the changes it has received before it starts serving.
     Recovering,
-    /// Orders changes and serves.
+    /// Orders changes and serves clients.
     Primary,
-    /// Both sides went alone; closed until the operator decides.
+    /// Fenced after a split-brain, until that is resolved.
     Split,
-    /// Its disk failed or it was told to stop; final for this incarnation.
+    /// Stopped by a disk failure or on request, with the reason. Final for this incarnation.
     Stopped(String),
 }
 
-/// What the driver is to do, in order.
+/// An action for the driver. Commands must be executed in the order returned.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Command {
-    /// Apply this ordered change locally, then tell [`super::Core::applied`]. Every in-sync backup
-    /// holds it.
+    /// Apply the change with this number locally, then call [`super::Core::applied`]. Every in-sync
+    /// backup holds it.
     Apply(u64),
-    /// Every in-sync copy has applied it: answer the client.
+    /// Reply to the client: every in-sync replica has applied the change with this number.
     Answer(u64),
-    /// This copy may not answer for these ordered changes any more: the client is told to ask the
-    /// next primary (it resends, and the record of what was done answers it).
+    /// Abandon the changes with these numbers and redirect their clients to the next primary. The
+    /// clients retransmit, and are answered from the reply cache.
     Abandon(Vec<u64>),
-    /// Open a stream to this copy, as a backup of the current epoch (`joined`) or to heal it.
+    /// Open a replication stream to a backup of the current epoch or to a heal target.
     OpenStream {
-        /// To whom.
+        /// The receiving replica.
         to: BrickId,
-        /// The life of the copy that is meant.
+        /// The expected incarnation of the receiver.
         incarnation: Incarnation,
-        /// In sync (its answers are required), or syncing.
+        /// `true` if the receiver is in sync and its acks are required, `false` if it is a heal
+        /// target.
         joined: bool,
     },
-    /// Close the stream to this copy and forget what was to be resent to it.
+    /// Close the stream to this replica and drop the changes queued for retransmission to it.
     CloseStream(BrickId),
-    /// Send a beacon; `sent` comes back in the answer.
+    /// Send a heartbeat.
     Beacon {
-        /// To whom.
+        /// The receiving replica.
         to: BrickId,
-        /// now_ms at sending.
+        /// The send time (`now_ms`), which the reply echoes.
         sent: u64,
     },
-    /// Answer a beacon with this epoch (the receiver's own).
+    /// Reply to a heartbeat with this replica's current epoch.
     AnswerBeacon {
-        /// To whom.
+        /// The sender of the heartbeat.
         to: BrickId,
-        /// As in the beacon.
+        /// The send time, echoed from the heartbeat.
         sent: u64,
     },
-    /// Ask this copy for its state; the answer comes to [`super::Core::copy_state`].
+    /// Query this replica's state, and pass the reply to [`super::Core::copy_state`].
     Query(BrickId),
-    /// Make a linearizable registry read, then call [`super::Core::view`] with `linearizable`.
+    /// Perform a linearizable registry read, then call [`super::Core::view`] with `linearizable`
+    /// set.
     ReadRegistry,
-    /// Compare-and-set in the registry, then call [`super::Core::proposed`].
+    /// Compare-and-set the epoch in the registry, then call [`super::Core::proposed`].
     Propose {
-        /// The epoch to be replaced.
+        /// The epoch that the registry is expected to hold.
         expect: EpochRef,
-        /// The new one.
+        /// The epoch that replaces it.
         next: Epoch,
-        /// Epochs made while alone, oldest first, that the registry has not seen.
+        /// Ancestors of `next` that the registry has not seen, such as standalone epochs, oldest
+        /// first.
         lone: Vec<Epoch>,
     },
-    /// Store epoch, history and the alone mark durably, then call [`super::Core::stored`].
+    /// Durably store the epoch, its history and the standalone flag, then call
+    /// [`super::Core::stored`].
     Store {
         /// The epoch to store.
         epoch: Epoch,
-        /// Epochs before it, newest last.
+        /// Its ancestors, newest last.
         history: Vec<EpochRef>,
-        /// Whether it was made without the registry.
+        /// Whether the epoch was created standalone, without the registry.
         alone: bool,
     },
-    /// This copy went out (of the epoch given): write down what it may lack, durably enough that
-    /// no acknowledged change is missing, and mark every later change for it. `unanswered` are the
-    /// changes it was sent and has not confirmed as applied.
+    /// Start dirty tracking for an evicted replica. Record the changes it may lack, durably enough
+    /// that no acknowledged change is missed, and record every later change too.
     Mark {
-        /// Who went out.
+        /// The evicted replica.
         brick: BrickId,
-        /// In which life.
+        /// Its incarnation at the time of the eviction.
         incarnation: Incarnation,
-        /// In which epoch it was last in sync.
+        /// The last epoch in which it was in sync.
         epoch: EpochRef,
-        /// Numbers it may lack on top of what it has not synced.
+        /// Changes that it was sent but has not confirmed as applied. It may lack these in addition
+        /// to the changes it has not synced.
         unanswered: Vec<u64>,
     },
-    /// The copy that was just marked may hold changes which this one never received, as the primary
-    /// that sent them is gone too, or has not yet sent them here. So all of it is to be compared;
-    /// unless a change comes that `cleared_by` orders in a later epoch than `epoch`: before that,
-    /// it has sent this copy all that it ever sent to that one.
+    /// Schedule a full comparison for the replica of the preceding [`Command::Mark`]. It may hold
+    /// changes that this replica never received, because the primary that sent them is gone too or
+    /// has not sent them here yet.
+    ///
+    /// The comparison is cancelled if `cleared_by` delivers a change ordered in an epoch after
+    /// `epoch`. By then it has sent this replica everything that it sent to the evicted one.
     Doubt {
-        /// Who went out.
+        /// The evicted replica.
         brick: BrickId,
-        /// In which epoch it was last in sync.
+        /// The last epoch in which it was in sync.
         epoch: EpochRef,
-        /// The primary that goes on.
+        /// The primary of `epoch`, if it is still the primary.
         cleared_by: Option<BrickId>,
     },
-    /// Begin (or go on) healing this copy over its stream.
+    /// Start or resume healing this replica over its stream.
     StartHeal(BrickId),
-    /// Stop healing this copy: it is gone, or this one is no longer primary.
+    /// Stop healing this replica, for example because it is gone or the local replica is no longer
+    /// primary.
     StopHeal(BrickId),
-    /// Send this copy the sessions, opens, locks and result table, behind all changes numbered so
-    /// far and before any later one; when it answers that it holds them, call
-    /// [`super::Core::table_held`].
+    /// Send this replica the session state (sessions, opens, locks and reply cache), after all
+    /// changes ordered so far and before any later one. Call [`super::Core::table_held`] when it
+    /// acknowledges.
     SendTable(BrickId),
-    /// Let every change received be applied; fetch the longest tail from all other in-sync copies
-    /// (they answer only once they are in this epoch, and take nothing from the old primary from
-    /// then on); then call [`super::Core::recovered`]. Comes again when the epoch changes
-    /// meanwhile: the newest one's in-sync copies count.
+    /// Recover as the new primary: apply all received changes, fetch the longest tail from the
+    /// other in-sync replicas, then call [`super::Core::recovered`].
+    ///
+    /// Those replicas reply only once they are in this epoch, and from then on reject the old
+    /// primary. The command is repeated if the epoch changes meanwhile; the newest epoch's members
+    /// count.
     Recover,
-    /// The role changed, or this is a backup in an epoch with a copy that the last one did not list:
-    /// such a copy lacks nothing any more. Wake whoever waits for it, log it in one line.
+    /// Wake the threads that wait for a role change, and log the role. Also emitted on a backup
+    /// when a replica joins the epoch, since that replica no longer lacks any change.
     RoleChanged(Role),
 }
 
-/// What came of a proposal.
+/// The outcome of an epoch proposal.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Proposed {
-    /// The registry holds `next` now.
+    /// The registry now holds the proposed epoch.
     Committed,
-    /// Another epoch was there; this one.
+    /// The compare-and-set failed, because the registry holds this other epoch.
     Refused(Epoch),
-    /// The registry has no quorum, or did not answer.
+    /// The registry has no quorum, or did not reply.
     NoQuorum,
 }
 
-/// A change that got its number.
+/// A change that has been assigned its sequence number.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Ordered {
-    /// Its number.
+    /// The change's sequence number.
     pub number: u64,
-    /// The epoch it is ordered in.
+    /// The epoch in which the change was ordered.
     pub epoch: EpochRef,
-    /// Copies to send it to, in-sync ones and syncing ones.
+    /// The replicas to send the change to, both in-sync and syncing.
     pub to: Vec<BrickId>,
-    /// Every change up to this number is applied on all in-sync copies.
+    /// All changes up to this number are applied on every in-sync replica.
     pub complete: u64,
-    /// Often [`Command::Apply`], when there is nobody to wait for.
+    /// Commands to execute now, typically [`Command::Apply`] if no backup's ack is needed.
     pub commands: Vec<Command>,
 }
 
-/// Why a change cannot be ordered, or a read answered, now.
+/// The reason why a change cannot be ordered, or a read served, at the moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NotNow {
-    /// Another copy is primary, as far as known.
+    /// This replica is not the primary. Holds the primary, if known.
     NotPrimary(Option<BrickId>),
-    /// Not yet: recovering, paused for a switch, without a lease, too many in flight. Wait for the
-    /// core to change and try again.
+    /// A transient condition: recovery, a join in progress, an expired lease or too many changes in
+    /// flight. Retry after the core's state changes.
     Wait,
-    /// Not before this is there, or the operator decides.
+    /// Blocked until the condition is met or the administrator intervenes.
     Awaits(Awaited),
-    /// Closed, with the sentence for the log.
+    /// The replica is fenced or stopped, or the heal target is gone. Holds the reason for the log.
     Closed(String),
 }
 
-/// What an ordered change waits for before it is applied here and answered.
+/// The acks that an ordered change needs before it is applied locally and replied to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WaitFor {
-    /// Sent, not waited for (opens).
+    /// None: the change is sent to the backups asynchronously. Used for opens.
     Nothing,
-    /// Held by every in-sync backup, then applied everywhere: every change of the disk and locks.
+    /// Every in-sync backup must hold the change before the local apply, and apply it before the
+    /// reply. Used for all changes to the disk and to locks.
     Everyone,
-    /// A heal change: goes to this syncing copy alone and is not applied here.
+    /// A heal change, which is sent only to this syncing replica and is not applied locally.
     Heal(BrickId),
 }
 
-/// How a copy answered a change.
+/// A replica's acknowledgement of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// In memory, in order; will be applied.
+    /// Received in order and held in memory, but not applied yet.
     Held,
-    /// Applied (or, by a syncing copy, skipped and marked again).
+    /// Applied. From a syncing replica, it can also mean skipped and marked dirty again.
     Applied,
-    /// Its disk failed: it is out.
+    /// The replica's disk failed, so it must be evicted.
     Failed,
 }
 
-/// What the registry says of this set.
+/// The registry's state for this replica set.
 #[derive(Clone, PartialEq, Debug)]
 pub struct RegistryView {
-    /// The set's epoch; number 0 before the first start.
+    /// The set's epoch. Its number is 0 before the first start.
     pub epoch: Epoch,
-    /// Epochs before it, newest last.
+    /// Its ancestors, newest last.
     pub history: Vec<EpochRef>,
     /// The set's bricks, in the order of `volume create`.
     pub bricks: Vec<BrickId>,
-    /// How the registry decides.
+    /// The registry's voting mode.
     pub votes: Votes,
-    /// How far this copy is known to have synced while it was the only one in sync; 0 = unknown.
+    /// The change number up to which this replica is known to have synced while it was the only one
+    /// in sync; 0 if unknown.
     pub synced: u64,
-    /// Read with a quorum behind it, not just the local applied state.
+    /// Whether a quorum confirmed the read. Otherwise the view is the local applied state, which
+    /// may be stale.
     pub linearizable: bool,
 }
 
-/// How sure it is that another copy is gone.
+/// The evidence that another replica's incarnation has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Gone {
-    /// Its process died: FIN and then a refused connect. With two voters its vote is gone too.
+    /// Its process died: a FIN was followed by a refused connection. With two voters, its vote is
+    /// lost too.
     ProcessDied,
-    /// The brick, or the whole process, said goodbye. `true` when its process goes too.
+    /// The brick, or its whole process, announced a clean shutdown.
     Goodbye {
-        /// The whole process stops, registry vote included.
+        /// The whole process is stopping, including its registry vote.
         process: bool,
     },
 }
 
-/// A partner's state, as it answered a query.
+/// Another replica's reply to a state query.
 pub type PartnerState = CopyState;
 
 #[cfg(test)]

@@ -1,17 +1,15 @@
-//! What this copy wants, looked at after each event: lost copies out, healed ones in, a lost primary replaced,
-//! the registry put right.
+//! Epoch proposals, re-evaluated after each event: evict lost replicas, add healed ones, replace a
+//! lost primary, and bring the registry up to date.
 //!
-//! With two voters a copy whose partner is proven dead, and was heard until lately, goes alone at once. The new
-//! epoch and the mark that it is alone are durable before it answers anything ([`Command::Store`]).
+//! With two voters, a replica goes standalone at once if its partner is proven dead and was heard
+//! from recently. The new epoch and the standalone flag are durable before any reply.
+//! Without proof of death, a timeout is not enough:
+//! - A primary needs an active client, so an isolated one neither proposes nor goes standalone.
+//! - A backup goes standalone only if no client hears from the primary either.
+//! - A process that was paused restarts its timeouts.
 //!
-//! With two voters and no proof, silence counts less:
-//! - A primary judges the silence of its backup only while a client is here. So one that nobody can reach
-//!   neither proposes nor goes alone.
-//! - A backup goes alone only if no client hears the primary either.
-//! - A process that stood still begins to count anew.
-//!
-//! So with clients on one side of a cut there is one history. With clients on both sides both go alone, which
-//! they find out when they meet (`core/start.rs`).
+//! A network partition therefore causes a split-brain only if both sides have clients. The replicas
+//! detect it when they reconnect (`core/start.rs`).
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
@@ -20,15 +18,15 @@ use mortar_proto::registry::{Copy, Epoch};
 use super::history::{self, extended, reference};
 use super::{Command, Core, Proposal, Role, Stage, Storing, Votes};
 
-/// Backups ask for the primary's place one after the other, this far apart.
+/// Stagger between the backups' attempts to replace the primary.
 const TURN_MS: u64 = 200;
-/// Other copies are asked for their state this often.
+/// Interval between state queries to other replicas.
 const QUERY_MS: u64 = 500;
-/// Ticks further apart than this mean that the process stood still.
+/// A gap between ticks of at least this long means that the process was paused.
 const PAUSE_MS: u64 = 1_000;
 
 impl Core {
-    /// Time passed. Call it every 50 ms or so.
+    /// Runs the timers: heartbeats, timeouts, state queries and retries. Call it about every 50 ms.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.forgive_silence_after_a_pause(now_ms);
@@ -36,7 +34,7 @@ impl Core {
         if self.is_primary() && self.stalls_itself(now_ms) {
             let secs = self.timing.stall_timeout_ms / 1000;
             self.fail(
-                format!("the disk has not finished a change for {secs} s"),
+                format!("disk stalled: a change has not completed for {secs} s"),
                 &mut out,
             );
         }
@@ -61,8 +59,8 @@ impl Core {
         out
     }
 
-    /// This process stood still (a paused machine, a stopped process): the silence it measures is
-    /// its own. What came meanwhile is read before anybody is thought lost.
+    /// Detects a pause of this process (suspended machine, SIGSTOP) and adjusts the timers, so that
+    /// messages queued during the pause are read before any replica times out.
     fn forgive_silence_after_a_pause(&mut self, now_ms: u64) {
         if now_ms >= self.ticked_ms + PAUSE_MS {
             self.forgive_silence(now_ms);
@@ -71,8 +69,8 @@ impl Core {
         self.ticked_ms = now_ms;
     }
 
-    /// What is under way here and elsewhere had no time meanwhile to come to its end: neither this
-    /// copy's disk hangs for that, nor another's.
+    /// Extends the deadlines of all operations in flight by `paused_ms`, so that a pause of this
+    /// process is not mistaken for a hung local or remote disk.
     fn wait_longer(&mut self, paused_ms: u64) {
         for pending in self.pending.values_mut() {
             pending.ordered_ms += paused_ms;
@@ -95,7 +93,8 @@ impl Core {
         }
     }
 
-    /// The silence of others begins anew: what was not heard until now proves nothing.
+    /// Restarts the liveness timeouts of all other replicas, and marks their reported states as
+    /// stale.
     pub(super) fn forgive_silence(&mut self, now_ms: u64) {
         self.last_beacon_ms = now_ms;
         for link in self.links.values_mut() {
@@ -107,9 +106,9 @@ impl Core {
         }
     }
 
-    /// Does what the state asks for.
+    /// Emits the commands that the current state calls for, such as a new epoch proposal.
     pub(super) fn settle(&mut self, now_ms: u64, out: &mut Vec<Command>) {
-        // Whichever event comes first after a pause: none may conclude from the silence in it.
+        // Any event can be the first after a pause; none may act on timeouts caused by it.
         self.forgive_silence_after_a_pause(now_ms);
         if self.storing.is_some() {
             return;
@@ -170,8 +169,8 @@ impl Core {
         self.open_streams(now_ms, out);
     }
 
-    /// A proposal whose outcome stays unknown must not keep numbering paused: the copy's answers
-    /// are required already.
+    /// Resumes ordering if a join's proposal is stuck without quorum. This is safe because the
+    /// joining replica's acks are already required.
     fn resume_without_quorum(&mut self) {
         let no_quorum = self
             .proposal
@@ -187,7 +186,7 @@ impl Core {
     }
 
     fn put_out(&mut self, lost: &[BrickId], now_ms: u64, out: &mut Vec<Command>) {
-        // One that no epoch lists yet, and no proposal can, is simply left again.
+        // A joining replica that is in no epoch and no proposal can simply be dropped.
         for brick in lost {
             self.leave_if_unlisted(*brick, out);
         }
@@ -200,7 +199,7 @@ impl Core {
         }
     }
 
-    /// A copy that was on its way into the epoch is not waited for any more.
+    /// Aborts the join of `brick` unless it is in the epoch, and marks its unacked changes dirty.
     pub(super) fn leave_if_unlisted(&mut self, brick: BrickId, out: &mut Vec<Command>) {
         if history::listed(&self.epoch, brick).is_none()
             && let Some(link) = self.links.remove(&brick)
@@ -221,8 +220,8 @@ impl Core {
     }
 
     fn lost_copies(&self, now_ms: u64) -> Vec<BrickId> {
-        // With two voters a proposal made while this side is the one that is cut off could be
-        // committed when the link is back, after the other side went on.
+        // With two voters, a proposal made while this host is the isolated one could be committed
+        // when the partition ends, after the other replica has continued standalone.
         let may_judge_silence = self.votes() != Votes::Two || self.may_judge_silence(now_ms);
         let lost = self.links.iter().filter(|(brick, link)| {
             let life = link.incarnation;
@@ -249,7 +248,7 @@ impl Core {
         self.propose_members(in_sync, self.me, now_ms, out);
     }
 
-    /// Whether this backup may ask for the primary's place.
+    /// Returns whether the primary is dead or timed out, and it is this backup's turn to take over.
     pub(super) fn primary_is_lost(&self, now_ms: u64) -> bool {
         let primary = BrickId(self.epoch.primary);
         let Some(life) = history::listed(&self.epoch, primary) else {
@@ -268,19 +267,19 @@ impl Core {
             let proven = lately && clear || !self.decides_alone();
             return proven && now_ms >= death.at_ms.max(self.entered_ms) + turn * TURN_MS;
         }
-        // The primary, which clients may still reach, is given the first word. With two voters a
-        // silent one is never replaced through the registry: that a quorum answers shows that its
-        // host is back, and it may have gone alone meanwhile.
+        // The extra delay lets the primary, which clients may still reach, propose first. With two
+        // voters a silent primary is never replaced through the registry: a quorum implies that its
+        // host is back, and it may have gone standalone meanwhile.
         let silent_ms = self.silence_ms() + (turn + 1) * TURN_MS;
         now_ms >= self.last_beacon_ms + silent_ms && !self.decides_alone()
     }
 
-    /// Two copies at two voters: silence is answered by going alone, not through the registry.
+    /// Returns whether there are two voters and two members, so timeouts lead to standalone mode.
     pub(super) fn decides_alone(&self) -> bool {
         self.votes() == Votes::Two && self.epoch.in_sync.len() == 2
     }
 
-    /// Two voters: the primary is silent for long enough, and no client hears it either.
+    /// Returns whether the primary has timed out and no client hears from it either (two voters).
     fn primary_is_silent(&self, now_ms: u64) -> bool {
         let silent_ms = self.silence_ms() + self.timing.witness_ms;
         now_ms >= self.last_beacon_ms + silent_ms
@@ -288,8 +287,8 @@ impl Core {
             && !self.clients_hear_the_primary(now_ms)
     }
 
-    /// Going alone on mere silence serves nobody when no client is there: a primary that is cut
-    /// off from everybody waits, and is healed when it hears that the other side went on.
+    /// Returns whether a client sent a request recently. Without one, going standalone benefits
+    /// nobody: an isolated primary waits, and is healed once it learns that its partner continued.
     pub(super) fn a_client_is_here(&self, now_ms: u64) -> bool {
         self.client_here_ms
             .is_some_and(|here| now_ms < here + self.timing.witness_ms)
@@ -318,7 +317,7 @@ impl Core {
         }
     }
 
-    /// The registry holds an ancestor of this primary's epoch: it is told the newer one.
+    /// Proposes the current epoch if the registry holds an ancestor, unless a split-brain was lost.
     fn correct_registry(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(expect) = self.unseen_expect() else {
             return;
@@ -344,14 +343,15 @@ impl Core {
         );
     }
 
-    /// What the registry holds, when that is an ancestor of this copy's epoch.
+    /// Returns the registry's epoch if it is an ancestor of the unregistered current epoch.
     pub(super) fn unseen_expect(&self) -> Option<EpochRef> {
         let theirs = self.view.as_ref().map(|view| reference(&view.epoch))?;
         let older = theirs != self.epoch_ref() && self.descends_from(theirs);
         (self.unseen && older).then_some(theirs)
     }
 
-    /// Epoch 0 is in no history. A registry that was restored may still have it.
+    /// Returns whether `epoch` is the current epoch or an ancestor. Epoch 0 always counts: it is in
+    /// no history, but a restored registry may still hold it.
     pub(super) fn descends_from(&self, epoch: EpochRef) -> bool {
         epoch.number == 0 || self.knows(epoch)
     }
@@ -362,8 +362,8 @@ impl Core {
         self.ancestors_after(expect).chain(lone.cloned()).collect()
     }
 
-    /// Ancestors that a restored registry lacks. A copy that is still in one of them would take
-    /// itself for one side of a split-brain.
+    /// Returns the ancestors newer than `expect` that a restored registry lacks. Without them, a
+    /// replica that is still in one of these epochs would assume a split-brain.
     pub(super) fn ancestors_after(&self, expect: EpochRef) -> impl Iterator<Item = Epoch> + '_ {
         let is_lone = |past: &EpochRef| self.lone.iter().any(|it| reference(it) == *past);
         let lacking = move |past: &&EpochRef| past.number > expect.number && !is_lone(past);
@@ -374,7 +374,7 @@ impl Core {
         })
     }
 
-    /// Proposes the next epoch with these copies.
+    /// Proposes the next epoch to the registry, with members `in_sync` and the given `primary`.
     pub(super) fn propose_members(
         &mut self,
         in_sync: Vec<Copy>,
@@ -422,7 +422,7 @@ impl Core {
 
     fn repeat_proposal(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let retry_ms = self.timing.propose_retry_ms;
-        // What replaces an epoch that is replaced already is not pressed any further.
+        // Do not retry a proposal whose expected epoch has already been replaced.
         if let Some(proposal) = &mut self.proposal
             && self.newer.is_none()
             && now_ms >= proposal.sent_ms + retry_ms
@@ -436,8 +436,9 @@ impl Core {
         }
     }
 
-    /// Whether this copy may act in an epoch that the registry has not committed: two voters, it
-    /// runs and is in sync, and the other side is dead, or silent for long enough.
+    /// Returns whether this replica may act in an epoch that a two-voter registry has not
+    /// committed: its partner is dead or has timed out, or it is the chosen survivor and there is
+    /// no quorum.
     fn may_go_alone(&self, now_ms: u64) -> bool {
         if self.votes() != Votes::Two || self.newer.is_some() || self.unseen {
             return false;
@@ -453,7 +454,7 @@ impl Core {
         {
             return no_quorum;
         }
-        // A proof counts at once only for a side that was heard lately: it was not on its own.
+        // Proof of death counts at once only if the partner cannot have gone standalone first.
         let lately = |heard_ms: u64| now_ms < heard_ms + self.timing.ping_timeout_ms;
         match self.role {
             Role::Primary | Role::Recovering => {
@@ -479,7 +480,7 @@ impl Core {
         }
     }
 
-    /// Makes an epoch with this copy alone, stores the alone mark, and acts in it.
+    /// Creates and stores a standalone epoch (without quorum) with this replica as its only member.
     pub(super) fn go_alone(&mut self, out: &mut Vec<Command>) {
         let me = Copy {
             brick: self.me.0,
@@ -491,7 +492,7 @@ impl Core {
             lone.push(self.epoch.clone());
         }
         let epoch = match proposal {
-            // It may yet be committed: it is the very epoch that is made now.
+            // The proposal may still be committed, so use the very same epoch.
             Some(proposal) if proposal.next.in_sync == [me] => {
                 lone.extend(proposal.lone);
                 proposal.next
@@ -541,7 +542,7 @@ impl Core {
     }
 
     fn wants_to_read(&self, now_ms: u64) -> bool {
-        // A syncing copy may have become one of the epoch just before its primary died.
+        // A syncing replica may have joined the epoch just before its primary died.
         let seldom =
             self.role == Role::Syncing && now_ms >= self.next_read_ms + self.timing.ping_timeout_ms;
         let often = !self.fresh

@@ -1,16 +1,16 @@
-//! The queue: tickets that share a key run in the order they were admitted.
+//! A queue in which tickets with conflicting keys run in admission order.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 
 use super::{Key, Keys, Mode};
 
-/// A FIFO per key. A ticket is queued at all its keys at once and runs when it has come up at
-/// every one. It has come up at a key when everybody before it there has come up and nobody who
-/// holds it up ([`Mode::holds_up`]) is still running there: nobody overtakes.
+/// A FIFO per conflict key. A ticket is queued on all its keys at once, and runs when all of them
+/// are granted. A key is granted when every earlier ticket has been granted it and no current
+/// holder blocks the requested mode ([`Mode::holds_up`]), so no ticket overtakes another.
 ///
-/// Costs are in proportion to the number of keys of the tickets that move. The number of tickets
-/// is bounded by whoever admits them.
+/// The cost of an operation is proportional to the number of keys of the tickets that it affects.
+/// The caller bounds the number of tickets.
 #[derive(Debug)]
 pub struct KeyQueue<T> {
     tickets: HashMap<T, Ticket>,
@@ -20,13 +20,13 @@ pub struct KeyQueue<T> {
 #[derive(Debug)]
 struct Ticket {
     keys: Keys,
-    /// Keys at which it has not come up.
+    /// Number of keys not granted yet.
     missing: usize,
 }
 
 #[derive(Debug)]
 struct Lane<T> {
-    /// How many have come up and are not done, by mode.
+    /// Number of current holders of the key, by mode.
     running: [usize; Mode::ALL.len()],
     waiting: VecDeque<(T, Mode)>,
 }
@@ -49,17 +49,18 @@ impl<T> Default for KeyQueue<T> {
 }
 
 impl<T: Clone + Eq + Hash> KeyQueue<T> {
-    /// An empty queue.
+    /// Creates an empty queue.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Queues a ticket behind every earlier one that shares a key. `true` = it runs now; else a
-    /// later [`KeyQueue::done`] returns it. A ticket is not admitted again before it is done.
+    /// Queues `ticket` behind all earlier tickets that share one of its `keys`. Returns `true` if
+    /// it can run immediately; otherwise a later [`KeyQueue::done`] returns it. A ticket must not
+    /// be admitted again before it is done.
     pub fn admit(&mut self, ticket: T, keys: Keys) -> bool {
         debug_assert!(
             !self.tickets.contains_key(&ticket),
-            "a ticket admitted twice"
+            "ticket admitted twice"
         );
         let mut missing = 0;
         for (key, mode) in keys.iter() {
@@ -78,8 +79,8 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
         missing == 0
     }
 
-    /// A ticket is finished (or, if it does not run yet, given up). Returns those that run now,
-    /// in the order in which they came up. A ticket that is not there changes nothing.
+    /// Releases the keys of a finished ticket, or cancels a waiting one. Returns the tickets that
+    /// became runnable, in the order in which they did. Ignores an unknown ticket.
     pub fn done(&mut self, ticket: &T) -> Vec<T> {
         let Some(finished) = self.tickets.remove(ticket) else {
             return Vec::new();
@@ -119,7 +120,7 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
         ready
     }
 
-    /// Whether this ticket has come up at all its keys and is not done.
+    /// Returns whether `ticket` has been granted all its keys and is not done yet.
     #[cfg(test)]
     pub fn is_running(&self, ticket: &T) -> bool {
         self.tickets
@@ -127,19 +128,19 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
             .is_some_and(|state| state.missing == 0)
     }
 
-    /// Tickets admitted and not done.
+    /// Returns the number of tickets that are running or waiting.
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.tickets.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether no ticket is running or waiting.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.tickets.is_empty()
     }
 
-    /// Keys that somebody holds or waits for.
+    /// Returns the number of keys that are held or waited for.
     #[cfg(test)]
     pub(super) fn lanes_left(&self) -> usize {
         self.lanes.len()

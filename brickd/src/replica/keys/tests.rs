@@ -9,14 +9,15 @@ use mortar_proto::data::{
     SessionEndStep, SetAttrStep, WriteStep,
 };
 
-/// The queue's rule, said plainly: every ticket in admission order, looked at from the start.
+/// A naive reference model of the queue, which rescans all tickets in admission order.
 #[derive(Default)]
 struct Oracle {
     tickets: Vec<(u32, Keys)>,
 }
 
 impl Oracle {
-    /// A ticket has come up at a key when all before it there have, and none of them holds it up.
+    /// Returns the tickets that hold all their keys. A key is granted if all earlier tickets were
+    /// granted it and none of them blocks the mode.
     fn running(&self) -> HashSet<u32> {
         let mut running = HashSet::new();
         let mut blocked: HashSet<Key> = HashSet::new();
@@ -79,7 +80,7 @@ fn the_queue_does_what_the_oracle_says() {
                 );
                 next += 1;
             } else {
-                // Mostly one that runs is done, now and then one that waits is given up.
+                // Usually finish a running ticket; occasionally cancel a waiting one.
                 let give_up = random.random_bool(0.1);
                 let candidates: Vec<u32> = oracle
                     .tickets
@@ -89,7 +90,7 @@ fn the_queue_does_what_the_oracle_says() {
                     .collect();
                 assert!(
                     !candidates.is_empty(),
-                    "nothing runs: deadlock, seed {seed}"
+                    "deadlock: no ticket is running, seed {seed}"
                 );
                 let ticket = candidates[random.random_range(0..candidates.len())];
                 oracle.tickets.retain(|(other, _)| *other != ticket);
@@ -183,11 +184,12 @@ fn an_fsync_waits_for_writes_and_only_a_removal_waits_for_it() {
     assert!(conflict(&open, &over) && conflict(&over, &open));
     assert!(
         conflict(&open, &open),
-        "opens and releases of one object keep their order"
+        "opens and releases of one object must stay in order"
     );
 }
 
-/// What a session holds is taken before its end or refused after it, on every copy alike.
+/// On every replica alike, a session's open or lock is either granted before the session ends or
+/// refused afterwards.
 #[test]
 fn what_a_session_holds_keeps_its_order_with_its_end() {
     let file = Some(gfid(5));
@@ -218,7 +220,7 @@ fn what_a_session_holds_keeps_its_order_with_its_end() {
         assert!(!conflict(holds, &other_end));
     }
     assert!(!conflict(&set_attr(false), &end));
-    // The locks of one file keep their order, also with the release that takes them away.
+    // Locks on one file stay in order with each other and with the release that drops them.
     let free = keys(Step::Free(FreeStep { gfid: file }));
     for later in [&lock, &release, &free] {
         assert!(conflict(&lock, later) && conflict(later, &lock));

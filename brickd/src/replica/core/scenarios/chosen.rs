@@ -1,4 +1,4 @@
-//! The operator chooses the copy to go on with.
+//! Scenarios in which the administrator chooses the surviving replica.
 
 use mortar_common::Incarnation;
 use mortar_proto::data::EpochRef;
@@ -12,8 +12,9 @@ use super::two::both_alone;
 
 const FIRST: EpochRef = EpochRef { number: 1, id: 1 };
 
-/// Copy 2 went on alone in its epoch 2 and was started anew; the registry holds the epoch 2 of copy
-/// 1, and the operator chooses copy 2 before it has heard of the other.
+/// Sets up replica 2, restarted from its standalone epoch 2, while the registry holds replica 1's
+/// epoch 2. The administrator chooses replica 2 before it has heard from replica 1. Also returns
+/// replica 1's epoch.
 fn chosen_right_after_a_restart() -> (Bench, Epoch) {
     let mut b = Bench::restarted(2, 2, Votes::Two, &epoch(2, 7, &[2], 2), true);
     let theirs = epoch(2, 99, &[1], 1);
@@ -26,12 +27,12 @@ fn chosen_right_after_a_restart() -> (Bench, Epoch) {
 #[test]
 fn a_copy_chosen_right_after_its_restart_names_the_way_of_the_other() {
     let (mut b, theirs) = chosen_right_after_a_restart();
-    assert!(b.pass(50).contains(&Command::Query(A)), "it asks at once");
+    assert!(b.pass(50).contains(&Command::Query(A)), "the partner is queried immediately");
     let commands = b.state(A.0, life(A.0), named(&theirs), &[FIRST]);
-    let (expect, _, lone) = proposal(&commands).expect("the operator's choice");
+    let (expect, _, lone) = proposal(&commands).expect("a proposal for the chosen survivor");
     assert_eq!(expect, named(&theirs));
     let told = lone.iter().any(|epoch| named(epoch) == named(&theirs));
-    assert!(told, "the other would stay closed: {lone:?}");
+    assert!(told, "the partner would stay fenced: {lone:?}");
 }
 
 #[test]
@@ -45,8 +46,8 @@ fn a_copy_chosen_while_the_other_is_silent_goes_on_soon() {
 fn the_choice_of_the_operator_outlives_a_refusal() {
     let (mut b, theirs) = chosen_right_after_a_restart();
     let commands = b.state(A.0, life(A.0), named(&theirs), &[FIRST]);
-    let (expect, ..) = proposal(&commands).expect("the operator's choice");
-    // The other one was started anew, and has told the registry so.
+    let (expect, ..) = proposal(&commands).expect("a proposal for the chosen survivor");
+    // The partner has restarted and registered a new epoch.
     b.now += 50;
     let later = epoch(3, 98, &[1], 1);
     b.core
@@ -59,7 +60,7 @@ fn the_choice_of_the_operator_outlives_a_refusal() {
     assert!(lone.iter().any(|epoch| named(epoch) == named(&later)));
 }
 
-/// The set that decides was chosen first, and has this copy go on before its own choice is registered.
+/// The lead set was resolved first, and unfences this replica before its own choice is registered.
 #[test]
 fn a_choice_outlives_a_refusal_also_when_the_copy_was_opened_meanwhile() {
     let (mut b, _, theirs) = both_alone(Bench::backup(2, Votes::Two), A);
@@ -68,7 +69,7 @@ fn a_choice_outlives_a_refusal_also_when_the_copy_was_opened_meanwhile() {
     b.pass(50);
     b.core.operator_trusts_me(b.now);
     let commands = b.state(A.0, life(A.0), theirs, &[FIRST]);
-    let (expect, ..) = proposal(&commands).expect("the operator's choice");
+    let (expect, ..) = proposal(&commands).expect("a proposal for the chosen survivor");
     b.core.siblings(Siblings::Follow(Pairing::Sole), b.now);
     assert_eq!(b.core.role(), &Role::Recovering);
 
@@ -87,7 +88,7 @@ fn a_choice_is_void_when_another_copy_goes_on_first() {
     let mut b = Bench::restarted(2, 2, Votes::Two, &first, false);
     b.view(&first, &[], true);
     assert_eq!(proposal(&b.core.operator_trusts_me(b.now)), None);
-    // The lost one is back and serves: clients have its answers.
+    // The lost replica is back and has served clients.
     let served = epoch(2, 5, &[1], 1);
     b.learn(&served, &[FIRST]);
     let mut commands = b.state(A.0, life(A.0), named(&served), &[FIRST]);
@@ -95,7 +96,7 @@ fn a_choice_is_void_when_another_copy_goes_on_first() {
     assert_eq!(proposal(&commands), None);
 }
 
-/// The registry has gone on since, and never heard of the way that is chosen.
+/// The registry has advanced meanwhile, and has never seen the chosen replica's epoch.
 #[test]
 fn a_way_that_is_chosen_late_is_named_as_an_ancestor() {
     let mine = epoch(2, 7, &[2], 2);
@@ -105,7 +106,7 @@ fn a_way_that_is_chosen_late_is_named_as_an_ancestor() {
     b.view(&theirs, &before, true);
     b.core.operator_trusts_me(b.now);
     let commands = b.state(A.0, life(A.0), named(&theirs), &before);
-    let (_, next, lone) = proposal(&commands).expect("the operator's choice");
+    let (_, next, lone) = proposal(&commands).expect("a proposal for the chosen survivor");
     assert_eq!(next.number, 4);
     assert!(
         lone.iter().any(|epoch| named(epoch) == named(&mine)),
@@ -119,11 +120,11 @@ fn what_is_proposed_already_becomes_the_operators_word() {
     let mut b = Bench::restarted(2, 2, Votes::Two, &first, false);
     b.view(&first, &[], true);
     b.state(A.0, Incarnation(901), FIRST, &[]);
-    let (expect, next, _) = proposal(&b.pass(1_000)).expect("it takes over");
+    let (expect, next, _) = proposal(&b.pass(1_000)).expect("a takeover proposal");
     assert_eq!(members(&next), [2]);
     b.core.operator_trusts_me(b.now);
     let commands = b.core.proposed(expect, Proposed::NoQuorum, b.now);
-    assert!(stored(&commands).is_some(), "it waits for no quorum");
+    assert!(stored(&commands).is_some(), "the replica goes standalone without waiting for quorum");
 }
 
 #[test]
@@ -132,8 +133,8 @@ fn no_way_is_named_where_there_is_none() {
     let mut b = Bench::restarted(2, 2, Votes::Two, &first, false);
     b.view(&first, &[], true);
     b.core.operator_trusts_me(b.now);
-    // The other one starts with an empty disk.
+    // The partner starts with an empty disk.
     let commands = b.state(A.0, Incarnation(901), EpochRef::default(), &[]);
-    let (expect, _, lone) = proposal(&commands).expect("the operator's choice");
+    let (expect, _, lone) = proposal(&commands).expect("a proposal for the chosen survivor");
     assert_eq!((expect, lone), (FIRST, vec![]));
 }

@@ -1,4 +1,4 @@
-//! What a copy takes from whom, in which epoch.
+//! Scenarios for which streams, changes and heartbeats a replica accepts in which epoch.
 
 use super::*;
 
@@ -6,7 +6,8 @@ fn at(number: u64, id: u64) -> EpochRef {
     EpochRef { number, id }
 }
 
-/// Brick 2 takes the place of brick 1, of which it has these changes, in the epoch after `number`.
+/// Returns brick 2, recovering as the new primary in the epoch after `number`, having received the
+/// changes `received` from the dead brick 1.
 fn taken_over(bricks: u64, number: u64, received: &[u64]) -> Bench {
     let mut b = Bench::start(2, bricks, Votes::Quorum, StoredState::default());
     let all: Vec<u64> = (1..=bricks).collect();
@@ -35,13 +36,13 @@ fn no_number_is_used_again_after_a_takeover() {
         let mut b = taken_over(2, number, &[8]);
         b.core.recovered(8, b.now);
         assert_eq!(b.core.last_number(), last, "after epoch {number}");
-        // Said twice, it is done once.
+        // A duplicate event is ignored.
         assert_eq!(b.core.recovered(9, b.now), []);
         assert_eq!(b.core.last_number(), last);
     }
 }
 
-/// What one copy alone had received is on all of them before anybody reads it.
+/// A change that only one replica received must reach all replicas before any read is served.
 #[test]
 fn nothing_is_read_before_all_have_the_longest_tail() {
     for (received, fetched, tail) in [(&[8][..], 12, 12), (&[8], 5, 8), (&[], 12, 12)] {
@@ -75,7 +76,7 @@ fn a_backup_knows_what_others_may_lack() {
     assert_eq!(b.core.primary(), Some(A));
     let commands = b.core.received(A, 12, at(2, 2), 9, b.now).unwrap();
     assert_eq!(commands, [Command::ReadRegistry]);
-    assert_eq!(b.core.primary(), None, "another may have its place");
+    assert_eq!(b.core.primary(), None, "the primary may have been replaced");
 }
 
 #[test]
@@ -96,7 +97,7 @@ fn a_registry_that_went_another_way_closes_the_copy() {
     let mut b = Bench::backup(2, Votes::Quorum);
     b.view(&epoch(2, 7, &[1], 1), &[at(1, 8)], true);
     assert_eq!(b.core.role(), &Role::Split);
-    // A peer that lags may show what never came to be.
+    // A lagging peer may show an epoch that never took effect.
     for (linearizable, role) in [(false, Role::Backup), (true, Role::Split)] {
         let mut b = Bench::backup(2, Votes::Quorum);
         let first = b.core.epoch_ref();
@@ -106,7 +107,7 @@ fn a_registry_that_went_another_way_closes_the_copy() {
     }
 }
 
-/// Somebody went alone before the registry decided, late, what another had proposed.
+/// A replica went standalone before the registry committed another replica's delayed proposal.
 #[test]
 fn an_epoch_beside_a_newer_one_is_not_acted_in() {
     for (before, role) in [(vec![], Role::Split), (vec![at(2, 99)], Role::Backup)] {
@@ -147,8 +148,8 @@ fn a_primary_alone_sends_beacons_four_times_a_second() {
     assert_eq!(sent(Bench::backup(3, Votes::Quorum).pass(2_000)), 0);
 }
 
-/// Without a client it may be this copy that is cut off, and its first client may have come with the
-/// others: they are given all their time then.
+/// Without a client, this replica may be the isolated one. Its first client may arrive just as the
+/// partition ends, so the partner then gets a full timeout.
 #[test]
 fn a_primary_of_two_goes_on_alone_for_a_client_only() {
     let mut a = Bench::primary(2, Votes::Two);
@@ -172,7 +173,7 @@ fn a_primary_of_two_goes_on_alone_for_a_client_only() {
 fn who_stops_says_where_to_go() {
     let mut a = Bench::primary(3, Votes::Quorum);
     let commands = a.core.disk_failed("it is broken".to_owned(), a.now);
-    let (_, next, _) = proposal(&commands).expect("it gives its place away");
+    let (_, next, _) = proposal(&commands).expect("a handover is proposed");
     assert_eq!((members(&next), next.primary), (vec![2, 3], 2));
     let closed = NotNow::Closed("it is broken".to_owned());
     assert_eq!(a.core.may_read(a.now), Err(closed));
@@ -186,7 +187,7 @@ fn who_stops_says_where_to_go() {
             [.., Command::RoleChanged(Role::Stopped(_))]
         ));
         commands.extend(stopped.pass(9_000));
-        assert_eq!(proposal(&commands), None, "the others ask for the place");
+        assert_eq!(proposal(&commands), None, "the other replicas propose the takeover");
     }
     let mut b = Bench::backup(3, Votes::Quorum);
     b.core.stop(b.now);
@@ -209,7 +210,7 @@ fn a_copy_tells_what_it_proposes_and_what_waits() {
     assert!(!a.core.proposes(expect, next.id + 1) && !a.core.proposes(at(9, 9), next.id));
     assert_eq!(a.core.state_of(B), None);
     a.state(2, life(2), expect, &[]);
-    let told = a.core.state_of(B).expect("it said what it is");
+    let told = a.core.state_of(B).expect("the reported state is recorded");
     assert_eq!((told.brick, told.epoch), (2, Some(expect)));
 }
 

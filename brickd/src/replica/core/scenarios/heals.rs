@@ -1,4 +1,4 @@
-//! Heals that do not come to their end.
+//! Scenarios in which a heal or a join fails or stalls.
 
 use super::super::order::IN_FLIGHT_MAX;
 use super::joining::healing;
@@ -92,7 +92,7 @@ fn a_copy_is_out_when_the_primary_that_heals_it_dies_and_not_with_another() {
     let stream = b
         .core
         .accepts_stream(A, life(1), named(&first), false, b.now);
-    stream.expect("a stream to heal it");
+    stream.expect("the heal stream is accepted");
     for (dies, role) in [(C, Role::Syncing), (A, Role::Out)] {
         b.core.gone(dies, life(dies.0), Gone::ProcessDied, b.now);
         assert_eq!(b.core.role(), &role);

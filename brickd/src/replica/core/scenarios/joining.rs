@@ -1,4 +1,4 @@
-//! A copy is healed over a stream and switched into the epoch.
+//! Scenarios in which a replica is healed over a stream and joins the epoch.
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{CopyState, EpochRef};
@@ -41,7 +41,7 @@ fn a_syncing_copy_is_sent_changes_and_not_waited_for() {
     );
 }
 
-/// After a crash a copy counts on from a number above all that it can have used.
+/// After a crash, a replica continues from a change number above any that it could have used.
 #[test]
 fn what_a_copy_gets_is_newer_than_all_that_it_can_have() {
     let mut a = healing();
@@ -77,8 +77,8 @@ fn the_switch_pauses_drains_sends_the_table_and_then_proposes() {
     let (next, commands) = a.commit(&commands);
     assert_eq!(members(&next), [1, 2]);
     assert!(commands.contains(&Command::StopHeal(B)));
-    let ordered = a.core.order(WaitFor::Everyone, a.now).expect("goes on");
-    assert_eq!(ordered.commands, [], "its answer is required now");
+    let ordered = a.core.order(WaitFor::Everyone, a.now).expect("ordering resumes");
+    assert_eq!(ordered.commands, [], "the new backup's ack is now required");
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_stream_that_breaks_with_the_table_on_its_way_is_not_the_next_one() {
     assert!(commands.contains(&Command::CloseStream(B)), "{commands:?}");
     assert!(
         !a.core.awaits_table(B),
-        "what is sent late is sent to nobody"
+        "the session state must not be sent after the stream broke"
     );
     assert_eq!(a.core.table_held(B, a.now), []);
 }
@@ -106,7 +106,7 @@ fn a_join_whose_outcome_is_unknown_keeps_its_answers_required() {
     let ordered = a
         .core
         .order(WaitFor::Everyone, a.now)
-        .expect("numbering goes on");
+        .expect("ordering resumes");
     assert_eq!(ordered.commands, []);
     let commands = a.core.answered(B, ordered.number, Answer::Applied, a.now);
     assert_eq!(commands, [Command::Apply(ordered.number)]);
@@ -141,7 +141,8 @@ fn a_stream_is_taken_from_the_primary_of_the_epoch_alone() {
     assert!(stream.is_err() && b.core.primary() == Some(A));
 }
 
-/// The epoch after one that is being stored is on its way too, if the same primary made it.
+/// While an epoch is being stored, changes from its successor are expected if the sender remains
+/// primary.
 #[test]
 fn a_primary_that_goes_on_is_followed_while_its_epoch_is_stored() {
     for (next, primary) in [(1, Some(A)), (3, None)] {
@@ -154,7 +155,7 @@ fn a_primary_that_goes_on_is_followed_while_its_epoch_is_stored() {
     }
 }
 
-/// Numbering would stand still for as long as the disk is full.
+/// Ordering would stay paused for as long as the disk is full.
 #[test]
 fn no_switch_begins_while_a_change_waits_for_room() {
     for waits_for_room in [false, true] {
@@ -172,7 +173,7 @@ fn no_switch_begins_while_a_change_waits_for_room() {
 #[test]
 fn a_table_is_sent_when_every_copy_has_answered_everything() {
     let quiet = |a: &mut Bench| a.core.heal_quiet(C, a.now);
-    // B has not applied a change.
+    // B has not applied a change yet.
     let mut a = primary_that_heals_c();
     let number = order(&mut a);
     a.core.answered(C, number, Answer::Applied, a.now);
@@ -181,11 +182,11 @@ fn a_table_is_sent_when_every_copy_has_answered_everything() {
     assert_eq!(quiet(&mut a), []);
     let commands = a.core.answered(B, number, Answer::Applied, a.now);
     assert!(commands.contains(&Command::SendTable(C)), "{commands:?}");
-    // Its stream is down: what it holds is not known.
+    // B's stream is down, so it is unknown which changes B holds.
     let mut a = primary_that_heals_c();
     a.core.stream_down(B, a.now);
     assert_eq!(quiet(&mut a), []);
-    // Another epoch is on its way.
+    // Another proposal is in flight.
     let mut a = primary_that_heals_c();
     a.core.gone(B, life(2), Gone::ProcessDied, a.now);
     assert_eq!(quiet(&mut a), []);
@@ -232,5 +233,5 @@ fn a_copy_is_healed_in_the_life_that_it_has_and_while_it_answers() {
         assert_eq!(opened(&a.pass(250)), [(B, life, false)]);
     }
     a.pass(3_000);
-    assert_eq!(opened(&a.pass(500)), [], "it may be gone");
+    assert_eq!(opened(&a.pass(500)), [], "a replica without a recent report may be gone");
 }

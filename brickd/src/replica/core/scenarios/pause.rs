@@ -1,5 +1,5 @@
-//! This process stood still: what is under way had no time to come to its end. After the pause it
-//! has what it had left, and no more.
+//! Scenarios in which the process is paused. Operations in flight resume with the timeout they had
+//! left, and no more.
 
 use super::heals::healing_stopped;
 use super::joining::healing;
@@ -7,7 +7,8 @@ use super::*;
 
 const PAUSE_MS: u64 = 120_000;
 
-/// Ten seconds before a pause and five after it.
+/// Runs for ten seconds, pauses the process for `PAUSE_MS`, and runs for five more. Returns the
+/// emitted commands.
 fn pause(bench: &mut Bench) -> Vec<Command> {
     let pass = |bench: &mut Bench, secs| {
         let mut all = Vec::new();
@@ -25,7 +26,8 @@ fn pause(bench: &mut Bench) -> Vec<Command> {
     all
 }
 
-/// Twenty seconds in all, but for the pause.
+/// Runs for six more seconds, which takes the total running time past the 20 s stall timeout.
+/// Returns the emitted commands.
 fn rest(bench: &mut Bench) -> Vec<Command> {
     let mut all = Vec::new();
     for _ in 0..6 {

@@ -1,9 +1,9 @@
-//! What the registry shows, and when it is not what this copy thought.
+//! Scenarios in which the registry's epoch differs from what the replica expects.
 
 use super::two::both_alone;
 use super::*;
 
-/// What a peer shows that lags is no reason to correct the registry, nor to wait for it.
+/// A lagging peer's view is no reason to update the registry or to wait for it.
 #[test]
 fn a_view_that_lags_changes_nothing() {
     let mut a = Bench::primary(2, Votes::Two);
@@ -11,9 +11,9 @@ fn a_view_that_lags_changes_nothing() {
     a.learn(&second, &[named(&first)]);
     a.view(&first, &[], false);
     let commands = a.core.gone(B, life(2), Gone::ProcessDied, a.now);
-    let lone = stored(&commands).expect("it goes on at once").clone();
+    let lone = stored(&commands).expect("the replica goes standalone immediately").clone();
     let commands = a.core.stored(named(&lone), a.now);
-    let (expect, next, _) = proposal(&commands).expect("the registry is told");
+    let (expect, next, _) = proposal(&commands).expect("the standalone epoch is proposed");
     assert_eq!((expect, named(&next)), (named(&second), named(&lone)));
 }
 
@@ -57,7 +57,7 @@ fn an_epoch_that_was_heard_of_first_is_entered() {
     assert_eq!((b.core.role(), b.core.primary()), (&Role::Backup, Some(A)));
 }
 
-/// A primary gave its place to this copy, which had just gone on alone.
+/// The primary handed over to this replica just after it had gone standalone.
 #[test]
 fn two_epochs_of_one_copy_alone_are_followed_by_one() {
     let mut b = Bench::backup(2, Votes::Two);
@@ -67,18 +67,18 @@ fn two_epochs_of_one_copy_alone_are_followed_by_one() {
     b.core.stored(named(&mine), b.now);
     let given = epoch(2, 77, &[2], 2);
     let commands = b.view(&given, &[first], true);
-    let next = stored(&commands).expect("one after both").clone();
+    let next = stored(&commands).expect("an epoch that descends from both").clone();
     assert_eq!((next.number, members(&next)), (3, vec![2]));
     let commands = b.core.stored(named(&next), b.now);
     for before in [named(&mine), named(&given)] {
         assert!(b.core.history().contains(&before), "{before:?}");
     }
-    let (expect, told, lone) = proposal(&commands).expect("the registry is told");
+    let (expect, told, lone) = proposal(&commands).expect("the new epoch is proposed");
     assert_eq!((expect, named(&told)), (named(&given), named(&next)));
     assert_eq!(lone, std::slice::from_ref(&mine));
     let shown = Proposed::Refused(mine.clone());
     let commands = b.core.proposed(named(&given), shown, b.now);
-    let (expect, _, lone) = proposal(&commands).expect("it is told again");
+    let (expect, _, lone) = proposal(&commands).expect("the new epoch is proposed again");
     assert_eq!((expect, lone), (named(&mine), vec![]));
 }
 
@@ -96,7 +96,7 @@ fn a_refusal_says_what_the_registry_holds() {
     let (mut a, first, second) = primary_of_second();
     let older = Proposed::Refused(first.clone());
     let commands = a.core.proposed(named(&second), older, a.now);
-    let (expect, next, _) = proposal(&commands).expect("it is told the newer one");
+    let (expect, next, _) = proposal(&commands).expect("the newer epoch is proposed");
     assert_eq!((expect, next), (named(&first), second));
     let (mut a, _, second) = primary_of_second();
     let other = Proposed::Refused(epoch(2, 9, &[2, 3], 2));
@@ -110,7 +110,7 @@ fn a_choice_that_came_too_late_is_void() {
     let mut b = Bench::restarted(2, 2, Votes::Two, &first, false);
     b.view(&first, &[], true);
     b.core.operator_trusts_me(b.now);
-    let (expect, ..) = proposal(&b.pass(2_100)).expect("the operator's choice");
+    let (expect, ..) = proposal(&b.pass(2_100)).expect("a proposal for the chosen survivor");
     let served = Proposed::Refused(epoch(2, 5, &[1], 1));
     let mut commands = b.core.proposed(expect, served, b.now);
     commands.extend(b.pass(3_000));
@@ -156,7 +156,7 @@ fn a_copy_is_healed_on_while_its_primary_stays() {
         b.learn(&first, &[]);
         b.core
             .accepts_stream(A, life(1), named(&first), false, b.now)
-            .expect("a stream to heal it");
+            .expect("the heal stream is accepted");
         assert_eq!(b.core.role(), &Role::Syncing);
         b.learn(&next, &[named(&first)]);
         assert_eq!(b.core.role(), &role, "{next:?}");

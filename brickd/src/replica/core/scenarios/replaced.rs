@@ -1,4 +1,4 @@
-//! A brick takes the place of another one while the copies of the set run.
+//! Scenarios in which a brick is replaced while the replica set is running.
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
@@ -7,7 +7,8 @@ use super::super::testing::{Bench, life, members, named, proposal};
 use super::super::{Answer, Command, Gone, Proposed, RegistryView, Votes};
 use super::{A, B, C, order};
 
-/// The registry shows the same epoch with these bricks in the set.
+/// Delivers a registry view with the current epoch and with `bricks` as the set's bricks. Returns
+/// the resulting commands.
 fn view_with(bench: &mut Bench, bricks: &[BrickId]) -> Vec<Command> {
     let view = RegistryView {
         synced: 0,
@@ -20,7 +21,7 @@ fn view_with(bench: &mut Bench, bricks: &[BrickId]) -> Vec<Command> {
     bench.core.view(view, bench.now)
 }
 
-/// A primary of three that goes on with B; C answers, and is being healed.
+/// Returns the primary of a three-replica set in which B is in sync and C is being healed.
 pub(super) fn primary_that_heals_c() -> Bench {
     let mut a = Bench::primary(3, Votes::Quorum);
     let commands = a.core.gone(C, life(3), Gone::ProcessDied, a.now);
@@ -48,7 +49,7 @@ fn a_running_primary_heals_the_brick_that_takes_anothers_place_and_forgets_the_o
     let asked = a.pass(600);
     assert!(asked.contains(&Command::Query(d)), "{asked:?}");
     assert!(!asked.contains(&Command::Query(C)), "{asked:?}");
-    // It starts with nothing: no epoch was ever stored there.
+    // The new brick is empty and has never stored an epoch.
     a.answer_beacons();
     a.state(4, Incarnation(44), EpochRef::default(), &[]);
     let opened = a.pass(300);
@@ -57,7 +58,7 @@ fn a_running_primary_heals_the_brick_that_takes_anothers_place_and_forgets_the_o
         incarnation: Incarnation(44),
         joined: false
     }));
-    // A late word of the one that left changes nothing.
+    // A late report from the removed brick is ignored.
     let epoch = a.core.epoch_ref();
     a.state(3, Incarnation(901), epoch, &[]);
     let later = a.pass(300);
@@ -76,12 +77,12 @@ fn a_copy_on_its_way_in_that_is_replaced_is_waited_for_no_more() {
     );
     let number = a.core.last_number();
     let epoch = a.core.epoch().clone();
-    // The registry gave its place away first: the proposal is refused.
+    // The registry replaced the brick first, so the proposal is refused.
     view_with(&mut a, &[A, B, BrickId(4)]);
     let commands = a
         .core
         .proposed(named(&epoch), Proposed::Refused(epoch.clone()), a.now);
-    assert_eq!(proposal(&commands), None, "no epoch listed it");
+    assert_eq!(proposal(&commands), None, "no eviction is needed: the brick was never in an epoch");
     assert_eq!(a.core.required(), [B]);
     let next = order(&mut a);
     assert_eq!(next, number + 1);

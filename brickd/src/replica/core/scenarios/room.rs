@@ -1,4 +1,4 @@
-//! The disk of a copy is full.
+//! Scenarios in which a replica's disk is full.
 
 use super::*;
 
@@ -21,5 +21,5 @@ fn a_change_that_another_copy_has_applied_can_go_on_without_this_one() {
     assert!(!a.core.is_applied_elsewhere(number));
     a.core.answered(B, number, Answer::Applied, a.now);
     assert!(a.core.is_applied_elsewhere(number));
-    assert!(!a.core.is_applied_elsewhere(number + 1), "there is none");
+    assert!(!a.core.is_applied_elsewhere(number + 1), "no such change exists");
 }

@@ -1,7 +1,8 @@
-//! Two hosts, two voters, several replica sets: no cut parts the sets of one volume.
+//! Two hosts, two voters and several replica sets: no network partition may leave the sets of a
+//! volume with survivors on different hosts.
 //!
-//! One test cuts the hosts apart and restarts them at random moments. The registry must never take epochs of
-//! both.
+//! The test partitions the hosts and restarts them at random times. The registry must never commit
+//! standalone epochs of both hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,36 +12,37 @@ use crate::replica::core::{AloneWork, Core, Pairing, RegistryView, Siblings};
 const SETS: usize = 3;
 const SEEDS: u64 = 30;
 const TICK_MS: u64 = 50;
-/// By now whoever may go alone has.
+/// Time within which every replica that may go standalone has done so.
 const ALONE_WITHIN_MS: u64 = 12_000;
-/// After a cut all that has no conflict is in sync again within this.
+/// Time after a partition within which every set without a split-brain is in sync again.
 const SETTLED_WITHIN_MS: u64 = 30_000;
 
-/// What the registry has of one set.
+/// The registry's state for one replica set.
 #[derive(Default)]
 struct Known {
     epoch: Epoch,
     history: Vec<EpochRef>,
 }
 
-/// Two hosts with a copy of each set. Commands are carried out at once; the network delays by a tick.
+/// Two simulated hosts, each with one replica of every set. Commands complete instantly; the
+/// network delays messages by one tick.
 struct Pool {
     now: u64,
     seed: u64,
-    /// `[set][host]`
+    /// Indexed by `[set][host]`.
     copies: Vec<Vec<Core>>,
     registry: Vec<Known>,
     is_cut: bool,
-    /// Which hosts changed something in this cut.
+    /// Whether each host made changes during the current partition.
     changed: [AloneWork; 2],
-    /// Whether clients are on each host. A cut parts them like the hosts.
+    /// Whether each host has clients. A partition separates clients from the other host too.
     clients: [bool; 2],
-    /// How often something has happened that copies go alone for.
+    /// Number of partitions and restarts so far, the events that make replicas go standalone.
     events: u32,
-    /// Who went alone after which event, and in which epoch.
+    /// Standalone epochs that were stored: event count, set, host and epoch.
     alone: Vec<(u32, usize, usize, EpochRef)>,
     later: Vec<(usize, usize, Command)>,
-    /// How often each host was started anew.
+    /// Number of restarts of each host.
     restarts: [u64; 2],
     stored: BTreeMap<(usize, usize), StoredState>,
 }
@@ -92,13 +94,14 @@ impl Pool {
         (self.seed >> 33) % below
     }
 
-    /// The incarnation of both copies of a host.
+    /// Returns the current incarnation of `brick`, which changes with each restart of its host.
     fn life(&self, brick: BrickId) -> Incarnation {
         let host = (brick.0 + 1) % 2;
         Incarnation(life(brick.0).0 + 1_000 * self.restarts[host as usize])
     }
 
-    /// A host's process is killed and started again. Who is not cut off has proof of that.
+    /// Kills and restarts the process of `host`. The other host gets proof of death unless it is
+    /// partitioned.
     fn restart(&mut self, host: usize) {
         for set in 0..SETS {
             let (me, old) = (brick(set, host), self.life(brick(set, host)));
@@ -145,7 +148,7 @@ impl Pool {
         format!("{:?}", self.copies.iter().map(roles).collect::<Vec<_>>())
     }
 
-    /// As the host tells them.
+    /// Computes the sibling input for the replica of `set` on `host`, as brickd does.
     fn siblings(&self, set: usize, host: usize) -> Siblings {
         let all = self.pairings(host);
         match set {
@@ -170,7 +173,8 @@ impl Pool {
         }
     }
 
-    /// Clients ask their own host as long as it is primary, and tell a backup whom they hear.
+    /// Simulates clients: they send requests to each replica they can reach, and report to it when
+    /// its partner is serving them.
     fn be_clients(&mut self, set: usize, host: usize) {
         let now = self.now;
         let serves = |core: &Core| core.may_read(now).is_ok();
@@ -204,7 +208,7 @@ impl Pool {
         }
     }
 
-    /// What a peer is told without asking.
+    /// Returns the non-linearizable view of `set` that the registry pushes to peers.
     fn pushed(&self, set: usize) -> RegistryView {
         RegistryView {
             linearizable: false,
@@ -328,7 +332,8 @@ impl Pool {
         }
     }
 
-    /// The hosts whose own ways after one event the registry has taken, whatever the set.
+    /// Returns the hosts with a standalone epoch, created after `event` in any set, that the
+    /// registry has committed.
     fn sides_taken(&self, event: u32) -> BTreeSet<usize> {
         let taken = |set: usize, epoch: &EpochRef| {
             let known = &self.registry[set];
@@ -342,14 +347,15 @@ impl Pool {
     }
 }
 
-/// Whether a host is started anew, about when copies go alone or meet again.
+/// Whether a host restarts around the time when replicas go standalone or reconnect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Restarts {
     Never,
     Once,
 }
 
-/// Cuts the hosts apart and checks which sides went on; counts what was seen.
+/// Partitions and reconnects the hosts, and checks which replicas survive. Returns the number of
+/// hosts whose standalone epochs were committed and the number of hosts that were fenced.
 fn cut_once(pool: &mut Pool, restarts: Restarts) -> (usize, usize) {
     let clients = [[true, true], [true, false], [false, true]];
     pool.clients = clients[pool.random(3) as usize];
@@ -358,7 +364,7 @@ fn cut_once(pool: &mut Pool, restarts: Restarts) -> (usize, usize) {
     }
     pool.cut(true);
     let before = pool.events;
-    // Most cuts end about when copies go alone.
+    // Most partitions end at about the time when replicas go standalone.
     let ms = match pool.random(4) {
         0 => ALONE_WITHIN_MS,
         _ => 4_500 + pool.random(4_000),
@@ -404,7 +410,7 @@ fn cut_once(pool: &mut Pool, restarts: Restarts) -> (usize, usize) {
         let in_vain = (lost, kept) == (AloneWork::Some, AloneWork::None);
         assert!(
             !in_vain || restarts == Restarts::Once,
-            "work was closed for nothing"
+            "the host with changes was fenced in favor of the host without any"
         );
         let chosen = pool.random(2) as usize;
         for set in 0..SETS {
@@ -431,7 +437,7 @@ fn all_sets_go_on_with_the_copies_of_one_host() {
             Err(_) => panic!("seed {seed}, restarts: {restarts:?}"),
         }
     }
-    // Whole through the cut, one side alone, both alone.
+    // All cases occurred: no host standalone, one host standalone, and split-brain.
     assert!(
         [(0, 0), (1, 0), (1, 1)]
             .iter()

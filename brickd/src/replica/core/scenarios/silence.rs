@@ -1,4 +1,4 @@
-//! Who answers whom, and who is silent for how long.
+//! Scenarios for heartbeat replies, state queries and failure detection timeouts.
 
 use super::*;
 
@@ -8,11 +8,11 @@ fn a_beacon_is_answered_to_the_primary_by_who_is_meant() {
     let answer = [Command::AnswerBeacon { to: A, sent: 7 }];
     let mut b = Bench::start(2, 3, Votes::Quorum, StoredState::default());
     b.learn(&first, &[]);
-    assert_eq!(b.core.beacon(A, named(&first), 7, b.now), [], "it is out");
+    assert_eq!(b.core.beacon(A, named(&first), 7, b.now), [], "an evicted replica does not reply");
     let stream = b
         .core
         .accepts_stream(A, life(1), named(&first), false, b.now);
-    stream.expect("a stream to heal it");
+    stream.expect("the heal stream is accepted");
     assert_eq!(b.core.beacon(A, named(&first), 7, b.now), answer);
     assert_eq!(b.core.beacon(C, named(&first), 7, b.now), []);
 }
@@ -21,7 +21,7 @@ fn a_beacon_is_answered_to_the_primary_by_who_is_meant() {
 fn an_answer_from_the_epoch_that_is_proposed_is_expected_and_no_other() {
     let mut a = Bench::primary(3, Votes::Quorum);
     let commands = a.core.gone(C, life(3), Gone::ProcessDied, a.now);
-    let (_, next, _) = proposal(&commands).expect("without it");
+    let (_, next, _) = proposal(&commands).expect("an eviction proposal");
     assert_eq!(a.core.beacon_answer(B, named(&next), a.now, a.now), []);
     assert_eq!(a.core.role(), &Role::Primary);
     let newer = EpochRef { number: 9, id: 9 };
@@ -44,7 +44,7 @@ fn a_copy_that_answers_and_takes_no_stream_is_put_out() {
     );
 }
 
-/// Whoever was there before the network went says nothing about its way now.
+/// A client that was active before the network failed says nothing about connectivity now.
 #[test]
 fn the_first_client_after_a_while_gives_the_others_their_time_again() {
     let mut a = Bench::primary(2, Votes::Two);
@@ -52,7 +52,7 @@ fn the_first_client_after_a_while_gives_the_others_their_time_again() {
     assert_eq!(
         stored(&a.pass(20_000)),
         None,
-        "it went before the other did"
+        "the client went idle before the partner timed out"
     );
     a.core.client_here(a.now);
     assert_eq!(stored(&a.pass(1_000)), None);
@@ -67,7 +67,8 @@ fn a_primary_that_is_offered_a_stream_of_a_newer_epoch_names_nobody() {
     assert_eq!(a.core.may_read(a.now), Err(NotNow::NotPrimary(None)));
 }
 
-/// A process that is over takes each of its copies along, also one that is heard of later.
+/// The death of a process covers all its replicas, even an incarnation that becomes known only
+/// later.
 #[test]
 fn the_last_process_that_ended_is_remembered() {
     let [old, new] = [0x0a, 0x0b].map(|process| Incarnation(process << 32));
@@ -78,7 +79,7 @@ fn the_last_process_that_ended_is_remembered() {
     let mut first = epoch(1, 1, &[1, 2], 1);
     first.in_sync[0].incarnation = Incarnation::of_start(new, 1).0;
     let commands = b.learn(&first, &[]);
-    assert!(stored(&commands).is_some(), "it goes on alone at once");
+    assert!(stored(&commands).is_some(), "the replica goes standalone immediately");
 }
 
 #[test]
@@ -109,8 +110,8 @@ fn a_copy_of_two_whose_partner_was_stopped_asks_the_registry_at_once() {
     let mut b = Bench::backup(2, Votes::Two);
     let stopped = Gone::Goodbye { process: false };
     let commands = b.core.gone(A, life(1), stopped, b.now);
-    assert_eq!(stored(&commands), None, "its vote is there");
-    let (_, next, _) = proposal(&commands).expect("at once");
+    assert_eq!(stored(&commands), None, "the partner's peer can still vote");
+    let (_, next, _) = proposal(&commands).expect("an immediate proposal");
     assert_eq!(members(&next), [2]);
 }
 
@@ -120,7 +121,8 @@ fn each_backup_has_its_turn_after_a_silence() {
     c.learn(&epoch(1, 1, &[1, 2, 3], 1), &[]);
     assert_eq!(proposal(&c.pass(5_350)), None);
     assert!(proposal(&c.pass(50)).is_some());
-    // With two voters clients have the time to say whom they hear.
+    // With two voters, the backup waits longer so that clients can report that they reach the
+    // primary.
     let mut b = Bench::backup(2, Votes::Two);
     assert_eq!(stored(&b.pass(6_950)), None);
     assert!(stored(&b.pass(50)).is_some());
@@ -150,7 +152,7 @@ fn copies_that_know_all_they_need_ask_nobody() {
     }
 }
 
-/// It may have become one of the epoch just before its primary died.
+/// A syncing replica may have joined the epoch just before its primary died.
 #[test]
 fn a_copy_that_is_healed_asks_the_registry_now_and_then_and_a_backup_does_not() {
     for (in_sync, reads) in [(&[1][..], 2), (&[1, 2], 0)] {
@@ -160,7 +162,7 @@ fn a_copy_that_is_healed_asks_the_registry_now_and_then_and_a_backup_does_not() 
         let stream = b
             .core
             .accepts_stream(A, life(1), named(&first), reads == 0, b.now);
-        stream.expect("a stream");
+        stream.expect("the stream is accepted");
         let mut asked = Vec::new();
         for _ in 0..12 {
             b.core.beacon(A, named(&first), 0, b.now);
@@ -173,7 +175,8 @@ fn a_copy_that_is_healed_asks_the_registry_now_and_then_and_a_backup_does_not() 
     }
 }
 
-/// Its brick may have started when `network.ping-timeout` was longer: it still answers reads for so long.
+/// The primary's brick may have started with a longer `network.ping-timeout`, and keeps serving
+/// reads for its longer lease.
 #[test]
 fn a_primary_with_a_longer_lease_is_waited_for() {
     let taken_over_after = |lease_ms: Option<u64>| {

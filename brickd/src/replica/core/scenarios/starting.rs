@@ -1,4 +1,4 @@
-//! A copy that starts, or was left behind: for whom it waits, and how long.
+//! Scenarios for which replica a starting or evicted replica waits for, and for how long.
 
 use mortar_proto::data::{CopyState, CopySynced};
 
@@ -18,23 +18,23 @@ fn a_copy_that_is_out_waits_for_its_primary_while_that_is_silent() {
     };
     let mut b = out();
     b.pass(950);
-    assert_eq!(b.core.role(), &Role::Out, "it says nothing yet");
+    assert_eq!(b.core.role(), &Role::Out, "the wait is not reported yet");
     b.pass(100);
     assert_eq!(b.core.role(), &waits);
     b.state(1, life(1), FIRST, &[]);
     assert_eq!(b.core.role(), &Role::Out);
     b.pass(5_100);
-    assert_eq!(b.core.role(), &waits, "it is silent again");
+    assert_eq!(b.core.role(), &waits, "the primary is silent again");
     b.state(1, life(1), FIRST, &[]);
     b.core.gone(A, life(1), Gone::ProcessDied, b.now);
-    assert_eq!(b.core.role(), &waits, "it is dead");
+    assert_eq!(b.core.role(), &waits, "the primary is dead");
     let mut b = out();
     b.pass(1_000);
     b.state(1, Incarnation(901), FIRST, &[]);
-    assert_eq!(b.core.role(), &waits, "the epoch lists another life");
+    assert_eq!(b.core.role(), &waits, "the epoch lists another incarnation");
 }
 
-/// It answered, went on alone, and died.
+/// The primary may have gone standalone between its last reply and its death.
 #[test]
 fn a_dead_primary_of_two_that_had_answered_may_have_gone_on() {
     let first = epoch(1, 1, &[1, 2], 1);
@@ -46,8 +46,8 @@ fn a_dead_primary_of_two_that_had_answered_may_have_gone_on() {
     assert_eq!((proposal(&commands), stored(&commands)), (None, None));
 }
 
-/// A volume of several sets is stopped and started. The brick of the set that decides ends later than the
-/// others, which are in sync with their partners when it starts.
+/// A volume with several sets is stopped and started. The lead set's brick stops last, so the other
+/// sets are already in sync with their partners when it starts.
 #[test]
 fn a_set_that_starts_last_takes_over_though_the_others_are_in_sync() {
     let first = epoch(1, 1, &[1, 2], 1);
@@ -61,7 +61,7 @@ fn a_set_that_starts_last_takes_over_though_the_others_are_in_sync() {
     let mut commands = a.view(&first, &[], true);
     commands.extend(a.state(2, Incarnation(902), FIRST, &[]));
     commands.extend(a.pass(1_000));
-    let (_, next, _) = proposal(&commands).expect("it takes over");
+    let (_, next, _) = proposal(&commands).expect("a takeover proposal");
     assert_eq!(members(&next), [1]);
 }
 
@@ -103,7 +103,7 @@ fn the_second_brick_begins_when_the_first_had_its_time() {
     assert!(proposal(&b.pass(50)).is_some());
 }
 
-/// What was taken for a newer epoch was made beside the one that the registry shows.
+/// An epoch that appeared to be newer turns out to have diverged from the registry's.
 #[test]
 fn a_primary_goes_on_when_what_it_heard_of_is_another_way() {
     for (in_sync, role) in [
@@ -117,7 +117,7 @@ fn a_primary_goes_on_when_what_it_heard_of_is_another_way() {
         a.pass(10_000);
         assert_eq!(a.core.role(), &Role::Out);
         a.state(2, life(2), EpochRef { number: 3, id: 98 }, &[FIRST]);
-        assert_eq!(a.core.role(), &Role::Out, "that is not the one");
+        assert_eq!(a.core.role(), &Role::Out, "the reported epoch is not the one in the heartbeat");
         a.state(2, life(2), theirs, &[FIRST]);
         assert_eq!(a.core.role(), &role);
     }
@@ -164,7 +164,7 @@ fn a_restarted_primary_is_out_while_its_backup_lives() {
     a.state(2, life(2), named(&first), &[]);
     assert_eq!(proposal(&a.pass(2_000)), None);
     assert_eq!(a.core.role(), &Role::Out);
-    // B takes over; A is healed over its stream.
+    // B takes over, and heals A over its stream.
     let second = epoch(2, 2, &[2], 2);
     a.learn(&second, &[named(&first)]);
     a.core
@@ -179,7 +179,7 @@ fn when_no_listed_life_is_left_the_old_primary_takes_over_first() {
     let mut a = Bench::restarted(1, 2, Votes::Quorum, &first, false);
     a.view(&first, &[], true);
     let commands = a.state(2, Incarnation(902), named(&first), &[]);
-    let (_, next, _) = proposal(&commands).expect("takes over");
+    let (_, next, _) = proposal(&commands).expect("a takeover proposal");
     assert_eq!(
         next.in_sync
             .iter()
@@ -193,7 +193,7 @@ fn when_no_listed_life_is_left_the_old_primary_takes_over_first() {
         proposal(&b.state(1, Incarnation(901), named(&first), &[])),
         None
     );
-    assert!(proposal(&b.pass(600)).is_some(), "but not for ever");
+    assert!(proposal(&b.pass(600)).is_some(), "the backup takes over once its delay has passed");
 }
 
 #[test]
@@ -223,7 +223,8 @@ fn a_copy_that_was_rolled_back_leaves_the_place_to_who_remembers() {
 #[test]
 fn the_old_primary_yields_to_a_replica_with_newer_changes_while_that_answers() {
     let first = epoch(1, 1, &[1, 2], 1);
-    // Their newest change; whether this brick, and theirs, is a file-level copy.
+    // The partner's newest change; whether this brick and the partner's are file-level copies;
+    // whether this brick yields.
     for (theirs, copied, yields) in [
         (0, [false, false], false),
         (70, [false, false], false),
@@ -281,7 +282,7 @@ fn an_older_registry_is_put_right_and_never_followed() {
     assert_eq!(
         a.view(&epoch(1, 1, &[1], 1), &[], false),
         [],
-        "a peer's state may lag"
+        "a peer's view may be stale"
     );
     let commands = a.view(&epoch(1, 1, &[1], 1), &[], true);
     assert_eq!(

@@ -1,12 +1,13 @@
-//! `volume check`: whether the copies of a volume are equal and whole.
+//! `volume check`: verifies that the replicas of a volume are identical and internally consistent.
 //!
-//! Each brick tells of its objects, page by page, oldest first, as they lie on the disk (`page`): attributes, sums
-//! of xattrs and content, and for a directory a sum of its names. Whoever asks lays the pages of all copies side
-//! by side (`compare`), and counts the names of each copy against the links its objects should have (`links`). Then it
-//! matches the names of each replica set against the objects of the others (`pointers`), and looks for
-//! directories that lie in each other (`cycles`).
-//! Memory is bounded whatever the size of the volume. The volume may be in use: what looks wrong is only
-//! suspect, and looked at again until it is equal or stays as it is.
+//! Each brick reports its on-disk objects page by page, oldest first (`page`): attributes,
+//! checksums of xattrs and content, and for a directory a checksum of its entries. The coordinator
+//! merges the pages of all replicas (`compare`) and checks the directory entries of each replica
+//! against its link counts (`links`). It then matches the pointers of each replica set against the
+//! objects of the other sets (`pointers`) and looks for directory cycles (`cycles`).
+//!
+//! Memory use is bounded regardless of volume size. The volume may be in use, so a mismatch is only
+//! a suspect: it is rechecked until it disappears or proves stable.
 
 mod compare;
 mod cycles;

@@ -1,11 +1,15 @@
-//! Healing: what an absent copy lacks, and how it gets it under live changes.
+//! Self-heal: tracks the changes that an offline replica misses, and resynchronizes it under live
+//! I/O.
 //!
-//! The driver of a replica set (`replica`) keeps, on every in-sync copy, a [`Recent`] of what changed
-//! since its partners' last confirmed syncs. When a partner goes out, that becomes its
-//! [`PartnerMarks`], to which every later change is added before it is acknowledged. When the
-//! partner is back, the primary runs a [`healer`] for it: heal changes go down the same ordered
-//! stream as all others, and [`PartnerMarks::judge`] says which of the others the copy can apply.
-//! When nothing is marked the driver makes the switch.
+//! On every in-sync replica, the driver of the replica set (`replica`) keeps a [`Recent`] with the
+//! changes since the last confirmed sync of each partner (another replica of the set). When a
+//! partner is evicted, these changes seed its heal log, [`PartnerMarks`]. Every later change is
+//! added to the log before it is acknowledged.
+//!
+//! When the partner returns, the primary (the heal source) runs a [`healer`] for it (the heal
+//! target). Heal changes travel in the same ordered stream as client changes, and
+//! [`PartnerMarks::judge`] decides which client changes the target can already apply. When no dirty
+//! records remain, the driver switches the target to in sync.
 
 pub mod checksums;
 pub mod healer;

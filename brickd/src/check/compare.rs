@@ -1,4 +1,5 @@
-//! Laying what several bricks tell side by side, and what is wrong with a row, in words.
+//! Merges the check pages of several replicas into one row per object and describes each row's
+//! inconsistencies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,10 +9,10 @@ use mortar_proto::data::{Object, Time};
 
 use crate::brick::store::place_in;
 
-/// Names told of a directory that differs.
+/// Maximum number of differing entry names listed per directory.
 const NAMES_TOLD_MAX: usize = 5;
 
-/// The objects of several bricks, merged into rows.
+/// Merges the sorted object streams of several bricks into one row per object.
 #[derive(Debug)]
 pub struct Merge {
     order: CheckOrder,
@@ -24,17 +25,17 @@ struct Side {
     ended: bool,
 }
 
-/// One object as each brick has it.
+/// The state of one object on every brick of a replica set.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Row {
-    /// The object.
+    /// The gfid of the object.
     pub gfid: Gfid,
-    /// In the order of the bricks; `None`: that brick did not tell of it.
+    /// One element per brick, in brick order; `None` if that brick did not report the object.
     pub sides: Vec<Option<CheckedObject>>,
 }
 
 impl Merge {
-    /// Of so many bricks, which tell of their objects in this order.
+    /// Creates a merger for `sides` bricks that each report their objects sorted by `order`.
     pub fn of(sides: usize, order: CheckOrder) -> Self {
         Merge {
             order,
@@ -42,20 +43,23 @@ impl Merge {
         }
     }
 
-    /// The bricks of which the next page is needed before a row can be told.
+    /// Returns the indexes of the bricks whose next page is needed before another row can be
+    /// produced.
     pub fn hungry(&self) -> Vec<usize> {
         let empty = |(_, side): &(usize, &Side)| side.objects.is_empty() && !side.ended;
         let sides = self.sides.iter().enumerate().filter(empty);
         sides.map(|(index, _)| index).collect()
     }
 
-    /// A page of a brick came.
+    /// Buffers a page of objects from the brick with index `side`. `was_last` marks that brick's
+    /// final page.
     pub fn feed(&mut self, side: usize, objects: Vec<CheckedObject>, was_last: bool) {
         self.sides[side].objects.extend(objects);
         self.sides[side].ended |= was_last;
     }
 
-    /// The next row; `None`: a page is needed, or all is told.
+    /// Returns the next merged row, or `None` if a brick's next page is needed or all bricks are
+    /// exhausted.
     pub fn next_row(&mut self) -> Option<Row> {
         if !self.hungry().is_empty() {
             return None;
@@ -80,13 +84,15 @@ fn gfid_of(object: &CheckedObject) -> Gfid {
 }
 
 impl Row {
-    /// Whether a copy of the object has no name left and is not open: it waits to be freed.
+    /// Returns whether the object is unlinked and not open on at least one replica, and so is
+    /// waiting to be freed.
     pub fn is_idle_orphan(&self) -> bool {
         let mut there = self.sides.iter().flatten();
         there.any(|side| side.orphan() == CheckedOrphan::CheckedIdle)
     }
 
-    /// What is wrong, one sentence each; nothing when all is well. `bricks`: their names.
+    /// Returns one message per inconsistency of the object; empty if there is none. `bricks` holds
+    /// the brick names used in the messages.
     pub fn problems(&self, bricks: &[String]) -> Vec<String> {
         let has = |side: &&CheckedObject| side.object.is_some() || !side.problem.is_empty();
         let named = self
@@ -104,7 +110,7 @@ impl Row {
         };
         let mut problems: Vec<String> = missing
             .iter()
-            .map(|(_, brick)| format!("it is on {on_first} and not on {brick}"))
+            .map(|(_, brick)| format!("present on {on_first} but missing on {brick}"))
             .collect();
         for (other, on_other) in others {
             let differ = differences(first, other);
@@ -113,7 +119,8 @@ impl Row {
                 What::Hidden(what) => format!("{what} differ on {on_first} and {on_other}"),
             }));
         }
-        // A new primary keeps every orphan for a while, until sessions have told it what is open.
+        // A new primary keeps every orphan for a while, until the sessions have reported their open
+        // files.
         let is_kept = |(side, _): &(&CheckedObject, _)| side.orphan() == CheckedOrphan::CheckedOpen;
         let is_kept = there.iter().any(is_kept);
         for (side, brick) in &there {
@@ -123,7 +130,7 @@ impl Row {
     }
 }
 
-/// What differs between two copies of an object.
+/// A difference between two replicas of an object.
 enum What {
     Values(&'static str, String, String),
     Hidden(String),
@@ -154,22 +161,23 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<What> {
             found.push(What::Hidden(what));
         }
     };
-    // A brick of an older release knows them only together with its host's labels.
+    // A brick of an older release only reports a checksum that includes its host's security labels.
     let same_xattrs = match (a.user_xattrs, b.user_xattrs) {
         (Some(of_a), Some(of_b)) => of_a == of_b,
         _ => a.xattrs == b.xattrs,
     };
     hidden("the extended attributes".to_owned(), same_xattrs);
-    hidden("the texts of the symlink".to_owned(), a.target == b.target);
+    hidden("the symlink targets".to_owned(), a.target == b.target);
     if one.mode & libc::S_IFMT == libc::S_IFDIR {
-        hidden(format!("the names{}", told(a, b)), a.content == b.content);
+        hidden(format!("the directory entries{}", told(a, b)), a.content == b.content);
     } else {
         hidden("the contents".to_owned(), a.content == b.content);
     }
     found
 }
 
-/// A root in which nothing was ever made has the time at which its brick was made.
+/// Returns whether `object` is a root directory in which nothing was ever created. Its mtime is
+/// then the brick's creation time, which differs between replicas.
 fn is_untouched_root(object: &Object) -> bool {
     object.gfid == Some(Gfid::ROOT) && object.data_counter == 0
 }
@@ -179,7 +187,8 @@ fn time(time: Option<Time>) -> String {
     format!("{}.{:09}", time.secs, time.nanos)
 }
 
-/// Some of the names that differ, when the bricks were asked for them.
+/// Formats the first few entry names that differ between two replicas of a directory. Returns an
+/// empty string if the bricks were not asked for entry names.
 fn told(a: &CheckedObject, b: &CheckedObject) -> String {
     let by_name = |object: &CheckedObject| -> BTreeMap<String, Option<Gfid>> {
         let entry = |entry: &CheckedName| (entry.name.clone(), entry.gfid);
@@ -202,16 +211,17 @@ fn told(a: &CheckedObject, b: &CheckedObject) -> String {
     }
 }
 
-/// What is wrong with one copy by itself. `is_kept`: some copy takes the object for open.
+/// Returns the problems that one replica of an object has regardless of the other replicas.
+/// `is_kept` means that some replica considers the object open.
 fn alone(object: &CheckedObject, is_kept: bool) -> impl Iterator<Item = String> + '_ {
     let orphan = match object.orphan() {
         CheckedOrphan::CheckedNamed | CheckedOrphan::CheckedOpen => None,
         CheckedOrphan::CheckedIdle if is_kept => None,
-        CheckedOrphan::CheckedIdle => Some("orphan handle: it has no name and nobody has it open"),
-        CheckedOrphan::CheckedUnmarked => Some("orphan handle: it has no name and no mark of that"),
+        CheckedOrphan::CheckedIdle => Some("orphan handle: unlinked and not open, but not freed"),
+        CheckedOrphan::CheckedUnmarked => Some("orphan handle: has no directory entry and is not marked as an orphan"),
     };
     let strays = object.strays.iter();
-    let strays = strays.map(|name| format!("'{name}' in it is no object of the volume"));
+    let strays = strays.map(|name| format!("stray directory entry '{name}' (not an object of the volume)"));
     let problem = (!object.problem.is_empty()).then(|| format!("unreadable: {}", object.problem));
     orphan
         .map(str::to_owned)

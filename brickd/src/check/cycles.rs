@@ -1,7 +1,7 @@
-//! Finds directories of several replica sets that lie in each other, and so not below the root.
+//! Finds directory cycles that span replica sets and are therefore unreachable from the root.
 //!
-//! Within one set a cycle cannot exist. So it is enough to know, of each pointer to a directory,
-//! below which remote directory it lies.
+//! A cycle cannot exist within one set. So it is enough to know, for each directory pointer, which
+//! remote directory contains it.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -10,37 +10,39 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, pointer};
 use mortar_proto::control::CheckPage;
 
-/// Pointers that are kept, for each set.
+/// Maximum number of directory pointers tracked per replica set.
 const POINTERS_MAX: usize = 1 << 20;
 
-/// The number of the pointer to the remote directory that contains this path of a brick.
+/// Returns the pointer number (low half of the pointer's gfid) of the remote directory that
+/// contains the brick path `path`, or `None` if the path is not inside a directory whose entry is
+/// in another replica set.
 pub fn remote_above(path: &str) -> Option<u64> {
     let mut names = path.strip_prefix('/')?.strip_prefix(AWAY_DIR)?.split('/');
     let (number, _) = pointer::pointer_to(Gfid::ROOT, names.nth(1)?.as_bytes())?;
     Some(number.lo)
 }
 
-/// A pointer to a directory.
+/// A pointer to a directory, and the remote directory that contains the pointer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nested {
-    /// The set that has the pointer.
+    /// The replica set that stores the pointer.
     pub set: SetIndex,
-    /// Its id.
+    /// The gfid of the pointer itself.
     pub pointer: Gfid,
-    /// See [`remote_above`].
+    /// The pointer number of the enclosing remote directory; see [`remote_above`].
     pub below: u64,
 }
 
-/// Pointers to directories, by their numbers.
+/// The containment graph of directory pointers, keyed by pointer number.
 #[derive(Clone, Debug, Default)]
 pub struct Nesting {
     pointers: BTreeMap<u64, Nested>,
-    /// Some were left out.
+    /// Set if pointers were dropped because of the size limit.
     pub is_partial: bool,
 }
 
 impl Nesting {
-    /// Takes in a page of a brick of this set.
+    /// Adds the directory pointers reported in a check page from a brick of replica set `set`.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex) {
         self.is_partial |= self.pointers.len() >= POINTERS_MAX;
         for told in page.nested.iter().filter(|_| !self.is_partial) {
@@ -56,13 +58,13 @@ impl Nesting {
         }
     }
 
-    /// Takes in what another set has told.
+    /// Merges in the directory pointers collected from another replica set.
     pub fn join(&mut self, other: &Nesting) {
         self.is_partial |= other.is_partial;
         self.pointers.extend(&other.pointers);
     }
 
-    /// The pointers of each cycle.
+    /// Returns each directory cycle as the list of pointers that form it.
     pub fn cycles(&self) -> Vec<Vec<Nested>> {
         let (mut seen, mut cycles) = (HashSet::new(), Vec::new());
         for mut number in self.pointers.keys().copied() {

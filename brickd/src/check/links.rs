@@ -1,6 +1,7 @@
-//! Counting an object's names against the links it should have, for millions of objects in bounded
-//! memory: both are added up in cells by gfid, and only what is in a cell whose two sums differ is
-//! counted one by one.
+//! Verifies link counts against directory entries for millions of objects in bounded memory.
+//!
+//! Entries and link counts are summed in hash cells by gfid. Only the objects in cells whose two
+//! sums differ are then counted individually.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -9,13 +10,14 @@ use mortar_proto::control::CheckPage;
 use xxhash_rust::xxh3::xxh3_64;
 
 const CELLS: usize = 1 << 16;
-/// Objects counted one by one at a time; what is above has its turn when these are settled.
+/// Maximum number of objects counted individually in one pass. The rest are found once these are
+/// resolved.
 const COUNTED_MAX: usize = 100_000;
 
-/// The two sums of each cell, of one brick.
+/// Per-cell balance of directory entries against link counts, for one brick.
 #[derive(Debug)]
 pub struct LinkSums {
-    /// Names found, less links that should be there.
+    /// Weighted sum of the entries found, minus that of the expected links.
     cells: Vec<u64>,
 }
 
@@ -28,7 +30,7 @@ impl Default for LinkSums {
 }
 
 impl LinkSums {
-    /// Takes in a page of the brick.
+    /// Adds the directory entries and link counts of one check page to the per-cell sums.
     pub fn add(&mut self, page: &CheckPage) {
         for gfid in names_of(page) {
             let (cell, weight) = cell_of(gfid);
@@ -41,7 +43,8 @@ impl LinkSums {
         }
     }
 
-    /// Begins to count what is in cells whose sums differ; `None`: all are equal.
+    /// Returns an empty per-object counter for the hash cells whose entries and link counts do not
+    /// balance, or `None` if all cells balance.
     pub fn suspects(&self) -> Option<Counted> {
         let differ = |(_, sum): &(usize, &u64)| **sum != 0;
         let cells: HashSet<usize> = self
@@ -58,7 +61,7 @@ impl LinkSums {
     }
 }
 
-/// Objects whose names are counted one by one.
+/// Exact per-object counts of directory entries and links, for a set of suspect objects.
 #[derive(Debug)]
 pub struct Counted {
     only: Only,
@@ -71,13 +74,13 @@ enum Only {
     Objects(HashSet<Gfid>),
 }
 
-/// What was counted of one object.
+/// The entry count and link count of one object.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 struct Count {
     names: u64,
-    /// `None`: the brick has no such object.
+    /// `None` if the brick has no such object.
     links: Option<u32>,
-    /// Tells whether the object was changed between two counts.
+    /// The attribute counter, which shows whether the object changed between two passes.
     changed_by: u64,
 }
 
@@ -88,7 +91,7 @@ impl Count {
 }
 
 impl Counted {
-    /// Takes in a page of the brick.
+    /// Counts the directory entries and links of the suspect objects in one check page.
     pub fn add(&mut self, page: &CheckPage) {
         for gfid in names_of(page) {
             if let Some(count) = self.count(gfid) {
@@ -106,7 +109,8 @@ impl Counted {
         }
     }
 
-    /// The walk is over: what is wrong is to be counted once more; `None`: nothing is.
+    /// Returns an empty counter for another pass over the objects whose link count did not match in
+    /// this pass, or `None` if all matched.
     pub fn again(&self) -> Option<Counted> {
         let wrong: HashSet<Gfid> = self.wrong().map(|(gfid, _)| gfid).collect();
         (!wrong.is_empty()).then(|| Counted {
@@ -115,16 +119,17 @@ impl Counted {
         })
     }
 
-    /// What is wrong here just as it was in the count before, in words.
+    /// Returns the gfid and a message for each link count mismatch that is unchanged since the
+    /// previous pass, `before`.
     pub fn confirmed(&self, before: &Counted) -> Vec<(Gfid, String)> {
         let same = self
             .wrong()
             .filter(|(gfid, count)| before.counts.get(gfid) == Some(count));
         let words = |count: &Count| match (count.links, count.names) {
-            (None, names) => format!("wrong link count: {names} names, and no object"),
+            (None, names) => format!("wrong link count: {names} directory entries refer to a missing object"),
             (Some(links), names) => {
                 format!(
-                    "wrong link count: {links} links to it, {names} of them names in the volume"
+                    "wrong link count: {links} links, but {names} directory entries in the volume"
                 )
             }
         };
@@ -150,7 +155,8 @@ fn names_of(page: &CheckPage) -> impl Iterator<Item = Gfid> + '_ {
     page.names.chunks_exact(16).filter_map(Gfid::from_slice)
 }
 
-/// The cell of an object, and what one of its names counts there.
+/// Returns the index of the hash cell for `gfid` and the weight that each of its links has in that
+/// cell.
 fn cell_of(gfid: Gfid) -> (usize, u64) {
     let hash = xxh3_64(&gfid.to_bytes());
     (hash as usize % CELLS, hash | 1)
@@ -181,7 +187,8 @@ mod tests {
         }
     }
 
-    /// Many files of one name each, but for those given as (file, links, names).
+    /// Builds a page of many files with one link each, except for `others`, given as (file, links,
+    /// entries).
     fn page(changed_by: u64, others: &[(u64, u32, usize)]) -> CheckPage {
         let mut page = CheckPage::default();
         for lo in 0..FILES {
@@ -202,7 +209,7 @@ mod tests {
             return Vec::new();
         };
         first.add(pages[1]);
-        assert!(first.counts.len() < 100, "everything is counted");
+        assert!(first.counts.len() < 100, "too many objects are counted individually");
         let Some(mut second) = first.again() else {
             return Vec::new();
         };

@@ -1,4 +1,5 @@
-//! What one brick tells of its objects: one page for each question, with a cursor for the next.
+//! The brick side of `volume check`: returns one page of objects per request, with a cursor for the
+//! next.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,27 +16,27 @@ use super::{pointers, remote_above};
 use crate::brick::{Brick, BrickError, HealSource, Store, store::handle_bucket};
 use crate::heal::query::with_labels;
 
-/// A page has at most so many objects, gfids of names, and took about so long.
+/// Limits of one page: number of objects, bytes of entry gfids, and approximate duration.
 const OBJECTS_MAX: usize = 1_024;
 const NAMES_BYTES_MAX: usize = 2 << 20;
 const PAGE_TIME: Duration = Duration::from_secs(1);
-/// A file is summed in pieces of this size.
+/// Files are checksummed in chunks of this size.
 const PIECE_BYTES: u64 = 8 << 20;
-/// Less than this is read sooner than asked for holes.
+/// Below this size, reading a chunk is cheaper than looking for holes.
 const HOLES_FROM_BYTES: u64 = 64 << 10;
-/// So many files are fetched from the disk together, and so much of each, before the first is summed.
+/// Number of files prefetched together, and bytes of each, before the first is checksummed.
 const FETCHED_FILES: usize = 64;
 const FETCHED_BYTES: u64 = 64 << 10;
-/// Of a page of a directory.
+/// Size of one readdir page.
 const DIR_PAGE_BYTES: u32 = 256 << 10;
-/// Names told of a directory that is explained.
+/// Maximum number of entry names reported per directory for a `CheckExplain` request.
 const EXPLAINED_NAMES_MAX: usize = 10_000;
 
-/// Answers one question about a brick. `is_open`: whether somebody has an object open. Blocks, for
-/// about a second at most.
+/// Serves one `volume check` request for a brick and returns a page of results. `is_open` reports
+/// whether a client has an object open. Blocks for about a second at most.
 ///
 /// # Errors
-/// When the brick cannot be read; a single object that cannot be is told of in the page.
+/// Fails if the brick cannot be read. A single unreadable object is reported in the page instead.
 pub fn page(
     brick: &Brick,
     is_open: &dyn Fn(Gfid) -> bool,
@@ -79,7 +80,8 @@ pub fn page(
     pager.run(source, cursor)
 }
 
-/// What the objects take on the disk whose handles are in the folders from this one on.
+/// Sums the disk usage of the objects in the handle directories from number `from` on. Stops after
+/// about a second and returns a cursor to continue from.
 fn taken(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     let started = Instant::now();
     let mut page = CheckPage::default();
@@ -104,22 +106,22 @@ fn taken(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     Ok(page)
 }
 
-/// Where the gfids come from.
+/// The source of the gfids to check.
 enum Source<'a> {
     Handles(Handles<'a>),
     List { gfids: &'a [Gfid], next: usize },
 }
 
-/// All gfids of a brick, the root first, then by folder of handles.
+/// Iterates over all gfids of a brick: the root first, then by handle directory.
 struct Handles<'a> {
     brick: &'a Brick,
     order: CheckOrder,
     bucket: u32,
     after: Gfid,
     ready: VecDeque<Gfid>,
-    /// Whether the content is asked for.
+    /// Whether file content will be read, and so is worth prefetching.
     are_read: bool,
-    /// So many of those that are ready have been asked of the disk.
+    /// Number of gfids at the front of `ready` that have been prefetched.
     fetched: usize,
 }
 
@@ -170,11 +172,11 @@ impl<'a> Handles<'a> {
     }
 }
 
-/// An object is told of, or is too big for the rest of the page.
+/// The result of checking one object: complete, or to be continued in the next page.
 enum Told {
     Whole(Box<CheckedObject>),
     CutOff(CheckPart),
-    /// It went while the walk was under way.
+    /// The object was removed during the walk.
     Gone,
 }
 
@@ -234,7 +236,7 @@ impl Pager<'_> {
                 problem: error.to_string(),
                 ..CheckedObject::default()
             })),
-            // Who asks for it wants to know that it is not there.
+            // A request for specific gfids needs to know that the object is missing.
             Err(_) if some => Told::Whole(Box::new(CheckedObject {
                 gfid: Some(gfid),
                 ..CheckedObject::default()
@@ -266,14 +268,15 @@ impl Pager<'_> {
         Ok(Told::Whole(Box::new(checked)))
     }
 
-    /// All but the content. What copies may differ in is left out.
+    /// Builds the check record of an object without its content checksum. Omits fields that may
+    /// legitimately differ between replicas.
     fn attributes(&self, gfid: Gfid, step: &HealObjectStep) -> Result<CheckedObject, BrickError> {
         let with_labels = with_labels(self.brick, step.clone())?;
         let mut object = step.object.unwrap_or_default();
         (object.blocks, object.atime, object.presence) = (0, None, 0);
         object.mtime = self.brick.settled_mtime(gfid).or(object.mtime);
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR;
-        // Of a file that has a name, nobody asks for the mark.
+        // The orphan flag is irrelevant for a file that is still linked.
         let marked = (is_dir || object.nlink == 0) && self.brick.is_marked_orphan(gfid);
         let nameless = if is_dir { marked } else { object.nlink == 0 };
         let links = match (is_dir, nameless) {
@@ -302,8 +305,10 @@ impl Pager<'_> {
         })
     }
 
-    /// Sums a file's bytes from where `part` stands; whether it came to the end. Holes are not read,
-    /// and zeros count as a hole does: copies may differ in that.
+    /// Checksums a file's content, resuming from `part`. Returns `false` if the page's time ran out
+    /// before EOF.
+    ///
+    /// Holes are not read, and zeros count as holes, because replicas may differ in allocation.
     fn bytes(&mut self, gfid: Gfid, size: u64, part: &mut CheckPart) -> Result<bool, BrickError> {
         while part.offset < size {
             if self.started.elapsed() >= PAGE_TIME {
@@ -315,7 +320,7 @@ impl Pager<'_> {
                 false => match self.brick.next_extent(gfid, part.offset)? {
                     Some((_, len, true)) => len,
                     Some(_) => 0,
-                    // It was cut meanwhile.
+                    // The file was truncated concurrently.
                     None => return Ok(true),
                 },
             };
@@ -339,14 +344,15 @@ impl Pager<'_> {
         Pointer::from_text(&text).is_some_and(|it| it.file_type == libc::S_IFDIR)
     }
 
-    /// Adds up a directory's names and what they lead to; whether it came to the end.
+    /// Checksums a directory's entries (name, gfid and type), resuming from `part`. Returns `false`
+    /// if the page filled up before the end of the directory.
     fn names(
         &mut self,
         gfid: Gfid,
         part: &mut CheckPart,
         checked: &mut CheckedObject,
     ) -> Result<bool, BrickError> {
-        // A folder of pointers has the path of its directory.
+        // A directory that holds pointers has the path of the directory that it belongs to.
         let path = gfid.is_pointer().then(|| self.brick.path_of(gfid));
         let remote = path.flatten().and_then(|path| remote_above(&path));
         loop {
@@ -361,7 +367,7 @@ impl Pager<'_> {
             for entry in &page.entries {
                 let leads_to = entry.gfid.unwrap_or_default();
                 let seed = xxh3_64(&leads_to.to_bytes()) ^ u64::from(entry.r#type);
-                // In whatever order they come.
+                // Addition makes the checksum independent of entry order.
                 let sum = xxh3_64_with_seed(&entry.name, seed);
                 part.sum = part.sum.wrapping_add(sum);
                 part.names += 1;
@@ -419,7 +425,8 @@ fn is_absent(error: &BrickError) -> bool {
     )
 }
 
-/// As [`HealSource::sum`] has it of so many zeros, at most a piece.
+/// Returns the checksum that [`HealSource::sum`] yields for `len` zero bytes. `len` is at most one
+/// chunk.
 fn sum_of_zeros(len: u64) -> u64 {
     static PIECE: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
     let sum = |len: u64| xxh3_64(&vec![0; len as usize]);

@@ -1,8 +1,9 @@
-//! Names that lead to objects of other replica sets, matched against what those sets have, for millions of names in
+//! Matches pointers against their target objects in other replica sets, for millions of pointers in
 //! bounded memory.
 //!
-//! One set has the pointer, the other has the object under its name in [`Gfid::AWAY`]. Both ends are added up in cells,
-//! and only what is in a cell whose sums differ is looked at one by one.
+//! One set stores the pointer; the other stores the object under a name in [`Gfid::AWAY`]. Both
+//! ends are summed in hash cells, and only the contents of cells that do not balance are matched
+//! individually.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -15,22 +16,23 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::brick::{Brick, BrickError, HealSource, Store};
 
 const CELLS: usize = 1 << 16;
-/// Pointers looked at one by one. What is above is found when these are mended.
+/// Maximum number of pointers matched individually. The rest are found once these are repaired.
 const UNMATCHED_MAX: usize = 100_000;
 
-/// What the two ends have in common.
+/// The key that a pointer and its remote target have in common.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Name {
-    /// The object.
+    /// The gfid of the target object.
     pub object: Gfid,
-    /// Its replica set.
+    /// The home set of the target object.
     pub home: SetIndex,
-    /// Its name there.
+    /// The target's entry name in the [`Gfid::AWAY`] directory of its home set.
     pub away: Vec<u8>,
 }
 
 impl Name {
-    /// That of a pointer.
+    /// Builds the matching key of a pointer reported by a brick. If the pointer names no home set,
+    /// `layout` determines it.
     pub fn of_pointer(told: &CheckedPointer, layout: &Layout) -> Self {
         let object = told.object.unwrap_or_default();
         Name {
@@ -55,11 +57,11 @@ impl Name {
     }
 }
 
-/// The pointers of a replica set less the objects that it has for others.
+/// Per-cell balance of a replica set's pointers against the objects that it stores for other sets.
 #[derive(Clone, Debug)]
 pub struct PointerSums {
     cells: Vec<u64>,
-    /// All pages tell of pointers.
+    /// Whether every page came from a brick that reports pointers.
     is_told: bool,
 }
 
@@ -73,7 +75,8 @@ impl Default for PointerSums {
 }
 
 impl PointerSums {
-    /// Takes in a page of a brick of this set.
+    /// Adds the pointers and pointer targets in a check page from replica set `set` to the per-cell
+    /// sums.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         self.is_told &= page.tells_pointers;
         for told in &page.pointers {
@@ -86,7 +89,7 @@ impl PointerSums {
         }
     }
 
-    /// Takes in what another set has told.
+    /// Merges in the per-cell sums of another replica set.
     pub fn join(&mut self, other: &PointerSums) {
         self.is_told &= other.is_told;
         for (cell, other) in self.cells.iter_mut().zip(&other.cells) {
@@ -94,8 +97,11 @@ impl PointerSums {
         }
     }
 
-    /// Begins to match one by one, once all sets have joined; `None`: every name has its object, or a brick of an older
-    /// release does not tell.
+    /// Returns an empty matcher for the hash cells whose pointers and targets do not balance. Call
+    /// after the sums of all replica sets are merged.
+    ///
+    /// Returns `None` if all cells balance, or if a brick of an older release does not report
+    /// pointers.
     pub fn suspects(&self) -> Option<Unmatched> {
         let cells = self.cells.iter().enumerate();
         let cells: HashSet<usize> = cells.filter(|it| *it.1 != 0).map(|it| it.0).collect();
@@ -106,10 +112,10 @@ impl PointerSums {
     }
 }
 
-/// Which ends are there.
+/// Records which ends of a pointer were found.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 struct Ends {
-    /// The set that has the pointer, and the pointer's own id.
+    /// The replica set that stores the pointer, and the pointer's own gfid.
     pointer: Option<(SetIndex, Gfid)>,
     object: bool,
 }
@@ -120,7 +126,7 @@ enum Only {
     Names(HashSet<Name>),
 }
 
-/// Names and objects that are matched one by one.
+/// Matches suspect pointers with their target objects individually.
 #[derive(Debug)]
 pub struct Unmatched {
     only: Only,
@@ -128,7 +134,8 @@ pub struct Unmatched {
 }
 
 impl Unmatched {
-    /// Takes in a page of a brick of this set.
+    /// Records the suspect pointers and pointer targets found in a check page from replica set
+    /// `set`.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         for told in &page.pointers {
             if let Some(ends) = self.ends(Name::of_pointer(told, layout)) {
@@ -151,7 +158,8 @@ impl Unmatched {
         (wanted && room).then(|| self.ends.entry(name).or_default())
     }
 
-    /// Ends without their other end are to be matched once more; `None`: there are none.
+    /// Returns an empty matcher for another pass over the pointers and targets that are still
+    /// unmatched, or `None` if there are none.
     pub fn again(&self) -> Option<Unmatched> {
         let names = self.pointers().map(|(name, ..)| name).chain(self.objects());
         let names: HashSet<Name> = names.cloned().collect();
@@ -161,25 +169,27 @@ impl Unmatched {
         })
     }
 
-    /// Objects without their pointers.
+    /// Returns the target objects for which no pointer was found.
     pub fn objects(&self) -> impl Iterator<Item = &Name> {
         let alone = self.ends.iter().filter(|(_, ends)| ends.pointer.is_none());
         alone.map(|(name, _)| name)
     }
 
-    /// Pointers without their objects, the set of each, and its id.
+    /// Returns the pointers whose target was not found, each with the replica set that stores it
+    /// and its own gfid.
     pub fn pointers(&self) -> impl Iterator<Item = (&Name, SetIndex, Gfid)> {
         let alone = self.ends.iter().filter(|(_, ends)| !ends.object);
         alone.filter_map(|(name, ends)| ends.pointer.map(|(set, id)| (name, set, id)))
     }
 }
 
-/// What a brick tells of an object that is a pointer.
+/// Builds the check record of a pointer from its on-disk attributes, or returns `None` if the
+/// object is not a valid pointer.
 pub(super) fn told_of(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointer> {
     if !gfid.is_pointer() || step.target.is_empty() {
         return None;
     }
-    // Notes of moves are symlinks too.
+    // Rename intents are symlinks too.
     let pointer = Pointer::from_text(&step.target)?;
     let home = |it: &&mortar_proto::data::Xattr| it.name == pointer::HOME_XATTR;
     let pointer = match step.xattrs.iter().find(home) {
@@ -195,7 +205,8 @@ pub(super) fn told_of(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointe
     })
 }
 
-/// The pointers of these ids that a brick has at this moment, and whether clients see them.
+/// Returns the pointers among `ids` that currently exist on the brick, each with whether it is
+/// hidden from clients.
 pub(super) fn pointers_here(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, BrickError> {
     let mut page = CheckPage {
         tells_pointers: true,
@@ -207,7 +218,8 @@ pub(super) fn pointers_here(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, Br
             continue;
         };
         let object = told.object.unwrap_or_default();
-        // The object is here while it goes to another set, or has stayed: then it hides the pointer.
+        // A local target hides the pointer: it is being migrated to another set, or its migration
+        // did not happen.
         told.is_unseen |= present(brick.object(object))?.is_some()
             || is_name_of(brick, Gfid::GIVEN, &object.to_string(), id)?
             || is_name_of(brick, Gfid::ARRIVING, &id.to_string(), id)?;
@@ -221,7 +233,7 @@ fn is_name_of(brick: &Brick, folder: Gfid, name: &str, id: Gfid) -> Result<bool,
     Ok(found.is_some_and(|found| found.gfid == Some(id)))
 }
 
-/// What is not there is `None`.
+/// Maps a refusal by the brick, such as "not found", to `None`. Other errors are passed on.
 fn present<T>(found: Result<T, BrickError>) -> Result<Option<T>, BrickError> {
     match found {
         Err(BrickError::Refused { .. }) => Ok(None),
@@ -246,7 +258,8 @@ mod tests {
         }
     }
 
-    /// The first set has names of many objects of the second one, but for these pointers and objects.
+    /// Builds pages in which the first set has many pointers to objects of the second, omitting the
+    /// given pointers and objects.
     fn pages(no_pointers: &[u64], no_objects: &[u64]) -> [CheckPage; 2] {
         let all = |but: &[u64], home| {
             let left = (0..NAMES).filter(|lo| !but.contains(lo));
@@ -296,12 +309,12 @@ mod tests {
         };
         add(&mut unmatched, &wrong);
         assert_eq!(alone(&unmatched), [3000, 4000]);
-        // One of them was under way. What is new is not looked at.
-        let mut again = unmatched.again().expect("some are alone");
+        // One of them was an operation in flight. New mismatches are ignored.
+        let mut again = unmatched.again().expect("some ends are unmatched");
         add(&mut again, &pages(&[7], &[4000, 5000]));
         assert_eq!(alone(&again), [4000]);
         assert!(again.objects().map(|name| name.object.lo).eq([7]));
-        let mut again = again.again().expect("some are alone");
+        let mut again = again.again().expect("some ends are unmatched");
         add(&mut again, &pages(&[], &[]));
         assert!(again.again().is_none());
     }

@@ -1,8 +1,9 @@
-//! The checksums of the objects in one directory of handles: which are valid, and which are due.
+//! Stored scrub checksums of the objects in one handle directory: their validity and when they are
+//! due again.
 //!
-//! A scrub stores the sums of a file when all replicas agree. They break the tie when replicas
-//! differ later. They never condemn equal replicas: after a power cut, bytes can be newer than
-//! their counter. The time of each record is the cursor of scheduled scrubs.
+//! A scrub stores a file's checksums when all replicas agree. They break the tie if the replicas
+//! differ later. They never prove identical replicas corrupt: after a power failure, data can be
+//! newer than its counter. The timestamp of each record serves as the cursor of scheduled scrubs.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -10,22 +11,22 @@ use std::time::Duration;
 use mortar_common::Gfid;
 use mortar_proto::data::{FileSums, Object, Time};
 
-/// Sums in one record, and roughly in one request.
+/// Maximum number of checksums in one record, and roughly in one request.
 const SUMS_PER_RECORD: usize = 16_384;
-/// What a record costs beside its sums, counted in sums.
+/// Fixed overhead of a record, in units of one checksum.
 const RECORD_WEIGHT: usize = 5;
 
-/// The content that a file has had since its last change.
+/// Identifies one version of a file's content.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Version {
     data_counter: u64,
     size: u64,
-    /// A kill can lose the counter of a write, but the kernel has stamped the mtime.
+    /// A killed brickd can lose a write's counter update, but the kernel has updated the mtime.
     mtime: Option<Time>,
 }
 
 impl Version {
-    /// The present one.
+    /// Returns the current content version (data counter, size and mtime) of `object`.
     pub fn of(object: &Object) -> Self {
         Version {
             data_counter: object.data_counter,
@@ -35,35 +36,40 @@ impl Version {
     }
 }
 
-/// The result of one scrub of one object.
+/// The checksums and timestamp from one scrub of one object.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Checksums {
-    /// The sums are void for any other.
+    /// The only content version for which the checksums are valid.
     pub version: Version,
-    /// A repair from these sums has begun. Its writes, and a crash after them, advance the counter and
-    /// keep the mtime. The sums must survive both: other pieces may still be corrupt.
+    /// A repair based on these checksums has started. Its writes, and a crash after them, advance
+    /// the data counter but preserve the mtime. The checksums must survive both, because other
+    /// chunks may still be corrupt.
     pub repaired: bool,
-    /// Seconds since 1970.
+    /// Time of the scrub, in seconds since the Unix epoch.
     pub scrubbed_secs: u64,
-    /// By the number of the piece. Empty if it is no regular file, or changed meanwhile.
+    /// Checksums by chunk index. Empty if the object is not a regular file or changed during the
+    /// scrub.
     pub sums: BTreeMap<u64, u64>,
 }
 
 impl Checksums {
-    /// Whether the sums describe this version of the file.
+    /// Returns whether the stored checksums apply to `version` of the file. Size and mtime must
+    /// match, and so must the data counter unless a repair has started.
     pub fn are_valid_for(&self, version: Version) -> bool {
         let own = self.version;
         (own.size, own.mtime) == (version.size, version.mtime)
             && (self.repaired || own.data_counter == version.data_counter)
     }
 
-    /// Whether the object is to be scrubbed again. A time in the future means that a clock was wrong.
+    /// Returns whether the object must be scrubbed again: its last scrub is at least `interval`
+    /// from now, or its checksums were stored without an mtime. A scrub time in the future counts
+    /// too, since it means that a clock was wrong.
     pub fn is_due(&self, now_secs: u64, interval: Duration) -> bool {
         let lacks_mtime = self.version.mtime.is_none() && !self.sums.is_empty();
         lacks_mtime || now_secs.abs_diff(self.scrubbed_secs) >= interval.as_secs()
     }
 
-    /// The records to store.
+    /// Encodes the checksums of `gfid` as one or more on-disk records of bounded size.
     pub fn records(&self, gfid: Gfid) -> Vec<FileSums> {
         let record = |sums: &[(&u64, &u64)]| FileSums {
             gfid: Some(gfid),
@@ -84,7 +90,8 @@ impl Checksums {
     }
 }
 
-/// Reads records in the order in which they were stored. A later scrub replaces an earlier one.
+/// Groups checksum records by gfid. `records` must be in stored order: a later scrub replaces an
+/// earlier one.
 pub fn by_object(records: Vec<FileSums>) -> HashMap<Gfid, Checksums> {
     let mut objects: HashMap<Gfid, Checksums> = HashMap::new();
     for record in records {
@@ -106,7 +113,8 @@ pub fn by_object(records: Vec<FileSums>) -> HashMap<Gfid, Checksums> {
     objects
 }
 
-/// Splits records into requests of a bounded size. There is at least one.
+/// Splits checksum records into request-sized batches. Always returns at least one batch, possibly
+/// empty.
 pub fn batches(records: impl Iterator<Item = FileSums>) -> Vec<Vec<FileSums>> {
     let (mut full, mut batch, mut weight) = (Vec::new(), Vec::new(), 0);
     for record in records {

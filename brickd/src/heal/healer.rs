@@ -1,9 +1,11 @@
-//! The worker that heals one syncing copy; run by the primary, in a thread of its own.
+//! The worker that heals one syncing replica (the target). The primary (the source) runs it on a
+//! dedicated thread.
 //!
-//! It takes objects with something pending, oldest first. Of each it sends the attributes (which
-//! makes the object if the copy has none), then names and bytes, and at the end the attributes
-//! once more, because the former disturb its times. All that is sent is read and numbered under
-//! the queues of what it touches, so that on the copy too it stands between the same changes.
+//! It processes objects with pending dirty records, oldest first. For each it sends the attributes
+//! (which creates the object if the target lacks it), then directory entries and data, and finally
+//! the attributes again, because entries and data disturb the timestamps. Each heal change is read
+//! and numbered while holding the conflict keys of what it touches, so the target applies it at the
+//! same position among client changes.
 
 mod bytes;
 mod compare;
@@ -28,36 +30,37 @@ use super::touch::{Lacks, TO_THE_END, Touch};
 use compare::Walk;
 pub use compare::next_chunk;
 
-/// Objects taken at a time.
+/// Number of dirty objects processed per batch.
 const BATCH_OBJECTS: usize = 2_048;
-/// Objects asked about in one request.
+/// Number of objects per stat request to the target.
 const STATS_PER_ASK: usize = 64;
-/// What is remembered of objects that the copy has.
+/// Capacity of the cache of objects known to exist on the target.
 const KNOWN_MAX: usize = 65_536;
-/// The copy is asked to sync after so many bytes…
+/// The target is asked to sync after this many bytes.
 const SYNC_BYTES: u64 = 256 << 20;
-/// … or so many heal changes.
+/// The target is asked to sync after this many heal changes.
 const SYNC_CHANGES: u64 = 16_384;
-/// Room asked for a change without content, in bytes.
+/// Send window reserved for a change without payload, in bytes.
 const SMALL_CHANGE: u64 = 512;
-/// How long to wait when there is nothing to do, or nothing could be done.
+/// Time to wait when there is no work or no progress was possible.
 const IDLE: Duration = Duration::from_millis(100);
 
-/// A file with a bad block is tried again after this. Each try can stall the disk for seconds.
+/// Retry delay for a file with a bad block. Each attempt can stall the disk for seconds.
 const UNREADABLE_PAUSE: Duration = Duration::from_secs(15);
 
-/// What the copy has of an object.
+/// The cached state of an object on the target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Seen {
-    /// Its type bits.
+    /// The `S_IFMT` bits of the mode.
     file_type: u32,
     origin: Origin,
-    /// Up to here the file has no holes there: writing over it takes no room.
+    /// The target's file has no holes below this offset, so overwriting there needs no free space.
     solid: u64,
 }
 
 impl Seen {
-    /// As the copy told of it.
+    /// Builds the cache entry for a pre-existing object from the attributes that the heal target
+    /// reported.
     fn found(object: &Object) -> Self {
         let is_solid = object.blocks.saturating_mul(512) >= object.size;
         Seen {
@@ -68,63 +71,64 @@ impl Seen {
     }
 }
 
-/// What became of the names or bytes of an object.
+/// The outcome of healing an object's directory entries or data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Carried {
-    /// All that can be.
+    /// Everything that can be sent now was sent.
     AsFarAsPossible,
-    /// Some wait until the copy's disk has room.
+    /// Part of it waits for free space on the target.
     WaitsForRoom,
-    /// Some cannot be read on the source.
+    /// Part of it is unreadable on the source.
     Unreadable,
 }
 
-/// Since when the copy has an object.
+/// How an object came to exist on the target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Origin {
-    /// Made by this healer, and not named since: nothing else can be in its way.
+    /// Created by this healer and not linked since, so nothing can conflict with linking it.
     Made,
-    /// From before.
+    /// Existed before this heal, or has since been linked or had an entry healed.
     Found,
 }
 
-/// An object as the copy told of it.
+/// The target's reply to a stat request for one object.
 struct Told {
     object: Object,
-    /// Of a directory that has a name.
+    /// The parent directory; set only for a directory that is linked.
     parent: Option<Gfid>,
     sum: u64,
 }
 
-/// Heals one syncing copy.
+/// Heals one syncing replica from the primary's brick.
 pub struct Healer<'a> {
     port: &'a dyn HealPort,
     control: &'a HealControl,
     progress: &'a Progress,
     known: HashMap<Gfid, Seen>,
-    /// Objects that the copy has and the source has not: freed when all names are healed.
+    /// Objects that exist only on the target. They are freed once all directory entries are healed.
     doomed: BTreeSet<Gfid>,
     walk: Option<Walk>,
     last_sent: u64,
     changes_sent: u64,
     changes_unsynced: u64,
     bytes_unsynced: u64,
-    /// Everything is compared at most once because of something that cannot be explained.
+    /// Allows at most one full comparison caused by an unexplained difference.
     comparisons_left: u32,
-    /// Something was put off since the last look, as the copy's disk has no room for it.
+    /// Whether work in the current batch was postponed because the target is out of space.
     short: bool,
-    /// Objects that the copy lacks and has no inode for; of the object that is healed.
+    /// Objects needed by the object being healed that the target lacks and has no free inode for.
     unmade: HashSet<Gfid>,
-    /// Files with a bad block on the source, and when they were tried.
+    /// Files with a bad block on the source, with the time of the last attempt.
     unreadable: HashMap<Gfid, Instant>,
-    /// Blocks that this heal has recorded as lost on the target.
+    /// Number of blocks that this heal has recorded as lost on the target.
     lost_blocks: u32,
-    /// This heal compares, so it may replace content that no client has changed. That is verified first.
+    /// Whether source data is verified before it is sent. Set during a comparison, which may
+    /// overwrite content that no client has changed.
     verifies: bool,
 }
 
 impl<'a> Healer<'a> {
-    /// Of one copy, that of the port's marks.
+    /// Creates a healer for the target replica that `port` connects to.
     pub fn new(port: &'a dyn HealPort, control: &'a HealControl, progress: &'a Progress) -> Self {
         Healer {
             port,
@@ -146,10 +150,14 @@ impl<'a> Healer<'a> {
         }
     }
 
-    /// Heals until it is stopped or the copy is gone. What was carried and not confirmed stays
-    /// marked; whoever goes on later calls [`PartnerMarks::lost`] first.
+    /// Runs the heal loop until it is stopped, the target is lost or an error occurs, and returns
+    /// the reason.
+    ///
+    /// Records that were sent but not confirmed stay dirty. Call [`PartnerMarks::lost`] before
+    /// resuming the heal.
     pub fn run(mut self) -> HealError {
-        // What this healer finds equal must not be in the copy's memory alone.
+        // Data that this healer finds identical must be durable on the target, not only in its page
+        // cache.
         if let Err(gone) = self.port.confirmed_sync(0) {
             return gone.into();
         }
@@ -188,7 +196,7 @@ impl<'a> Healer<'a> {
             if self.short {
                 self.free_nameless()?;
             }
-            // Put off, all of it: something has to change first.
+            // The whole batch was postponed: wait for something to change.
             if self.changes_sent == before && everything.is_none() {
                 if self.short {
                     self.port.waits_for_room();
@@ -221,7 +229,8 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// Carries all that is pending of one object.
+    /// Sends all pending attributes, directory entries and data of one object to the heal target.
+    /// Postpones the object if the target is out of space or the source cannot read it.
     fn heal(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let wanted = self.marks().look(|marks| marks.wanted(gfid));
         if !wanted.any() {
@@ -275,14 +284,16 @@ impl<'a> Healer<'a> {
             return self.put_off(gfid);
         }
         if self.send_object(gfid, MarkState::Carried(0))?.is_none() {
-            // It was freed here meanwhile, and nothing else would look at what is owed of it.
+            // The object was freed on the source meanwhile, and nothing else would resolve its
+            // outstanding attribute resend.
             return self.heal_gone(gfid);
         }
         Ok(())
     }
 
-    /// Makes sure that the copy has these objects, and has them of the right type: what is missing
-    /// is marked whole and made; its content is left to its own marks.
+    /// Ensures that each of `gfids` exists on the heal target with the right file type. A missing
+    /// object is marked entirely dirty and created; its content is healed later from those dirty
+    /// records.
     fn ensure(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
         let mut unknown: Vec<Gfid> = Vec::new();
         for gfid in gfids {
@@ -315,7 +326,8 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// The copy has nothing of this object.
+    /// Marks an object's attributes and all of its entries or data dirty, because the heal target
+    /// lacks the object entirely.
     fn mark_whole(&self, gfid: Gfid, object: &Object) -> Result<(), HealError> {
         self.marks().edit(|marks, record| {
             marks.mark(Touch::Object(gfid, Lacks::Attributes), record);
@@ -330,8 +342,11 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// Sends the object without names and bytes. `None`: the source has it no more. With
-    /// [`MarkState::Carried`] (of any number) its mark may go after the next sync.
+    /// Sends an object's attributes and xattrs, but no entries or data, to the heal target. Returns
+    /// `None` if the object no longer exists on the source.
+    ///
+    /// `after` is the new state of the attributes' dirty record. With [`MarkState::Carried`] (its
+    /// number is ignored) the record may be dropped after the next sync.
     fn send_object(&mut self, gfid: Gfid, after: MarkState) -> Result<Option<()>, HealError> {
         let (port, marks) = (self.port, self.marks());
         let seen = self.known.get(&gfid).copied();
@@ -343,7 +358,8 @@ impl<'a> Healer<'a> {
             step = with_labels(port.source(), step)?;
             let object = step.object.unwrap_or_default();
             step.replace = seen.is_some_and(|seen| seen.file_type != file_type(&object));
-            // Only after the bytes: the holes among them are punched.
+            // Send preallocated ranges only after the data, because healing the data punches its
+            // holes.
             if after != MarkState::Owed && seen.is_some() && !step.replace {
                 step.reserved = found(port.source().reserved(gfid))?.unwrap_or_default();
             }
@@ -378,7 +394,8 @@ impl<'a> Healer<'a> {
         Ok(Some(()))
     }
 
-    /// Between two objects only, so that nothing is forgotten that was just asked for.
+    /// Clears the cache of the target's objects if it is full. Call only between two objects, so
+    /// that results just fetched are not lost.
     fn forget_known(&mut self) {
         if self.known.len() >= KNOWN_MAX {
             self.known.clear();
@@ -389,7 +406,8 @@ impl<'a> Healer<'a> {
         self.known.insert(gfid, seen);
     }
 
-    /// What the copy has of these objects.
+    /// Queries the heal target for the attributes of `gfids`. An element is `None` if the target
+    /// lacks that object.
     fn stat(&self, gfids: &[Gfid]) -> Result<Vec<Option<Told>>, HealError> {
         let answers = self.ask(gfids.iter().map(|gfid| ask_stat(*gfid)).collect())?;
         let told = |answer: data::Result| {
@@ -409,20 +427,21 @@ impl<'a> Healer<'a> {
         Ok(answers.into_iter().map(told).collect())
     }
 
-    /// Asks the copy; as many answers as questions, none of them an error.
+    /// Sends queries to the heal target and returns exactly one reply per query. Fails if a reply
+    /// is missing or carries an errno.
     fn ask(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, HealError> {
         let asked = ops.len();
         let answers = self.port.ask(ops)?;
         if let Some(failed) = answers.iter().find(|answer| answer.errno != 0) {
             return Err(HealError::Nonsense(format!(
-                "errno {} to a question",
+                "query failed with errno {}",
                 failed.errno
             )));
         }
         if answers.len() != asked {
             let got = answers.len();
             return Err(HealError::Nonsense(format!(
-                "{got} answers to {asked} questions"
+                "{got} replies to {asked} queries"
             )));
         }
         Ok(answers)
@@ -451,7 +470,8 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// Has the copy sync what it was sent, and drops the marks of it.
+    /// Makes the heal target sync all heal changes sent so far, then drops the dirty records that
+    /// they cover.
     fn sync(&mut self) -> Result<(), HealError> {
         self.port.confirmed_sync(self.last_sent)?;
         self.changes_unsynced = 0;
@@ -462,7 +482,8 @@ impl<'a> Healer<'a> {
     }
 }
 
-/// [`HealPort::with_keys`] for work that has a result.
+/// Runs `work` while holding the conflict keys `keys` and returns its result; wraps
+/// [`HealPort::with_keys`].
 fn with_keys<T>(
     port: &dyn HealPort,
     keys: &[Key],

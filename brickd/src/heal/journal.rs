@@ -1,8 +1,8 @@
-//! The marks of one absent partner on the disk: `.mortar/heal/<brick id>`.
+//! The on-disk heal log of one offline partner replica: `.mortar/heal/<brick id>`.
 //!
-//! They are written to the page cache, and so outlive this process, but not a power cut. Only a brickd of the
-//! same boot and mount believes them. For any other one, what either copy has touched is compared besides
-//! (`touched.rs`).
+//! Dirty records are written to the page cache, so they survive a process crash but not a power
+//! failure. Only a brickd in the same boot and mount trusts them to be complete. Any other also
+//! compares the dirty time spans of both replicas (`touched.rs`).
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -18,31 +18,31 @@ use super::marks::{Marks, Scope};
 use super::record::{HeaderRecord, MarkRecord};
 use crate::brick::{BrickError, Store};
 
-/// Version of the records.
+/// Version of the record format.
 const FORMAT: u32 = 1;
-/// A journal shorter than this is not worth rewriting.
+/// A journal with no more dirty records than this is not worth compacting.
 const REWRITE_MIN: usize = 8_192;
-/// A journal is rewritten when it holds this many times the marks that are left.
+/// A journal is compacted when it holds this many times the number of live dirty records.
 const REWRITE_RATIO: usize = 8;
 
-/// STATX_MNT_ID_UNIQUE: the plain id is given to the next mount as soon as it is free.
+/// `STATX_MNT_ID_UNIQUE`. The plain mount id is reused as soon as it is free.
 const MNT_ID_UNIQUE: u32 = 0x4000;
 
-/// The life of a page cache: what was written to a file and not yet synced is believed only while
-/// it lasts.
+/// Identifies one lifetime of a page cache. Data that was written but not synced is trusted only
+/// while this identity is unchanged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Writer {
-    /// The kernel's id of this boot.
+    /// The kernel's boot id.
     pub boot: String,
-    /// Id of the mounted file system that holds the brick.
+    /// Identifies the current mount of the brick's file system.
     pub mount: u64,
 }
 
 impl Writer {
-    /// Of this process, for a brick in `folder`.
+    /// Returns the current boot id and mount id for the brick directory `folder`.
     ///
     /// # Errors
-    /// When /proc cannot be read or the folder cannot be looked at.
+    /// Fails if /proc cannot be read or the directory cannot be stat'ed.
     pub fn here(folder: &Path) -> io::Result<Self> {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let mount = match mounted(folder)? {
@@ -55,15 +55,18 @@ impl Writer {
         })
     }
 
-    /// As other copies are told of it; never 0.
+    /// Returns a non-zero hash of the boot id and mount id, which identifies this page cache to
+    /// other replicas.
     pub fn id(&self) -> u64 {
         xxh3_64_with_seed(self.boot.as_bytes(), self.mount).max(1)
     }
 }
 
-/// The id of a file system on a disk: another one each time it is mounted, and the same in each container that
-/// is started with it. The kernel's folder of that file system has it as its inode number. Only ext4 and XFS
-/// have one under the name of the disk.
+/// Returns an id of the file system that holds `folder`, which changes with each mount but is the
+/// same in every container that uses that mount.
+///
+/// The id is the inode number of the file system's directory in `/sys/fs`. Only ext4 and XFS have
+/// one under the block device's name; for others this returns `None`.
 fn mounted(folder: &Path) -> io::Result<Option<u64>> {
     let device = std::fs::metadata(folder)?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -79,22 +82,23 @@ fn mounted(folder: &Path) -> io::Result<Option<u64>> {
         .map(|found| found.ino()))
 }
 
-/// The id of the mount. A container that is started anew has another one, though no page was lost.
+/// Returns the `statx` mount id of `folder`. It changes when a container is restarted, even though
+/// the page cache survives.
 fn mount_id(folder: &Path) -> io::Result<u64> {
     use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-    // An id that no other mount of this boot gets; kernels before 6.8 give what they have.
+    // Request an id that is unique within this boot. Kernels before 6.8 return the plain id.
     let flags = StatxFlags::MNT_ID | StatxFlags::from_bits_retain(MNT_ID_UNIQUE);
     Ok(statx(CWD, folder, AtFlags::empty(), flags)?.stx_mnt_id)
 }
 
-/// When a partner was last in sync.
+/// The epoch, incarnation and page cache of a partner replica when it was last in sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WentOut {
-    /// The epoch that it went out of.
+    /// The epoch from which the partner was evicted.
     pub epoch: EpochRef,
-    /// The life of it that went out, if that is of interest.
+    /// The incarnation that was evicted, if relevant.
     pub life: Option<Incarnation>,
-    /// The page cache that this life wrote through; 0 = not known.
+    /// The page cache id of that incarnation; 0 if unknown.
     pub page_cache: u64,
 }
 
@@ -107,28 +111,30 @@ impl From<EpochRef> for WentOut {
     }
 }
 
-/// Whether marks found at a start are all that the partner lacks.
+/// Whether a heal log loaded at startup covers everything that the partner is missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Trust {
-    /// They are.
+    /// The log is complete.
     Fine,
-    /// They may not be, for the reason given: what was touched is to be compared besides.
+    /// The log may be incomplete, for the given reason. The dirty time spans must be compared as
+    /// well.
     Doubtful(String),
 }
 
-/// Appends marks to the partner's file and rewrites it when most of it is out of date.
+/// Appends dirty records to a partner's heal log file, and compacts the file when most of it is
+/// obsolete.
 pub struct Journal {
     store: Arc<dyn Store>,
     name: String,
     header: HeaderRecord,
     written: usize,
-    /// Written since the last durable record.
+    /// Whether anything was appended since the last durable write.
     volatile: bool,
     file: File,
 }
 
-/// Whether a journal still has its file. A change that was on its way to it as it was removed would
-/// otherwise make a new one, which nobody would ever remove.
+/// Whether the journal file still exists. Without this, an append that races with the removal would
+/// create a new file that is never removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum File {
     Kept,
@@ -136,15 +142,16 @@ enum File {
 }
 
 impl Journal {
-    /// Name of the partner's file in `.mortar/heal`.
+    /// Returns the name of the partner replica's heal log file in `.mortar/heal`.
     pub fn file_name(partner: BrickId) -> String {
         partner.to_string()
     }
 
-    /// Begins anew with these marks, durably. What the file held before is gone.
+    /// Durably creates the partner replica's heal log file with `marks` as its content, replacing
+    /// any existing file.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn begin(
         store: Arc<dyn Store>,
         partner: BrickId,
@@ -174,12 +181,15 @@ impl Journal {
         Ok(journal)
     }
 
-    /// What was written before this start; `None` when there is no file. `last_in_sync`: the epoch
-    /// in which the partner was last in sync, as the histories tell. Doubtful marks come with
-    /// everything in the scope `in_doubt` marked besides.
+    /// Loads the partner replica's heal log file and reports whether it is known to be complete.
+    /// Returns `None` if there is no file.
+    ///
+    /// `last_in_sync` is the epoch in which the partner was last in sync, according to the epoch
+    /// histories. If the log may be incomplete, a comparison of scope `in_doubt` is scheduled in
+    /// the returned records.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn load(
         store: Arc<dyn Store>,
         partner: BrickId,
@@ -205,7 +215,7 @@ impl Journal {
                     written += record.len();
                     marks.restore(&record);
                 }
-                Err(error) => trust = Trust::Doubtful(format!("a record cannot be read: {error}")),
+                Err(error) => trust = Trust::Doubtful(format!("a heal log record cannot be decoded: {error}")),
             }
         }
         let header = HeaderRecord {
@@ -232,25 +242,27 @@ impl Journal {
         Ok(Some((journal, marks, trust)))
     }
 
-    /// The life in which the partner went out, if it was noted.
+    /// Returns the partner replica's incarnation at the time of its eviction, if recorded.
     pub fn life(&self) -> Option<Incarnation> {
         (self.header.life != 0).then_some(Incarnation(self.header.life))
     }
 
-    /// The partner's page cache when it was last met; 0 = not noted.
+    /// Returns the partner replica's page cache id as of the last contact; 0 if not recorded.
     pub fn page_cache(&self) -> u64 {
         self.header.page_cache
     }
 
-    /// Notes the partner's page cache, from the next [`Journal::rewrite`] on.
+    /// Sets the partner replica's page cache id in the header. The next [`Journal::rewrite`]
+    /// persists it.
     pub fn set_page_cache(&mut self, page_cache: u64) {
         self.header.page_cache = page_cache;
     }
 
-    /// Writes down marks, into the page cache: they outlive this process, not a power cut.
+    /// Appends dirty records to the heal log file without syncing: they survive a process crash but
+    /// not a power failure.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn append(&mut self, record: &MarkRecord) -> Result<(), BrickError> {
         if record.is_empty() || self.file == File::Removed {
             return Ok(());
@@ -262,10 +274,10 @@ impl Journal {
         Ok(())
     }
 
-    /// Makes all that was appended outlive a power cut. Costs nothing when it does already.
+    /// Syncs all appended records to disk. Does nothing if they are already durable.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn make_durable(&mut self) -> Result<(), BrickError> {
         if self.volatile && self.file == File::Kept {
             let nothing = MarkRecord::default().encode_to_vec();
@@ -275,15 +287,17 @@ impl Journal {
         Ok(())
     }
 
-    /// Whether most of the file is out of date, `left` marks being left.
+    /// Returns whether the file is large and mostly obsolete, and so should be compacted. `left` is
+    /// the number of live dirty records.
     pub fn is_rewrite_due(&self, left: usize) -> bool {
         self.written > REWRITE_MIN && self.written / REWRITE_RATIO > left
     }
 
-    /// Replaces the file by all these marks, durably.
+    /// Durably replaces the content of the heal log file with the header and all dirty records in
+    /// `marks`.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn rewrite(&mut self, marks: &[&Marks]) -> Result<(), BrickError> {
         if self.file == File::Removed {
             return Ok(());
@@ -298,10 +312,11 @@ impl Journal {
         Ok(())
     }
 
-    /// Removes the file, for good: the partner is in sync.
+    /// Deletes the heal log file once the partner replica is in sync. Later writes to this journal
+    /// are ignored.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn remove(&mut self) -> Result<(), BrickError> {
         (self.written, self.file) = (0, File::Removed);
         self.store.replace_records(&self.name, &[])
@@ -315,16 +330,16 @@ fn doubt(
     last_in_sync: Option<EpochRef>,
 ) -> Option<String> {
     if header.version != FORMAT || header.partner != partner.0 {
-        return Some("the file does not begin as a list of this brick's marks".to_owned());
+        return Some("the heal log header has an unknown format or belongs to another brick".to_owned());
     }
     if header.boot != writer.boot {
-        return Some("this host was started anew since they were written".to_owned());
+        return Some("this host has rebooted since the heal log was written".to_owned());
     }
     if header.mount != writer.mount {
-        return Some("the brick's disk was mounted anew since they were written".to_owned());
+        return Some("the brick's file system has been remounted since the heal log was written".to_owned());
     }
     if last_in_sync.is_some() && header.epoch != last_in_sync {
-        return Some("they were written for another epoch".to_owned());
+        return Some("the heal log was written for another epoch".to_owned());
     }
     None
 }

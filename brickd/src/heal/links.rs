@@ -1,29 +1,30 @@
-//! Which objects may have more or fewer names on the copy than here.
+//! Tracks which objects may have a different link count on the heal target than on the source.
 //!
-//! Taking away a name that is the last one there and not the last one here, or the other way
-//! round, would free an object that is needed, or keep one that is not. So such a change is not
-//! applied on the copy while a pending name concerns the object.
+//! Removing a link that is the last one on only one of the two would free an object that is still
+//! needed, or leak one. Such a change is therefore not applied on the target while a pending
+//! directory entry involves the object.
 
 use std::collections::HashMap;
 
 use mortar_common::Gfid;
 
-/// What a marked name held when it was marked, here and on the copy.
+/// The objects that a dirty directory entry refers to on the target and on the source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Held {
-    /// Not known: any object may be concerned.
+    /// Unknown: any object may be involved.
     Unknown,
-    /// Before the first change that marked it (the copy holds that still), and after the last.
+    /// The entry's object before the first change that dirtied it, and after the last.
     Known {
-        /// What the copy holds.
+        /// The object that the entry still refers to on the target; `None` if the entry is absent.
         before: Option<Gfid>,
-        /// What this one holds.
+        /// The object that the entry refers to on the source; `None` if the entry is absent.
         after: Option<Gfid>,
     },
 }
 
 impl Held {
-    /// What is known when a change turns what was `self` into `later`.
+    /// Combines two successive changes of a directory entry, keeping the first `before` and the
+    /// last `after`. The result is unknown if either is.
     pub fn then(self, later: Held) -> Held {
         match (self, later) {
             (Held::Known { before, .. }, Held::Known { after, .. }) => {
@@ -42,7 +43,7 @@ impl Held {
     }
 }
 
-/// Counts pending names by the objects they concern.
+/// Counts the pending directory entries that involve each object.
 #[derive(Clone, Debug, Default)]
 pub struct Links {
     objects: HashMap<Gfid, u32>,
@@ -50,7 +51,8 @@ pub struct Links {
 }
 
 impl Links {
-    /// A name became pending.
+    /// Counts a newly pending directory entry against the objects that it refers to on source and
+    /// target.
     pub fn add(&mut self, held: Held) {
         self.unknown += usize::from(held == Held::Unknown);
         for gfid in held.objects() {
@@ -58,7 +60,7 @@ impl Links {
         }
     }
 
-    /// A name is pending no more.
+    /// Removes a directory entry that is no longer pending from the per-object counts.
     pub fn remove(&mut self, held: Held) {
         self.unknown -= usize::from(held == Held::Unknown);
         for gfid in held.objects() {
@@ -71,7 +73,7 @@ impl Links {
         }
     }
 
-    /// Whether the object may have more or fewer names on the copy.
+    /// Returns whether the object's link count may differ between heal source and target.
     pub fn differ(&self, gfid: Gfid) -> bool {
         self.unknown > 0 || self.objects.contains_key(&gfid)
     }

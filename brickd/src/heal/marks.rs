@@ -1,11 +1,12 @@
-//! What one absent or syncing copy may lack, in memory. Pure: no disk, clock or network.
+//! The in-memory dirty records of one offline or syncing replica (the target): everything it may be
+//! missing. No disk, clock or network access.
 //!
-//! Marks are grouped by object: its attributes, the names in it (of a directory), its bytes (of a
-//! file). A mark is *pending* until a heal change has carried what it stands for; from then on the
-//! stream keeps the copy right and the mark holds nothing up, but it stays until the copy has
-//! confirmed a sync that covers the number of that heal change. A change that touches it in
-//! between, and is not applied there, makes it pending again. So that number is the mark's
-//! counter.
+//! Records are grouped by object: its attributes, its entries (for a directory) and its byte ranges
+//! (for a file). A record is *pending* until a heal change has sent the state that it covers. From
+//! then on the replication stream keeps the target up to date and the record blocks nothing, but it
+//! is kept until the target confirms a sync that covers the number of that heal change. A change
+//! that touches the record in between, and is not applied on the target, makes it pending again.
+//! The change number thus acts as the record's version.
 
 mod alone;
 mod carried;
@@ -26,23 +27,23 @@ use super::record::{MarkRecord, NameMark, RangeMark};
 use super::touch::{Lacks, TO_THE_END, Touch, each_touch};
 use super::touched::Span;
 
-/// Marks kept in memory for one copy (about 100 bytes each). Beyond it they become coarser:
-/// one range a file, then whole directories, then everything.
+/// Maximum number of dirty records in memory per replica (about 100 bytes each). Beyond it they are
+/// coarsened: to one range per file, then to whole directories, then to a comparison.
 pub const MARKS_MAX: usize = 400_000;
-/// When there are too many marks, a directory with more marked names than this is marked whole.
+/// When coarsening, a directory with more dirty entries than this is marked dirty as a whole.
 const NAMES_KEPT: usize = 16;
-/// Marks written into one record of a journal.
+/// Approximate number of dirty records per journal batch.
 const RECORD_MARKS: usize = 1_000;
 
-/// How far a mark is on its way out.
+/// The heal progress of a dirty record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MarkState {
-    /// The copy lacks it.
+    /// Not yet sent to the target.
     Pending,
-    /// Carried, and disturbed again by what was carried later: to be carried once more before it
-    /// may go. Holds nothing up.
+    /// Sent, but invalidated by later heal changes, so it must be sent once more before it is
+    /// dropped. Does not block client changes.
     Owed,
-    /// Carried by the heal change of this number; goes when a sync covers it.
+    /// Sent in the heal change with this number. Dropped once a confirmed sync covers that number.
     Carried(u64),
 }
 
@@ -62,27 +63,27 @@ impl RangeValue for MarkState {
     }
 }
 
-/// How far the comparison of a directory marked whole is.
+/// The comparison state of a directory that is dirty as a whole.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Listing {
     Pending,
-    /// Being compared: from now on single names are marked, by the comparison and by changes.
+    /// Being compared. From now on, the comparison and client changes mark individual entries.
     Comparing,
 }
 
-/// The mark of one name.
+/// The dirty record of one directory entry.
 #[derive(Clone, Copy, Debug)]
 struct NameState {
     state: MarkState,
     held: Held,
-    /// Another value each time the name is marked.
+    /// Changes every time the entry is marked dirty.
     counter: u64,
 }
 
-/// The marks of one object.
+/// The dirty records of one object.
 #[derive(Clone, Debug, Default)]
 struct ObjectMarks {
-    /// Order of age among objects with something pending.
+    /// Position in the heal queue; lower values are healed first.
     since: u64,
     attributes: Option<(MarkState, Lacks)>,
     listing: Option<Listing>,
@@ -130,75 +131,80 @@ impl ObjectMarks {
     }
 }
 
-/// What is pending of one object.
+/// The parts of one object that are pending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Wanted {
-    /// Its attributes, xattrs or existence.
+    /// The attributes, xattrs or existence of the object.
     pub attributes: bool,
-    /// Any name in it: the directory is to be compared.
+    /// The directory as a whole: its entries must be compared.
     pub listing: bool,
-    /// Single names in it.
+    /// Individual directory entries.
     pub names: bool,
-    /// Bytes.
+    /// Byte ranges of the file.
     pub bytes: bool,
 }
 
 impl Wanted {
-    /// Whether anything is.
+    /// Returns whether any part of the object is waiting to be healed.
     pub fn any(self) -> bool {
         self.attributes || self.listing || self.names || self.bytes
     }
 }
 
-/// The marks of one object in numbers, for people to read.
+/// A summary of one object's dirty records, for `volume heal info`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Summary {
-    /// The object.
+    /// The gfid of the object.
     pub gfid: Gfid,
-    /// Its attributes differ.
+    /// Whether the attributes are dirty.
     pub attributes: bool,
-    /// Names in it that differ.
+    /// The number of dirty directory entries.
     pub names: usize,
-    /// Any name in it may differ.
+    /// Whether the directory is dirty as a whole.
     pub listing: bool,
-    /// Its ranges that differ.
+    /// The dirty byte ranges.
     pub ranges: Vec<Range<u64>>,
-    /// Something of it is pending (not only waiting for a confirmed sync).
+    /// Whether any record is still pending, rather than only waiting for a confirmed sync.
     pub pending: bool,
 }
 
-/// What one absent or syncing copy may lack.
+/// The attributes, directory entries and byte ranges that one offline or syncing replica may be
+/// missing.
 #[derive(Clone, Debug, Default)]
 pub struct Marks {
     objects: BTreeMap<Gfid, ObjectMarks>,
     count: usize,
-    /// Directories marked whole.
+    /// Number of directories that are dirty as a whole.
     listings: usize,
     links: Links,
     next_since: u64,
     next_counter: u64,
-    /// Set: anything may differ. The value changes whenever the comparison must begin anew.
+    /// The generation of the required comparison, if the records are incomplete. It changes
+    /// whenever the comparison must restart.
     everything: Option<u64>,
     scope: Scope,
     compared: Option<Gfid>,
-    /// Of what a copy changed alone: all that `everything` stands for lies in these spans.
+    /// For a log of standalone changes: the time spans that contain all changes not recorded
+    /// individually.
     within: Option<Vec<Span>>,
 }
 
 impl Marks {
-    /// Of a copy that lacks nothing.
+    /// Creates an empty set of dirty records, for a replica that is missing nothing.
     pub fn new() -> Self {
         Marks::default()
     }
 
-    /// Marks all that the change touches. Returns what was not marked before: to be written down.
+    /// Marks everything that `change` modifies as dirty. Returns the newly added records, for the
+    /// caller to append to the journal.
     pub fn add(&mut self, change: &Change) -> MarkRecord {
         let mut record = MarkRecord::default();
         each_touch(change, &mut |touch| self.mark(touch, &mut record));
         record
     }
 
-    /// Whether anything that the change touches is pending, so that the copy cannot apply it.
+    /// Returns whether `change` modifies or depends on state that is still waiting to be healed, in
+    /// which case the heal target cannot apply it.
     pub fn touches(&self, change: &Change) -> bool {
         let mut marked = false;
         each_touch(change, &mut |touch| {
@@ -207,7 +213,8 @@ impl Marks {
         marked
     }
 
-    /// Marks one thing. What was not marked before is added to `record`.
+    /// Marks one object, directory entry or byte range dirty and pending; read-only accesses are
+    /// ignored. A record that did not exist before is also added to `record`, for the journal.
     pub fn mark(&mut self, touch: Touch<'_>, record: &mut MarkRecord) {
         match touch {
             Touch::Object(gfid, lacks) => {
@@ -242,7 +249,8 @@ impl Marks {
         }
     }
 
-    /// Marks every name of a directory.
+    /// Marks a directory dirty as a whole, so that all of its entries are compared. A new record is
+    /// also added to `record`, for the journal.
     pub fn mark_listing(&mut self, gfid: Gfid, record: &mut MarkRecord) {
         let object = self.pending_object(gfid);
         if object.listing != Some(Listing::Pending) {
@@ -254,7 +262,8 @@ impl Marks {
         }
     }
 
-    /// Takes in marks that were written down, or another copy's worth of them.
+    /// Merges a batch of dirty records, read from the journal or exported from another set of
+    /// records, and restores the saved comparison position.
     pub fn restore(&mut self, from: &MarkRecord) {
         self.take_in(from, &mut MarkRecord::default());
         if from.compared.is_some() && self.everything.is_some() {
@@ -262,7 +271,7 @@ impl Marks {
         }
     }
 
-    /// All marks, pending or not, in records of bounded size.
+    /// Exports all dirty records, pending or not, as journal batches of bounded size.
     pub fn records(&self) -> Vec<MarkRecord> {
         let mut records = Vec::new();
         let mut record = MarkRecord {
@@ -301,7 +310,7 @@ impl Marks {
         records
     }
 
-    /// The objects with something pending, oldest first, at most `limit`.
+    /// Returns up to `limit` objects that have pending dirty records, oldest first.
     pub fn oldest(&self, limit: usize) -> Vec<Gfid> {
         let mut heap = BinaryHeap::new();
         for (gfid, object) in &self.objects {
@@ -318,7 +327,7 @@ impl Marks {
             .collect()
     }
 
-    /// What is pending of an object.
+    /// Returns which parts of an object (attributes, entries, data) are waiting to be healed.
     pub fn wanted(&self, gfid: Gfid) -> Wanted {
         let Some(object) = self.objects.get(&gfid) else {
             return Wanted::default();
@@ -334,12 +343,13 @@ impl Marks {
         }
     }
 
-    /// Whether changes of the object are held up until its attributes are carried.
+    /// Returns whether the heal target cannot apply changes to the object until its attributes have
+    /// been healed.
     pub fn is_blocked(&self, gfid: Gfid) -> bool {
         self.objects.get(&gfid).is_some_and(ObjectMarks::is_blocked)
     }
 
-    /// An object that cannot be carried for now comes after all others.
+    /// Moves an object that cannot be healed right now to the back of the heal queue.
     pub fn put_off(&mut self, gfid: Gfid) {
         if let Some(object) = self.objects.get_mut(&gfid) {
             self.next_since += 1;
@@ -347,8 +357,8 @@ impl Marks {
         }
     }
 
-    /// Pending names of a directory behind the name `after` (empty: from the first), at most
-    /// `limit`, each with its counter.
+    /// Returns up to `limit` pending entries of directory `gfid` that sort after `after` (empty:
+    /// from the start), each with its version counter.
     pub fn pending_names(&self, gfid: Gfid, after: &[u8], limit: usize) -> Vec<(Vec<u8>, u64)> {
         let Some(object) = self.objects.get(&gfid) else {
             return Vec::new();
@@ -364,20 +374,22 @@ impl Marks {
             .collect()
     }
 
-    /// How many names of a directory are pending.
+    /// Returns the number of entries of directory `gfid` that are waiting to be healed.
     pub fn names_pending(&self, gfid: Gfid) -> usize {
         self.objects
             .get(&gfid)
             .map_or(0, |object| object.names_pending)
     }
 
-    /// The counter of a name, if it is pending: another one when it has been marked again since.
+    /// Returns the version counter of a dirty directory entry, or `None` if the entry is not
+    /// pending. The counter changes whenever the entry is dirtied again.
     pub fn pending_name(&self, parent: Gfid, name: &[u8]) -> Option<u64> {
         let mark = self.objects.get(&parent)?.names.get(name)?;
         (mark.state == MarkState::Pending).then_some(mark.counter)
     }
 
-    /// The first pending range of a file at or after `from`.
+    /// Returns the file's first pending dirty range at or after offset `from`, clipped to start no
+    /// earlier than `from`.
     pub fn pending_range(&self, gfid: Gfid, from: u64) -> Option<Range<u64>> {
         let ranges = &self.objects.get(&gfid)?.ranges;
         let rest = from..TO_THE_END;
@@ -387,22 +399,24 @@ impl Marks {
             .map(|(range, _)| range.start.max(from)..range.end)
     }
 
-    /// Whether the copy lacks nothing and has confirmed all that was carried.
+    /// Returns whether no dirty records remain and no comparison is required: the replica is
+    /// missing nothing and has synced all heal changes.
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty() && self.everything.is_none()
     }
 
-    /// Marks in all.
+    /// Returns the total number of dirty records.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Objects with marks.
+    /// Returns the number of objects that have dirty records.
     pub fn objects(&self) -> usize {
         self.objects.len()
     }
 
-    /// Bytes pending; `size_of` tells the size of a file whose mark goes to its end.
+    /// Returns the total size of all pending dirty ranges. `size_of` supplies the file size for a
+    /// range that extends to EOF.
     pub fn bytes_pending(&self, mut size_of: impl FnMut(Gfid) -> u64) -> u64 {
         let mut sum = 0u64;
         for (gfid, object) in &self.objects {
@@ -420,7 +434,7 @@ impl Marks {
         sum
     }
 
-    /// The marks of at most `limit` objects, for people to read.
+    /// Summarizes the dirty records of up to `limit` objects, for `volume heal info`.
     pub fn summaries(&self, limit: usize) -> Vec<Summary> {
         let summary = |(gfid, object): (&Gfid, &ObjectMarks)| Summary {
             gfid: *gfid,
@@ -510,7 +524,9 @@ impl Marks {
         object
     }
 
-    /// Makes marks coarser until a quarter of the room is free again. Nothing is lost by it.
+    /// Coarsens the dirty records until at most three quarters of the limit are in use: merges each
+    /// file's ranges, then marks whole directories, then falls back to a comparison. Everything
+    /// dirty stays covered.
     fn coarsen(&mut self, record: &mut MarkRecord) {
         let enough = MARKS_MAX / 4 * 3;
         for object in self.objects.values_mut() {

@@ -1,4 +1,5 @@
-//! The marks of one absent or syncing partner: in memory and on the disk, kept as one.
+//! The heal log of one offline or syncing partner replica: its in-memory dirty records and their
+//! journal, kept consistent.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,30 +12,33 @@ use super::marks::{Marks, Scope};
 use super::record::MarkRecord;
 use crate::brick::{BrickError, Store};
 
-/// What is to become of a change for a syncing copy.
+/// Whether a client change is forwarded to a syncing replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Send it: the copy applies it.
+    /// Send the change; the replica can apply it.
     Send,
-    /// Do not send it: something it touches is pending. It has been marked.
+    /// Do not send the change, because it touches state that is not healed yet. It has been logged
+    /// as dirty.
     Marked,
 }
 
 struct Inner {
     marks: Marks,
-    /// What was sent to the partner while it is healed, and may not have come there. Holds nothing
-    /// up; it is written down for the case that this process ends before the partner confirms it.
-    /// In a list of what was changed alone: what the partner may have changed too.
+    /// Changes sent to the partner during its heal that may not have arrived. They block nothing,
+    /// and are journaled in case this process exits before the partner confirms them. In a log of
+    /// standalone changes: changes that the partner may have applied too.
     sent: Marks,
-    /// In such a list: what came from the partner as it went out, and it may not have applied itself.
+    /// In a log of standalone changes: changes received from the partner around its eviction, which
+    /// it may not have applied itself.
     received: Marks,
     journal: Journal,
-    /// What is marked in memory may be missing in the journal: the disk was full.
+    /// Set if the journal may lack records that are in memory, because a write failed (disk full).
     is_behind: bool,
 }
 
 impl Inner {
-    /// Writes down what is new; after a failure all there is, as memory is ahead.
+    /// Appends new dirty records to the journal. After an earlier write failure, rewrites the whole
+    /// journal instead, because memory is ahead of it.
     fn write_down(&mut self, record: &MarkRecord) -> Result<(), BrickError> {
         let done = match self.is_behind {
             false => self.journal.append(record),
@@ -50,17 +54,18 @@ impl Inner {
     }
 }
 
-/// Whether a partner has what it sent before it went out.
+/// Whether a partner applied the changes that it sent before its eviction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Has {
-    /// It lives, and has applied it.
+    /// The same incarnation is still running and has applied them.
     All,
-    /// It was started anew, perhaps before it had applied it.
+    /// The partner restarted, possibly before applying them.
     PerhapsNot,
 }
 
-/// What one absent or syncing partner may lack. All calls may be made from any thread; they touch
-/// the page cache only, but for those that say "durably".
+/// The heal log of one offline or syncing partner replica: everything that it may be missing.
+///
+/// Thread-safe. Methods write only to the page cache unless they are documented as durable.
 pub struct PartnerMarks {
     partner: BrickId,
     inner: Mutex<Inner>,
@@ -68,10 +73,11 @@ pub struct PartnerMarks {
 }
 
 impl PartnerMarks {
-    /// The partner goes out, lacking `marks`: written down durably.
+    /// Durably creates the heal log of a partner replica that is being evicted, with `marks` as its
+    /// initial dirty records.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn begin(
         store: Arc<dyn Store>,
         partner: BrickId,
@@ -83,17 +89,19 @@ impl PartnerMarks {
         Ok(Self::of(partner, marks, journal))
     }
 
-    /// What the file is called in which the marks of this partner are written down.
+    /// Returns the name of the file in `.mortar/heal` that stores the partner replica's heal log.
     pub fn file_name(partner: BrickId) -> String {
         Journal::file_name(partner)
     }
 
-    /// What was written down before this start; `None` when nothing was. `last_in_sync`: the epoch
-    /// in which the partner was last in sync, as the histories tell. When the marks are doubtful,
-    /// everything in the scope `in_doubt` is marked besides.
+    /// Loads the partner replica's heal log from disk and reports whether it is known to be
+    /// complete. Returns `None` if there is no log.
+    ///
+    /// `last_in_sync` is the epoch in which the partner was last in sync, according to the epoch
+    /// histories. If the log may be incomplete, a comparison of scope `in_doubt` is scheduled.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn load(
         store: Arc<dyn Store>,
         partner: BrickId,
@@ -120,25 +128,27 @@ impl PartnerMarks {
         }
     }
 
-    /// Whose marks these are.
+    /// Returns the brick whose missing changes this log tracks.
     pub fn partner(&self) -> BrickId {
         self.partner
     }
 
-    /// The life in which the partner went out, if it was noted.
+    /// Returns the partner replica's incarnation at the time of its eviction, if recorded.
     pub fn life(&self) -> Option<Incarnation> {
         self.lock().journal.life()
     }
 
-    /// The partner's page cache when it was last met; 0 = not noted.
+    /// Returns the partner replica's page cache id (a hash of its boot and mount ids) as of the
+    /// last contact; 0 if not recorded.
     pub fn page_cache(&self) -> u64 {
         self.lock().journal.page_cache()
     }
 
-    /// Notes which page cache the partner has as it is met, durably.
+    /// Durably records the page cache id (a hash of its boot and mount ids) that the partner
+    /// replica reported on contact.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn met(&self, page_cache: u64) -> Result<(), BrickError> {
         let mut inner = self.lock();
         inner.journal.set_page_cache(page_cache);
@@ -147,11 +157,12 @@ impl PartnerMarks {
         done
     }
 
-    /// Marks a change that the partner does not get (absent), or did not apply (it answered
-    /// `skipped`). To be called before the change is acknowledged, on every in-sync copy.
+    /// Logs as dirty a change that the partner replica does not receive (it is offline) or did not
+    /// apply (it replied `skipped`). Every in-sync replica must call this before the change is
+    /// acknowledged.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn mark(&self, change: &Change) -> Result<(), BrickError> {
         self.edit(|marks, record| {
             let new = marks.add(change);
@@ -159,30 +170,33 @@ impl PartnerMarks {
         })
     }
 
-    /// Notes a change that the partner may have got, or not.
+    /// Logs an in-flight change that the partner replica may or may not have received. It is
+    /// journaled, but kept apart from the dirty records until that is resolved.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn mark_sent(&self, change: &Change) -> Result<(), BrickError> {
         let mut inner = self.lock();
         let record = inner.sent.add(change);
         inner.write_down(&record)
     }
 
-    /// Notes a change that was received from the partner, which may not have applied it itself.
+    /// Logs a change that was received from the partner replica, which may not have applied it
+    /// itself. It is journaled, but kept apart from the dirty records until that is resolved.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn mark_received(&self, change: &Change) -> Result<(), BrickError> {
         let mut inner = self.lock();
         let record = inner.received.add(change);
         inner.write_down(&record)
     }
 
-    /// It is known now whether the partner has that too. Durably.
+    /// Durably resolves the changes logged by [`PartnerMarks::mark_received`]: discards them if the
+    /// partner replica applied them, and otherwise turns them into dirty records.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn settle_received(&self, has: Has) -> Result<(), BrickError> {
         let mut inner = self.lock();
         let received = std::mem::take(&mut inner.received);
@@ -199,10 +213,11 @@ impl PartnerMarks {
         done
     }
 
-    /// It is known now what of it the partner did not get: these changes. Durably.
+    /// Durably resolves the in-flight changes logged by [`PartnerMarks::mark_sent`]: marks dirty
+    /// those in `lacks`, which the partner replica did not receive, and discards the rest.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn settle_sent(&self, lacks: &[Change]) -> Result<(), BrickError> {
         let mut inner = self.lock();
         for change in lacks {
@@ -214,24 +229,28 @@ impl PartnerMarks {
         done
     }
 
-    /// The partner counts as one that got nothing of it.
+    /// Turns all unresolved in-flight changes into dirty records, assuming that the partner replica
+    /// received none of them.
     pub fn count_sent(&self) {
         let mut inner = self.lock();
         for record in std::mem::take(&mut inner.sent).records() {
-            inner.marks.restore(&record); // It is written down.
+            inner.marks.restore(&record); // Already in the journal.
         }
     }
 
-    /// Whether nothing is marked, nor sent.
+    /// Returns whether the log has neither dirty records nor unresolved changes sent to the partner
+    /// replica.
     pub fn has_nothing(&self) -> bool {
         let inner = self.lock();
         inner.marks.is_empty() && inner.sent.is_empty()
     }
 
-    /// Decides about a change for a syncing partner; to be called as it is numbered.
+    /// Decides whether a client change can be sent to the syncing partner replica. A change that
+    /// touches unhealed state is logged as dirty instead; any other is logged as in flight. Call
+    /// this when the change is assigned its number.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn judge(&self, change: &Change) -> Result<Verdict, BrickError> {
         let mut inner = self.lock();
         if !inner.marks.touches(change) {
@@ -246,14 +265,15 @@ impl PartnerMarks {
         Ok(Verdict::Marked)
     }
 
-    /// The syncing partner is gone again, lacking `recent` on top of what was not confirmed.
+    /// Handles the loss of the partner replica during its heal: resets all unconfirmed records to
+    /// pending and adds `recent`, the changes since its last confirmed sync.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn lost(&self, recent: &Marks) -> Result<(), BrickError> {
         let mut inner = self.lock();
         inner.marks.reset();
-        inner.sent = Marks::new(); // All of it is in `recent`.
+        inner.sent = Marks::new(); // `recent` covers all of it.
         for record in recent.records() {
             inner.marks.restore(&record);
             inner.write_down(&record)?;
@@ -261,71 +281,77 @@ impl PartnerMarks {
         Ok(())
     }
 
-    /// Everything in this scope is to be compared: `volume heal V full`, or a partner of which too
-    /// little is known.
+    /// Schedules a comparison of all objects in `scope` with the partner replica. Used for `volume
+    /// heal V full` and when the heal log may be incomplete.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn mark_everything(&self, scope: Scope) -> Result<(), BrickError> {
         self.edit(|marks, record| marks.mark_everything(scope, record))
     }
 
-    /// Marks all that others mark.
+    /// Merges all dirty records of `marks` into this heal log and journals the new ones.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn take_in_all(&self, marks: &Marks) -> Result<(), BrickError> {
         let records = marks.records();
         records.iter().try_for_each(|record| self.take_in(record))
     }
 
-    /// Marks what a copy says that it changed alone.
+    /// Merges a batch of dirty records, such as a replica's report of its standalone changes, into
+    /// this heal log and journals the new ones.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn take_in(&self, record: &MarkRecord) -> Result<(), BrickError> {
         self.edit(|marks, new| marks.take_in(record, new))
     }
 
-    /// Makes all marks durable. To be called before an fsync is acknowledged.
+    /// Makes all dirty records durable. Must be called before an fsync is acknowledged.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn make_durable(&self) -> Result<(), BrickError> {
         let mut inner = self.lock();
         inner.write_down(&MarkRecord::default())?;
         inner.journal.make_durable()
     }
 
-    /// The partner is in sync: forgets all.
+    /// Discards the dirty records and deletes the journal file, once the partner replica is in
+    /// sync.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn end(&self) -> Result<(), BrickError> {
         let mut inner = self.lock();
         (inner.marks, inner.sent) = (Marks::new(), Marks::new());
         inner.journal.remove()
     }
 
-    /// Whether the partner lacks nothing and has confirmed all.
+    /// Returns whether no dirty records remain: the partner replica is missing nothing and has
+    /// synced all heal changes.
     pub fn is_empty(&self) -> bool {
         self.lock().marks.is_empty()
     }
 
-    /// Looks at the marks. `look` must be short: changes wait for it.
+    /// Runs `look` on the dirty records under the lock and returns its result. The closure must be
+    /// brief, because client changes wait for the lock.
     pub fn look<T>(&self, look: impl FnOnce(&Marks) -> T) -> T {
         look(&self.lock().marks)
     }
 
-    /// Changes the marks in memory only: what was carried.
+    /// Runs `change` on the in-memory dirty records under the lock, without journaling. Used for
+    /// updates that need not persist, such as heal progress.
     pub fn carried<T>(&self, change: impl FnOnce(&mut Marks) -> T) -> T {
         change(&mut self.lock().marks)
     }
 
-    /// Changes the marks and writes down what is new.
+    /// Runs `change` on the dirty records under the lock, journals the records that it adds to the
+    /// batch, and wakes the healer.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn edit(&self, change: impl FnOnce(&mut Marks, &mut MarkRecord)) -> Result<(), BrickError> {
         let mut inner = self.lock();
         let mut record = MarkRecord::default();
@@ -336,10 +362,11 @@ impl PartnerMarks {
         Ok(())
     }
 
-    /// Drops what a confirmed sync covers. Returns how many marks went.
+    /// Drops the dirty records covered by the partner replica's confirmed sync up to change
+    /// `up_to`, and compacts the journal if due. Returns the number of records dropped.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn synced(&self, up_to: u64) -> Result<usize, BrickError> {
         let mut inner = self.lock();
         let gone = inner.marks.synced(up_to);
@@ -350,17 +377,18 @@ impl PartnerMarks {
         Ok(gone)
     }
 
-    /// The comparison of everything is done; durably.
+    /// Durably records that the comparison `generation` with the partner replica has finished. A
+    /// comparison requested since then remains outstanding.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn compared_everything(&self, generation: u64) -> Result<(), BrickError> {
         let mut inner = self.lock();
         inner.marks.compared_everything(generation);
         inner.rewrite()
     }
 
-    /// Waits until something is marked, at most so long.
+    /// Blocks until dirty records are added or `at_most` elapses.
     pub(super) fn wait(&self, at_most: Duration) {
         let inner = self.lock();
         let waited = self.marked.wait_timeout(inner, at_most);

@@ -1,4 +1,4 @@
-//! What healing needs from the driver of the replica set.
+//! The interface that the healer needs from the driver of the replica set.
 
 use bytes::Bytes;
 use mortar_common::Gfid;
@@ -8,113 +8,115 @@ use mortar_proto::data::{self, Op};
 use super::partner::PartnerMarks;
 use crate::brick::{BrickError, HealSource};
 
-/// One queue of the ordered changes: those of one key are applied one after the other.
+/// A conflict key: changes that share a key are applied in order.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Key {
-    /// An object.
+    /// An object, by gfid.
     Object(Gfid),
-    /// A name in a directory.
+    /// A directory entry, by parent gfid and name.
     Name(Gfid, Bytes),
 }
 
-/// The copy being healed is gone, or this one may not heal it any more.
+/// The heal target is unreachable, or this replica may no longer heal it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the copy that was being healed is gone")]
+#[error("the replica being healed is no longer available")]
 pub struct Gone;
 
-/// Why healing ended before the copy was in sync.
+/// The reason why a heal ended before the target was in sync.
 #[derive(Debug, thiserror::Error)]
 pub enum HealError {
-    /// The copy is gone.
+    /// The target is no longer available.
     #[error(transparent)]
     Gone(#[from] Gone),
-    /// The driver said so.
-    #[error("healing was stopped")]
+    /// The driver stopped the heal.
+    #[error("the heal was stopped")]
     Stopped,
-    /// This copy's own brick failed, and so this copy is out.
-    #[error("this copy cannot be read: {0}")]
+    /// The source's own brick failed, which takes the source out of the replica set.
+    #[error("cannot read the heal source (the local brick): {0}")]
     Source(#[from] BrickError),
-    /// The copy answers a question in a way that makes no sense.
-    #[error("the copy that is being healed answers nonsense: {0}")]
+    /// The target sent an invalid reply to a query.
+    #[error("invalid reply from the replica being healed: {0}")]
     Nonsense(String),
 }
 
-/// The driver, as seen by the healer of one syncing copy. Everything blocks; the healer has a
-/// thread of its own.
+/// The replica set driver, as seen by the healer of one syncing replica (the target). Methods may
+/// block; the healer has its own thread.
 pub trait HealPort: Send + Sync {
-    /// The primary's own brick.
+    /// Returns the heal source, which is the primary's own brick.
     fn source(&self) -> &dyn HealSource;
 
-    /// The copy's marks, the same that the driver asks about every change.
+    /// Returns the heal target's heal log, the same one that the driver consults for every client
+    /// change.
     fn marks(&self) -> &PartnerMarks;
 
-    /// Runs `work` (once) while it holds the queues of these keys: every change of theirs that is
-    /// numbered is applied here, and none gets its number until `work` returns. `work` reads from
-    /// the source and sends at most a few heal changes.
+    /// Runs `work` once while holding the conflict keys `keys`. All changes already numbered under
+    /// these keys have been applied locally, and no new one is numbered until `work` returns.
+    /// `work` reads from the source and sends at most a few heal changes.
     ///
     /// # Errors
-    /// [`Gone`], without having run `work`.
+    /// Returns [`Gone`] without having run `work`.
     fn with_keys(&self, keys: &[Key], work: &mut dyn FnMut()) -> Result<(), Gone>;
 
-    /// Numbers a heal change (HealObject, HealData, HealName, Free) and sends it to the copy behind
-    /// all that was numbered before; does not wait for its answer. Returns its number.
+    /// Assigns the next change number to a heal step (`HealObject`, `HealData`, `HealName` or
+    /// `Free`) and sends it to the target after all earlier changes. Returns the number without
+    /// waiting for a reply.
     ///
     /// # Errors
-    /// [`Gone`].
+    /// Returns [`Gone`] if the target is no longer available.
     fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, Gone>;
 
-    /// Waits, holding no queue, until a change of so many bytes may be sent: until the copy has
-    /// answered enough of what is on its way, and the throttle allows it.
+    /// Blocks until a heal change of `bytes` bytes may be sent: the target has acknowledged enough
+    /// in-flight data and the throttle allows it. Must be called without holding conflict keys.
     ///
     /// # Errors
-    /// [`Gone`].
+    /// Returns [`Gone`] if the target is no longer available.
     fn make_room(&self, bytes: u64) -> Result<(), Gone>;
 
-    /// Whether the copy's disk can take so many bytes and inodes more, and keep what is reserved
-    /// there; they count as taken then. Does not wait.
+    /// Reserves `bytes` bytes and `objects` inodes on the heal target's disk. Returns `false` if
+    /// that would cut into the disk's free space reserve. Does not block.
     fn take_room(&self, bytes: u64, objects: u64) -> bool;
 
-    /// All that is left to be carried waits for room on the copy's disk. Called again and again
-    /// while it is so.
+    /// Reports that all remaining heal work is waiting for free space on the target. Called
+    /// repeatedly while that holds.
     fn waits_for_room(&self);
 
-    /// Asks the copy, which answers with [`super::answer`]; the answer is of a moment at which it
-    /// has applied every heal change sent before the call. One result for each operation, up to
-    /// the first with an errno.
+    /// Sends queries to the heal target, which serves them with [`super::answer`] after applying
+    /// every heal change sent before this call. Returns one result per operation, up to and
+    /// including the first that fails.
     ///
     /// # Errors
-    /// [`Gone`].
+    /// Returns [`Gone`] if the target is no longer available.
     fn ask(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, Gone>;
 
-    /// Has the copy apply and sync everything up to this number (0: all it has), and waits for it
-    /// to confirm.
+    /// Makes the heal target apply and sync all changes up to number `up_to` (0: all it has
+    /// received), and waits for its confirmation.
     ///
     /// # Errors
-    /// [`Gone`], also when a heal change failed on the copy.
+    /// Returns [`Gone`] if the target is no longer available or failed to apply a heal change.
     fn confirmed_sync(&self, up_to: u64) -> Result<(), Gone>;
 
-    /// A range of the source cannot be read. The driver repairs it from a third copy, or reports it.
-    /// Called without any queue held.
+    /// Reports a file range that the heal source cannot read. The driver repairs it from a third
+    /// replica or reports the damage. Called without holding conflict keys.
     fn unreadable(&self, _gfid: Gfid, _range: std::ops::Range<u64>) {}
 
-    /// Verifies a range of the source before it is sent, and repairs silent corruption. Called without
-    /// any queue held.
+    /// Verifies a file range on the heal source before it is sent, and repairs silent corruption.
+    /// Called without holding conflict keys.
     ///
     /// # Errors
-    /// The set has changed, or the source has failed.
+    /// Fails if the replica set has changed or the source has failed.
     fn verify(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> Result<(), HealError> {
         Ok(())
     }
 
-    /// Whether the target can record a range as lost.
+    /// Returns whether the heal target supports recording an unreadable range as lost.
     fn records_losses(&self) -> bool {
         false
     }
 
-    /// Whether healing is to end.
+    /// Returns whether the healer has been told to stop.
     fn stopped(&self) -> bool;
 
-    /// Nothing is marked at this moment: time for the switch to in sync. Called again and again
-    /// while it is so; must not wait for long.
+    /// Reports that no dirty records remain, so the driver can switch the target to in sync. Called
+    /// repeatedly while that holds; must not block for long.
     fn quiet(&self);
 }

@@ -1,4 +1,4 @@
-//! What `volume heal … info` tells, and the switch of `volume heal … enable|disable`.
+//! Progress reporting for `volume heal … info`, and the `volume heal … enable|disable` switch.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,11 +13,11 @@ use super::partner::PartnerMarks;
 use super::touch::TO_THE_END;
 use crate::brick::HealSource;
 
-/// Entries listed by name; more are only counted.
+/// Maximum number of entries listed by path; the rest are only counted.
 const ENTRIES_LISTED: usize = 1_000;
-/// Files whose size is asked for to know how much of them is pending.
+/// Maximum number of files whose size is looked up to compute the pending bytes.
 const SIZES_ASKED: usize = 10_000;
-/// What carrying one mark costs beside its bytes, in bytes that could be sent in that time.
+/// Fixed cost of healing one dirty record, as the number of bytes that could be sent in that time.
 const MARK_COST_BYTES: u64 = 16 * 1024;
 
 /// The switch of `volume heal V enable|disable`, shared by all healers of a volume.
@@ -35,18 +35,18 @@ enum Switch {
 }
 
 impl HealControl {
-    /// Healing goes on.
+    /// Enables healing and wakes the paused healers.
     pub fn enable(&self) {
         *self.lock() = Switch::Enabled;
         self.changed.notify_all();
     }
 
-    /// Healing pauses; changes are marked as before.
+    /// Pauses healing. Missed changes are still logged as dirty.
     pub fn disable(&self) {
         *self.lock() = Switch::Disabled;
     }
 
-    /// Sleeps until healing is on, at most for `time`; says whether it is.
+    /// Blocks until healing is enabled or `time` elapses. Returns whether healing is enabled.
     pub fn wait_enabled(&self, time: Duration) -> bool {
         let disabled = |switch: &mut Switch| *switch == Switch::Disabled;
         let switch = self.changed.wait_timeout_while(self.lock(), time, disabled);
@@ -58,7 +58,7 @@ impl HealControl {
     }
 }
 
-/// Counters of one healer's run.
+/// Progress counters of one heal run.
 #[derive(Debug)]
 pub struct Progress {
     started: Instant,
@@ -79,22 +79,22 @@ impl Default for Progress {
 }
 
 impl Progress {
-    /// Of a healer that starts now.
+    /// Creates zeroed counters for a heal that starts now.
     pub fn new() -> Self {
         Progress::default()
     }
 
-    /// Bytes of content sent so far.
+    /// Returns the number of file data bytes sent to the heal target so far.
     pub fn bytes_healed(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Marks that went so far.
+    /// Returns the number of dirty records healed and dropped so far.
     pub fn marks_healed(&self) -> u64 {
         self.marks.load(Ordering::Relaxed)
     }
 
-    /// Objects compared so far.
+    /// Returns the number of objects compared with the heal target so far.
     pub fn compared(&self) -> u64 {
         self.compared.load(Ordering::Relaxed)
     }
@@ -111,7 +111,8 @@ impl Progress {
         self.compared.fetch_add(objects, Ordering::Relaxed);
     }
 
-    /// Seconds left at the speed so far; 0 when that cannot be told yet.
+    /// Estimates the seconds needed to heal `bytes` more bytes and `marks` more dirty records at
+    /// the average rate so far. Returns 0 if there is no progress to estimate from yet.
     fn seconds_left(&self, bytes: u64, marks: u64) -> u64 {
         let work = |bytes: u64, marks: u64| bytes.saturating_add(marks * MARK_COST_BYTES) as f64;
         let done = work(self.bytes_healed(), self.marks_healed());
@@ -123,8 +124,9 @@ impl Progress {
     }
 }
 
-/// What `heal info` says of one absent or syncing copy: `partner` is its `HOST:/path`. `progress`
-/// is there while it is being healed. Host, path and status are left to the caller.
+/// Builds the `heal info` report for one offline or syncing replica, whose `HOST:/path` is
+/// `partner`. `progress` is `Some` while the replica is being healed. The caller fills in host,
+/// path and status.
 pub fn report(
     marks: &PartnerMarks,
     source: &dyn HealSource,
@@ -139,14 +141,15 @@ pub fn report(
     let mut entries: Vec<HealEntry> = Vec::with_capacity(summaries.len() + 1);
     if let Some(scope) = everything {
         let what = match scope {
-            Scope::All => "all of",
-            Scope::Touched => "what was changed lately on",
+            Scope::All => "all files",
+            Scope::Touched => "recently changed files",
         };
         let compared = progress.map_or(0, Progress::compared);
         entries.push(HealEntry {
             path: "/".to_owned(),
             why: format!(
-                "{what} {partner} is compared, because it is not known what it lacks ({compared} files and directories compared so far)"
+                "comparing {what} with {partner}, because the changes that it missed are not \
+                 fully known ({compared} files and directories compared so far)"
             ),
             healing: progress.is_some(),
             ..Default::default()
@@ -182,7 +185,7 @@ pub fn report(
 }
 
 fn bytes_pending(marks: &PartnerMarks, source: &dyn HealSource) -> u64 {
-    // The sizes are read before the marks are held, so that no change waits for the disk.
+    // Read the file sizes outside the heal log's lock, so that no client change waits for the disk.
     let mut open_ended = Vec::new();
     marks.look(|marks| {
         marks.bytes_pending(|gfid| {
@@ -202,9 +205,9 @@ fn bytes_pending(marks: &PartnerMarks, source: &dyn HealSource) -> u64 {
 fn why(summary: &Summary, partner: &str) -> String {
     let mut parts = Vec::new();
     if summary.listing {
-        parts.push("any name in it".to_owned());
+        parts.push("an unknown number of entries in the directory".to_owned());
     } else if summary.names > 0 {
-        parts.push(format!("{} in it", counted(summary.names, "name")));
+        parts.push(format!("{} in the directory", counted(summary.names, "name")));
     }
     if !summary.ranges.is_empty() {
         parts.push(bytes_in_words(&summary.ranges));
@@ -214,9 +217,9 @@ fn why(summary: &Summary, partner: &str) -> String {
     }
     let what = parts.join(" and ");
     if summary.pending {
-        format!("{what} changed while {partner} was away")
+        format!("{what} changed while {partner} was offline")
     } else {
-        format!("{what} healed, and {partner} has yet to make that durable")
+        format!("{what} healed; waiting for {partner} to sync to disk")
     }
 }
 
@@ -226,11 +229,11 @@ fn bytes_in_words(ranges: &[Range<u64>]) -> String {
         return if start == 0 {
             "its content".to_owned()
         } else {
-            format!("its content from byte {start} on")
+            format!("its content from byte {start} to the end")
         };
     }
     let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
-    format!("{bytes} bytes in {}", counted(ranges.len(), "place"))
+    format!("{bytes} bytes in {}", counted(ranges.len(), "range"))
 }
 
 fn counted(count: usize, what: &str) -> String {

@@ -1,4 +1,4 @@
-//! What a healer asks of the copy it heals, and how that copy answers.
+//! The queries that a heal or scrub sends to another replica, and their handlers on that replica.
 
 use std::ops::Range;
 
@@ -15,15 +15,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::touched::{Span, spans_of};
 use crate::brick::{BrickError, HealSource};
 
-/// Gfids in one answer to [`Orphans`].
+/// Maximum number of gfids in one reply to [`Orphans`].
 const ORPHANS_PER_ANSWER: usize = 4_096;
 
-/// Stands for the place of data that there is none of.
+/// The offset returned when a file has no more data.
 pub const NO_DATA: u64 = u64::MAX;
 
-/// The answer of a copy to one operation of a healer; `None` when the operation is not a healer's.
+/// Serves one heal or scrub query from the local brick. Returns `None` if `op` is not such a query.
 ///
-/// An object that the copy does not have is an answer, not an error. Blocks.
+/// A stat of a missing object yields an empty result, not an error. Blocks on disk I/O.
 pub fn answer(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
     let answered = match op.op.as_ref()? {
         Ask::HealStat(ask) => stat(brick, ask),
@@ -47,13 +47,15 @@ pub fn answer(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
     }))
 }
 
-/// A sum of all that healing makes equal of an object: equal sums, equal objects.
+/// Returns a checksum of all metadata that a heal replicates for an object: attributes, xattrs and
+/// symlink target. Equal checksums mean equal metadata.
 pub fn object_sum(step: &HealObjectStep) -> u64 {
     let mut step = step.clone();
     step.replace = false;
     step.xattrs.sort_by(|a, b| a.name.cmp(&b.name));
     if let Some(object) = &mut step.object {
-        // Link counts follow from names; blocks and a directory's size are the disk's own.
+        // Link counts follow from the entries. Block counts and directory sizes depend on the local
+        // file system.
         object.nlink = 0;
         object.blocks = 0;
         object.presence = 0;
@@ -64,11 +66,11 @@ pub fn object_sum(step: &HealObjectStep) -> u64 {
     xxh3_64(&step.encode_to_vec())
 }
 
-/// The object as a copy of an older release has it, to which labels of its host are attributes like
-/// any other: it would take away what does not come with the rest.
+/// Adds the object's host security labels (such as SELinux xattrs) to `step`. A replica of an older
+/// release treats labels as ordinary xattrs and would remove any that a heal does not send.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub fn with_labels(
     brick: &dyn HealSource,
     mut step: HealObjectStep,
@@ -79,8 +81,8 @@ pub fn with_labels(
     Ok(step)
 }
 
-/// A sum of what copies in sync must not differ in. Counters and the times beside mtime may be behind
-/// on a copy that was killed.
+/// Returns a checksum of the metadata that must be identical on in-sync replicas. Excludes the
+/// counters, atime, ctime and a directory's mtime, which may lag on a replica that was killed.
 pub fn plain_sum(step: &HealObjectStep) -> u64 {
     let mut step = step.clone();
     if let Some(object) = &mut step.object {
@@ -93,12 +95,12 @@ pub fn plain_sum(step: &HealObjectStep) -> u64 {
     object_sum(&step)
 }
 
-/// The type bits of an object's mode.
+/// Returns the `S_IFMT` bits of an object's mode.
 pub fn file_type(object: &Object) -> u32 {
     object.mode & libc::S_IFMT
 }
 
-/// `None` for what is not there.
+/// Maps "not found", "stale" and "not a directory" errors to `None`. Other errors are passed on.
 pub fn found<T>(result: Result<T, BrickError>) -> Result<Option<T>, BrickError> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -110,7 +112,7 @@ pub fn found<T>(result: Result<T, BrickError>) -> Result<Option<T>, BrickError> 
     }
 }
 
-/// Asks what a copy has of this object.
+/// Builds a query for an object's attributes and metadata checksum on the heal target.
 pub(super) fn ask_stat(gfid: Gfid) -> Op {
     Op {
         op: Some(Ask::HealStat(HealStat {
@@ -121,7 +123,8 @@ pub(super) fn ask_stat(gfid: Gfid) -> Op {
     }
 }
 
-/// Asks what an in-sync copy has of this object: its plain sum.
+/// Builds a scrub query for an object's attributes and its [`plain_sum`] metadata checksum on an
+/// in-sync replica.
 pub fn ask_plain_stat(gfid: Gfid) -> Op {
     Op {
         op: Some(Ask::HealStat(HealStat {
@@ -132,7 +135,7 @@ pub fn ask_plain_stat(gfid: Gfid) -> Op {
     }
 }
 
-/// Asks for the sum of a range as the disk has it.
+/// Builds a query for the checksum of a file range as stored on disk, bypassing cached pages.
 pub fn ask_sum_on_disk(gfid: Gfid, offset: u64, len: u64) -> Op {
     Op {
         op: Some(Ask::SumRange(SumRange {
@@ -144,7 +147,7 @@ pub fn ask_sum_on_disk(gfid: Gfid, offset: u64, len: u64) -> Op {
     }
 }
 
-/// Asks for the sum of a range.
+/// Builds a query for the checksum of a file range, which may be read from the page cache.
 pub fn ask_sum(gfid: Gfid, offset: u64, len: u64) -> Op {
     Op {
         op: Some(Ask::SumRange(SumRange {
@@ -156,7 +159,7 @@ pub fn ask_sum(gfid: Gfid, offset: u64, len: u64) -> Op {
     }
 }
 
-/// Asks where the first data at or behind an offset is.
+/// Builds a `SEEK_DATA` query for a file's first data at or after `offset`.
 pub fn ask_data_from(gfid: Gfid, offset: u64) -> Op {
     Op {
         op: Some(Ask::Seek(Seek {
@@ -167,7 +170,8 @@ pub fn ask_data_from(gfid: Gfid, offset: u64) -> Op {
     }
 }
 
-/// The answer to [`ask_data_from`], as [`data_from`] has it.
+/// Extracts the offset from a reply to [`ask_data_from`]: [`NO_DATA`] if only holes follow, or
+/// `None` if the reply has no offset.
 pub fn told_data_from(answer: &data::Result) -> Option<u64> {
     match answer.ok {
         Some(Answer::Offset(at)) => Some(at),
@@ -175,10 +179,11 @@ pub fn told_data_from(answer: &data::Result) -> Option<u64> {
     }
 }
 
-/// Where a file's first data at or behind `offset` is; [`NO_DATA`] when all that follows are holes.
+/// Returns the offset of a file's first data at or after `offset`, or [`NO_DATA`] if only holes
+/// follow.
 ///
 /// # Errors
-/// Those of the disk; also when there is no such file.
+/// Fails on a disk error or if the file does not exist.
 fn data_from(brick: &dyn HealSource, gfid: Gfid, offset: u64) -> Result<u64, BrickError> {
     let mut at = offset;
     loop {
@@ -190,12 +195,15 @@ fn data_from(brick: &dyn HealSource, gfid: Gfid, offset: u64) -> Result<u64, Bri
     }
 }
 
-/// Where in the range the first piece of `step` bytes begins in which any copy has data: what is a
-/// hole on all of them is equal and is not read, however large it is. `ask` asks the other copies; what
-/// one of them does not tell may be anywhere.
+/// Returns the start of the first `step`-aligned chunk of `range` in which any replica has data, or
+/// `None` if the range is a hole on all replicas. This lets comparisons skip shared holes of any
+/// size.
+///
+/// `ask` sends the seek query to the other replicas. A replica that returns no offset is assumed to
+/// have data at the start of the range.
 ///
 /// # Errors
-/// Those of the disk and of `ask`.
+/// Fails on a disk error or if `ask` fails.
 pub fn data_of_any<Error: From<BrickError>>(
     brick: &dyn HealSource,
     gfid: Gfid,
@@ -217,21 +225,22 @@ pub fn data_of_any<Error: From<BrickError>>(
     Ok((start < range.end).then_some(start))
 }
 
-/// Asks for a page of a directory.
+/// Builds a query for one page of a directory's entries.
 pub fn ask_read_dir(page: &ReadDir) -> Op {
     Op {
         op: Some(Ask::Readdir(page.clone())),
     }
 }
 
-/// Asks what the copy has touched.
+/// Builds a query for a replica's dirty time spans.
 pub(super) fn ask_touched() -> Op {
     Op {
         op: Some(Ask::Touched(TouchedOp {})),
     }
 }
 
-/// The answer to [`ask_touched`]; `None`: it does not know.
+/// Decodes the dirty time spans from a reply to [`ask_touched`]. Returns `None` if the replica has
+/// no span information.
 pub(super) fn touched_of(answer: &data::Result) -> Option<Vec<Span>> {
     let Some(Answer::Bytes(bytes)) = &answer.ok else {
         return None;
@@ -241,7 +250,7 @@ pub(super) fn touched_of(answer: &data::Result) -> Option<Vec<Span>> {
     Some(codes.map(|bytes| Span::from_code(code(bytes))).collect())
 }
 
-/// Asks for objects without a name.
+/// Builds a query for a replica's orphans (unlinked objects) with gfids greater than `after`.
 pub(super) fn ask_orphans(after: Gfid) -> Op {
     Op {
         op: Some(Ask::Orphans(Orphans { after: Some(after) })),
@@ -265,7 +274,7 @@ fn stat(brick: &dyn HealSource, ask: &HealStat) -> Result<data::Result, BrickErr
         .first()
         .is_some_and(|object| file_type(object) == libc::S_IFDIR)
     {
-        // A directory without a name has no parent that could be told.
+        // An unlinked directory has no parent to report.
         if let Ok(parent) = brick.parent_of_dir(gfid) {
             objects.push(Object {
                 gfid: Some(parent),

@@ -1,20 +1,21 @@
-//! Byte ranges of one file, each with a value; disjoint, in order, and never more than a bound.
+//! A bounded, sorted set of disjoint byte ranges of one file, each with a value.
 
 use std::ops::Range;
 
-/// Ranges kept per file; beyond it two become one: of those whose values agree the two that lie
-/// closest, and only where no values agree, others.
+/// Maximum number of ranges per file. Beyond it the two closest neighbours with compatible values
+/// are merged, or, if there are none, the two closest of any value.
 pub const RANGES_PER_FILE_MAX: usize = 256;
 
-/// What a range carries.
+/// The value attached to a byte range.
 pub trait RangeValue: Copy + PartialEq {
-    /// The value of two ranges made one. It must claim no less than either.
+    /// Returns the value for the range that results from merging two ranges. The result must be
+    /// conservative: it must cover what either value stands for.
     fn joined(self, other: Self) -> Self;
-    /// Whether two ranges that touch become one at once.
+    /// Returns whether two adjacent ranges with these values are merged immediately.
     fn joins_neighbour(self, other: Self) -> bool;
 }
 
-/// The ranges of one file.
+/// The byte ranges of one file, each with a value of type `V`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ranges<V> {
     spans: Vec<(Range<u64>, V)>,
@@ -27,7 +28,8 @@ impl<V> Default for Ranges<V> {
 }
 
 impl<V: RangeValue> Ranges<V> {
-    /// Gives `range` the value, whatever parts of it had before.
+    /// Assigns `value` to `range`, overwriting any overlapping parts of existing ranges. Merges
+    /// neighbours if they are compatible or the range limit is exceeded.
     pub fn set(&mut self, range: Range<u64>, value: V) {
         if range.is_empty() {
             return;
@@ -49,7 +51,7 @@ impl<V: RangeValue> Ranges<V> {
         }
     }
 
-    /// Takes `range` out.
+    /// Removes `range` from the set, trimming or splitting the ranges that overlap it.
     pub fn cut(&mut self, range: &Range<u64>) {
         let first = self
             .spans
@@ -72,12 +74,12 @@ impl<V: RangeValue> Ranges<V> {
         self.spans.splice(first..last, rest);
     }
 
-    /// All ranges, in order.
+    /// Iterates over all ranges and their values in offset order.
     pub fn iter(&self) -> impl Iterator<Item = (&Range<u64>, V)> {
         self.spans.iter().map(|(span, value)| (span, *value))
     }
 
-    /// The ranges that share a byte with `range`, in order.
+    /// Iterates over the ranges that overlap `range`, in offset order and without clipping them.
     pub fn within(&self, range: &Range<u64>) -> impl Iterator<Item = (&Range<u64>, V)> {
         let first = self
             .spans
@@ -91,7 +93,7 @@ impl<V: RangeValue> Ranges<V> {
             .map(|(span, value)| (span, *value))
     }
 
-    /// Whether every byte of `range` is in some range.
+    /// Returns whether every byte of `range` lies in some stored range.
     pub fn covers(&self, range: &Range<u64>) -> bool {
         let mut reached = range.start;
         for (span, _) in self.within(range) {
@@ -103,29 +105,30 @@ impl<V: RangeValue> Ranges<V> {
         reached >= range.end
     }
 
-    /// Keeps the ranges that `keep` wants.
+    /// Keeps only the ranges whose value satisfies `keep`.
     pub fn retain(&mut self, mut keep: impl FnMut(V) -> bool) {
         self.spans.retain(|(_, value)| keep(*value));
     }
 
-    /// Changes values in place.
+    /// Calls `each` on the value of every range to modify it in place.
     pub fn each_mut(&mut self, mut each: impl FnMut(&mut V)) {
         self.spans.iter_mut().for_each(|(_, value)| each(value));
     }
 
-    /// One range from the first byte to the last.
+    /// Merges all ranges into a single one that extends from the first range's start to the last
+    /// range's end.
     pub fn flatten(&mut self) {
         while self.spans.len() > 1 {
             self.join(self.spans.len() - 2);
         }
     }
 
-    /// How many ranges there are.
+    /// Returns the number of ranges.
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no ranges.
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }

@@ -1,5 +1,5 @@
-//! What changed since the partners' last confirmed syncs: what a partner may lack when it goes
-//! out now. Pure: no disk, clock or network.
+//! Tracks the changes since each partner replica's last confirmed sync, which a partner may be
+//! missing if it is evicted now. No disk, clock or network access.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,13 +12,14 @@ use super::ranges::{RangeValue, Ranges};
 use super::record::MarkRecord;
 use super::touch::{Lacks, Touch, each_touch};
 
-/// Entries kept (about 100 bytes each). Beyond it they become coarser, as marks do.
+/// Maximum number of entries (about 100 bytes each). Beyond it they are coarsened like dirty
+/// records.
 pub const RECENT_MAX: usize = 200_000;
-/// From so many entries on all copies should be asked to sync, so that the list never overflows.
+/// At this many entries all replicas should be asked to sync, so that the list never overflows.
 pub const RECENT_SYNC_WANTED: usize = 100_000;
-/// When there are too many entries, a directory with more names than this is kept as a whole.
+/// When coarsening, a directory with more entries than this is tracked as a whole.
 const NAMES_KEPT: usize = 16;
-/// Fsyncs remembered until all partners have done them.
+/// Maximum number of fsyncs tracked until all partners have completed them.
 const FSYNCS_MAX: usize = 1_024;
 
 impl RangeValue for u64 {
@@ -30,7 +31,7 @@ impl RangeValue for u64 {
     }
 }
 
-/// Last change numbers of one object, its names and its bytes.
+/// The numbers of the last changes to one object's attributes, entries and byte ranges.
 #[derive(Debug, Default)]
 struct RecentObject {
     attributes: u64,
@@ -45,7 +46,8 @@ impl RecentObject {
         1 + self.names.len() + self.ranges.len()
     }
 
-    /// Forgets what was last changed by `floor` or before; whether anything is left.
+    /// Drops the state whose last change has a number of at most `floor`. Returns whether any
+    /// unsynced state remains.
     fn trim(&mut self, floor: u64) -> bool {
         self.names.retain(|_, number| *number > floor);
         if self.names.capacity() > 4 * self.names.len() + NAMES_KEPT {
@@ -61,7 +63,7 @@ impl RecentObject {
         self.is_needed()
     }
 
-    /// Whether anything is listed.
+    /// Returns whether the object still has any unsynced attributes, entries or byte ranges.
     fn is_needed(&self) -> bool {
         self.listing > 0
             || self.lacks.is_some()
@@ -70,7 +72,7 @@ impl RecentObject {
     }
 }
 
-/// An fsync on its way to the partners.
+/// An fsync in flight to the partners.
 #[derive(Debug)]
 struct Fsync {
     gfid: Gfid,
@@ -78,38 +80,40 @@ struct Fsync {
     done_by: Vec<BrickId>,
 }
 
-/// The fine list of one copy: everything that changed since the oldest confirmed sync of a partner
-/// it follows, with the number of the last change.
+/// Everything that changed on this replica since the oldest confirmed sync of any tracked partner,
+/// each item with the number of its last change.
 #[derive(Debug, Default)]
 pub struct Recent {
     partners: BTreeMap<BrickId, u64>,
     objects: HashMap<Gfid, RecentObject>,
     count: usize,
-    /// By number, those that not all partners are known to have done.
+    /// The fsyncs that not all partners have confirmed, by change number.
     fsyncs: BTreeMap<u64, Fsync>,
-    /// All that changed up to this number is no longer known in detail.
+    /// Changes up to this number are no longer tracked in detail.
     everything: u64,
 }
 
 impl Recent {
-    /// A list that follows nobody.
+    /// Creates an empty list that tracks no partner replicas.
     pub fn new() -> Self {
         Recent::default()
     }
 
-    /// Follows a partner from the moment it is sent changes: it has synced all up to `confirmed`.
-    /// Every change after that number must be noted from now on.
+    /// Starts tracking a partner replica that has synced all changes up to number `confirmed`. Call
+    /// this when changes start being sent to it; every later change must be recorded.
     pub fn follow(&mut self, partner: BrickId, confirmed: u64) {
         self.partners.insert(partner, confirmed);
     }
 
-    /// The partner is gone for good, or [`Recent::since`] has been taken over into its marks.
+    /// Stops tracking a partner replica, because it is gone permanently or [`Recent::since`] has
+    /// been merged into its heal log.
     pub fn forget(&mut self, partner: BrickId) {
         self.partners.remove(&partner);
         self.trim();
     }
 
-    /// Notes an ordered change. Cheap and does nothing while no partner is followed.
+    /// Records the objects, entries and byte ranges that an ordered change modifies. Does nothing
+    /// while no partner replica is tracked.
     pub fn note(&mut self, change: &Change) {
         if self.partners.is_empty() {
             return;
@@ -121,7 +125,8 @@ impl Recent {
         }
     }
 
-    /// The partner has confirmed a sync that covers every change up to `number`.
+    /// Records that a partner replica has synced every change up to `number`, and drops the changes
+    /// that all partners have synced.
     pub fn confirmed(&mut self, partner: BrickId, number: u64) {
         if let Some(confirmed) = self.partners.get_mut(&partner)
             && *confirmed < number
@@ -131,14 +136,15 @@ impl Recent {
         }
     }
 
-    /// An fsync was sent as the change `number`, or has come as that.
+    /// Starts tracking an fsync that was sent or received as change `number`, until all partner
+    /// replicas have completed it.
     pub fn fsync_ordered(&mut self, number: u64, step: &FsyncStep) {
         if self.partners.is_empty() {
             return;
         }
         let Some(gfid) = step.gfid else { return };
         if self.fsyncs.len() >= FSYNCS_MAX {
-            self.fsyncs.pop_first(); // What it covers stays listed until the next sync.
+            self.fsyncs.pop_first(); // Its changes stay listed until the next sync.
         }
         let fsync = Fsync {
             gfid,
@@ -148,8 +154,8 @@ impl Recent {
         self.fsyncs.insert(number, fsync);
     }
 
-    /// The partner has done the fsync of this number. When all have, what it covers is durable
-    /// everywhere and not listed any more.
+    /// Records that a partner replica has completed the fsync with change number `number`. Once all
+    /// partners have, the file's changes that it covers are durable everywhere and are dropped.
     pub fn fsync_done(&mut self, partner: BrickId, number: u64) {
         let Some(fsync) = self.fsyncs.get_mut(&number) else {
             return;
@@ -163,7 +169,7 @@ impl Recent {
         }
     }
 
-    /// The partner has done every fsync up to this number.
+    /// Records that a partner replica has completed every fsync up to change number `up_to`.
     pub fn fsyncs_done(&mut self, partner: BrickId, up_to: u64) {
         let numbers: Vec<u64> = self.fsyncs.range(..=up_to).map(|(at, _)| *at).collect();
         for number in numbers {
@@ -171,7 +177,9 @@ impl Recent {
         }
     }
 
-    /// What the partner may lack, as it goes out now.
+    /// Returns dirty records for all changes since the partner replica's last confirmed sync, which
+    /// it may be missing if evicted now. The result requires a comparison if the partner is
+    /// untracked or the details were dropped.
     pub fn since(&self, partner: BrickId) -> Marks {
         let (mut marks, mut record) = (Marks::new(), MarkRecord::default());
         let confirmed = self.partners.get(&partner).copied();
@@ -179,7 +187,7 @@ impl Recent {
             marks.mark_everything(Scope::Touched, &mut record);
         }
         let confirmed = confirmed.unwrap_or(0);
-        // In the order of their last changes, so that the oldest is healed first.
+        // Insert in order of last change, so that the oldest is healed first.
         let mut objects: Vec<(&Gfid, &RecentObject)> = self.objects.iter().collect();
         objects.sort_unstable_by_key(|(gfid, object)| (object.attributes, **gfid));
         for (gfid, object) in objects {
@@ -210,12 +218,13 @@ impl Recent {
         marks
     }
 
-    /// Entries kept; from [`RECENT_SYNC_WANTED`] on a sync of all copies is due.
+    /// Returns the number of tracked entries. At [`RECENT_SYNC_WANTED`] or more, all replicas
+    /// should sync.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether nothing has changed since.
+    /// Returns whether no unsynced changes are tracked.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -375,7 +384,7 @@ mod tests {
         assert!(marks.touches(&write(9, 10, 5)) && marks.touches(&write(9, 11, 0)));
         assert!(
             !marks.touches(&create(9, 1, "a", 12)),
-            "the name was synced"
+            "the entry was synced"
         );
         assert!(recent.since(OTHER).touches(&create(9, 1, "a", 12)));
         recent.confirmed(PARTNER, 4);
@@ -383,7 +392,7 @@ mod tests {
         assert!(recent.is_empty() && recent.since(PARTNER).is_empty());
         assert!(
             recent.since(BrickId(3)).everything().is_some(),
-            "nothing is known of a stranger"
+            "an untracked partner needs a comparison"
         );
     }
 
@@ -405,13 +414,13 @@ mod tests {
         let marks = recent.since(PARTNER);
         assert!(
             marks.touches(&write(9, 10, 0)),
-            "one list serves all: not yet"
+            "the list is shared, so the range stays until all partners have fsynced"
         );
         recent.fsync_done(OTHER, 4);
         let marks = recent.since(PARTNER);
         assert!(marks.wanted(gfid(10)).bytes && marks.wanted(gfid(11)).bytes);
         assert_eq!(marks.pending_range(gfid(10), 0), Some(500..510));
-        assert!(marks.wanted(gfid(1)).names, "names are no part of it");
+        assert!(marks.wanted(gfid(1)).names, "a file's fsync does not cover directory entries");
 
         recent.fsync_ordered(6, &fsync(10, true));
         recent.fsync_ordered(7, &fsync(11, false));
@@ -421,14 +430,14 @@ mod tests {
         assert!(!marks.wanted(gfid(10)).bytes && marks.wanted(gfid(10)).attributes);
         assert!(
             marks.wanted(gfid(11)).bytes,
-            "the other one has not done it"
+            "the other partner has not completed the fsync"
         );
         recent.fsyncs_done(PARTNER, 7);
         assert!(!recent.since(OTHER).wanted(gfid(11)).any());
         let counted = recent.len();
         recent.confirmed(PARTNER, 0);
         recent.trim();
-        assert_eq!(recent.len(), counted, "the count is kept right");
+        assert_eq!(recent.len(), counted, "the incremental count matches a recount");
     }
 
     #[test]

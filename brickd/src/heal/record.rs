@@ -1,62 +1,63 @@
-//! Marks as they are written to `.mortar/heal`.
+//! The on-disk format of the heal logs in `.mortar/heal`.
 
 use mortar_common::Gfid;
 use prost::Message;
 
-/// Some marks, as one record of a journal. What it says adds up with the records before it.
+/// A batch of dirty records, stored as one journal record. Batches are cumulative.
 #[derive(Clone, PartialEq, Message)]
 pub struct MarkRecord {
     /// Objects whose attributes, xattrs or existence may differ.
     #[prost(message, repeated, tag = "1")]
     pub objects: Vec<Gfid>,
-    /// Names that may hold something else.
+    /// Directory entries that may differ.
     #[prost(message, repeated, tag = "2")]
     pub names: Vec<NameMark>,
-    /// Bytes that may differ.
+    /// Byte ranges that may differ.
     #[prost(message, repeated, tag = "3")]
     pub ranges: Vec<RangeMark>,
-    /// Directories of which any name may differ.
+    /// Directories in which any entry may differ.
     #[prost(message, repeated, tag = "4")]
     pub listings: Vec<Gfid>,
-    /// Anything may differ: all is to be compared, from the beginning.
+    /// The dirty records are incomplete: a comparison must start from the beginning.
     #[prost(bool, tag = "5")]
     pub everything: bool,
-    /// How far that comparison came: the last object compared.
+    /// The checkpoint of that comparison: the last object compared.
     #[prost(message, optional, tag = "6")]
     pub compared: Option<Gfid>,
-    /// With `everything`: anything in the spans that one of the two copies has touched may differ,
-    /// and nothing else.
+    /// With `everything`: only objects in the dirty time spans of either replica need to be
+    /// compared.
     #[prost(bool, tag = "7")]
     pub touched_only: bool,
 }
 
-/// A name that may hold something else.
+/// A directory entry that may differ.
 #[derive(Clone, PartialEq, Message)]
 pub struct NameMark {
-    /// The directory.
+    /// The parent directory.
     #[prost(message, optional, tag = "1")]
     pub parent: Option<Gfid>,
-    /// The name in it.
+    /// The name of the entry.
     #[prost(bytes = "vec", tag = "2")]
     pub name: Vec<u8>,
 }
 
-/// Bytes of a file that may differ.
+/// A byte range of a file that may differ.
 #[derive(Clone, PartialEq, Message)]
 pub struct RangeMark {
-    /// The file.
+    /// The gfid of the file.
     #[prost(message, optional, tag = "1")]
     pub gfid: Option<Gfid>,
-    /// First byte.
+    /// The offset of the first byte.
     #[prost(uint64, tag = "2")]
     pub start: u64,
-    /// The byte after the last; 2^64-1 = to the end of the file.
+    /// The exclusive end offset; `u64::MAX` means up to EOF.
     #[prost(uint64, tag = "3")]
     pub end: u64,
 }
 
 impl MarkRecord {
-    /// How many marks it holds.
+    /// Returns the number of dirty records in the batch. The comparison flag and the checkpoint
+    /// count as one each.
     pub fn len(&self) -> usize {
         self.objects.len()
             + self.names.len()
@@ -66,34 +67,34 @@ impl MarkRecord {
             + usize::from(self.compared.is_some())
     }
 
-    /// Whether it says nothing.
+    /// Returns whether the batch has no dirty records, comparison flag or checkpoint.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// First record of a journal: what its marks are worth.
+/// The first record of a journal, used to decide whether its dirty records can be trusted.
 #[derive(Clone, PartialEq, Message)]
 pub struct HeaderRecord {
     /// Version of this format.
     #[prost(uint32, tag = "1")]
     pub version: u32,
-    /// The brick that lacks what is marked.
+    /// The brick that is missing the logged changes.
     #[prost(fixed64, tag = "2")]
     pub partner: u64,
-    /// The epoch in which the partner was last in sync: the marks count for it alone.
+    /// The epoch in which the partner was last in sync. The log is valid only for that epoch.
     #[prost(message, optional, tag = "3")]
     pub epoch: Option<mortar_proto::data::EpochRef>,
-    /// The writer's boot.
+    /// The boot id of the host when the log was written.
     #[prost(string, tag = "4")]
     pub boot: String,
-    /// The writer's mount of the brick's disk.
+    /// The mount id of the brick's file system when the log was written.
     #[prost(uint64, tag = "5")]
     pub mount: u64,
-    /// The life in which the partner went out; 0 = not noted.
+    /// The partner's incarnation at its eviction; 0 if not recorded.
     #[prost(uint64, tag = "6")]
     pub life: u64,
-    /// The partner's page cache when it was last met; 0 = not noted.
+    /// The partner's page cache id as of the last contact; 0 if not recorded.
     #[prost(fixed64, tag = "7")]
     pub page_cache: u64,
 }

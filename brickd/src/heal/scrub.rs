@@ -1,7 +1,9 @@
-//! Comparing copies that are in sync: what is different there, no change explains.
+//! Scrub state and voting. A scrub compares in-sync replicas, so no missed change explains a
+//! difference.
 //!
-//! A copy that matches the stored checksum is right about a file's content. Without one, two of three
-//! that agree are right; between two, people decide. Attributes and names are only reported.
+//! A replica that matches the stored checksum has the correct content. Without a checksum, a
+//! majority of two out of three wins; with two replicas, the administrator decides. Differences in
+//! attributes and directory entries are only reported.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -12,21 +14,21 @@ use std::time::Duration;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::control::HealEntry;
 
-/// Differences kept to be listed; more are only counted.
+/// Maximum number of findings listed; the rest are only counted.
 const FINDINGS_MAX: usize = 1_000;
 
-/// Which of the copies are right about one thing.
+/// The result of a majority vote among replicas on one value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Judgement {
-    /// All hold the same.
+    /// All replicas have the same value.
     Equal,
-    /// More than half hold what this one holds.
+    /// More than half have the same value as the replica at this index.
     Right(usize),
-    /// Nobody can tell.
+    /// No value has a majority.
     Nobody,
 }
 
-/// Judges by what each copy holds, this one first.
+/// Takes a strict majority vote over one value per replica, the local replica first.
 pub fn judge<T: PartialEq>(held: &[T]) -> Judgement {
     let with = |one: &T| held.iter().filter(|other| *other == one).count();
     match held.iter().position(|one| 2 * with(one) > held.len()) {
@@ -36,40 +38,41 @@ pub fn judge<T: PartialEq>(held: &[T]) -> Judgement {
     }
 }
 
-/// Which objects a scrub compares.
+/// Selects the objects that a scrub compares.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Extent {
-    /// All: `volume heal V full`.
+    /// All objects, as for `volume heal V full`.
     #[default]
     All,
-    /// New ones, and those that were last scrubbed this long ago. It runs in the background.
+    /// Objects that were never scrubbed, or last scrubbed at least this long ago. Runs in the
+    /// background.
     Due(Duration),
 }
 
-/// What is different of an object.
+/// The part of an object that differs between replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum What {
     /// Type, owner, mode, size, mtime or xattrs.
     Attributes,
-    /// What a name in it holds.
+    /// The directory entry with this name.
     Name(Vec<u8>),
-    /// Bytes of its content.
+    /// A byte range of the content.
     Bytes(Range<u64>),
 }
 
-/// One difference that is for people to settle.
+/// A difference that the administrator must resolve.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// Of this object.
+    /// The affected object.
     pub gfid: Gfid,
-    /// In words, for `heal info`.
+    /// The description shown by `heal info`.
     pub why: String,
 }
 
-/// One comparison of all copies, running or ended.
+/// The state of one running or finished scrub of a replica set.
 #[derive(Default)]
 pub struct Scrub {
-    /// The copies that are compared with this one.
+    /// The replicas that are compared with the local one.
     others: Vec<BrickId>,
     extent: Extent,
     compared: AtomicU64,
@@ -82,12 +85,14 @@ pub struct Scrub {
 struct Findings {
     listed: Vec<Finding>,
     total: u64,
-    /// A full scrub was requested while this one ran, which may have passed the file in question.
+    /// A full scrub was requested during this one, which may already have passed the file in
+    /// question.
     repeats: bool,
 }
 
 impl Scrub {
-    /// One with these copies.
+    /// Creates the state of a scrub that compares the objects selected by `extent` with the
+    /// replicas `others`.
     pub fn with(others: Vec<BrickId>, extent: Extent) -> Self {
         Scrub {
             others,
@@ -96,46 +101,48 @@ impl Scrub {
         }
     }
 
-    /// Which objects it compares.
+    /// Returns whether the scrub covers all objects or only those that are due.
     pub fn extent(&self) -> Extent {
         self.extent
     }
 
-    /// Whether one of the compared copies is among `bricks`. What was found of others has gone with
-    /// them: a copy that comes later is filled from this one.
+    /// Returns whether any replica that this scrub compared with is among `bricks`. If none is, the
+    /// findings are obsolete, because a replica added later is filled from the local one.
     pub fn concerns(&self, bricks: &[BrickId]) -> bool {
         self.others.iter().any(|copy| bricks.contains(copy))
     }
 
-    /// Objects are compared.
+    /// Adds `objects` to the count of objects compared.
     pub fn add_compared(&self, objects: u64) {
         self.compared.fetch_add(objects, Ordering::Relaxed);
     }
 
-    /// A file was repaired.
+    /// Increments the count of repaired files.
     pub fn add_repaired(&self) {
         self.repaired.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Objects compared, and repaired.
+    /// Returns the number of objects compared and the number of files repaired.
     pub fn counts(&self) -> (u64, u64) {
         let compared = self.compared.load(Ordering::Relaxed);
         (compared, self.repaired.load(Ordering::Relaxed))
     }
 
-    /// It has ended, or is to end.
+    /// Marks the scrub as ended, which also tells a running scrub to stop.
     pub fn end(&self) {
         self.ended.store(true, Ordering::Release);
     }
 
-    /// Has another pass follow the running one. `false`: the scrub has ended.
+    /// Requests another scrub pass after the running one. Returns `false` if the scrub has already
+    /// ended.
     pub fn request_repeat(&self) -> bool {
         let mut findings = self.findings();
         findings.repeats = true;
         !self.has_ended()
     }
 
-    /// A pass is complete. Returns whether another one follows, which finds everything again.
+    /// Completes a scrub pass. If a repeat was requested, clears the findings for the next pass and
+    /// returns `true`; otherwise ends the scrub.
     pub fn repeat_or_end(&self) -> bool {
         let mut findings = self.findings();
         let repeats = findings.repeats;
@@ -146,12 +153,13 @@ impl Scrub {
         repeats
     }
 
-    /// Whether it has ended.
+    /// Returns whether the scrub has finished or was told to stop.
     pub fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Acquire)
     }
 
-    /// Keeps a difference that is for people to settle.
+    /// Records a difference that the administrator must resolve. Beyond the list limit it is only
+    /// counted.
     pub fn found(&self, finding: Finding) {
         let mut findings = self.findings();
         findings.total += 1;
@@ -160,12 +168,14 @@ impl Scrub {
         }
     }
 
-    /// How many differences are for people to settle.
+    /// Returns the number of differences found that the administrator must resolve.
     pub fn differing(&self) -> u64 {
         self.findings().total
     }
 
-    /// What `heal info` lists: that it runs, and what was found; and how many these are.
+    /// Returns the scrub's `heal info` entries and their total count, including findings beyond the
+    /// list limit. A running full scrub adds a progress entry that names the replicas `others`.
+    /// `paths_of` resolves gfids to paths.
     pub fn entries(
         &self,
         others: &str,
@@ -175,7 +185,7 @@ impl Scrub {
             let findings = self.findings();
             findings.listed.iter().map(|found| found.gfid).collect()
         };
-        // The disk is read before the findings are held.
+        // Resolve the paths from disk without holding the findings lock.
         let paths = paths_of(&gfids);
         let findings = self.findings();
         let entry = |finding: &Finding| HealEntry {
@@ -196,8 +206,8 @@ impl Scrub {
             let running = HealEntry {
                 path: "/".to_owned(),
                 why: format!(
-                    "all of this copy is compared with {others} ({compared} files and directories \
-                     compared so far)"
+                    "full scrub: comparing this replica with {others} ({compared} files and \
+                     directories compared so far)"
                 ),
                 healing: true,
                 ..Default::default()

@@ -1,4 +1,4 @@
-//! Healing between two bricks in memory.
+//! Tests of healing between two bricks, mostly in memory.
 
 mod bricks;
 mod bytes;

@@ -1,5 +1,5 @@
-//! What an ordered change touches: the names, objects and byte ranges that a copy without the
-//! change lacks, and what the change finds in place.
+//! The footprint of an ordered change: the directory entries, objects and byte ranges that it
+//! modifies, and the state that it depends on.
 
 use std::ops::Range;
 
@@ -11,35 +11,35 @@ use crate::steps::{Effect, StepKind, facts};
 
 pub use crate::steps::TO_THE_END;
 
-/// How much of an object a copy without the change lacks.
+/// The part of an object's metadata that is stale on a replica that missed a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Lacks {
-    /// Times, link count and counters only: any further change can be applied all the same.
+    /// Only timestamps, link count and counters. Later changes can still be applied.
     Times,
-    /// Its existence, size, owner, mode or xattrs: no further change can be applied.
+    /// Existence, size, owner, mode or xattrs. No later change can be applied.
     Attributes,
 }
 
-/// One thing that a change touches.
+/// One item that a change modifies or depends on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Touch<'a> {
-    /// Changes the object itself.
+    /// Modifies the object's metadata.
     Object(Gfid, Lacks),
-    /// Changes what a name in this directory holds.
+    /// Creates, removes or replaces an entry in this directory.
     Name(Gfid, &'a [u8], Held),
-    /// Changes bytes.
+    /// Modifies a byte range of the file.
     Bytes(Gfid, Range<u64>),
-    /// Reads bytes without changing them (the source of a copy).
+    /// Reads a byte range without modifying it (the source of a range copy).
     Reads(Gfid, Range<u64>),
-    /// Finds the object in place without changing it.
+    /// Requires the object to exist, without modifying it.
     Finds(Gfid),
-    /// Takes a name, perhaps the last one, from the object; if it is a directory, it is empty. Or
-    /// frees the object.
+    /// Removes a link to the object, possibly the last one, or frees the object. A directory must
+    /// be empty.
     Takes(Gfid),
 }
 
-/// Hands everything that `change` touches to `each`. What lives in memory alone (sessions, opens,
-/// locks) and the steps of a heal touch nothing.
+/// Calls `each` for every object, directory entry and byte range that `change` modifies or depends
+/// on. In-memory state (sessions, opens, locks) and heal steps yield nothing.
 pub fn each_touch<'a>(change: &'a Change, each: &mut dyn FnMut(Touch<'a>)) {
     let Some(step) = &change.step else { return };
     let facts = facts(step);

@@ -1,17 +1,19 @@
-//! Coarse marks: in which spans of objects anything has changed since all copies were last known to be equal
-//! and durable. Kept by every copy of its own brick, in `.mortar/touched`.
+//! Dirty time spans: a coarse, durable record of which objects changed since all replicas were last
+//! known to be identical and durable. Every replica keeps them for its own brick in
+//! `.mortar/touched`.
 //!
-//! A span is a range of the clocks in gfids, at its finest the 268 seconds whose handles share a folder. So
-//! what is made now shares one span, whatever it is called, and a comparison of what is touched reads those
-//! folders of handles alone; by slot, which is a hash of the name, an unpacked archive would touch everything.
+//! A span is a range of the creation timestamps in gfids, at its finest the 268 seconds that share
+//! one handle directory. Newly created objects thus share one span whatever their names, and a
+//! comparison reads only the handle directories of dirty spans. Grouping by slot, which is a hash
+//! of the name, would let one unpacked archive dirty everything.
 //!
-//! A span is durable before the first change in it is applied, and goes when all copies are in sync, have
-//! confirmed a sync that covers its last change, and it was quiet for a minute. Two copies that are not known
-//! to be equal differ in no object outside the spans of one or the other: each difference comes of a change
-//! that one of them applied after it last dropped that span.
+//! A span is made durable before the first change in it is applied. It is dropped when all replicas
+//! are in sync, have confirmed a sync that covers its last change, and it has been idle for a
+//! minute. Two replicas can therefore differ only in objects within the spans of one or the other:
+//! every difference stems from a change that one of them applied after it last dropped that span.
 //!
-//! Everything is compared only with a copy that never was in sync, that has no such file, or that was rolled
-//! back.
+//! A full comparison is needed only for a replica that was never in sync, has no span file, or was
+//! rolled back.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,24 +26,25 @@ use crate::brick::store::{HANDLE_BUCKET_BITS, TOUCHED_MAX, handle_bucket};
 use crate::brick::{BrickError, Store};
 use crate::steps::{Effect, facts};
 
-/// How many times wider, in bits, a span is than the folder of handles that is the narrowest: 268
-/// seconds, 5 hours, 13 days, everything.
+/// The span widths, as log2 of the number of handle directories covered: 268 seconds, 5 hours, 13
+/// days, everything.
 const WIDTHS: [u32; 4] = [0, 6, 12, HANDLE_BUCKET_BITS];
-/// So many spans of one width are made within [`WINDOW_MS`]; after that wider ones are.
+/// Maximum number of spans of one width created within [`WINDOW_MS`]. After that, wider spans are
+/// created.
 const MADE_MAX: usize = 16;
-/// See [`MADE_MAX`].
+/// The rate limit window for [`MADE_MAX`].
 const WINDOW_MS: u64 = 10_000;
-/// A span goes when nothing was changed in it for so long.
+/// A span may be dropped after this long without a change.
 const QUIET_MS: u64 = 60_000;
-/// Stands for the last change of a span that an earlier life wrote down.
+/// Placeholder for the last change number of a span that an earlier incarnation recorded.
 const UNKNOWN: u64 = u64::MAX;
 
-/// A range of the clocks in gfids.
+/// A range of the creation timestamps in gfids.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Span(u32);
 
 impl Span {
-    /// All objects.
+    /// The span that covers all objects.
     pub const ALL: Span = Span(3 << HANDLE_BUCKET_BITS);
 
     fn of(bucket: u32, width: usize) -> Self {
@@ -52,12 +55,12 @@ impl Span {
         (self.0 >> HANDLE_BUCKET_BITS) as usize
     }
 
-    /// Whether objects whose handles are in this folder belong to it.
+    /// Returns whether this time span covers the objects in the handle directory `bucket`.
     pub fn holds(self, bucket: u32) -> bool {
         Span::of(bucket, self.width()) == self
     }
 
-    /// The wider span that holds it.
+    /// Returns the next wider time span that contains this one. The widest span returns itself.
     fn widened(self) -> Self {
         let width = self.width();
         let wider = (width + 1).min(WIDTHS.len() - 1);
@@ -65,12 +68,13 @@ impl Span {
         Span::of(first, wider)
     }
 
-    /// As the brick keeps it.
+    /// Returns the span's on-disk encoding.
     pub fn code(self) -> u32 {
         self.0
     }
 
-    /// The reverse of [`Span::code`]; what is no span stands for all.
+    /// Decodes a value from [`Span::code`]. An invalid code yields the span that covers all
+    /// objects.
     pub fn from_code(code: u32) -> Self {
         if code >> HANDLE_BUCKET_BITS < WIDTHS.len() as u32 {
             Span(code)
@@ -80,10 +84,10 @@ impl Span {
     }
 }
 
-/// The spans that a copy has touched; `None` when it does not know.
+/// Reads a brick's dirty time spans from disk. Returns `None` if the brick has no valid span file.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub fn spans_of(store: &dyn Store) -> Result<Option<Vec<Span>>, BrickError> {
     let codes = store.read_touched()?;
     Ok(codes.map(|codes| {
@@ -94,15 +98,15 @@ pub fn spans_of(store: &dyn Store) -> Result<Option<Vec<Span>>, BrickError> {
     }))
 }
 
-/// What is known of one span.
+/// The in-memory state of one dirty span.
 struct Touching {
-    /// Its place in the brick's file.
+    /// The span's slot in the brick's span file.
     slot: u32,
     last_number: u64,
     last_ms: u64,
 }
 
-/// The spans of one copy's own brick. All calls may be made from any thread.
+/// The dirty time spans of the local brick. Thread-safe.
 pub struct Touched {
     store: Arc<dyn Store>,
     inner: Mutex<Option<Spans>>,
@@ -111,12 +115,12 @@ pub struct Touched {
 #[derive(Default)]
 struct Spans {
     spans: HashMap<Span, Touching>,
-    /// When spans of each width were made.
+    /// Recent creation times of spans, per width.
     made_ms: [VecDeque<u64>; WIDTHS.len()],
 }
 
 impl Touched {
-    /// Of this brick; its file is read at the first change.
+    /// Creates the dirty time span tracker for a brick. The span file is loaded on first use.
     pub fn new(store: Arc<dyn Store>) -> Self {
         Touched {
             store,
@@ -124,11 +128,11 @@ impl Touched {
         }
     }
 
-    /// To be called before a change is applied: what it touches is durably known to be touched when
-    /// this returns.
+    /// Durably marks dirty the time spans of all objects that `change` modifies. Must be called
+    /// before the change is applied.
     ///
     /// # Errors
-    /// Those of the disk: the change must not be applied then.
+    /// Fails on a disk error, in which case the change must not be applied.
     pub fn before(&self, change: &Change, now_ms: u64) -> Result<(), BrickError> {
         let mut inner = self.lock();
         let spans = self.loaded(&mut inner)?;
@@ -147,12 +151,14 @@ impl Touched {
         Ok(())
     }
 
-    /// All copies are in sync and have confirmed syncs up to this number. What is quiet goes. Spans
-    /// of an earlier life need a sync from after the change `in_sync_from`, the last one when this
-    /// copy came in sync.
+    /// Drops the dirty time spans that have been idle for a minute and whose last change is at most
+    /// `number`. Call this when all replicas are in sync and have confirmed a sync up to `number`.
+    ///
+    /// Spans from an earlier incarnation count as last changed at `in_sync_from`, the latest change
+    /// number when this replica came in sync.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn synced_everywhere(
         &self,
         number: u64,
@@ -170,17 +176,17 @@ impl Touched {
             if failed.is_err() || !goes(touching) {
                 return true;
             }
-            // Not durable: one that comes back after a power cut only costs a comparison.
+            // Not synced: a span that reappears after a power failure only costs a comparison.
             failed = self.store.write_touched(touching.slot, None);
             failed.is_err()
         });
         failed
     }
 
-    /// All spans there are.
+    /// Returns all dirty time spans of the local brick.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn spans(&self) -> Result<Vec<Span>, BrickError> {
         let mut inner = self.lock();
         Ok(self.loaded(&mut inner)?.spans.keys().copied().collect())
@@ -195,7 +201,7 @@ impl Touched {
                         spans.insert(Span::from_code(code), slot, UNKNOWN, 0);
                     }
                 }
-                // A brick of before there were such marks, a copied or a damaged one.
+                // The brick predates span files, or was copied or damaged.
                 None => spans.replace(&*self.store, &[(Span::ALL, UNKNOWN, 0)])?,
             }
             *inner = Some(spans);
@@ -209,7 +215,8 @@ impl Touched {
 }
 
 impl Spans {
-    /// Whether the folder's objects are touched already; the span remembers the change then.
+    /// Records change `number` in every dirty span that covers the handle directory `bucket`.
+    /// Returns `false` if no span covers it.
     fn touch(&mut self, bucket: u32, number: u64, now_ms: u64) -> bool {
         let mut found = false;
         for width in 0..WIDTHS.len() {
@@ -224,7 +231,8 @@ impl Spans {
         found
     }
 
-    /// Spans of an earlier life changed last before `number`.
+    /// Sets `number` as the last change of the spans loaded from an earlier incarnation, whose last
+    /// change is unknown.
     fn know(&mut self, number: u64) {
         for touching in self.spans.values_mut() {
             if touching.last_number == UNKNOWN {
@@ -261,8 +269,9 @@ impl Spans {
         self.spans.insert(span, touching);
     }
 
-    /// The narrowest width of which not too many were made just now: work all over the volume costs
-    /// a few syncs, not one for each place.
+    /// Returns the narrowest span width that is within its creation rate limit, and counts one
+    /// creation against it. Changes scattered over the volume thus cost a few syncs, not one per
+    /// handle directory.
     fn width_to_make(&mut self, now_ms: u64) -> usize {
         for (width, made_ms) in self.made_ms.iter_mut().enumerate() {
             while made_ms.front().is_some_and(|at| now_ms >= at + WINDOW_MS) {
@@ -276,7 +285,8 @@ impl Spans {
         WIDTHS.len() - 1
     }
 
-    /// The file is full: the spans become wider until half of it is free.
+    /// Merges dirty spans into wider ones until the span file is at most half full, and rewrites
+    /// the file. Called when the file is full.
     fn widen(&mut self, store: &dyn Store) -> Result<(), BrickError> {
         let mut spans: HashMap<Span, (u64, u64)> = HashMap::new();
         let mut from: Vec<(Span, u64, u64)> = self
@@ -295,7 +305,7 @@ impl Spans {
                 .map(|(span, (number, ms))| (*span, *number, *ms))
                 .collect();
         }
-        info!(spans = from.len(), "what is touched is noted more coarsely");
+        info!(spans = from.len(), "the dirty time span file is full; merged its spans into wider ones");
         self.replace(store, &from)
     }
 
@@ -310,7 +320,8 @@ impl Spans {
     }
 }
 
-/// Every object that a change changes, its names counted for their directory.
+/// Calls `each` for every object that `change` modifies. A modified directory entry counts as a
+/// change to its parent.
 fn each_gfid(change: &Change, each: &mut dyn FnMut(Gfid)) {
     let Some(step) = &change.step else { return };
     for effect in facts(step).effects() {
@@ -386,10 +397,10 @@ mod tests {
         touched.synced_everywhere(98, 0, later_ms).unwrap();
         assert!(
             holds(&store, 77),
-            "its last change is not synced everywhere"
+            "the span's last change is not synced everywhere"
         );
         touched.synced_everywhere(99, 0, later_ms - 1).unwrap();
-        assert!(holds(&store, 77), "it is not quiet yet");
+        assert!(holds(&store, 77), "the span has not been idle long enough");
         touched.synced_everywhere(99, 0, later_ms).unwrap();
         assert!(!holds(&store, 77));
         touched.before(&write(100, 77), later_ms).unwrap();
@@ -428,7 +439,7 @@ mod tests {
         let writes = store.touched_writes();
         assert!(writes <= 3 * MADE_MAX + 1, "{writes} syncs");
         assert!(buckets.clone().all(|bucket| holds(&store, bucket)));
-        // Slowly, all over the volume: the file stays as small as it is.
+        // Slow changes scattered over the volume: the file stays within its size limit.
         let (store, touched) = fresh();
         for (number, bucket) in (1..).zip(buckets.clone().take(5_000)) {
             touched

@@ -1,4 +1,4 @@
-//! Carrying the bytes of a file.
+//! Heals the data of a regular file.
 
 use std::ops::Range;
 
@@ -13,39 +13,40 @@ use super::{Carried, Healer, with_keys};
 use crate::brick::BrickError;
 use crate::steps;
 
-/// Bytes of one heal change; the file's other changes wait while it is read.
+/// Maximum payload of one heal change. Other changes to the file wait while it is read.
 const BLOCK_BYTES: u64 = 256 * 1024;
-/// A source with more bad blocks may have failed as a whole. Its target then stays out of sync, so
-/// that nobody removes the source before the data is recovered from it.
+/// Maximum number of bad blocks that one heal records as lost. A source with more may have failed
+/// entirely. Its target then stays out of sync, so that nobody removes the source before the data
+/// is recovered from it.
 const LOST_BLOCKS_MAX: u32 = 128;
 
-/// The first block of a range.
+/// The result of reading the first block of a range.
 enum Read {
-    /// Where it is, and its bytes; none for a hole.
+    /// The block's range and its data; `None` for a hole.
     Content(Range<u64>, Option<Vec<u8>>),
-    /// The file ends before.
+    /// The range starts at or beyond EOF.
     End,
-    /// It has content, and was not read: the copy has no room for it.
+    /// The block holds data but was not read, because the target has no space for it.
     NoRoom,
-    /// The source's disk cannot read this block.
+    /// The source's disk cannot read the block.
     Unreadable(Range<u64>),
 }
 
-/// What one step through a file's pending ranges came to.
+/// The result of sending the next dirty block of a file.
 enum Block {
-    /// This range was carried, with so many bytes of content, by the change of this number.
+    /// The range that was sent, the payload size and the number of the heal change.
     Carried(Range<u64>, u64, u64),
-    /// What is still pending lies behind the end of the file, or the file is gone.
+    /// Any remaining pending range lies beyond EOF, or the file no longer exists.
     End,
-    /// The copy's disk has no room for it.
+    /// The target has no space for the block.
     NoRoom,
-    /// The source's disk cannot read this range.
+    /// The source's disk cannot read the range.
     Unreadable(Range<u64>),
 }
 
 impl Healer<'_> {
-    /// Carries the pending bytes of a file, block by block. What lies behind its end is settled
-    /// with the file's size.
+    /// Sends a file's pending dirty ranges to the heal target, block by block. Ranges beyond EOF
+    /// are resolved later, when the file size is sent.
     pub(super) fn heal_bytes(&mut self, gfid: Gfid) -> Result<Carried, HealError> {
         let solid = self.known.get(&gfid).map_or(0, |seen| seen.solid);
         let (mut from, mut carried) = (0, Carried::AsFarAsPossible);
@@ -55,8 +56,8 @@ impl Healer<'_> {
                 let end = pending.end.min(pending.start.saturating_add(BLOCK_BYTES));
                 self.port.verify(gfid, pending.start..end)?;
             }
-            // A change that could not be applied holds all others of this file up until the file's
-            // attributes are carried again.
+            // A change that the target could not apply blocks all further changes to the file until
+            // its attributes are sent again.
             if self.marks().look(|marks| marks.is_blocked(gfid))
                 && self.send_object(gfid, MarkState::Owed)?.is_none()
             {
@@ -82,14 +83,17 @@ impl Healer<'_> {
         Ok(carried)
     }
 
-    /// Sends a range that has bad blocks one disk block at a time, and has those recorded as lost.
-    /// What is not sent stays marked: the target must never serve other bytes in its place.
+    /// Sends a range that contains bad blocks one disk block at a time, and has the heal target
+    /// record the unreadable blocks as lost.
+    ///
+    /// Anything not sent stays dirty: the target must never serve other data in its place.
     fn send_damaged(&mut self, gfid: Gfid, range: Range<u64>) -> Result<Carried, HealError> {
         let (port, marks) = (self.port, self.marks());
         let mut at = range.start;
         while at < range.end {
             let start = at - at % steps::BLOCK_BYTES;
-            // A loss that the source has recorded says nothing about its disk.
+            // A block that the source has already recorded as lost is no evidence of a failing
+            // disk.
             let is_bad_disk = !port
                 .source()
                 .has_lost(gfid, start..start + steps::BLOCK_BYTES);
@@ -160,7 +164,8 @@ impl Healer<'_> {
     }
 }
 
-/// Reads the first block of the range, if it `fits`: a hole always does.
+/// Reads the first data block or hole of `range` from the heal source. Data is read only if `fits`
+/// reports that the target has space for it; a hole needs no space.
 fn read_block(
     port: &dyn HealPort,
     gfid: Gfid,
@@ -175,7 +180,7 @@ fn read_block(
         return Ok(Read::End);
     }
     let end = range.end.min(object.size);
-    // Behind the last extent there is a hole up to the file's size.
+    // After the last extent, the file is a hole up to its size.
     let extent = found(source.next_extent(gfid, range.start))?.flatten();
     let (at, len, hole) = extent.unwrap_or((object.size, 0, true));
     if at > range.start {

@@ -1,11 +1,13 @@
-//! Comparing a copy of which too little is known.
+//! Heal by comparison, for a target whose heal log may be incomplete.
 //!
-//! Every object of the source is compared with the copy's: attributes and xattrs by a sum, a directory's names
-//! one by one, a file's content by sums of its ranges. Differences become marks and are carried as they are
-//! found, so that not many are there at a time. Meanwhile every change is marked and none is applied on the
-//! copy, so it does not matter that objects move during the walk. As a rule only what one of the two copies has
-//! touched is compared. The walk goes by object, not by path: youngest objects first, as these differ most
-//! likely; it goes on where it was after an interruption.
+//! Each object of the source is compared with the target's: attributes and xattrs by checksum,
+//! directory entries one by one, file content by range checksums. Differences become dirty records
+//! and are healed as they are found, which keeps the heal log small. Meanwhile every client change
+//! is logged and none is applied on the target, so renames during the walk do no harm.
+//!
+//! Normally only objects in the dirty time spans of either replica are compared. The walk is by
+//! gfid, not by path, and visits the newest objects first because they are the most likely to
+//! differ. It resumes from its last checkpoint after an interruption.
 
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Range;
@@ -28,42 +30,44 @@ use super::{Healer, STATS_PER_ASK, Seen, Told};
 use crate::brick::store::handle_bucket;
 use crate::brick::{BrickError, HealSource};
 
-/// Objects of which the ids are kept at a time (16 bytes each).
+/// Maximum number of gfids (16 bytes each) held in memory at a time.
 const CHUNK_OBJECTS: usize = 262_144;
-/// After so many objects the copy is asked to sync, and how far the walk came is written down.
+/// After this many objects, the target is asked to sync and the walk's position is saved.
 const CHECKPOINT_OBJECTS: usize = 8_192;
-/// Bytes of one sum.
+/// Bytes covered by one checksum in the first, coarse pass.
 const SUM_BYTES: u64 = 1 << 20;
-/// Bytes of the sums that find out what of such a range differs.
+/// Bytes covered by one checksum when narrowing down a range that differs.
 const FINE_SUM_BYTES: u64 = 64 * 1024;
-/// Sums asked for in one request.
+/// Number of checksums per request.
 const SUMS_PER_ASK: usize = 16;
-/// With so many names pending in a directory they are carried before the comparison goes on.
+/// Once a directory has this many pending entries, they are healed before the comparison continues.
 const NAMES_PENDING_MAX: usize = 1_024;
 
-/// A walk over all objects of the source.
+/// The state of a comparison walk over the source's objects.
 pub(super) struct Walk {
     generation: u64,
-    /// What of the source is compared; `None` = all.
+    /// The dirty time spans to compare; `None` means all objects.
     spans: Option<Vec<Span>>,
-    /// The next objects, in the order of the walk.
+    /// The next objects to compare, in walk order.
     queue: VecDeque<Gfid>,
-    /// The last object of the queue as it was filled; `None` = the walk begins.
+    /// The last object added to the queue; `None` at the start of the walk.
     reached: Option<Gfid>,
     compared: Option<Gfid>,
     since_checkpoint: usize,
 }
 
-/// Youngest first; the root, whose clock is 0, comes last.
+/// Returns the sort key of `gfid` in a comparison walk: newest first. The root, whose gfid
+/// timestamp is 0, comes last.
 fn order(gfid: Gfid) -> (u64, Gfid) {
     (u64::MAX - gfid.clock_us(), gfid)
 }
 
-/// The next objects of a copy behind `after`, in the order of a walk, of the `wanted` folders of
-/// handles.
+/// Returns the brick's next batch of gfids after `after` in walk order (newest first). Scans only
+/// the handle directories that `wanted` accepts, and ends the scan early once `stopped` returns
+/// true.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub fn next_chunk(
     source: &dyn HealSource,
     after: Option<Gfid>,
@@ -95,7 +99,8 @@ pub fn next_chunk(
 }
 
 impl Healer<'_> {
-    /// Compares some more objects, of a comparison of everything.
+    /// Compares the next batch of objects with the heal target and marks the differences dirty.
+    /// Starts or resumes the walk if none is running for comparison `generation`.
     pub(super) fn compare_some(&mut self, generation: u64) -> Result<(), HealError> {
         let mut walk = match self.walk.take() {
             Some(walk) if walk.generation == generation => walk,
@@ -106,11 +111,11 @@ impl Healer<'_> {
                     Some(spans) => tracing::info!(
                         resumed = compared.is_some(),
                         spans = spans.len(),
-                        "comparing what was touched with the copy"
+                        "heal: comparing the objects in dirty time spans with the target replica"
                     ),
                     None => tracing::info!(
                         resumed = compared.is_some(),
-                        "comparing everything with the copy"
+                        "heal: comparing everything with the target replica"
                     ),
                 }
                 Walk {
@@ -153,7 +158,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// What was found equal may be in the copy's memory alone: only after a sync it counts.
+    /// Syncs the heal target, then saves the comparison walk's position in the heal log. The sync
+    /// comes first because data found identical may so far be only in the target's page cache.
     fn checkpoint(&mut self, walk: &mut Walk) -> Result<(), HealError> {
         self.sync()?;
         if let Some(gfid) = walk.compared {
@@ -172,13 +178,14 @@ impl Healer<'_> {
         tracing::info!(
             objects = self.progress.compared(),
             of_all = walk.spans.is_none(),
-            "the comparison is done"
+            "heal: comparison with the target replica finished"
         );
         Ok(())
     }
 
-    /// What this copy or the other has touched; `None` when one of them does not know, or all is
-    /// to be compared whatever they know.
+    /// Returns the union of the source's and the target's dirty time spans. Returns `None`, meaning
+    /// compare everything, if either replica has no span information or a full comparison was
+    /// requested.
     fn spans_to_compare(&self) -> Result<Option<Vec<Span>>, HealError> {
         if self.marks().look(|marks| marks.scope()) == Scope::All {
             return Ok(None);
@@ -260,7 +267,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// The pieces of a range, each `step` bytes long, whose sums differ.
+    /// Splits a file range into chunks of `step` bytes and returns those whose checksums differ
+    /// between heal source and target. A chunk that the source cannot read counts as different.
     fn differing(
         &self,
         gfid: Gfid,
@@ -282,7 +290,8 @@ impl Healer<'_> {
                 .map(|piece| ask_sum(gfid, piece.start, piece.end - piece.start));
             let answers = self.port.ask(asks.collect())?;
             for (number, piece) in pieces.into_iter().enumerate() {
-                // An answer that is missing or an error differs too: the file is gone there.
+                // A missing or failed reply counts as a difference too: the file is gone on the
+                // target.
                 let sum = answers.get(number).and_then(|answer| match answer.ok {
                     Some(Answer::Sum(sum)) => Some(sum),
                     _ => None,
@@ -297,7 +306,8 @@ impl Healer<'_> {
         Ok(differing)
     }
 
-    /// Compares the names of a directory; differing ones are marked.
+    /// Compares a directory's entries on the heal source and target, and marks the differing
+    /// entries dirty.
     pub(super) fn compare_listing(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let (mut source, mut copy) = (Listing::of(gfid), Listing::of(gfid));
         loop {
@@ -339,7 +349,7 @@ impl Healer<'_> {
         let many = self
             .marks()
             .look(|marks| marks.names_pending(gfid) >= NAMES_PENDING_MAX);
-        // Names that wait for room would be looked at again for each that is added.
+        // Entries that wait for free space would be retried every time another entry is added.
         if many && !self.short {
             self.heal_names(gfid)?;
             self.sync_if_due()?;
@@ -347,7 +357,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Marks objects without a name that the copy has and the source has not.
+    /// Marks dirty the orphans (unlinked objects) that exist on the heal target but not on the
+    /// source, so that they are freed.
     fn mark_lost_orphans(&mut self) -> Result<(), HealError> {
         let mut after = Gfid::default();
         loop {
@@ -357,7 +368,7 @@ impl Healer<'_> {
                 .unwrap_or_default();
             let Some(Answer::Bytes(bytes)) = answer.ok else {
                 return Err(HealError::Nonsense(
-                    "no list of objects without a name".to_owned(),
+                    "the reply to the orphan query has no orphan list".to_owned(),
                 ));
             };
             let gfids: Vec<Gfid> = bytes.chunks(16).filter_map(Gfid::from_slice).collect();
@@ -376,7 +387,7 @@ impl Healer<'_> {
     }
 }
 
-/// One side of the comparison of a directory, page by page.
+/// A paged cursor over one replica's listing of the directory being compared.
 struct Listing {
     next: ReadDir,
     entries: VecDeque<DirEntry>,
@@ -397,7 +408,7 @@ impl Listing {
     }
 
     fn fill(&mut self, (entries, end): (Vec<DirEntry>, bool)) {
-        // A page without names that is not the last would be asked for again for ever.
+        // An empty page that is not the last would otherwise be requested forever.
         self.end = end || entries.is_empty();
         if let Some(last) = entries.last() {
             (self.next.after_hash, self.next.after_name) = (last.hash, last.name.clone());
@@ -405,7 +416,8 @@ impl Listing {
         self.entries = entries.into();
     }
 
-    /// Where the listing stands: order of its next entry.
+    /// Returns the sort key (hash, name) of the next buffered directory entry, or `None` if none is
+    /// buffered.
     fn place(&self) -> Option<(u64, Bytes)> {
         self.entries
             .front()

@@ -1,4 +1,4 @@
-//! What the copy has and the source has no more.
+//! Removes objects from the heal target that no longer exist on the source.
 
 use mortar_common::Gfid;
 use mortar_proto::data::FreeStep;
@@ -12,8 +12,8 @@ use super::names::first_page;
 use super::{Healer, SMALL_CHANGE, STATS_PER_ASK, Told, with_keys};
 
 impl Healer<'_> {
-    /// An object that the source has no more: what names still hold in it is displaced, and it is
-    /// freed when all other names are healed.
+    /// Heals an object that was deleted on the source: unlinks its dirty entries on the target, if
+    /// it is a directory, and queues it to be freed once all other entries are healed.
     pub(super) fn heal_gone(&mut self, gfid: Gfid) -> Result<(), HealError> {
         if self.stat(&[gfid])?.pop().flatten().is_none() {
             self.settle(gfid);
@@ -31,7 +31,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Frees what is doomed and holds nothing any more. Called when no name is pending.
+    /// Frees on the heal target a batch of the objects that were deleted on the source. A directory
+    /// that is not yet empty has its entries marked dirty instead. Called when no entry is pending.
     pub(super) fn free_doomed(&mut self) -> Result<(), HealError> {
         let doomed: Vec<Gfid> = self.doomed.iter().copied().take(STATS_PER_ASK).collect();
         for (gfid, told) in doomed.iter().zip(self.stat(&doomed)?) {
@@ -46,13 +47,14 @@ impl Healer<'_> {
             } else if !directory || !self.displace_children(*gfid)? {
                 self.free(*gfid)?;
             } else {
-                return Ok(()); // Names are pending again.
+                return Ok(()); // Entries are pending again.
             }
         }
         Ok(())
     }
 
-    /// Marks what the copy's directory still holds; whether that was anything.
+    /// Marks dirty the first page of entries that directory `gfid` still has on the heal target, so
+    /// that they are unlinked. Returns whether there were any.
     pub(super) fn displace_children(&mut self, gfid: Gfid) -> Result<bool, HealError> {
         let page = self.read_dir_on_copy(&first_page(gfid))?;
         for entry in &page.entries {
@@ -75,7 +77,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Nothing is left to be done about the object; what was done is yet to be synced.
+    /// Records that an object needs no more healing. Its dirty records are dropped at the target's
+    /// next sync.
     fn settle(&mut self, gfid: Gfid) {
         let number = self.last_sent;
         self.marks()
@@ -83,24 +86,26 @@ impl Healer<'_> {
         self.doomed.remove(&gfid);
     }
 
-    /// The copy has a name for what the source does not have, and no mark explains it: what is
-    /// named is never freed. Everything is compared, once; if that does not help either, the object
-    /// is left as it is.
+    /// Handles an object that is deleted on the source but still linked on the target, with no
+    /// dirty record to explain it. A linked object is never freed: the first such case starts a
+    /// full comparison, and later ones are only logged.
     fn give_up(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.settle(gfid);
         if self.comparisons_left > 0 {
             self.comparisons_left -= 1;
-            tracing::info!(%gfid, "the copy names an object that this one does not have: comparing everything");
+            tracing::info!(%gfid, "heal: the target replica has a directory entry for an object that does not \
+                 exist on the source; comparing everything");
             self.marks()
                 .edit(|marks, record| marks.mark_everything(Scope::All, record))?;
         } else {
-            tracing::info!(%gfid, "the copy goes on naming an object that this one does not have");
+            tracing::info!(%gfid, "heal: the target replica still has a directory entry for an object that does \
+                 not exist on the source; leaving it in place");
         }
         Ok(())
     }
 }
 
-/// Whether the copy has a name for the object.
+/// Returns whether a directory entry on the heal target refers to the object.
 pub(super) fn has_name(told: &Told) -> bool {
     if file_type(&told.object) == libc::S_IFDIR {
         told.parent.is_some()

@@ -1,4 +1,4 @@
-//! Carrying what names hold.
+//! Heals directory entries.
 
 use std::collections::HashSet;
 
@@ -15,24 +15,24 @@ use super::super::record::MarkRecord;
 use super::super::touch::Touch;
 use super::{Carried, Healer, Origin, SMALL_CHANGE, STATS_PER_ASK, with_keys};
 
-/// Names of a directory taken at a time.
+/// Number of a directory's entries processed per batch.
 const NAMES_BATCH: usize = 256;
-/// How often a name is looked at again when it changes under the healer's eyes.
+/// Maximum number of attempts for an entry that keeps changing while it is healed.
 const ATTEMPTS_MAX: u32 = 4;
-/// Directories moved out of the way of one another.
+/// Maximum recursion depth when directories are moved to avoid a cycle.
 const DETOURS_MAX: u32 = 16;
-/// Longest way up from a directory that is followed.
+/// Maximum number of ancestors followed up from a directory.
 const DEPTH_MAX: usize = 4_096;
-/// Bytes of names asked for in one page of a directory.
+/// Size of one readdir page, in bytes.
 pub(super) const PAGE_BYTES: u32 = 64 * 1024;
 
-/// A name to be carried, as it was a moment ago.
+/// A snapshot of a dirty directory entry that is about to be healed.
 #[derive(Clone)]
 struct Pending {
     parent: Gfid,
     name: Bytes,
     counter: u64,
-    /// What it holds at the source.
+    /// The object that the entry refers to on the source.
     held: Option<Object>,
 }
 
@@ -49,29 +49,31 @@ impl Pending {
     }
 }
 
-/// Whether a directory can be named where it is to be.
+/// Whether linking a directory under its new parent is known not to create a cycle on the target.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Way {
-    /// It is empty: its new parent is not below it.
+    /// The directory is empty, so its new parent cannot be a descendant of it.
     Clear,
     Unknown,
 }
 
-/// What became of one name.
+/// The result of trying to send one directory entry.
 enum Named {
     Carried(u64),
-    /// It has been marked again, and may hold something else by now.
+    /// The entry was marked dirty again and may now refer to another object.
     Changed(Box<Pending>),
-    /// Nothing is pending of it any more.
+    /// The entry is no longer pending.
     Settled,
 }
 
 impl Healer<'_> {
-    /// Carries the pending names of a directory that the copy has, each once, in their order. The source may have
-    /// lost it: then its names hold nothing.
+    /// Sends the pending entries of directory `parent` to the heal target, once each, in name
+    /// order. The directory must exist on the target. If it is gone on the source, its entries are
+    /// removed.
     ///
-    /// Programs may change names as fast as they are carried. What they mark meanwhile comes when other objects have
-    /// had their turn: a directory in use would keep the healer for ever, and the changes wait for these objects.
+    /// Applications may change entries as fast as they are healed. Entries dirtied again wait until
+    /// other objects have had their turn. Otherwise a busy directory would occupy the healer
+    /// forever, while the changes wait for those objects.
     pub(super) fn heal_names(&mut self, parent: Gfid) -> Result<Carried, HealError> {
         let mut done = Carried::AsFarAsPossible;
         let mut after = Vec::new();
@@ -98,7 +100,7 @@ impl Healer<'_> {
             self.ensure(&gfids)?;
             let empty = self.empty_on_copy(&pending)?;
             for pending in pending {
-                // What follows may be gone, and make room.
+                // Keep going: later entries may be removals that free space.
                 if self.has_no_object(&pending) {
                     done = Carried::WaitsForRoom;
                     continue;
@@ -115,7 +117,9 @@ impl Healer<'_> {
         }
     }
 
-    /// Carries one name. Whether it is settled; if not, it stays marked.
+    /// Sends one directory entry to the heal target, retrying if it changes concurrently. Returns
+    /// `false` if the entry is still pending. `detours` limits how many other directories may be
+    /// moved first to avoid a cycle.
     fn heal_name(
         &mut self,
         mut pending: Pending,
@@ -155,15 +159,16 @@ impl Healer<'_> {
         Ok(false)
     }
 
-    /// Whether the copy has no inode for what the name is to hold.
+    /// Returns whether the object that the entry refers to could not be created on the heal target
+    /// for lack of a free inode.
     fn has_no_object(&self, pending: &Pending) -> bool {
         pending
             .gfid()
             .is_some_and(|gfid| self.unmade.contains(&gfid))
     }
 
-    /// The directories among these that this healer has made and that are still empty on the copy:
-    /// nothing is below them.
+    /// Returns the directories that the `pending` entries refer to which this healer created and
+    /// which are still empty on the target. Linking them cannot create a cycle.
     fn empty_on_copy(&self, pending: &[Pending]) -> Result<HashSet<Gfid>, HealError> {
         let made: Vec<Gfid> = pending
             .iter()
@@ -181,7 +186,7 @@ impl Healer<'_> {
                 ..first_page(*gfid)
             };
             let asks = some.iter().map(|gfid| ask_read_dir(&page(gfid))).collect();
-            // An error ends the answers early: what was not answered is not known to be empty.
+            // An error truncates the replies. A directory without a reply is not known to be empty.
             for (gfid, answer) in some.iter().zip(self.port.ask(asks)?) {
                 if matches!(&answer.ok, Some(Answer::Readdir(page)) if page.entries.is_empty()) {
                     empty.insert(*gfid);
@@ -212,7 +217,8 @@ impl Healer<'_> {
                 held,
                 ..pending.clone()
             };
-            // Marked again: it may hold the same, and yet what is around it has moved.
+            // Dirtied again: the entry may refer to the same object although surrounding
+            // directories have moved.
             if now != *counter || again.gfid() != gfid {
                 return Ok(Named::Changed(Box::new(again)));
             }
@@ -228,9 +234,11 @@ impl Healer<'_> {
         })
     }
 
-    /// Makes sure that `parent` is not below `directory` on the copy, so that `directory` can be
-    /// named in it. If it is, some directory on the way up stands elsewhere at the source; the name
-    /// it has on the copy is healed first, which moves it out. Whether the way is clear.
+    /// Ensures that `parent` is not a descendant of `directory` on the heal target, so that linking
+    /// `directory` into `parent` creates no cycle. Returns whether that was achieved.
+    ///
+    /// If it is a descendant, some directory between the two has a different parent on the source.
+    /// That directory's entry on the target is healed first, which moves it out.
     fn clear_the_way(
         &mut self,
         parent: Gfid,
@@ -282,7 +290,8 @@ impl Healer<'_> {
         Ok(false)
     }
 
-    /// The name that the copy has for a directory.
+    /// Returns the name under which `child` is linked in `parent` on the heal target, or `None` if
+    /// it is not linked there.
     fn name_on_copy(&self, parent: Gfid, child: Gfid) -> Result<Option<Vec<u8>>, HealError> {
         let mut page = first_page(parent);
         loop {
@@ -301,7 +310,8 @@ impl Healer<'_> {
         }
     }
 
-    /// A page of a directory of the copy; the last and empty one when it has no such directory.
+    /// Reads one page of a directory from the heal target. Returns an empty final page if the
+    /// target has no such directory.
     pub(super) fn read_dir_on_copy(&self, page: &ReadDir) -> Result<ReadDirPage, HealError> {
         let answer = self
             .port
@@ -316,15 +326,16 @@ impl Healer<'_> {
                     ..Default::default()
                 });
             }
-            errno => return Err(HealError::Nonsense(format!("errno {errno} to a listing"))),
+            errno => return Err(HealError::Nonsense(format!("readdir failed with errno {errno}"))),
         }
         match answer.ok {
             Some(Answer::Readdir(page)) => Ok(page),
-            _ => Err(HealError::Nonsense("no page to a listing".to_owned())),
+            _ => Err(HealError::Nonsense("the readdir reply has no page of entries".to_owned())),
         }
     }
 
-    /// Compares a directory marked whole and carries the names that differ.
+    /// Compares a directory that is dirty as a whole with the heal target, and replaces its
+    /// whole-directory record with dirty records for the entries that differ.
     pub(super) fn heal_listing(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.marks().carried(|marks| marks.listing_begun(gfid));
         self.compare_listing(gfid)?;
@@ -332,8 +343,9 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Marks a name under which both hold different things, and what the copy holds there if the
-    /// source has no such object at all.
+    /// Marks dirty a directory entry that refers to `theirs` on the heal target but to `ours` on
+    /// the source (`None`: no entry). Also marks `theirs` dirty if that object does not exist on
+    /// the source.
     pub(super) fn mark_different(
         &self,
         parent: Gfid,
@@ -359,7 +371,7 @@ impl Healer<'_> {
     }
 }
 
-/// The first page of a listing.
+/// Builds the readdir request for the first page of directory `gfid`.
 pub(super) fn first_page(gfid: Gfid) -> ReadDir {
     ReadDir {
         gfid: Some(gfid),

@@ -1,7 +1,8 @@
-//! A copy whose disk is short of room: what makes some goes first, the rest waits, and `volume status` says so.
+//! Healing a target that is low on disk space: work that frees space goes first, the rest waits,
+//! and `volume status` reports the wait.
 //!
-//! Names and objects without their bytes are carried to a full disk too: so what they replace loses its name
-//! there, and can be freed before the new bytes come.
+//! Directory entries and object attributes are sent even to a full disk. The objects that they
+//! replace are thus unlinked and can be freed before the new data arrives.
 
 use mortar_common::Gfid;
 
@@ -12,19 +13,21 @@ use super::{Healer, STATS_PER_ASK};
 use crate::steps::NEW_OBJECT;
 
 impl Healer<'_> {
-    /// The object comes again when all others had their turn.
+    /// Moves an object to the back of the heal queue and records that the target is short of space.
     pub(super) fn put_off(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.short = true;
         self.marks().carried(|marks| marks.put_off(gfid));
         Ok(())
     }
 
-    /// Whether the copy can make another object. It refuses one for which it has less than [`NEW_OBJECT`].
+    /// Reserves inodes on the heal target for one new object, and returns whether enough were free.
+    /// The target refuses to create an object with fewer than [`NEW_OBJECT`] free inodes.
     pub(super) fn has_inode(&self) -> bool {
         self.port.take_room(0, NEW_OBJECT)
     }
 
-    /// Whether the copy has room for the space that is reserved in a file.
+    /// Reserves space on the heal target for a file's preallocated (`fallocate`) ranges, and
+    /// returns whether there was enough. Returns `true` if the file has no such ranges.
     pub(super) fn has_room_to_reserve(&self, gfid: Gfid) -> Result<bool, HealError> {
         let source = self.port.source();
         if found(source.reserved(gfid))?.is_none_or(|ranges| ranges.is_empty()) {
@@ -36,8 +39,9 @@ impl Healer<'_> {
         Ok(self.port.take_room(lacking * 512, 0))
     }
 
-    /// Frees what the source has no more and what has no name left on the copy, before all else is
-    /// healed. What still has a name there loses it when that is healed.
+    /// Reclaims space early by freeing objects that were deleted on the source and are already
+    /// unlinked on the heal target. Objects that are still linked there are skipped until their
+    /// entries are healed.
     pub(super) fn free_nameless(&mut self) -> Result<(), HealError> {
         let doomed: Vec<Gfid> = self.doomed.iter().copied().collect();
         for some in doomed.chunks(STATS_PER_ASK) {

@@ -1,5 +1,5 @@
-//! Marks as the record of what a copy changed while it was alone: what others may not take away,
-//! and what it hands to whoever heals it.
+//! Dirty records as the log of a replica's standalone changes: the state that a split-brain merge
+//! must not overwrite, and that the replica hands to the one that heals it.
 
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
@@ -10,30 +10,33 @@ use super::{Held, Marks, RECORD_MARKS, Scope, Span};
 use crate::brick::store::handle_bucket;
 use crate::steps::{Effect, facts};
 
-/// A directory with more marked names than this is handed over as marked whole.
+/// A directory with more dirty entries than this is exported as dirty as a whole.
 const NAMES_HANDED: usize = 16_384;
 
-/// Whether an unlink takes the last name.
+/// Whether an unlink removes the last link of an object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Link {
-    /// The object goes with it.
+    /// The last link: the object is deleted with it.
     Last,
-    /// It has others.
+    /// Other links remain.
     OneOfMany,
 }
 
 impl Marks {
-    /// Whether more was changed than is marked, and it is to be looked up in which spans.
+    /// Returns whether the dirty records are incomplete and the replica's dirty time spans, which
+    /// bound the unrecorded changes, still have to be supplied through [`Marks::lies_within`].
     pub fn wants_spans(&self) -> bool {
         self.everything.is_some() && self.scope == Scope::Touched && self.within.is_none()
     }
 
-    /// This copy has touched nothing outside these spans since all copies were equal.
+    /// Sets the dirty time spans that bound the unrecorded changes: this replica has modified no
+    /// object outside `spans` since all replicas were last identical.
     pub fn lies_within(&mut self, spans: Vec<Span>) {
         self.within = Some(spans);
     }
 
-    /// Whether the object, or any name in it, may be among what is not marked by itself.
+    /// Returns whether the object, or one of its entries, may have changed without a dirty record
+    /// of its own because the records are incomplete.
     fn may_have_changed(&self, gfid: Gfid) -> bool {
         let holds = |spans: &Vec<Span>| {
             let bucket = handle_bucket(gfid);
@@ -42,7 +45,8 @@ impl Marks {
         self.everything.is_some() && self.within.as_ref().is_none_or(holds)
     }
 
-    /// Whether content, owner, mode or xattrs of the object are marked.
+    /// Returns whether the object's content, owner, mode or xattrs are dirty, or may be because the
+    /// records are incomplete. Timestamp-only changes do not count.
     pub fn has_changed(&self, gfid: Gfid) -> bool {
         self.may_have_changed(gfid)
             || self.objects.get(&gfid).is_some_and(|object| {
@@ -51,7 +55,8 @@ impl Marks {
             })
     }
 
-    /// Whether what a name holds is marked.
+    /// Returns whether the entry `name` in directory `parent` is dirty, or may be because the whole
+    /// directory is dirty or the records are incomplete.
     pub fn has_name(&self, parent: Gfid, name: &[u8]) -> bool {
         self.may_have_changed(parent)
             || self
@@ -60,7 +65,7 @@ impl Marks {
                 .is_some_and(|object| object.listing.is_some() || object.names.contains_key(name))
     }
 
-    /// Every single name that is marked.
+    /// Returns every individually recorded dirty directory entry as (parent, name).
     pub fn all_names(&self) -> Vec<(Gfid, Vec<u8>)> {
         let of_object = |(parent, object): (&Gfid, &super::ObjectMarks)| {
             let parent = *parent;
@@ -72,12 +77,13 @@ impl Marks {
         self.objects.iter().flat_map(of_object).collect()
     }
 
-    /// Whether the step would take away something that is marked: replace or remove it, or change
-    /// it further. `link` is what an unlink takes.
+    /// Returns whether applying `step` would replace, remove or modify an entry or object that this
+    /// replica changed while standalone. `link` says whether an unlink in the step removes the
+    /// object's last link.
     pub fn would_lose(&self, step: &Step, link: Link) -> bool {
         let facts = facts(step);
-        // What lies in the folder of versions was brought there by the merge: also where everything
-        // counts as changed, moving it to its place takes nothing away.
+        // The merge itself put the entries in the split-brain versions directory. Moving one into
+        // place loses nothing, even if everything counts as changed.
         let is_brought = facts.moves_out_of(Gfid::SPLIT);
         facts.effects().any(|effect| match effect {
             Effect::Name {
@@ -90,7 +96,7 @@ impl Marks {
             Effect::Changes(gfid) | Effect::Removes(gfid) | Effect::Writes(gfid, _) => {
                 self.has_changed(*gfid)
             }
-            // They add, or keep what there is.
+            // These effects only add state or leave it intact.
             Effect::Name { before: None, .. }
             | Effect::Makes(_)
             | Effect::Renames(_)
@@ -99,7 +105,7 @@ impl Marks {
             | Effect::Needs(_)
             | Effect::Shows(_)
             | Effect::MovesDirectory => false,
-            // Nobody has a name for it.
+            // The object is already unlinked.
             Effect::Frees(_) => false,
             Effect::Opens(..)
             | Effect::OpensForItself
@@ -109,8 +115,9 @@ impl Marks {
         })
     }
 
-    /// The marks of some objects after `after`, and the last of these; `None` when there are no
-    /// more. What goes for everything comes with the first.
+    /// Exports one batch of dirty records for the objects after `after`, and returns it with the
+    /// gfid to continue from. Returns `None` when no records remain. Only the first batch carries
+    /// the "comparison required" flag.
     pub fn records_after(&self, after: Option<Gfid>) -> Option<(MarkRecord, Gfid)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let everything = after.is_none() && self.everything.is_some();
@@ -149,7 +156,8 @@ impl Marks {
         }
     }
 
-    /// Marks what another's record says; what was not marked before is added to `new`.
+    /// Merges the dirty records of the batch `from` into this set. Records that did not exist
+    /// before are also added to `new`, for the journal.
     pub fn take_in(&mut self, from: &MarkRecord, new: &mut MarkRecord) {
         if from.everything {
             let scope = if from.touched_only {
@@ -185,8 +193,8 @@ mod tests {
     use super::*;
     use mortar_proto::data::{RenameStep, RmDirStep, SetAttrStep, UnlinkStep};
 
-    /// A base whose process was started anew may not know in detail what it changed: then all
-    /// counts as changed, and a merge must come to its end all the same.
+    /// A surviving replica whose process was restarted may not know in detail what it changed.
+    /// Everything then counts as changed, and the merge must still complete.
     #[test]
     fn where_everything_counts_as_changed_what_is_new_can_still_be_brought() {
         let mut marks = Marks::new();
@@ -212,7 +220,8 @@ mod tests {
         Some(Gfid { hi: 0, lo })
     }
 
-    /// A name is changed here, and of the objects 5 to 7 attributes, times, and bytes.
+    /// Returns records with one dirty entry, and with dirty attributes, times and data for objects
+    /// 5, 6 and 7 respectively.
     fn changed_here() -> Marks {
         let (mut marks, new) = (Marks::new(), &mut MarkRecord::default());
         let [object, times, bytes] = [5, 6, 7].map(|lo| Gfid { hi: 0, lo });
@@ -324,7 +333,7 @@ mod tests {
             assert!((3..10).contains(&parts), "{parts} parts");
             assert_eq!(got.objects(), marks.objects());
             assert_eq!(got.everything().is_some(), scope.is_some());
-            // A directory of which very much has changed is marked whole.
+            // A directory with very many dirty entries is exported as dirty as a whole.
             let whole = [3, 4, 5].map(|lo| got.wanted(Gfid { hi: 0, lo }).listing);
             assert_eq!(whole, [false, false, true]);
             assert_eq!(got.names_pending(Gfid { hi: 0, lo: 4 }), NAMES_HANDED);
@@ -334,7 +343,7 @@ mod tests {
         all.mark_everything(Scope::All, &mut MarkRecord::default());
         let (record, last) = all
             .records_after(None)
-            .expect("it says that all may differ");
+            .expect("the first batch carries the comparison flag");
         assert!(record.everything && all.records_after(Some(last)).is_none());
     }
 }

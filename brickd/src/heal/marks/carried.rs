@@ -1,5 +1,5 @@
-//! How marks go out: carried by heal changes, dropped when a sync covers these, pending again when
-//! the copy was lost before.
+//! The life cycle of dirty records: sent in heal changes, dropped when a confirmed sync covers
+//! them, or pending again if the target is lost first.
 
 use std::ops::Range;
 
@@ -9,8 +9,8 @@ use super::super::links::{Held, Links};
 use super::{Lacks, Listing, MarkState, Marks, ObjectMarks};
 
 impl Marks {
-    /// The copy was lost on the way: everything that was carried and not confirmed is pending
-    /// again.
+    /// Resets every dirty record that was sent but not confirmed to pending. Called when the target
+    /// is lost during a heal.
     pub fn reset(&mut self) {
         self.links = Links::default();
         for object in self.objects.values_mut() {
@@ -29,8 +29,8 @@ impl Marks {
         }
     }
 
-    /// Drops what was carried by heal changes up to this number: the copy has synced them.
-    /// Returns how many marks went.
+    /// Drops the dirty records sent in heal changes up to number `up_to`, which the target has
+    /// synced. Returns the number of records dropped.
     pub fn synced(&mut self, up_to: u64) -> usize {
         let goes = |state: MarkState| matches!(state, MarkState::Carried(at) if at <= up_to);
         let before = self.count;
@@ -44,8 +44,8 @@ impl Marks {
         before - self.count
     }
 
-    /// All that is marked of the object was carried by the heal change of this number, or by
-    /// changes before it.
+    /// Sets all dirty records of an object to "sent" in heal change `number` or earlier, so that a
+    /// sync covering `number` drops them.
     pub fn carried_all(&mut self, gfid: Gfid, number: u64) {
         let Some(object) = self.objects.get_mut(&gfid) else {
             return;
@@ -61,7 +61,9 @@ impl Marks {
         self.count = self.count + after - before;
     }
 
-    /// A heal change carried the object. With [`MarkState::Owed`] it is to be carried once more.
+    /// Records that a heal change sent an object's attributes, by setting their dirty record to
+    /// `state`. With [`MarkState::Owed`] they must be sent once more, and the record is created if
+    /// missing.
     pub fn carried_object(&mut self, gfid: Gfid, state: MarkState) {
         match self.objects.get_mut(&gfid) {
             Some(object) => {
@@ -76,7 +78,7 @@ impl Marks {
         }
     }
 
-    /// The heal change of this number carried what the name holds.
+    /// Records that heal change `number` sent the directory entry `name` in `parent`.
     pub fn carried_name(&mut self, parent: Gfid, name: &[u8], number: u64) {
         if let Some(object) = self.objects.get_mut(&parent)
             && let Some(mark) = object.names.get_mut(name)
@@ -89,7 +91,7 @@ impl Marks {
         }
     }
 
-    /// The heal change of this number carried what was pending of the range.
+    /// Records that heal change `number` sent the pending parts of the file's byte range `range`.
     pub fn carried_bytes(&mut self, gfid: Gfid, range: Range<u64>, number: u64) {
         let Some(object) = self.objects.get_mut(&gfid) else {
             return;
@@ -107,7 +109,8 @@ impl Marks {
         self.count = self.count + object.ranges.len() - before;
     }
 
-    /// The comparison of a directory marked whole begins: single names are marked from now on.
+    /// Starts the comparison of a directory that is dirty as a whole. From now on its entries are
+    /// marked dirty individually.
     pub fn listing_begun(&mut self, gfid: Gfid) {
         if let Some(object) = self.objects.get_mut(&gfid)
             && object.listing.is_some()
@@ -116,7 +119,8 @@ impl Marks {
         }
     }
 
-    /// The comparison is done, unless the directory was marked whole again since it began.
+    /// Drops a directory's whole-directory dirty record after its comparison, unless the directory
+    /// was marked dirty as a whole again in the meantime.
     pub fn listing_done(&mut self, gfid: Gfid) {
         if let Some(object) = self.objects.get_mut(&gfid)
             && object.listing == Some(Listing::Comparing)

@@ -1,25 +1,25 @@
-//! When more may differ than is marked: what of the two copies is to be compared, and how far that
-//! came.
+//! The scope and progress of the comparison that is required when the dirty records are incomplete.
 
 use mortar_common::Gfid;
 
 use super::super::record::MarkRecord;
 use super::Marks;
 
-/// What may differ when more may than is marked.
+/// The objects to compare when the dirty records are incomplete.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Scope {
-    /// What one of the two copies has touched.
+    /// The objects in the dirty time spans of either replica.
     #[default]
     Touched,
-    /// Anything.
+    /// All objects.
     All,
 }
 
 impl Marks {
-    /// More may differ than is marked, from now on: anything in this scope.
+    /// Declares the dirty records incomplete and schedules a comparison of `scope`, restarting any
+    /// that is in progress. The request is also added to `record`, for the journal.
     pub fn mark_everything(&mut self, scope: Scope, record: &mut MarkRecord) {
-        // Never narrower again: marks of a wider comparison may be among those there are.
+        // Never narrow the scope: existing records may stem from a wider comparison.
         self.scope = self.scope.max(scope);
         self.everything = Some(self.everything.map_or(0, |generation| generation + 1));
         self.compared = None;
@@ -28,22 +28,25 @@ impl Marks {
         record.touched_only = self.scope == Scope::Touched;
     }
 
-    /// What may differ while [`Marks::everything`] is set.
+    /// Returns the scope of the required comparison. Meaningful only while [`Marks::everything`]
+    /// returns `Some`.
     pub fn scope(&self) -> Scope {
         self.scope
     }
 
-    /// Set while anything may differ; another value than before: the comparison begins anew.
+    /// Returns the generation of the required comparison with the target, or `None` if the dirty
+    /// records are complete. A new generation means that the comparison must restart.
     pub fn everything(&self) -> Option<u64> {
         self.everything
     }
 
-    /// How far the comparison of everything came.
+    /// Returns the gfid at the comparison's last checkpoint, or `None` if there is no checkpoint.
     pub fn compared(&self) -> Option<Gfid> {
         self.compared
     }
 
-    /// The comparison of everything that began as `generation` has come to `gfid`.
+    /// Checkpoints the comparison at `gfid` and adds the position to `record`, for the journal.
+    /// Does nothing if `generation` is not the current comparison.
     pub fn set_compared(&mut self, generation: u64, gfid: Gfid, record: &mut MarkRecord) {
         if self.everything == Some(generation) {
             self.compared = Some(gfid);
@@ -51,8 +54,8 @@ impl Marks {
         }
     }
 
-    /// All has been compared: from now on the marks are all that the copy lacks, unless everything
-    /// was marked again since `generation`.
+    /// Completes the comparison `generation`, after which the dirty records cover everything that
+    /// the target is missing. Does nothing if a newer comparison has been requested since.
     pub fn compared_everything(&mut self, generation: u64) {
         if self.everything == Some(generation) {
             self.everything = None;

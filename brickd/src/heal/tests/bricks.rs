@@ -1,4 +1,4 @@
-//! Two bricks on a real disk with a healer between them.
+//! A test rig with a source and a target brick on a real disk, and a healer between them.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -21,14 +21,14 @@ use crate::heal::{
 };
 
 const BLOCK: usize = 4096;
-/// No heal of a few objects needs so many calls of the healer.
+/// Limit on the healer's port calls; no heal of a few objects needs this many.
 const CALLS_MAX: usize = 20_000;
 
-/// The changes that come while the copy is healed: asked for at every call of the healer, with the
-/// calls so far, until there is none.
+/// Supplies client changes during a heal. At every port call of the healer it is invoked with the
+/// call count until it returns `None`.
 pub type Live<'a> = dyn FnMut(usize) -> Option<Made> + Send + 'a;
 
-/// A source, a copy, and what the copy lacks.
+/// A source brick, a target brick and the target's heal log.
 pub struct Bricks {
     pub source: Arc<Brick>,
     copy: Brick,
@@ -37,12 +37,12 @@ pub struct Bricks {
     _folder: tempfile::TempDir,
 }
 
-/// An object as an application can see it.
+/// The state of an object that is visible to applications.
 #[derive(Debug, PartialEq)]
 struct Seen {
     step: HealObjectStep,
     nlink: u32,
-    /// A sum of each block.
+    /// A checksum of each block.
     content: Vec<u64>,
     names: Vec<(Bytes, Option<Gfid>)>,
 }
@@ -60,7 +60,7 @@ fn open(folder: &Path, id: u64) -> Brick {
 }
 
 impl Bricks {
-    /// Both are empty.
+    /// Creates two empty bricks in a temporary directory.
     pub fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let source = Arc::new(open(folder.path(), 1));
@@ -80,19 +80,19 @@ impl Bricks {
         apply(&self.source, &mut self.number, step, payload)
     }
 
-    /// A change while both are in sync.
+    /// Applies a change to both bricks, as if they were in sync.
     pub fn both(&mut self, (step, payload): Made) {
         let change = self.order(step, &payload);
         self.copy.apply(&change, &payload).unwrap();
     }
 
-    /// A change while the copy is absent.
+    /// Applies a change to the source only and logs it as dirty, as if the target were offline.
     pub fn alone(&mut self, (step, payload): Made) {
         let change = self.order(step, &payload);
         self.marks.mark(&change).unwrap();
     }
 
-    /// Heals until the copy is in sync.
+    /// Runs a healer until the target is in sync, injecting the client changes from `live`.
     pub fn heal(&mut self, random: Random, live: &mut Live<'_>) {
         let line = Line {
             number: self.number,
@@ -112,7 +112,7 @@ impl Bricks {
         self.number = port.line.into_inner().unwrap().number;
     }
 
-    /// Whether both have the same of these objects.
+    /// Asserts that the objects `gfids` and the orphan lists are identical on both bricks.
     pub fn assert_equal(&self, gfids: &[Gfid]) {
         for gfid in gfids {
             let (ours, theirs) = (seen(&self.source, *gfid), seen(&self.copy, *gfid));
@@ -177,10 +177,10 @@ fn seen(brick: &Brick, gfid: Gfid) -> Option<Seen> {
     })
 }
 
-/// What stands between source and copy during one heal.
+/// The simulated replication stream from source to target during one heal.
 struct Line<'a> {
     number: u64,
-    /// Sent and not yet applied on the copy.
+    /// Changes sent but not yet applied on the target.
     queue: VecDeque<(Change, Vec<u8>)>,
     random: Random,
     calls: usize,
@@ -194,11 +194,12 @@ struct Port<'a> {
 }
 
 impl<'a> Port<'a> {
-    /// Whatever can happen between two steps of the healer.
+    /// Simulates activity between two healer steps: injects client changes and applies a random
+    /// number of queued changes on the target.
     fn event(&self) -> MutexGuard<'_, Line<'a>> {
         let mut line = self.line.lock().unwrap();
         line.calls += 1;
-        assert!(line.calls < CALLS_MAX, "healing does not come to an end");
+        assert!(line.calls < CALLS_MAX, "the heal does not terminate");
         let calls = line.calls;
         while let Some((step, payload)) = (line.live)(calls) {
             let change = apply(&self.bricks.source, &mut line.number, step, &payload);
@@ -212,13 +213,14 @@ impl<'a> Port<'a> {
         line
     }
 
-    /// The copy applies some of what it was sent.
+    /// Applies the first `count` queued changes on the target. A refused client change is logged as
+    /// dirty.
     fn drain(&self, line: &mut Line<'_>, count: usize) {
         for (change, payload) in line.queue.drain(..count) {
             let is_heal = change.time.is_none();
             match self.bricks.copy.apply(&change, &payload) {
                 Ok(()) => {}
-                Err(error) if is_heal => panic!("a heal change was refused: {error}"),
+                Err(error) if is_heal => panic!("the target refused a heal change: {error}"),
                 Err(_) => self.bricks.marks.mark(&change).unwrap(),
             }
         }
@@ -263,11 +265,11 @@ impl HealPort for Port<'_> {
         true
     }
     fn waits_for_room(&self) {
-        unreachable!("there is room");
+        unreachable!("the target never runs out of space");
     }
     fn ask(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, Gone> {
         let line = self.drained();
-        let ask = |op| answer(&self.bricks.copy, op).expect("a question of a healer");
+        let ask = |op| answer(&self.bricks.copy, op).expect("the operation is a heal query");
         let mut answers: Vec<data::Result> = ops.iter().map(ask).collect();
         if let Some(failed) = answers.iter().position(|answer| answer.errno != 0) {
             answers.truncate(failed + 1);

@@ -1,4 +1,4 @@
-//! The marks of a file's bytes while they are carried block by block.
+//! Tests of a file's dirty ranges while they are healed block by block.
 
 use mortar_common::Gfid;
 
@@ -9,7 +9,8 @@ use super::super::touch::Touch;
 const BLOCK: u64 = 256 << 10;
 const FILE: Gfid = Gfid { hi: 0, lo: 7 };
 
-/// Carries all that is pending as the healer does, pass by pass; returns the bytes carried.
+/// Marks all pending ranges as sent, block by block and pass by pass like the healer. Returns the
+/// number of bytes sent.
 fn carry(marks: &mut Marks) -> u64 {
     const PASSES_MAX: usize = 10;
     let (mut number, mut bytes) = (0, 0);
@@ -24,7 +25,7 @@ fn carry(marks: &mut Marks) -> u64 {
         }
         if marks.pending_range(FILE, 0).is_none() {
             marks.synced(number);
-            assert!(marks.is_empty(), "a sync covers all that was carried");
+            assert!(marks.is_empty(), "a sync drops all records that were sent");
             return bytes;
         }
     }

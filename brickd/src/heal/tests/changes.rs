@@ -1,4 +1,4 @@
-//! Random changes, mostly valid.
+//! A generator of random, mostly valid changes.
 
 use bytes::Bytes;
 use mortar_common::Gfid;
@@ -10,7 +10,7 @@ use mortar_proto::data::{
 
 use super::tree::{Node, Tree};
 
-/// A small generator: the same seed, the same run.
+/// A small deterministic pseudo-random number generator.
 pub struct Random(pub u64);
 
 impl Random {
@@ -22,7 +22,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Below `bound`, which is not 0.
+    /// Returns a random number less than `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound.max(1)
     }
@@ -58,7 +58,8 @@ fn view(tree: &Tree) -> View {
     }
 }
 
-/// One change; the source may still refuse it.
+/// Generates a random step and its payload for `tree`. The step may be invalid, so the source may
+/// refuse it.
 pub fn random_step(random: &mut Random, tree: &Tree) -> (Step, Vec<u8>) {
     let view = view(tree);
     if random.below(2) == 0 {
@@ -130,7 +131,8 @@ pub fn random_step(random: &mut Random, tree: &Tree) -> (Step, Vec<u8>) {
     (step, Vec::new())
 }
 
-/// What a name of some directory is, and what it holds.
+/// Picks a random directory and entry name, and returns them with the object that the entry refers
+/// to, if any.
 fn random_place(random: &mut Random, tree: &Tree, view: &View) -> (Gfid, Bytes, Option<Gfid>) {
     let parent = random.pick(&view.dirs).unwrap_or(Gfid::ROOT);
     let name = Bytes::from_static(random.pick(&NAMES).unwrap_or(b"x"));

@@ -1,4 +1,4 @@
-//! A brick in memory.
+//! An in-memory test double for a brick.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -18,20 +18,20 @@ use crate::brick::{BrickError, HealSource, Store, StoredState};
 
 const PAGE: u64 = 4096;
 
-/// A brick in memory.
+/// An in-memory brick.
 pub struct Double {
     pub tree: Mutex<Tree>,
     pub records: Mutex<BTreeMap<String, Vec<Vec<u8>>>>,
-    /// Of the records, what a power cut leaves.
+    /// The records that survive a power failure.
     durable: Mutex<BTreeMap<String, Vec<Vec<u8>>>>,
-    /// `.mortar/touched`, and how often it was made durable.
+    /// The content of `.mortar/touched` and the number of durable writes to it.
     touched: Mutex<(Option<BTreeMap<u32, u32>>, usize)>,
     summed: AtomicU64,
-    /// What the host's security modules keep of each object.
+    /// The host security labels reported for every object.
     pub labels: Mutex<Vec<Xattr>>,
-    /// The disk takes no more records.
+    /// If set, appending a record fails with ENOSPC.
     pub is_full: AtomicBool,
-    /// What `.mortar/volume` holds.
+    /// The content of `.mortar/volume`.
     pub state: Mutex<StoredState>,
 }
 
@@ -49,24 +49,25 @@ impl Double {
         }
     }
 
-    /// The records that are left after a power cut.
+    /// Returns a copy of this brick as after a power failure: the same objects, but only the
+    /// records that were made durable.
     pub fn after_power_cut(&self) -> Self {
         let left = Double::new(self.tree.lock().unwrap().clone());
         *left.records.lock().unwrap() = self.durable.lock().unwrap().clone();
         left
     }
 
-    /// How often something was made durable in `.mortar/touched`.
+    /// Returns the number of durable writes to the dirty span file `.mortar/touched`.
     pub fn touched_writes(&self) -> usize {
         self.touched.lock().unwrap().1
     }
 
-    /// As on a brick of before there was one.
+    /// Removes the dirty span file, as on a brick created by an older release.
     pub fn lose_touched(&self) {
         self.touched.lock().unwrap().0 = None;
     }
 
-    /// Bytes that were summed.
+    /// Returns the number of bytes checksummed so far.
     pub fn summed(&self) -> u64 {
         self.summed.load(Ordering::Relaxed)
     }
@@ -89,7 +90,7 @@ fn refused(what: &str, error: FsError) -> BrickError {
 
 fn unused<T>() -> Result<T, BrickError> {
     Err(refused(
-        "nothing that healing asks for",
+        "an operation that healing does not use",
         FsError::NotSupported,
     ))
 }

@@ -1,4 +1,5 @@
-//! Whatever changes while a copy is absent, or while it is healed, is on it after the heal.
+//! Verifies that every kind of change made while a replica is offline or being healed is on it
+//! after the heal.
 //!
 //! `MORTAR_HEAL_SEED=N` repeats one round.
 
@@ -9,18 +10,18 @@ use super::bricks::Bricks;
 use super::changes::Random;
 use super::kinds::{Made, Scene, WAYS, kind_of};
 
-/// So often each way to change something is the one that the copy lacks.
+/// Number of rounds in which each change generator produces the change that the target misses.
 const ROUNDS_OF_EACH: u64 = 12;
-/// Directories that leave and come back.
+/// Number of rounds in which a directory is moved away and back.
 const JOURNEYS: u64 = 300;
-/// A heal of one change is over after about so many calls of the healer.
+/// Approximate number of port calls that the healer needs for one change.
 const CALLS: u64 = 24;
-/// At most so many changes come at once while the copy is healed.
+/// Maximum number of client changes in one burst during a heal.
 const BURST_MAX: u64 = 5;
-/// Places of a small tree that are looked at for a way to make a change.
+/// Maximum number of attempts to find entries and files for which a change is valid.
 const TURNS_MAX: usize = 1_000;
 
-/// Says how a failure is repeated.
+/// Logs the steps of a round and, on a panic, prints them with the command that reproduces it.
 struct Round {
     seed: u64,
     test: &'static str,
@@ -59,7 +60,7 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
     seed..seed + 1
 }
 
-/// The tree of one round, on both.
+/// Creates the initial tree of one round on both bricks.
 fn scene(bricks: &mut Bricks, seed: u64) -> Scene {
     let mut scene = Scene::new(bricks.source.clone(), seed);
     for made in scene.tree() {
@@ -86,12 +87,12 @@ fn every_kind_of_change_is_healed_also_when_more_changes_meanwhile() {
             }
             made
         });
-        let made = made.unwrap_or_else(|| panic!("no {kind} can be made"));
+        let made = made.unwrap_or_else(|| panic!("cannot generate a valid {kind}"));
         assert_eq!(kind_of(&made.0), kind);
         round.note("absent", &made);
         bricks.alone(made);
         *first.entry(kind).or_insert(0) += 1;
-        // The same way once more, and others that concern the same names and files.
+        // Use the same generator again, and others that affect the same entries and files.
         let at = scene.random.below(CALLS) as usize;
         let mut left = scene.random.below(BURST_MAX + 1);
         let random = Random(scene.random.next());
@@ -115,17 +116,17 @@ fn every_kind_of_change_is_healed_also_when_more_changes_meanwhile() {
         });
         bricks.assert_equal(&scene.gfids);
     }
-    println!("while absent: {first:?}, while healed: {later:?}");
+    println!("while offline: {first:?}, during the heal: {later:?}");
     if std::env::var_os("MORTAR_HEAL_SEED").is_none() {
         let is_missed = |kind: &&str| !first.contains_key(*kind) || !later.contains_key(*kind);
         let kinds = WAYS.iter().map(|way| way.0);
         let missed: Vec<&str> = kinds.filter(is_missed).collect();
-        assert!(missed.is_empty(), "never made: {missed:?}");
+        assert!(missed.is_empty(), "never generated: {missed:?}");
     }
 }
 
-/// A name may hold the same as before when it has changed again, and yet what is around it has
-/// moved: on the copy a directory would come to be below itself.
+/// An entry that was dirtied again may refer to the same object although surrounding directories
+/// have moved. Healing it unchecked would make a directory its own descendant on the target.
 #[test_macros::needs_root]
 #[test]
 fn a_directory_that_leaves_and_comes_back_while_it_is_healed_is_healed() {

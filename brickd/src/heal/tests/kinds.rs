@@ -1,4 +1,4 @@
-//! Every kind of change, and every way to make it, among a few objects and names.
+//! Generators for every kind and variant of change, over a few objects and names.
 
 use std::sync::Arc;
 
@@ -18,16 +18,16 @@ use crate::heal::query::file_type;
 /// A step and its payload.
 pub type Made = (Step, Vec<u8>);
 
-/// Makes a change that is valid now; `None` when there is none of this sort.
+/// Generates a change that is currently valid, or returns `None` if none of this variant is.
 pub type Way = fn(&mut Scene) -> Option<Made>;
 
-/// Makes `WAYS` and `kind_of` of one list, so that a kind without a line does not compile.
+/// Defines `WAYS` and `kind_of` from one list, so that a missing step kind is a compile error.
 macro_rules! every_kind {
     ($($kind:ident => [$($way:expr,)*],)*) => {
-        /// All ways to change what is stored, each with the kind of its step.
+        /// All generators of changes to stored state, each with the kind of its step.
         pub const WAYS: &[(&str, Way)] = &[$($((stringify!($kind), $way),)*)*];
 
-        /// The kind of a step, as it is called in `WAYS`.
+        /// Returns the name of the step's kind, as used in `WAYS`.
         pub fn kind_of(step: &Step) -> &'static str {
             match step {
                 $(Step::$kind(_) => stringify!($kind),)*
@@ -79,14 +79,14 @@ every_kind! {
     TakeOver => [Scene::take_over,],
     Fsync => [Scene::fsync,],
     Free => [Scene::free,],
-    // These live in memory alone.
+    // These steps affect only in-memory state.
     SessionOpen => [],
     SessionEnd => [],
     Open => [],
     Release => [],
     Lock => [],
     Settled => [],
-    // These are the healer's own.
+    // Only the healer sends these steps.
     HealObject => [],
     HealData => [],
     HealName => [],
@@ -94,24 +94,24 @@ every_kind! {
 }
 
 const NAMES: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
-/// No file is longer, but for a write behind its end.
+/// Maximum file size, unless a write extends the file.
 const SIZE_MAX: u64 = 20_000;
 const XATTR: Bytes = Bytes::from_static(b"user.x");
 const ACL: Bytes = Bytes::from_static(b"system.posix_acl_access");
 const CAPABILITY: Bytes = Bytes::from_static(b"security.capability");
 
-/// A name in a directory.
+/// A directory entry: parent and name.
 type Place = (Gfid, Bytes);
 
-/// From a name to another, each the number of a directory and that of a name.
+/// A rename from one entry to another, each given as (directory index, name index).
 type Leg = ((usize, usize), (usize, usize));
 
-/// A small tree, and what in it the next changes concern: the same names and files until
-/// [`Scene::turn`], so that the changes meet.
+/// A small tree, and the entries and files that the next changes affect. They stay the same until
+/// [`Scene::turn`], so that the changes conflict.
 pub struct Scene {
     brick: Arc<Brick>,
     pub random: Random,
-    /// All that was made, by number of its making.
+    /// All objects created, in creation order.
     pub gfids: Vec<Gfid>,
     seed: u64,
     dirs: Vec<Gfid>,
@@ -122,7 +122,7 @@ pub struct Scene {
 }
 
 impl Scene {
-    /// An empty one; its objects are like no other seed's.
+    /// Creates an empty test scene whose gfids are unique to `seed`.
     pub fn new(brick: Arc<Brick>, seed: u64) -> Self {
         let nowhere = (Gfid::ROOT, Bytes::new());
         Scene {
@@ -138,8 +138,8 @@ impl Scene {
         }
     }
 
-    /// The steps that make the tree: directories in one another, files with content and xattrs,
-    /// one of them with two names, one with none.
+    /// Returns the steps that create the initial tree: nested directories and files with content
+    /// and xattrs, including one file with two links and one with none.
     pub fn tree(&mut self) -> Vec<Made> {
         let top = Bytes::from(format!("round {}", self.seed));
         let mut made = vec![self.make((Gfid::ROOT, top), libc::S_IFDIR)];
@@ -180,7 +180,7 @@ impl Scene {
         made
     }
 
-    /// Other names and files are concerned from now on.
+    /// Picks at random the directory entries and files that the next changes affect.
     pub fn turn(&mut self) {
         let mut place = || {
             let dir = self.random.below(self.dirs.len() as u64) as usize;
@@ -192,9 +192,9 @@ impl Scene {
         (self.file, self.from) = (file(), file());
     }
 
-    /// A directory moves into one that stands deeper: the way there, and a journey which ends at
-    /// the same name. On it the directory leaves, what it is to stand in goes into it and out
-    /// again, and it comes back.
+    /// Returns a rename that moves a directory under a deeper one, and a sequence of further
+    /// renames that ends at the same entry. In that sequence the directory moves away, its future
+    /// ancestor moves into it and out again, and the directory moves back.
     pub fn journey(&mut self) -> (Leg, Vec<Leg>) {
         let (top, inner, moved) = (0, 2, 3);
         let end = (inner, [0, 2, 3][self.random.below(3) as usize]);
@@ -213,7 +213,8 @@ impl Scene {
         ((start, end), journey)
     }
 
-    /// What stands at one name moves to another, which is free.
+    /// Generates a `RENAME_NOREPLACE` step between two entries, or returns `None` if that rename is
+    /// not currently valid.
     pub fn go(&mut self, (from, to): Leg) -> Option<Made> {
         self.places = [self.place(from.0, from.1), self.place(to.0, to.1)];
         self.rename(RenameMode::RenameNoreplace)
@@ -240,13 +241,14 @@ impl Scene {
         self.brick.lookup(place.0, &place.1).ok()
     }
 
-    /// A place that holds nothing, in a directory that is there.
+    /// Returns one of the selected entry names that is unused and whose directory exists.
     fn free_place(&self) -> Option<Place> {
         let is_free = |place: &&Place| self.object(place.0).is_some() && self.held(place).is_none();
         self.places.iter().find(is_free).cloned()
     }
 
-    /// A place that holds a directory or something else.
+    /// Returns one of the selected entries, with its gfid, that refers to a directory if
+    /// `directory` is set and to a non-directory otherwise.
     fn taken_place(&self, directory: bool) -> Option<(Place, Gfid)> {
         self.places.iter().find_map(|place| {
             let held = self.held(place)?;
@@ -254,12 +256,13 @@ impl Scene {
         })
     }
 
-    /// The file that is concerned, while there is one.
+    /// Returns the attributes of the selected file, or `None` if it no longer exists.
     fn live_file(&self) -> Option<Object> {
         self.object(self.file)
     }
 
-    /// What a change of attributes concerns: the file, or what a name holds.
+    /// Picks the object for an attribute change: the selected file or the object of the first
+    /// selected entry.
     fn any_object(&mut self) -> Option<Object> {
         let held = self.held(&self.places[0]);
         if self.random.below(2) == 0 {
@@ -344,7 +347,8 @@ impl Scene {
         is_empty.then_some((Step::Rmdir(step), Vec::new()))
     }
 
-    /// From the first place to the second, or back.
+    /// Generates a rename from the first selected entry to the second, or the reverse if the first
+    /// does not exist. Returns `None` if the rename would be invalid.
     fn rename(&mut self, how: RenameMode) -> Option<Made> {
         let [one, other] = self.places.clone();
         let (from, to) = match self.held(&one) {
@@ -366,7 +370,7 @@ impl Scene {
             RenameMode::RenameWhiteout => can_replace && !is_dir(&moved),
             RenameMode::RenameNoreplace => other.is_none(),
             RenameMode::RenameExchange => other.is_some_and(|it| !self.is_below(from.0, it)),
-            // Asked for only: no step says it.
+            // Occurs only in requests, never in a step.
             RenameMode::RenameWhiteoutNoreplace => false,
         };
         if !is_valid {
@@ -401,7 +405,8 @@ impl Scene {
         at == above
     }
 
-    /// A file gets all that it had in another replica set.
+    /// Generates a `TakeOver` step, which gives the selected file the metadata that it had in
+    /// another replica set.
     fn take_over(&mut self) -> Option<Made> {
         let mut step = self.brick.heal_object(self.live_file()?.gfid?).ok()?;
         let value = self.random.next();
@@ -413,7 +418,8 @@ impl Scene {
         Some((Step::TakeOver(step), Vec::new()))
     }
 
-    /// Every field is named here, so that a new one does not compile without a thought.
+    /// Generates a setattr step whose field `set` fills in from a random value. All fields are
+    /// spelled out, so that a new field is a compile error until it is considered here.
     fn set_attr(&mut self, set: fn(&mut SetAttrStep, u64)) -> Option<Made> {
         let object = self.any_object()?;
         let mut step = SetAttrStep {
@@ -477,7 +483,7 @@ impl Scene {
         let (from, to) = (self.object(self.from)?, self.live_file()?);
         let from_offset = self.random.below(from.size.max(1));
         let len = self.random.below(from.size - from_offset.min(from.size));
-        // Behind what is copied, should it be the same file.
+        // Write after the source range, in case both are in the same file.
         let to_offset = from_offset + len + self.random.below(SIZE_MAX / 2);
         let step = CopyRangeStep {
             from: from.gfid,
@@ -507,7 +513,7 @@ impl Scene {
     }
 
     fn set_acl(&mut self) -> Option<Made> {
-        // Owner, a user of its own, group, mask and others: tag, permissions and id of each.
+        // Tag, permissions and id for the owner, a named user, the group, the mask and others.
         let user = 1_000 + self.random.below(9) as u32;
         let entries = [
             (1, 6, !0),

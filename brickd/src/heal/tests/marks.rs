@@ -1,4 +1,4 @@
-//! What the marks of one copy say of themselves, whatever was marked and carried.
+//! Tests of the invariants of dirty records under any sequence of marking and healing.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,8 @@ fn of_its_records(marks: &Marks) -> Marks {
     again
 }
 
-/// Something is marked or carried, of one of a few objects.
+/// Applies one random operation, such as marking dirty, sending or syncing, to the records of one
+/// of a few objects.
 fn random_step(random: &mut Random, marks: &mut Marks, number: u64) {
     let record = &mut MarkRecord::default();
     let object = gfid(random.below(6));
@@ -72,7 +73,7 @@ fn random_step(random: &mut Random, marks: &mut Marks, number: u64) {
     }
 }
 
-/// Carries all there is, and has it synced.
+/// Marks all dirty records as sent in change `number`, then confirms a sync that covers them.
 fn carry_all(marks: &mut Marks, number: u64) {
     for object in (0..6).map(gfid) {
         marks.listing_begun(object);
@@ -127,13 +128,13 @@ fn the_oldest_comes_first_and_what_is_put_off_last() {
     assert_eq!(marks.oldest(9), [two, three, one]);
     marks.put_off(two);
     assert_eq!(marks.oldest(9), [three, one, two]);
-    // Carried and marked anew it is the youngest.
+    // An object that is sent and then dirtied again goes to the back of the queue.
     marks.carried_object(three, MarkState::Carried(1));
     mark(&mut marks, Touch::Object(three, Lacks::Times));
     assert_eq!(marks.oldest(9), [one, two, three]);
 }
 
-/// Beyond a bound two ranges become one, also where one is carried and the other is not.
+/// Beyond the range limit, two ranges are merged even if only one of them was sent.
 #[test]
 fn of_many_places_none_counts_as_carried_that_is_not() {
     const PLACES: u64 = 2_000;
@@ -207,7 +208,7 @@ fn a_name_that_changes_again_is_pending_anew() {
     let mut marks = Marks::new();
     let counter = |marks: &Marks| marks.pending_name(gfid(1), b"a");
     mark(&mut marks, Touch::Name(gfid(1), b"a", Held::Unknown));
-    let first = counter(&marks).expect("it is pending");
+    let first = counter(&marks).expect("the entry is pending");
     mark(&mut marks, Touch::Name(gfid(1), b"a", Held::Unknown));
     assert!(counter(&marks).is_some_and(|second| second != first));
     marks.carried_name(gfid(1), b"a", 7);
@@ -234,7 +235,7 @@ fn a_directory_that_is_marked_whole_is_written_down_once() {
     }
 }
 
-/// It may be one of those that the directory had.
+/// The freed object may have been linked in that directory.
 #[test]
 fn while_a_directory_is_marked_whole_whatever_is_freed_counts_as_marked() {
     let mut marks = Marks::new();

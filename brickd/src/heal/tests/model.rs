@@ -1,4 +1,4 @@
-//! Marks against a naive model, and random lives of a copy.
+//! Tests of dirty records against a naive model, and randomized outages and heals of a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,14 +19,15 @@ use crate::heal::record::MarkRecord;
 use crate::heal::touch::{Lacks, Touch, each_touch};
 use crate::heal::{PartnerMarks, Touched, Trust, Writer};
 
-/// Pending, or carried by this number; what it held before the first change, and after the last.
+/// The change number in which the entry was sent (`None`: pending), and its object before the first
+/// change and after the last.
 type NaiveName = (Option<u64>, Option<Gfid>, Option<Gfid>);
 
-/// Every mark by itself; bytes one by one up to a bound that all random changes stay below, and one
-/// that stands for all behind it.
+/// A model that stores every dirty record separately. Data is tracked per grain up to a limit that
+/// no random change reaches, which also stands for everything beyond it.
 #[derive(Default, Clone)]
 struct Naive {
-    /// Pending (with what it lacks), or carried by this number.
+    /// The change number in which the attributes were sent (`None`: pending), and the stale part.
     objects: BTreeMap<Gfid, (Option<u64>, Lacks)>,
     names: BTreeMap<(Gfid, Vec<u8>), NaiveName>,
     bytes: BTreeMap<(Gfid, u64), Option<u64>>,
@@ -57,7 +58,7 @@ impl Naive {
                 };
                 self.names.insert(key, (None, first, after));
             }
-            Touch::Name(_, _, Held::Unknown) => panic!("a change knows what it does"),
+            Touch::Name(_, _, Held::Unknown) => panic!("a change always knows the old and new object of an entry"),
             Touch::Bytes(gfid, range) => {
                 self.bytes
                     .extend(grains(gfid, range.start, range.end).map(|key| (key, None)));
@@ -102,7 +103,7 @@ impl Naive {
     }
 }
 
-/// Offsets and lengths in whole grains, so that the model's bytes are exact.
+/// Rounds a change's offsets and lengths down to whole grains, so that the model is exact.
 fn aligned(mut change: Change) -> Change {
     use mortar_proto::data::change::Step;
     let down = |value: &mut u64| *value = *value / GRAIN * GRAIN;
@@ -162,7 +163,7 @@ fn marks_agree_with_a_naive_model() {
         if naive.touches(&probe) {
             assert!(
                 written.touches(&probe),
-                "a mark was not written down: {probe:?}"
+                "a dirty record was not journaled: {probe:?}"
             );
         }
         let mut again = Marks::new();
@@ -186,7 +187,8 @@ fn naive_is_empty(naive: &Naive) -> bool {
     naive.objects.is_empty() && naive.names.is_empty() && naive.bytes.is_empty()
 }
 
-/// Carries something, as a healer would.
+/// Marks a random part of one pending object as sent in both the records and the model, as a healer
+/// would.
 fn carry(random: &mut Random, marks: &mut Marks, naive: &mut Naive, number: u64) {
     let Some(gfid) = marks.oldest(3).last().copied() else {
         return;
@@ -246,7 +248,7 @@ fn too_many_marks_become_coarser_and_lose_nothing() {
     written.restore(&std::mem::take(&mut record));
     assert!(
         marks.everything().is_none(),
-        "whole directories are enough here"
+        "whole-directory records suffice here"
     );
     for number in 0..100 {
         assert!(marks.wanted(gfid(number)).any() && written.wanted(gfid(number)).any());
@@ -258,7 +260,7 @@ fn too_many_marks_become_coarser_and_lose_nothing() {
         step: Some(Step::Free(free)),
         ..Default::default()
     };
-    assert!(marks.touches(&freed), "any of them may have held it");
+    assert!(marks.touches(&freed), "any of the directories may have linked the object");
     for number in 0..MARKS_MAX as u64 + 5_000 {
         marks.mark(Touch::Object(gfid(number), Lacks::Times), &mut record);
         assert!(marks.len() <= MARKS_MAX);
@@ -306,11 +308,13 @@ fn a_journal_is_believed_only_where_it_counts() {
     );
 }
 
-/// One life: changes while the copy is away, then a heal under live changes, with losses.
+/// Simulates one outage: `absent` random changes while the target is offline, then a heal under
+/// `live` client changes. If `lossy`, the target also crashes during the heal. Asserts that the
+/// replicas end up identical.
 fn life(seed: u64, absent: usize, live: usize, lossy: bool) -> Rig {
     let rig = Rig::new(Tree::new(), seed);
     rig.random_changes(100);
-    // Both have that much.
+    // Both replicas start from this state.
     let tree = rig.source.tree.lock().unwrap().clone();
     rig.copy_holds(tree);
     rig.random_changes(absent);
@@ -346,7 +350,7 @@ fn healing_may_be_interrupted_anywhere() {
     }
 }
 
-/// A copy of which nothing is known: it has another history altogether.
+/// The target has no heal log and an entirely different history.
 #[test]
 fn an_unknown_copy_is_compared() {
     for seed in 300..360 {
@@ -391,7 +395,8 @@ fn after_both_lost_their_memory_what_was_touched_is_all_that_differs() {
             Arc::new(Double::new(Tree::new())),
         );
         let touched = Touched::new(noted.clone());
-        // Each applies, and keeps through its power cut, changes that the other does not.
+        // Each replica applies changes that the other does not, and keeps them through its power
+        // failure.
         for number in 1..1 + seed % 4 * 4 {
             let now_ms = number * 10_000;
             let (step, payload) = random_step(&mut random, &theirs);

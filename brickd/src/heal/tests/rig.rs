@@ -1,5 +1,5 @@
-//! A source, a copy, and a driver between them: deterministic, with live changes and losses of the
-//! copy wherever the real driver could have them.
+//! A deterministic test rig with a heal source, a target and a driver. It injects client changes
+//! and target failures wherever the real driver could see them.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -19,15 +19,15 @@ use crate::heal::{
     Writer, answer,
 };
 
-/// No test needs so many calls of the healer.
+/// Limit on the healer's port calls; no test needs this many.
 const CALLS_MAX: usize = 1_000_000;
 
-/// Names that a program uses in turn.
+/// Number of entry names that the simulated busy application cycles through.
 const BUSY_NAMES: usize = 20;
-/// What it changes at each call of the healer.
+/// Number of changes that the busy application makes per port call.
 const BUSY_CHANGES: usize = 2;
 
-/// A disk is made larger when the healer has waited so often.
+/// The target's disk is enlarged after the healer has waited for space this many times.
 pub const WAITS: usize = 3;
 
 pub const PARTNER: BrickId = BrickId(0xb);
@@ -40,33 +40,33 @@ pub fn writer() -> Writer {
     }
 }
 
-/// What stands between source and copy.
+/// The simulated replication stream from source to target, and the injected events.
 pub struct Line {
     pub number: u64,
-    /// Sent and not yet applied on the copy.
+    /// Changes sent but not yet applied on the target.
     queue: VecDeque<(Change, Vec<u8>)>,
-    /// The copy as it would be after a power cut.
+    /// The target's state after a power failure.
     synced: Tree,
     synced_number: u64,
     pub recent: Recent,
     pub random: Random,
-    /// Live changes still to come.
+    /// Number of random client changes still to inject.
     pub live_left: usize,
-    /// Calls of the healer until the copy is lost.
+    /// Number of port calls until the target is lost.
     pub lost_in: Option<usize>,
     stopped: bool,
-    /// Calls of the healer until this change is made, and the change.
+    /// A change to inject, and the number of port calls until then.
     pub later: Option<(usize, Step)>,
-    /// A program makes files in this directory and removes them at each call of the healer.
+    /// A directory in which an application creates and removes files at every port call.
     pub busy: Option<Gfid>,
-    /// Calls of the healer.
+    /// Number of port calls by the healer so far.
     calls: usize,
     pub sent_bytes: u64,
     pub sent_changes: u64,
     pub refused_live: u64,
-    /// Bytes and objects that the copy's disk can hold.
+    /// The capacity of the target's disk, in bytes and objects.
     pub capacity: Option<(u64, u64)>,
-    /// How often the healer said that it waits for room.
+    /// Number of times that the healer reported waiting for space.
     pub waited: usize,
 }
 
@@ -78,7 +78,7 @@ pub struct Rig {
 }
 
 impl Rig {
-    /// Both hold `tree`, and the copy has just gone out.
+    /// Creates a rig in which both replicas hold `tree` and the target has just been evicted.
     pub fn new(tree: Tree, seed: u64) -> Self {
         let source = Arc::new(Double::new(tree.clone()));
         let store: Arc<dyn Store> = source.clone();
@@ -112,7 +112,7 @@ impl Rig {
         }
     }
 
-    /// The copy holds this, durably, and nothing is marked.
+    /// Sets the target's current and durable state to `tree` and clears its dirty records.
     pub fn copy_holds(&self, tree: Tree) {
         self.line.lock().unwrap().synced = tree.clone();
         *self.copy.tree.lock().unwrap() = tree;
@@ -120,7 +120,8 @@ impl Rig {
             .carried(|marks| *marks = crate::heal::Marks::new());
     }
 
-    /// A change while the copy is absent; whether it was valid.
+    /// Applies a change to the source while the target is offline, and logs it as dirty. Fails if
+    /// the change is invalid.
     pub fn change(&self, step: Step, payload: &[u8]) -> Result<(), FsError> {
         let mut line = self.line.lock().unwrap();
         let change = self.order(&mut line, step, payload)?;
@@ -128,7 +129,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Some random changes while the copy is absent.
+    /// Attempts `count` random changes on the source while the target is offline. Invalid ones are
+    /// skipped.
     pub fn random_changes(&self, count: usize) {
         for _ in 0..count {
             let (step, payload) = {
@@ -156,7 +158,8 @@ impl Rig {
         Ok(change)
     }
 
-    /// Random changes under the healer's eyes.
+    /// Injects the client changes that are due during a heal, and applies a random number of queued
+    /// changes on the target.
     fn live(&self, line: &mut Line) {
         while line.live_left > 0 && line.random.below(3) > 0 {
             line.live_left -= 1;
@@ -175,7 +178,7 @@ impl Rig {
         self.drain(line, some as usize);
     }
 
-    /// The program of [`Line::busy`] makes or removes a file.
+    /// Creates or removes one file in the directory [`Line::busy`], if set.
     fn keep_busy(&self, line: &mut Line, turn: usize) {
         let Some(directory) = line.busy else { return };
         let name = Bytes::from(format!("new{}", turn % BUSY_NAMES));
@@ -212,7 +215,8 @@ impl Rig {
         }
     }
 
-    /// The copy applies some of what it was sent.
+    /// Applies the first `count` queued changes on the target. A refused client change is logged as
+    /// dirty.
     fn drain(&self, line: &mut Line, count: usize) {
         for (change, payload) in line.queue.drain(..count) {
             let is_heal = matches!(
@@ -221,7 +225,7 @@ impl Rig {
             );
             match self.copy.apply(&change, &payload) {
                 Ok(()) => {}
-                Err(error) if is_heal => panic!("a heal change was refused: {error}"),
+                Err(error) if is_heal => panic!("the target refused a heal change: {error}"),
                 Err(_) => {
                     line.refused_live += 1;
                     self.marks.mark(&change).unwrap();
@@ -239,13 +243,13 @@ impl Rig {
             line.lost_in = Some(left - 1);
         }
         line.calls += 1;
-        assert!(line.calls < CALLS_MAX, "healing does not come to an end");
+        assert!(line.calls < CALLS_MAX, "the heal does not terminate");
         self.live(&mut line);
         Ok(line)
     }
 
-    /// Heals until the copy is in sync; when the copy is lost on the way, what it has is cut back,
-    /// and it comes again.
+    /// Runs healers until the target is in sync, and returns their progress. If the target is lost,
+    /// simulates its crash and restarts the heal.
     pub fn heal(&self) -> Arc<Progress> {
         let (control, progress) = (HealControl::default(), Arc::new(Progress::new()));
         for _ in 0..1_000 {
@@ -260,11 +264,11 @@ impl Rig {
                 error => panic!("{error}"),
             }
         }
-        panic!("healing does not come to an end");
+        panic!("the heal does not terminate");
     }
 
-    /// The copy dies: by a kill (it keeps what it had applied) or a power cut (only what was
-    /// synced).
+    /// Simulates a crash of the target, at random either a process kill (applied changes survive)
+    /// or a power failure (only synced changes survive).
     fn lose_copy(&self) {
         let mut line = self.line.lock().unwrap();
         line.queue.clear();
@@ -288,7 +292,7 @@ impl Rig {
         assert_eq!(
             source.nodes.len(),
             copy.nodes.len(),
-            "the copy has more objects"
+            "the target has extra objects"
         );
     }
 
@@ -299,7 +303,7 @@ impl Rig {
 }
 
 thread_local! {
-    /// The line, while the healer holds queues: it is locked then.
+    /// `Some` while the healer holds conflict keys.
     static HELD: RefCell<Option<u64>> = const { RefCell::new(None) };
 }
 
@@ -312,13 +316,13 @@ impl HealPort for Rig {
     }
     fn with_keys(&self, _: &[Key], work: &mut dyn FnMut()) -> Result<(), Gone> {
         drop(self.event()?);
-        HELD.with(|held| assert!(held.replace(Some(0)).is_none(), "queues are held already"));
+        HELD.with(|held| assert!(held.replace(Some(0)).is_none(), "conflict keys are already held"));
         work();
         HELD.with(|held| held.replace(None));
         Ok(())
     }
     fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, Gone> {
-        HELD.with(|held| assert!(held.borrow().is_some(), "sent without holding a queue"));
+        HELD.with(|held| assert!(held.borrow().is_some(), "sent without holding conflict keys"));
         let mut line = self.line.lock().unwrap();
         line.number += 1;
         line.sent_changes += 1;
@@ -332,7 +336,7 @@ impl HealPort for Rig {
         Ok(line.number)
     }
     fn make_room(&self, _: u64) -> Result<(), Gone> {
-        HELD.with(|held| assert!(held.borrow().is_none(), "waits while it holds queues"));
+        HELD.with(|held| assert!(held.borrow().is_none(), "blocks while holding conflict keys"));
         self.event().map(drop)
     }
     fn take_room(&self, bytes: u64, objects: u64) -> bool {
@@ -360,7 +364,7 @@ impl HealPort for Rig {
         self.drain(&mut line, all);
         let mut answers = Vec::new();
         for op in &ops {
-            let answered = answer(&self.copy, op).expect("a question of a healer");
+            let answered = answer(&self.copy, op).expect("the operation is a heal query");
             let failed = answered.errno != 0;
             answers.push(answered);
             if failed {
@@ -398,7 +402,8 @@ impl HealPort for Rig {
     }
 }
 
-/// A gfid with a clock, so that the walk has an order.
+/// Returns a test gfid whose timestamp derives from `number`, which gives the comparison walk an
+/// order.
 pub fn gfid(number: u64) -> Gfid {
     Gfid {
         hi: number,

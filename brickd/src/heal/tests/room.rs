@@ -1,4 +1,4 @@
-//! A copy whose disk has little room, or too little.
+//! Tests of healing a target that is low on disk space.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,14 +12,15 @@ use super::rig::{EPOCH, PARTNER, Rig, WAITS, writer};
 use super::tree::Tree;
 use crate::heal::{Marks, PartnerMarks, Scope};
 
-/// Bytes and objects that a copy needs besides what it holds at the end: a file is written anew
-/// before the old one goes.
+/// Returns the extra bytes and objects that a target needs during a heal, because a new file is
+/// written before the old one is freed.
 fn slack(tree: &Tree) -> (u64, u64) {
     let largest = tree.nodes.values().map(|node| node.data.len()).max();
     (largest.unwrap_or(0) as u64, 2)
 }
 
-/// Both hold some random files, and then the source changes.
+/// Creates a rig in which both replicas hold random files and the source then changes while the
+/// target is offline.
 fn absent(seed: u64) -> Rig {
     let rig = Rig::new(Tree::new(), seed);
     rig.random_changes(150);
@@ -29,8 +30,8 @@ fn absent(seed: u64) -> Rig {
     rig
 }
 
-/// A disk is full of what the source has no more: that goes before what is new comes, or the heal
-/// would wait for itself.
+/// The target's disk is full of files that were deleted on the source. They must be freed before
+/// new data is sent, or the heal would deadlock.
 #[test]
 fn a_full_copy_is_healed_without_more_room_than_it_needs() {
     for seed in 0..20 {
@@ -48,7 +49,7 @@ fn a_full_copy_is_healed_without_more_room_than_it_needs() {
         rig.heal();
         rig.assert_equal();
         let waited = rig.line.lock().unwrap().waited;
-        assert!(waited < WAITS, "seed {seed}: it had room enough");
+        assert!(waited < WAITS, "seed {seed}: the heal waited although the target had enough space");
     }
 }
 
@@ -66,7 +67,8 @@ fn a_heal_waits_for_room_and_goes_on_by_itself() {
     }
 }
 
-/// Memory has a mark that the disk had no room for: marking it again must not take it for written.
+/// A dirty record is in memory but its journal write failed with ENOSPC. Marking it again must not
+/// treat it as journaled.
 #[test]
 fn marks_that_found_no_room_are_written_down_later() {
     let store = Arc::new(Double::new(Tree::new()));
@@ -85,6 +87,6 @@ fn marks_that_found_no_room_are_written_down_later() {
     store.is_full.store(false, Ordering::Relaxed);
     marks.mark(&change).unwrap();
     let written = PartnerMarks::load(store, PARTNER, &writer(), None, Scope::All);
-    let (written, _) = written.unwrap().expect("marks are written down");
+    let (written, _) = written.unwrap().expect("the dirty records are journaled");
     assert!(written.look(|written| written.touches(&change)));
 }

@@ -1,4 +1,4 @@
-//! Named cases of healing.
+//! Tests of specific heal scenarios.
 
 use std::time::{Duration, Instant};
 
@@ -85,13 +85,14 @@ fn mv(rig: &Rig, from: (Gfid, &str), to: (Gfid, &str)) {
     rename(rig, from, to, RenameMode::RenameReplace);
 }
 
-/// The copy gets all that there is; what comes after it lacks.
+/// Brings the target up to date and takes it offline, so that it misses all later changes.
 fn copy_goes_out(rig: &Rig) {
     let tree = rig.source.tree.lock().unwrap().clone();
     rig.copy_holds(tree);
 }
 
-/// Heals; returns the heal changes and the bytes they carried.
+/// Heals the target and asserts that both replicas are identical. Returns the number of heal
+/// changes and of payload bytes sent.
 fn heal(rig: &Rig) -> (u64, u64) {
     rig.heal();
     rig.assert_equal();
@@ -103,7 +104,7 @@ fn noise(len: usize, seed: u64) -> Vec<u8> {
     (0..len).map(|_| random.next() as u8 | 1).collect()
 }
 
-/// A file without a name is freed when its last user lets go of it: at any moment of its heal.
+/// An unlinked file is freed on its last close, which can happen at any point of its heal.
 #[test]
 fn what_is_freed_in_the_middle_of_its_heal_holds_nothing_up() {
     let mut calls = 0;
@@ -124,12 +125,12 @@ fn what_is_freed_in_the_middle_of_its_heal_holds_nothing_up() {
         rig.line.lock().unwrap().later = Some((calls, Step::Free(free)));
         rig.heal();
         if rig.line.lock().unwrap().later.is_some() {
-            break; // The heal was over before.
+            break; // The heal finished first.
         }
         rig.assert_equal();
         calls += 1;
     }
-    assert!(calls > 10, "the heal takes {calls} calls only");
+    assert!(calls > 10, "the heal took only {calls} calls");
 }
 
 #[test]
@@ -211,7 +212,8 @@ fn names_that_changed_places_are_healed() {
     }
     make(&rig, Gfid::ROOT, "file", 30, FILE);
     copy_goes_out(&rig);
-    // A circle of three, a swap of two files in different directories, a swap of two types.
+    // A rotation of three, a swap of two files in different directories, and a swap of a file with
+    // a directory.
     mv(&rig, (Gfid::ROOT, "d0"), (Gfid::ROOT, "t"));
     mv(&rig, (Gfid::ROOT, "d1"), (Gfid::ROOT, "d0"));
     mv(&rig, (Gfid::ROOT, "d2"), (Gfid::ROOT, "d1"));
@@ -343,7 +345,8 @@ fn holes_are_healed_as_holes() {
     assert!(changes < 10, "{changes} heal changes");
 }
 
-/// A disk image of some TiB has a few GiB of data: the rest is compared without being read.
+/// A disk image of several TiB may hold only a few GiB of data. The rest must be compared without
+/// being read.
 #[test]
 fn holes_of_both_copies_are_not_read_to_be_compared() {
     const MIB: usize = 1 << 20;
@@ -353,7 +356,7 @@ fn holes_of_both_copies_are_not_read_to_be_compared() {
     write(&rig, file, 63 * MIB as u64, &noise(4096, 2));
     copy_goes_out(&rig);
     {
-        // Behind everybody's back: data on one side alone, either one.
+        // Bypass the heal log: put data on only one replica, once on each.
         let mut tree = rig.copy.tree.lock().unwrap();
         tree.nodes.get_mut(&file).unwrap().data[30 * MIB] = 7;
         let mut tree = rig.source.tree.lock().unwrap();
@@ -363,8 +366,8 @@ fn holes_of_both_copies_are_not_read_to_be_compared() {
     rig.copy_holds(theirs);
     rig.marks.mark_everything(Scope::All).unwrap();
     let (_, bytes) = heal(&rig);
-    assert!(bytes <= 64 << 10, "{bytes} bytes were carried");
-    // 16 sums from each place where one has data, and the fine ones.
+    assert!(bytes <= 64 << 10, "{bytes} bytes were sent");
+    // 16 coarse checksums from each offset where a replica has data, plus the fine ones.
     for side in [&*rig.source, &rig.copy] {
         let summed = side.summed();
         assert!(summed <= 36 * MIB as u64, "{summed} bytes were read");
@@ -382,7 +385,7 @@ fn a_copy_that_was_rolled_back_is_compared_and_gets_what_differs() {
     write(&rig, big, 0, &noise(4 << 20, 3));
     copy_goes_out(&rig);
     {
-        // Behind everybody's back.
+        // Modify the target directly, bypassing the heal log.
         let mut tree = rig.copy.tree.lock().unwrap();
         tree.nodes.get_mut(&big).unwrap().data[3_000_000] ^= 0xff;
         tree.nodes.get_mut(&gfid(123)).unwrap().data[10] ^= 0xff;
@@ -398,8 +401,8 @@ fn a_copy_that_was_rolled_back_is_compared_and_gets_what_differs() {
     );
 }
 
-/// To a copy of an older release labels of its host are data. It is equal when it has the same as this
-/// host, and what is healed on it keeps them.
+/// A replica of an older release treats host security labels as ordinary xattrs. It must compare
+/// equal if it has the same labels as the source host, and healed objects must keep them.
 #[test]
 fn a_copy_of_an_older_release_keeps_its_labels() {
     const SELINUX: Bytes = Bytes::from_static(b"security.selinux");
@@ -431,7 +434,7 @@ fn a_copy_of_an_older_release_keeps_its_labels() {
     }
 }
 
-/// It cannot come to be but by both sides having gone alone, or by hand.
+/// This can only result from a split-brain or from manual changes to a brick.
 #[test]
 fn an_object_of_another_type_is_replaced() {
     for order in [3, 1 << 30] {
@@ -459,7 +462,7 @@ fn a_comparison_goes_on_where_it_was() {
     }
     copy_goes_out(&rig);
     rig.marks.mark_everything(Scope::All).unwrap();
-    // 64 objects a question: lost after the first checkpoint, at 8,192 objects.
+    // At 64 objects per query, the target is lost after the first checkpoint (8,192 objects).
     rig.line.lock().unwrap().lost_in = Some(2 * 150);
     let progress = rig.heal();
     rig.assert_equal();
@@ -521,12 +524,13 @@ fn a_disabled_healer_does_nothing_until_it_is_enabled() {
     rig.assert_equal();
 }
 
-/// While everything is compared, each change is marked. So a program marks names as fast as they are carried.
+/// During a full comparison every change is logged, so an application dirties entries as fast as
+/// they are healed.
 #[test]
 fn a_directory_in_use_does_not_keep_the_healer_from_the_others() {
     let rig = Rig::new(Tree::new(), 1);
     let busy = make(&rig, Gfid::ROOT, "busy", 1, DIR);
-    // A healer carries names before it has compared the whole directory when there are 1,024.
+    // At 1,024 pending entries the healer sends them before it has compared the whole directory.
     for number in 0..1_100 {
         make(&rig, busy, &format!("file{number}"), 10 + number, FILE);
     }

@@ -1,5 +1,5 @@
-//! The objects of a brick in memory: strict where the real one is, and careless with times in heal
-//! changes, so that nothing that ought to be sent again is forgotten.
+//! An in-memory model of a brick's objects. It validates changes as strictly as a real brick, and
+//! clobbers timestamps in heal changes so that a missing attribute resend is detected.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, HealObjectStep, Object, RenameMode, RenameStep, Time};
 
-/// One object.
+/// One file, directory or special file of the model.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
     pub object: Object,
@@ -37,7 +37,7 @@ impl Node {
     }
 }
 
-/// All objects of a brick. `object.nlink` of what is no directory counts its names.
+/// All objects of a brick. For a non-directory, `object.nlink` counts its directory entries.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Tree {
     pub nodes: BTreeMap<Gfid, Node>,
@@ -90,14 +90,14 @@ impl Tree {
         }
     }
 
-    /// Bytes that are no holes, and objects.
+    /// Returns the space in use: the number of non-zero data bytes and the number of objects.
     pub fn room_taken(&self) -> (u64, u64) {
         let bytes = self.nodes.values().flat_map(|node| &node.data);
         let bytes = bytes.filter(|byte| **byte != 0).count();
         (bytes as u64, self.nodes.len() as u64)
     }
 
-    /// Whether `gfid` is `above` or below it.
+    /// Returns whether `gfid` is the directory `above` or one of its descendant directories.
     pub fn is_below(&self, gfid: Gfid, above: Gfid) -> bool {
         let mut at = gfid;
         loop {
@@ -136,7 +136,8 @@ impl Tree {
         Some(gfid)
     }
 
-    /// Removes what has no name left, unless it stays as an orphan.
+    /// Updates an object's timestamps after an unlink, and removes it if it is a directory, or has
+    /// no links left and `orphan` is not set.
     fn drop_unnamed(&mut self, gfid: Gfid, orphan: bool, time: Option<Time>) {
         self.touch(Some(gfid), time);
         if let Some(node) = self.nodes.get(&gfid)
@@ -146,7 +147,8 @@ impl Tree {
         }
     }
 
-    /// Applies a change, or refuses it and leaves all as it was.
+    /// Applies a change to the tree. An invalid change returns an error and leaves the tree
+    /// unmodified.
     pub fn apply(&mut self, change: &Change, payload: &[u8]) -> Applied {
         let time = change.time;
         match change.step.as_ref().ok_or(FsError::Invalid)? {
@@ -359,7 +361,7 @@ impl Tree {
             if !step.replace {
                 return Err(FsError::Exists);
             }
-            // What bears the gfid loses it: its names hold nothing that is visible any more.
+            // Replace the object with this gfid and remove all entries that refer to it.
             self.nodes.remove(&gfid);
             for node in self.nodes.values_mut() {
                 node.names.retain(|_, held| *held != gfid);

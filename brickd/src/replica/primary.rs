@@ -1,23 +1,24 @@
-//! The copy that serves clients: it judges what they ask for, orders the changes and sends them to the others.
+//! The primary replica: validates client requests, orders the resulting changes and replicates them
+//! to the backups.
 //!
-//! The way of a request:
+//! The path of a request:
 //!
-//! 1. [`serve`] reads it. The session must be known, and the lease valid. A request that was done before is
-//!    answered from the table of results.
-//! 2. [`gate`] has it wait for the keys of its operation.
-//! 3. [`plan`] looks at the disk, and fixes everything that could differ between copies: the offset of an
-//!    append, the clearing of setuid bits. A change for which a copy has no room is refused here ([`space`]). A
-//!    read needs no keys, and is answered here.
-//! 4. [`order`] takes the order lock: the change gets its number and its time, and [`streams`] sends it to
-//!    every backup.
-//! 5. [`pending`] has the thread wait until every backup in sync holds the change. Then the thread applies it
-//!    here, and gives the keys back.
-//! 6. When all copies in sync have applied the change, the reply leaves, with the objects as they are now. An
-//!    open waits for no other copy.
+//! 1. [`serve`] reads the request. The session must be known and the lease valid. A duplicate
+//!    request is served from the reply cache.
+//! 2. [`gate`] blocks the request until it holds the conflict keys of its operation.
+//! 3. [`plan`] inspects the disk and resolves everything that could differ between replicas, such
+//!    as the offset of an append or the clearing of setuid bits. A change for which a replica lacks
+//!    free space is rejected here ([`space`]). A read needs no keys and is served at this point.
+//! 4. [`order`] takes the order lock and assigns the change its number and timestamp, and
+//!    [`streams`] sends it to every backup.
+//! 5. [`pending`] blocks the thread until every in-sync backup has received the change. The thread
+//!    then applies the change locally and releases the keys.
+//! 6. Once all in-sync replicas have applied the change, the reply is sent with the current
+//!    attributes of the objects. An open does not wait for other replicas.
 //!
-//! [`partners`] opens the streams, [`healing`] and [`scrub`] bring copies in line, [`recover`] is how a copy
-//! becomes primary. [`begins`] tells clients where new things in a directory begin, and [`relocations`] has
-//! files leave for another replica set.
+//! [`partners`] opens the replication streams, [`healing`] and [`scrub`] repair replicas, and
+//! [`recover`] promotes a replica to primary. [`begins`] gives clients placement hints for new
+//! objects, and [`relocations`] migrates files to other replica sets.
 
 pub mod answers;
 mod asker;

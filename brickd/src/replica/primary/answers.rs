@@ -1,9 +1,10 @@
-//! The reading end of a stream to a backup: who takes the backup's answers out of the socket.
+//! The read side of a replication stream: decides which thread reads the backup's acks.
 //!
-//! A request that waits for an answer reads it itself, and whatever comes before it for others. When the
-//! stream's own thread read everything and woke the one concerned, that switch of threads cost more than all
-//! the rest of reading. The stream's thread (`partners.rs`) reads when nobody waits, and stays away for a while
-//! after requests have read, so that it is not woken for each of theirs. With two backups it reads all answers.
+//! A request thread that waits for an ack reads the socket itself, including earlier acks for other
+//! requests (leader/follower). A dedicated reader would have to wake the request thread, and that
+//! context switch costs more than the rest of the read. The stream thread (`partners.rs`) reads
+//! only when no request waits. It backs off after request threads have read, so that their acks do
+//! not wake it. With two backups, the stream threads read all acks.
 
 use std::collections::VecDeque;
 use std::io::BufReader;
@@ -18,35 +19,37 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use super::pending::{Stage, Waiter};
 use super::streams::Unanswered;
 
-/// Answers are taken out of the socket several at a time.
+/// Size of the read buffer, so that one syscall reads several acks.
 const READ_BUFFER_BYTES: usize = 8 << 10;
-/// The stream's own thread reads when no request has for this long.
+/// The stream thread takes over reading after no request thread has read for this long.
 const QUIET: Duration = Duration::from_millis(5);
-/// A request that reads looks this often whether it still has to.
+/// Poll timeout, after which a reading request thread rechecks whether its wait is over.
 const READ_TICK: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 50_000_000,
 };
 
-/// What answers are read from.
+/// The buffered socket from which acks are read.
 pub type Reader = BufReader<TcpStream>;
 
-/// The reading end of one connection to one backup. Lock order: its own, then a waiter's.
+/// The read side of one connection to a backup, shared by the threads that wait for its acks. Its
+/// lock is taken before a waiter's lock.
 pub struct Answers {
-    /// The backup at the other end.
+    /// The backup that sends the acks.
     pub from: BrickId,
-    /// What it has not answered.
+    /// Changes that the backup has not acknowledged as applied.
     pub unanswered: Unanswered,
     state: Mutex<State>,
-    /// For the stream's own thread.
+    /// Wakes the stream thread when the connection breaks.
     ended: Signal,
 }
 
 struct State {
     end: End,
-    /// Requests that wait while another thread reads, and for what. Some may have it by now.
+    /// Requests that sleep while another thread reads, each with the stage it waits for. Some may
+    /// have reached that stage already.
     followers: VecDeque<(Arc<Waiter>, Stage)>,
-    /// How often a request came to read.
+    /// Number of times a request thread has tried to become the reader.
     comers: u64,
 }
 
@@ -56,18 +59,18 @@ enum End {
     Broken(Option<FrameError>),
 }
 
-/// What a request that waits is to do.
+/// Tells a request thread how to wait for its ack.
 pub enum Turn {
-    /// Read, and give the reader back.
+    /// The thread is the reader. It must return the socket when done.
     Read(Reader),
-    /// Sleep: another thread reads, and wakes it when its answer comes or it has to read on.
+    /// Another thread is the reader. Sleep until the ack arrives or the reader role is handed over.
     Sleep,
-    /// The connection broke: what becomes of the change is decided elsewhere.
+    /// The connection is broken. The outcome of the change is decided elsewhere.
     Broken,
 }
 
 impl Answers {
-    /// Of a connection that has just been greeted.
+    /// Creates the read side of a connection to backup `from` whose handshake has completed.
     pub fn new(from: BrickId, connection: TcpStream, unanswered: Unanswered) -> Self {
         Answers {
             from,
@@ -81,7 +84,8 @@ impl Answers {
         }
     }
 
-    /// A request waits for `stage`.
+    /// Tries to make the calling request thread the reader. If another thread is reading, queues
+    /// `waiter` as a follower that waits for `stage`.
     pub fn come(&self, waiter: &Arc<Waiter>, stage: Stage) -> Turn {
         let mut state = self.lock();
         state.comers += 1;
@@ -98,19 +102,20 @@ impl Answers {
         }
     }
 
-    /// The reader is free again: the next that waits is to read.
+    /// Returns the socket and wakes the next waiting request thread to take over reading.
     pub fn give_back(&self, reader: Reader) {
         let mut state = self.lock();
         state.end = End::Free(reader);
         state.offer();
     }
 
-    /// One that was to read has no need to any more.
+    /// Offers the reader role to the next waiting request thread. Called by a thread that was
+    /// offered the role but no longer needs it.
     pub fn pass_on(&self) {
         self.lock().offer();
     }
 
-    /// The connection broke while it was read.
+    /// Marks the connection as broken after a read error, and wakes the stream thread.
     pub fn broke(&self, error: FrameError) {
         let mut state = self.lock();
         state.end = End::Broken(Some(error));
@@ -119,11 +124,14 @@ impl Answers {
         self.ended.notify_all();
     }
 
-    /// For the stream's own thread: takes the reader, at once if no request came since `comers`,
-    /// else when they have been quiet for a while. Returns how many have come.
+    /// Blocks until the socket is free and request threads are idle, then takes it for the stream
+    /// thread.
+    ///
+    /// `comers` is the count of read attempts by request threads that the previous call returned.
+    /// If it is unchanged, the socket is taken at once. Returns the socket and the current count.
     ///
     /// # Errors
-    /// What the connection broke with.
+    /// The error that broke the connection.
     pub fn take(&self, mut comers: u64) -> Result<(Reader, u64), FrameError> {
         let mut state = self.lock();
         loop {
@@ -159,11 +167,11 @@ impl State {
     }
 }
 
-/// Waits a little for an answer, if none has been taken out of the socket yet; says whether there
-/// is one (or the end of the connection).
+/// Returns whether an ack (or EOF) can be read, polling the socket for up to `READ_TICK` if the
+/// buffer is empty.
 ///
 /// # Errors
-/// When the socket cannot be watched.
+/// Fails if `poll` fails.
 pub fn has_come(reader: &Reader) -> Result<bool, FrameError> {
     if !reader.buffer().is_empty() {
         return Ok(true);
@@ -194,7 +202,7 @@ mod tests {
         let pending = Pending::default();
         let (first, second) = (pending.insert(1), pending.insert(2));
         let Turn::Read(reader) = answers.come(&first, Stage::MayAnswer) else {
-            panic!("the first reads");
+            panic!("the first waiter must become the reader");
         };
         assert!(matches!(
             answers.come(&second, Stage::MayAnswer),
@@ -212,7 +220,7 @@ mod tests {
         let pending = Pending::default();
         let waiters: Vec<_> = (1..4).map(|number| pending.insert(number)).collect();
         let Turn::Read(reader) = answers.come(&waiters[0], Stage::MayAnswer) else {
-            panic!("the first reads");
+            panic!("the first waiter must become the reader");
         };
         for waiter in &waiters[1..] {
             answers.come(waiter, Stage::MayAnswer);

@@ -1,4 +1,4 @@
-//! Queries of a primary to another replica of its set, for heals and scrubs.
+//! The client with which a primary queries another replica of its set during heals and scrubs.
 
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex, Weak};
@@ -12,10 +12,10 @@ use mortar_proto::frame::{self, Kind};
 use crate::heal::Gone;
 use crate::replica::{Replica, lock};
 
-/// A replica that does not answer for this long counts as gone.
+/// Read and write timeout, after which a replica is considered unreachable.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks another copy, over a connection of its own.
+/// Sends queries to one other replica over a dedicated connection.
 pub struct Asker {
     replica: Weak<Replica>,
     copy: BrickId,
@@ -23,7 +23,8 @@ pub struct Asker {
 }
 
 impl Asker {
-    /// Of this copy.
+    /// Creates a client through which the local `replica` queries brick `copy`. Connects on first
+    /// use.
     pub fn new(replica: &Arc<Replica>, copy: BrickId) -> Self {
         Asker {
             replica: Arc::downgrade(replica),
@@ -32,15 +33,16 @@ impl Asker {
         }
     }
 
-    /// Which copy it asks.
+    /// Returns the brick that this client queries.
     pub fn copy(&self) -> BrickId {
         self.copy
     }
 
-    /// The answers, and the bytes of a read.
+    /// Sends `ops` to the remote replica and returns their results, plus the data payload of any
+    /// read.
     ///
     /// # Errors
-    /// [`Gone`]: the copy does not answer, or this one is halted.
+    /// [`Gone`] if the remote replica does not reply or the local replica is stopped.
     pub fn ask(&self, ops: Vec<Op>) -> Result<(Vec<data::Result>, Bytes), Gone> {
         let replica = self.replica.upgrade().ok_or(Gone)?;
         if replica.is_stopped() {

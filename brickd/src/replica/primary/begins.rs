@@ -1,19 +1,20 @@
-//! A directory's home tells its clients where new things in it begin. [`mortar_common::placement::begin`]
-//! decides that; here is what it has to know.
+//! Placement hints: a directory's home set tells clients where to place new objects of that
+//! directory. [`mortar_common::placement::begin`] makes the decision; this module gathers its
+//! inputs.
 //!
-//! The client picks the set of a new object, because the set follows from the gfid. It is told where to begin
-//! with the attributes of the directory, which it gets anyway. So this costs no request, and the rules can
-//! change with the servers alone.
+//! The client picks the replica set of a new object, because the set follows from the gfid. The
+//! hint is piggybacked on the directory's attributes, so it costs no extra request, and the rules
+//! can change without a client upgrade.
 //!
-//! | the home knows | how |
+//! | input | source |
 //! |---|---|
-//! | what people said | the xattr `user.mortar.placement`; a new directory gets that of its parent |
-//! | how much the slot holds | `brick/slot_bytes.rs` |
-//! | how big the last files are | a table in the primary's memory (`begins/recent.rs`) |
-//! | whether its set is nearly full | `begins/refuge.rs` |
+//! | placement policy | the xattr `user.mortar.placement`, which new directories inherit |
+//! | bytes stored in the slot | `brick/slot_bytes.rs` |
+//! | size of recently created files | a table in the primary's memory (`begins/recent.rs`) |
+//! | whether this set is nearly full | `begins/refuge.rs` |
 //!
-//! Only the client knows whether a directory lies in the root, because the name may be in another set. So it is
-//! told what holds in both cases.
+//! Only the client knows whether a directory is a child of the root, because its entry may be in
+//! another set. The hint therefore covers both cases.
 
 mod filling;
 mod recent;
@@ -33,7 +34,7 @@ use self::refuge::Refuge;
 use super::plan::is_hidden;
 use crate::replica::{Replica, lock, now_ms};
 
-/// What a primary remembers for it. It is lost with the primary, and comes again.
+/// The primary's in-memory inputs for placement hints. Rebuilt over time after a failover.
 #[derive(Default)]
 pub struct Begins {
     filling: Mutex<Filling>,
@@ -42,7 +43,8 @@ pub struct Begins {
 }
 
 impl Replica {
-    /// Adds to the directories of an answer where new things in them begin.
+    /// Attaches a placement hint to every directory in `results`, and records the files that `ops`
+    /// created for the file size statistics.
     pub(super) fn tell_begins(
         self: &Arc<Self>,
         layout: &Layout,
@@ -64,8 +66,9 @@ impl Replica {
         }
     }
 
-    /// What is known of a directory that lives here. Whether it lies in the root is not: its name may be in
-    /// another set.
+    /// Gathers the placement inputs for `object`, or returns `None` unless it is a visible
+    /// directory whose home is this set. A child of the root is reported as `Depth::Deeper`,
+    /// because its entry may be in another set.
     fn directory(self: &Arc<Self>, layout: &Layout, object: &Object) -> Option<Directory> {
         let set = SetIndex(self.setting().set);
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR && !object.elsewhere;
@@ -105,7 +108,8 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Files of the root begin in sets of their own, however big they are.
+    /// Records a newly created regular file in the size statistics of directory `parent`. Files in
+    /// the root are skipped: their placement does not depend on their size.
     fn note_made(&self, layout: &Layout, parent: Gfid, made: &Object) {
         let is_file = made.mode & libc::S_IFMT == libc::S_IFREG;
         let Some(gfid) = made.gfid.filter(|_| is_file && parent != Gfid::ROOT) else {
@@ -115,10 +119,10 @@ impl Replica {
             return lock(&self.begins.recent).made_apart(parent);
         }
         let now_ms = now_ms();
-        // The disk is asked while nobody waits for the table.
+        // The table's lock is not held during disk I/O.
         let last = lock(&self.begins.recent).to_look_at(parent, now_ms);
         if let Some(files) = last {
-            // One that is gone was no big file.
+            // A deleted file counts as empty.
             let bytes_of = |file| self.store().object(file).map_or(0, |file| file.size);
             let sizes = files.map(bytes_of);
             lock(&self.begins.recent).looked_at(parent, sizes, now_ms);
@@ -127,7 +131,7 @@ impl Replica {
     }
 }
 
-/// As clients are told.
+/// Computes the placement hint for `directory` in its wire format.
 fn begins(directory: Directory) -> data::Begins {
     let top = Directory {
         depth: match directory.depth {

@@ -1,9 +1,10 @@
-//! What a volume of several replica sets owes itself: objects whose pointers are gone are let go, and pointers
-//! that were hidden by a crash are taken away. See [`super::plan::Ask`].
+//! Deferred cleanup in a volume of several replica sets: unlinks the remote targets of deleted
+//! pointers, and removes pointers that a crash left hidden behind a local object. See
+//! [`super::plan::Ask`].
 //!
-//! A removed pointer stays as an orphan until the set of its object has let go of that object, durably. That
-//! is asked for only when the removal is durable on all copies: a power cut must not bring back a name whose
-//! object is gone.
+//! A deleted pointer is kept as an orphan until the target's set has durably unlinked the target.
+//! That unlink is requested only after the pointer's removal is durable on all replicas: a power
+//! failure must not resurrect an entry whose target is gone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,32 +29,33 @@ use crate::replica::clients::memory::Reclaim;
 use crate::replica::core::Role;
 use crate::replica::keys::{Keys, keys_of};
 
-/// Another set has so long to let go of something.
+/// Timeout of a request to another replica set.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Names of a folder of pointers that are looked at in one go.
+/// Page size for directory listings.
 const PAGE_BYTES: u32 = 64 << 10;
 
-/// Objects that another set lets go before it makes that durable.
+/// Number of remote unlinks batched under one fsync.
 const LET_GO_AT_ONCE: usize = 64;
 
-/// Who sees to it, and what was found so far.
+/// State of the background task that runs deferred unlinks and completes cross-set renames.
 #[derive(Default)]
 pub struct Debts {
     is_busy: AtomicBool,
-    /// Names may be on their way to other sets, and nobody sees to them.
+    /// Set when there may be interrupted cross-set renames that no thread is completing.
     pub(super) has_moves: AtomicBool,
 }
 
-/// How much of what another set was asked for it has answered.
+/// Whether another set replied to all operations of a batch.
 enum Answered {
     All,
-    /// It may be down.
+    /// Some replies are missing. The set may be down.
     Some,
 }
 
 impl Replica {
-    /// Completes interrupted renames and migrations, and unlinks the remote targets of deleted pointers,
-    /// on a thread of its own. During the reclaim it only completes renames: other renames wait for them.
+    /// Spawns a background task that completes interrupted renames and migrations, and unlinks the
+    /// remote targets of deleted pointers. While sessions still reclaim their opens after a
+    /// failover, the task only completes renames, because other renames wait for them.
     pub(in crate::replica) fn look_after_debts(self: &Arc<Self>, reclaim: Reclaim) {
         if self.layout().is_none() {
             return;
@@ -79,27 +81,28 @@ impl Replica {
         let Some(any) = debts.first().copied() else {
             return;
         };
-        // Of a symlink: all that was done before is durable then, on every copy.
+        // A pointer is a symlink, and an fsync of a symlink makes all earlier changes durable on
+        // every replica.
         let fsync = Step::Fsync(FsyncStep {
             gfid: Some(any),
             data_only: false,
         });
         if let Err(reason) = self.housekeeping(&fsync) {
-            return debug!(?reason, "what removed names led to is kept for now");
+            return debug!(?reason, "deferred unlinks postponed: cannot fsync the removal of their pointers");
         }
         let layout = self.layout();
         let mut by_home: BTreeMap<SetIndex, Vec<(Gfid, Pointer)>> = BTreeMap::new();
         for number in debts {
             if self.store.object(number).is_ok_and(|it| it.nlink > 0) {
-                // It has its name after all: only the mark of what is removed goes.
+                // The pointer is still linked, so this only removes its orphan record.
                 let gfid = Some(number);
                 if let Err(reason) = self.housekeeping(&Step::Free(FreeStep { gfid })) {
-                    return debug!(?reason, "removed pointers wait");
+                    return debug!(?reason, "deferred unlinks postponed: cannot remove a stale orphan record");
                 }
                 continue;
             }
             if let (Some(pointer), Some(layout)) = (self.pointer(number), &layout)
-                // What the other set has of a file that goes there once more is not let go meanwhile.
+                // Do not unlink the target while the file is being migrated again.
                 && !self.relocations.watched.is_of(pointer.object)
             {
                 let home = Target::of(&pointer).set(layout);
@@ -113,15 +116,16 @@ impl Replica {
                 }
                 match self.let_go_there(home, part) {
                     Ok(Answered::All) => {}
-                    // It is asked again later.
+                    // A later round retries this set.
                     Ok(Answered::Some) => break,
-                    Err(reason) => return debug!(?reason, "removed pointers wait"),
+                    Err(reason) => return debug!(?reason, "deferred unlinks postponed: cannot free a deleted pointer"),
                 }
             }
         }
     }
 
-    /// Has another set let go of what these pointers led to, and frees them.
+    /// Unlinks the targets of the deleted `pointers` in replica set `home`, then frees the pointers
+    /// whose targets are gone. Returns whether that set replied for all of them.
     fn let_go_there(
         self: &Arc<Self>,
         home: SetIndex,
@@ -131,11 +135,11 @@ impl Replica {
         for (number, pointer) in pointers {
             let original = self.store.object(pointer.object).ok();
             if let Some(original) = original.filter(|_| home.0 != self.setting().set) {
-                // The file was to go there, and has stayed.
+                // An aborted migration: the original is still here.
                 match self.copy_is_newer(&original, home) {
                     None => return Ok(Answered::Some),
                     Some(false) => self.nobody_holds_copy(pointer.object, home),
-                    // The quarantine of that set reports it.
+                    // Keep the newer copy. The quarantine of that set reports it.
                     Some(true) => {
                         let gfid = Some(*number);
                         self.housekeeping(&Step::Free(FreeStep { gfid }))?;
@@ -162,7 +166,7 @@ impl Replica {
         for ((number, pointer), result) in pointers.iter().zip(results) {
             let has_moved_on = result.objects.first().is_some_and(|it| it.elsewhere);
             match result.errno {
-                // The set to which it has gone is known here soon.
+                // The target has migrated again. This set will soon learn its new home.
                 libc::ENOENT | libc::ESTALE if has_moved_on => {}
                 0 | libc::ENOENT | libc::ESTALE => {
                     let free = Step::Free(FreeStep {
@@ -173,16 +177,19 @@ impl Replica {
                 libc::EAGAIN => {}
                 errno => {
                     let name = String::from_utf8_lossy(&pointer.away);
-                    warn!(errno, %name, "another replica set keeps what has no name any more");
+                    warn!(errno, %name, "deferred unlink failed: another replica set still stores the deleted \
+                         object");
                 }
             }
         }
         Ok(answered)
     }
 
-    /// Has operations done by another set, whatever becomes of each, and durably. `synced` names what is synced when the
-    /// operation of this number was the last that was done. Returns the results of the first ones; the others are to
-    /// be asked for again.
+    /// Runs `ops` on replica set `set`, continuing after failures, and then makes them durable with
+    /// one fsync. `synced` maps the index of the last successful operation to the object to fsync.
+    ///
+    /// Returns the results for a prefix of `ops`, which is empty if the fsync fails. The caller
+    /// must retry the rest.
     pub(super) fn have_each_done(
         &self,
         set: SetIndex,
@@ -192,7 +199,7 @@ impl Replica {
         let ops: Vec<Op> = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
         let mut results = Vec::new();
         while results.len() < ops.len() {
-            // The first that is refused ends the request.
+            // A request stops at its first failed operation.
             match self.ports.ask(set, ops[results.len()..].to_vec(), PATIENCE) {
                 Some(some) if !some.is_empty() => results.extend(some),
                 _ => break,
@@ -215,7 +222,7 @@ impl Replica {
                 debug!(
                     ?answer,
                     set = set.0,
-                    "what another set has done may not be durable"
+                    "fsync on another replica set failed; its operations may not be durable"
                 );
                 Vec::new()
             }
@@ -226,8 +233,9 @@ impl Replica {
         read_pointer(&*self.store, number).ok()?
     }
 
-    /// Pointers that an object of this set hides, which only a crash leaves behind. Looked for when this copy
-    /// becomes primary.
+    /// Removes all pointers that are hidden by a local object of the same name, a state that only a
+    /// crash leaves behind. Also schedules the recovery of interrupted renames and migrations.
+    /// Called when this replica becomes primary.
     pub(in crate::replica) fn take_hidden_pointers(self: &Arc<Self>) {
         if self.layout().is_none() {
             return;
@@ -241,11 +249,12 @@ impl Replica {
                     self.take_hidden_pointer(directory, &name);
                 }
             }
-            Err(failure) => debug!(%failure, "hidden pointers are not looked for"),
+            Err(failure) => debug!(%failure, "cannot scan for hidden pointers"),
         }
     }
 
-    /// Releases up to 0.2.0 made the hidden folders readable for every user of the host.
+    /// Resets the internal directories to `HIDDEN_MODE`. Releases up to 0.2.0 created them readable
+    /// by every user of the host.
     fn close_hidden_folders(self: &Arc<Self>) {
         for gfid in [Gfid::AWAY, Gfid::POINTERS] {
             let found = self.store.object(gfid);
@@ -258,15 +267,17 @@ impl Replica {
                 if let Err(reason) = self.housekeeping(&Step::Setattr(chmod)) {
                     debug!(
                         ?reason,
-                        "the next primary corrects the mode of a hidden folder"
+                        "cannot chmod an internal directory; the next primary will retry"
                     );
                 }
             }
         }
     }
 
-    /// Takes away the pointer that an object of this set hides under this name, if it still does. Who gives the name to
-    /// the pointer has the object go in the next moment. So the name's key is held from the look to the end.
+    /// Removes the pointer `name` in `directory` if a local object of the same name still hides it.
+    ///
+    /// Holds the entry's conflict key from the check to the removal, because a rename or migration
+    /// hides its new pointer briefly before it removes the local object.
     pub(super) fn take_hidden_pointer(self: &Arc<Self>, directory: Gfid, name: &Bytes) {
         let mut held = Keys::of_name(directory, name);
         loop {
@@ -281,8 +292,8 @@ impl Replica {
                 continue;
             }
             if let Err(reason) = self.housekeeping_with(&step, pass) {
-                // The next primary looks for it.
-                debug!(?reason, "a hidden pointer stays");
+                // The next primary retries.
+                debug!(?reason, "cannot remove a hidden pointer");
             }
             return;
         }
@@ -299,7 +310,8 @@ impl Replica {
         })
     }
 
-    /// Names under which objects of this set hide pointers at present.
+    /// Returns the directory and name of every pointer that is hidden by a local object of the same
+    /// name.
     fn hidden_pointers(&self) -> Result<Vec<(Gfid, Bytes)>, BrickError> {
         let mut names = Vec::new();
         for folder in self.entries_of(Gfid::POINTERS)? {
@@ -324,7 +336,8 @@ impl Replica {
         self.entries_as(directory, directory)
     }
 
-    /// Those of a folder of pointers come in the order of its directory's.
+    /// Lists all entries of `directory`, in the hash order of directory `as_in`. A pointer
+    /// directory is listed in the order of the directory it belongs to.
     fn entries_as(&self, directory: Gfid, as_in: Gfid) -> Result<Vec<DirEntry>, BrickError> {
         let mut entries = Vec::new();
         let mut page = ReadDir {

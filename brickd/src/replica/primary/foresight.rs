@@ -1,21 +1,21 @@
-//! What a client will read next: a guess from the requests of one connection.
+//! Predicts from the requests of one connection which small file to prefetch.
 //!
-//! Whoever reads a tree of small files looks each up, opens it and reads it. Between the answer to
-//! the lookup and the open the request travels twice, in which time a disk could fetch the file.
-//! Clients that only look (stat, find) open nothing, and for them nothing is fetched.
+//! A client that reads a tree of small files looks up, opens and reads each one. The disk can fetch
+//! the file during the round trip between the lookup reply and the open. Clients that only stat
+//! files (`find`) open nothing, so nothing is prefetched for them.
 
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Op};
 
-/// Larger files are read ahead when they are read.
+/// Largest file to prefetch. Larger files rely on normal readahead.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
-/// A lookup that an open followed counts as much as this many that none followed.
+/// Confidence gained when an open follows a lookup. Each lookup costs 1.
 const OPENED_WEIGHT: u32 = 2;
-/// A client that stops reading is believed for this many lookups more.
+/// Maximum confidence: prefetching stops this many lookups after a client stops reading.
 const TRUST_MAX: u32 = 8;
 
-/// The guesses of one connection.
+/// The prefetch predictor of one connection.
 #[derive(Debug, Default)]
 pub struct Foresight {
     looked_up: Option<Gfid>,
@@ -23,7 +23,8 @@ pub struct Foresight {
 }
 
 impl Foresight {
-    /// A request was answered: the file that is worth fetching now, and its length in bytes.
+    /// Updates the predictor with a completed request. Returns the file to prefetch now and its
+    /// size in bytes, if any.
     pub fn answered(&mut self, ops: &[Op], results: &[data::Result]) -> Option<(Gfid, u64)> {
         match ops.first()?.op.as_ref()? {
             OpKind::Lookup(_) => {
@@ -105,7 +106,7 @@ mod tests {
             .filter(|lo| look_up(&mut guesses, *lo, 100).is_some())
             .count();
         assert!(fetched <= TRUST_MAX as usize, "{fetched}");
-        // An open of something else says nothing.
+        // Opening a different file does not raise the confidence.
         open_and_read(&mut guesses, 7);
         assert_eq!(look_up(&mut guesses, 8, 100), None);
     }

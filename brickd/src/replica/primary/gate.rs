@@ -1,11 +1,11 @@
-//! The primary's FIFO per key, as a place where request threads wait their turn.
+//! Serializes requests whose conflict keys overlap, with a FIFO queue per key.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use crate::replica::keys::{KeyQueue, Keys};
 
-/// Lets requests that share a key through one after the other, in the order they came.
+/// Admits requests with conflicting keys one at a time, in arrival order.
 #[derive(Default)]
 pub struct Gate {
     inner: Mutex<Inner>,
@@ -24,14 +24,14 @@ struct Turn {
     woken: Condvar,
 }
 
-/// The right to work on some keys, until it is dropped.
+/// Holds a set of conflict keys and releases them when dropped.
 pub struct Pass<'a> {
     gate: &'a Gate,
     ticket: u64,
 }
 
 impl Gate {
-    /// Waits until no earlier request holds a key of these.
+    /// Blocks until no earlier request conflicts with `keys`, and returns a guard that holds them.
     pub fn enter(&self, keys: Keys) -> Pass<'_> {
         let (ticket, turn) = {
             let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
@@ -58,7 +58,7 @@ impl Gate {
         Pass { gate: self, ticket }
     }
 
-    /// How many requests wait their turn.
+    /// Returns the number of requests that are blocked on their keys.
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,8 +1,9 @@
-//! Heals that this primary runs: one thread for each copy that is syncing.
+//! Drives the heals of a primary, with one thread per syncing replica.
 //!
-//! A copy that was killed comes back as another incarnation. So it is out, even if the epoch lists it. The
-//! primary opens a stream to it, and sends what is marked while new changes go down the same stream. When
-//! nothing is marked any more, the core makes the switch (`core/join.rs`).
+//! A replica that was killed restarts as a new incarnation, so it is out of sync even if the epoch
+//! lists its brick. The primary opens a replication stream to it and sends everything in its heal
+//! log, interleaved with new changes. Once the heal log is empty, the core adds the replica to the
+//! epoch (`core/join.rs`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -33,42 +34,42 @@ use crate::replica::core::{Role, WaitFor};
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::{Replica, lock, now_ms};
 
-/// Bytes of heal changes on their way to one copy.
+/// Maximum payload bytes in flight to one heal target.
 const WINDOW_BYTES: usize = 8 << 20;
-/// Changes on their way to one copy.
+/// Maximum number of changes in flight to one heal target.
 const WINDOW_CHANGES: usize = 512;
-/// A copy may take this long to make durable what it was sent.
+/// Timeout for a heal target to acknowledge changes or make them durable.
 const SYNC_TIMEOUT_MS: u64 = 120_000;
-/// Where programs have a part of the time, a heal works for so long before it rests …
+/// A throttled heal works for at least this long before it pauses.
 const WORK_MIN: Duration = Duration::from_millis(10);
-/// … and no more than this is made up for at once.
+/// Cap on the work time from which one throttling pause is computed.
 const WORK_MAX: Duration = Duration::from_millis(100);
-/// How long one look for room or a confirmed sync sleeps.
+/// Poll interval while waiting for the send window or a confirmed sync.
 const POLL: Duration = Duration::from_millis(20);
 
-/// The heals of one primary.
+/// The running heals of one primary.
 #[derive(Default)]
 pub struct Healing {
     runs: Mutex<HashMap<BrickId, Arc<Run>>>,
     control: HealControl,
-    /// Signalled when an answer or a confirmed sync comes.
+    /// Signalled when an ack or a sync confirmation arrives.
     moved: Signal,
     synced: Mutex<HashMap<BrickId, u64>>,
     moves: Mutex<Option<Moves>>,
 }
 
-/// One heal.
+/// State of the heal of one replica.
 pub struct Run {
     stopped: AtomicBool,
-    /// A heal change did not apply.
+    /// Set when the target failed to apply a heal change.
     failed: AtomicBool,
-    /// All that is left waits for room on the copy's disk.
+    /// Set while all remaining work is blocked on free space on the target's disk.
     waits: AtomicBool,
     progress: Progress,
 }
 
 impl Healing {
-    /// Ends the heal of a copy.
+    /// Signals the heal of brick `copy` to stop, if one is running.
     pub fn stop(&self, copy: BrickId) {
         if let Some(run) = self.runs().remove(&copy) {
             run.stopped.store(true, Ordering::Relaxed);
@@ -76,7 +77,8 @@ impl Healing {
         self.moved.notify_all();
     }
 
-    /// A copy could not apply a heal change: the heal ends and begins anew.
+    /// Aborts the heal of brick `copy` after it failed to apply a heal change. The heal is then
+    /// restarted.
     pub fn fail(&self, copy: BrickId) {
         if let Some(run) = self.runs().get(&copy) {
             run.failed.store(true, Ordering::Relaxed);
@@ -84,12 +86,13 @@ impl Healing {
         self.moved.notify_all();
     }
 
-    /// A copy has answered a change.
+    /// Wakes the heal threads after a replica has acknowledged a change.
     pub fn answered(&self) {
         self.moved.notify_all();
     }
 
-    /// A copy has confirmed a sync.
+    /// Records that brick `copy` has made the changes up to `number` durable, and wakes the heal
+    /// threads.
     pub fn synced(&self, copy: BrickId, number: u64) {
         let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = synced.entry(copy).or_default();
@@ -97,7 +100,7 @@ impl Healing {
         self.moved.notify_all();
     }
 
-    /// The switch of `volume heal V enable|disable`.
+    /// Returns the switch that `volume heal V enable|disable` toggles.
     pub fn control(&self) -> &HealControl {
         &self.control
     }
@@ -107,24 +110,25 @@ impl Healing {
     }
 }
 
-/// The replica set moves to other disks.
+/// A planned move of the replica set to new bricks, which are filled by throttled heals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Moves {
-    /// The copies there.
+    /// The new bricks.
     pub to: Vec<BrickId>,
-    /// How much of the time programs have.
+    /// How much the heals are throttled in favour of applications.
     pub pace: Pace,
 }
 
 impl Replica {
-    /// Whether the set moves; its new copies are filled at that pace.
+    /// Sets the planned move of this replica set to new bricks, which throttles the heals that fill
+    /// them. `None` means that no move is in progress.
     pub fn set_moves(&self, moves: Option<Moves>) {
         *lock(&self.healing.moves) = moves;
     }
 
     pub(in crate::replica) fn start_heal(self: &Arc<Self>, copy: BrickId) {
         if self.healing.runs().contains_key(&copy) {
-            return; // It goes on: it looks for marks by itself.
+            return; // The running heal picks up new dirty records by itself.
         }
         let marks = match self.absent.ensure(copy, self.ports.last_in_sync(copy)) {
             Ok(marks) => marks,
@@ -156,7 +160,7 @@ impl Replica {
         info!(
             copy = name,
             marks = marks.look(|marks| marks.len()),
-            "heals"
+            "heal started"
         );
         let port = Port {
             replica: Arc::downgrade(self),
@@ -176,46 +180,47 @@ impl Replica {
         let (bytes, count) = (run.progress.bytes_healed(), run.progress.marks_healed());
         match ended {
             HealError::Stopped | HealError::Gone(_) if run.stopped.load(Ordering::Relaxed) => {
-                info!(copy = name, bytes, marks = count, "the heal ended");
+                info!(copy = name, bytes, marks = count, "heal ended");
             }
             HealError::Stopped | HealError::Gone(_) => {
-                info!(copy = name, bytes, marks = count, "the heal is interrupted");
+                info!(copy = name, bytes, marks = count, "heal interrupted");
                 self.stop_heal(copy);
                 self.event(|core, now| core.heal_failed(copy, now));
             }
             HealError::Source(failure) => self.disk_failed(&failure),
             HealError::Nonsense(words) => {
-                warn!(copy = name, words, "the heal failed");
+                warn!(copy = name, words, "heal failed: invalid reply from the target replica");
                 self.stop_heal(copy);
                 self.event(|core, now| core.heal_failed(copy, now));
             }
         }
     }
 
-    /// Ends a heal: the copy is in sync now, or away again.
+    /// Stops the heal of brick `copy`, which is now either in sync or offline again. If it is in
+    /// sync, drops its heal log and starts a local sync.
     pub(in crate::replica) fn stop_heal(self: &Arc<Self>, copy: BrickId) {
         self.healing.stop(copy);
         if self.is_in_sync(copy) {
             self.absent.is_back(copy);
-            // What it got by heal is durable there; make it so here, that it can be told apart
-            // from what changes from now on.
+            // The healed data is durable on the target. Make it durable here too, so that it can be
+            // distinguished from later changes.
             self.in_background("sync", |replica| replica.sync_and_confirm());
         } else {
             self.absent.heal_ends(copy);
         }
     }
 
-    /// `volume heal V` and `volume heal V full`, for copies that are not in sync. With `full`
-    /// everything is compared.
+    /// Handles `volume heal V [full]` for out-of-sync replicas. With `full`, marks everything dirty
+    /// in their heal logs, so that all objects are compared. Otherwise does nothing.
     pub fn launch_heal(self: &Arc<Self>, full: bool) {
         for marks in self.absent.all_marks() {
             if full && let Err(failure) = marks.mark_everything(Scope::All) {
-                warn!(%failure, "a full heal could not be started");
+                warn!(%failure, "cannot start a full heal");
             }
         }
     }
 
-    /// `cluster.self-heal-daemon`.
+    /// Enables or disables heals according to the option `cluster.self-heal-daemon`.
     pub fn enable_heal(&self, wanted: SelfHeal) {
         match wanted {
             SelfHeal::On => self.healing.control().enable(),
@@ -223,18 +228,19 @@ impl Replica {
         }
     }
 
-    /// What was last said of `cluster.self-heal-daemon`.
+    /// Returns whether heals are enabled (`cluster.self-heal-daemon`).
     pub fn is_heal_enabled(&self) -> bool {
         self.healing.control().wait_enabled(Duration::ZERO)
     }
 
-    /// What `volume heal V info` tells of the copies that lack something this one has.
+    /// Builds this brick's report for `volume heal V info`: entries that other replicas still need
+    /// healed, heal progress, damaged files and scrub findings.
     pub fn heal_report(&self) -> BrickHeal {
         let mut whole = BrickHeal::default();
         let runs = self.healing.runs().clone();
         let bricks = self.ports.bricks();
         let mut all_marks = self.absent.all_marks();
-        // Those of a copy that was replaced just now are forgotten soon.
+        // Skip heal logs of just replaced bricks. They are dropped shortly.
         all_marks.retain(|marks| bricks.contains(&marks.partner()));
         let mut told = Vec::new();
         for marks in all_marks {
@@ -279,8 +285,9 @@ impl Replica {
         whole
     }
 
-    /// Copies of the set that are not in sync while this one is, beyond those `told` of. They may lack
-    /// nothing, or this one has taken no note of them yet.
+    /// Returns the out-of-sync bricks of this set that are not in `told`, the bricks already
+    /// reported. Their heal logs may be empty or not exist yet. Returns nothing unless this replica
+    /// is in sync.
     fn not_in_sync(&self, told: &[BrickId]) -> Vec<BrickId> {
         let (role, epoch) = self.role();
         if !matches!(role, Role::Primary | Role::Backup) {
@@ -293,7 +300,7 @@ impl Replica {
     }
 }
 
-/// The driver as one heal sees it.
+/// The healer's interface to the primary, for the heal of one replica.
 struct Port {
     replica: Weak<Replica>,
     source: Arc<dyn HealSource>,
@@ -302,9 +309,9 @@ struct Port {
     run: Arc<Run>,
     asking: Asker,
     verifier: Mutex<Verifier>,
-    /// Number of the last heal change that was sent.
+    /// Number of the last heal change sent.
     last_sent: AtomicU64,
-    /// When it last left programs their time.
+    /// When the last throttling pause ended.
     rested: Mutex<Instant>,
 }
 
@@ -324,8 +331,8 @@ impl Port {
         }
     }
 
-    /// Waits until `done`, asked with what the copy has confirmed as synced and what it has not
-    /// answered, says so.
+    /// Blocks until `done` returns true, given the last change number that the heal target has made
+    /// durable and its unacknowledged changes. Fails on timeout or if the heal stops.
     fn wait_for(
         &self,
         done: impl Fn(u64, &BTreeMap<u64, Arc<Numbered>>) -> bool,
@@ -347,7 +354,8 @@ impl Port {
         Err(Gone)
     }
 
-    /// While a replica set moves nothing is in danger, so programs have a part of the time.
+    /// Pauses the heal in favour of applications if its target is a new brick of a planned move.
+    /// Redundancy is not reduced during such a move, so the heal is not urgent.
     fn rest_if_it_moves(&self) -> Result<(), Gone> {
         let replica = self.check()?;
         let moves = lock(&replica.healing.moves).clone();
@@ -364,8 +372,11 @@ impl Port {
         Ok(())
     }
 
-    /// What the copy changed while both sides were on their own differs from here, and only the
-    /// copy knows it. It knows it until it is in sync, so that this may be done again.
+    /// Fetches the dirty records that the heal target wrote while it ran standalone in a
+    /// split-brain, and merges them into the local heal log for it.
+    ///
+    /// Only the target knows of those changes. It keeps the records until it is in sync, so this
+    /// call can be repeated.
     fn take_in_what_it_changed_alone(&self) -> Result<(), HealError> {
         let me = self.replica()?.setting().me;
         let mut after = None;
@@ -382,13 +393,13 @@ impl Port {
             let record = match answer.ok {
                 Some(Answer::Bytes(bytes)) if answer.errno == 0 => bytes,
                 None if answer.errno == 0 => return Ok(()),
-                _ => return Err(nonsense("no answer to what it changed alone")),
+                _ => return Err(nonsense("the query for its split-brain dirty records failed")),
             };
             let record = MarkRecord::decode(&record[..])
                 .map_err(|error| HealError::Nonsense(error.to_string()))?;
             self.marks.take_in(&record)?;
             let last = answer.objects.first().and_then(|object| object.gfid);
-            after = Some(last.ok_or_else(|| nonsense("what it changed alone has no end"))?);
+            after = Some(last.ok_or_else(|| nonsense("a page of its split-brain dirty records has no cursor"))?);
         }
     }
 }
@@ -444,7 +455,7 @@ impl HealPort for Port {
     }
 
     fn take_room(&self, bytes: u64, objects: u64) -> bool {
-        // One that is over finds out elsewhere.
+        // A stopped heal is detected by the next call.
         let Ok(replica) = self.check() else {
             return true;
         };
@@ -452,7 +463,7 @@ impl HealPort for Port {
         if fits && self.run.waits.swap(false, Ordering::Relaxed) {
             info!(
                 copy = replica.ports.name_of(self.copy),
-                "there is room: the heal goes on"
+                "heal resumed: the target brick has free space again"
             );
         }
         fits
@@ -464,13 +475,13 @@ impl HealPort for Port {
         {
             info!(
                 copy = replica.ports.name_of(self.copy),
-                "the heal waits: the copy's disk has no room beside what is kept free"
+                "heal paused: the target brick has no free space beyond storage.reserve"
             );
         }
     }
 
     fn ask(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, Gone> {
-        // The answer is to tell of everything that was sent before.
+        // The reply must reflect all changes sent so far.
         let sent = self.last_sent.load(Ordering::Relaxed);
         self.wait_for(|_, unanswered| unanswered.keys().next().is_none_or(|first| *first > sent))?;
         self.check()?;
@@ -478,15 +489,15 @@ impl HealPort for Port {
     }
 
     fn confirmed_sync(&self, up_to: u64) -> Result<(), Gone> {
-        // Its own number is above all that was sent.
+        // The sync step is numbered after every change sent so far.
         let number = self.send(Step::Sync(SyncStep {}), Vec::new())?;
-        debug!(copy = %self.copy, up_to, number, "asks for a confirmed sync");
+        debug!(copy = %self.copy, up_to, number, "requesting a sync from the heal target");
         self.wait_for(|synced, _| synced >= number)
     }
 
     fn unreadable(&self, gfid: Gfid, range: Range<u64>) {
         if let Ok(replica) = self.check() {
-            // The healer tries the range again later, whatever comes of this.
+            // The healer retries the range later, whatever the outcome.
             let _ = replica.read_and_repair(gfid, range);
         }
     }
@@ -497,7 +508,7 @@ impl HealPort for Port {
         let verified = verifier.verify(&replica, gfid, range, Some(&self.asking));
         *lock(&self.verifier) = verifier;
         match verified {
-            // The heal finds a bad block when it reads it.
+            // The heal detects a bad block itself when it reads it.
             Ok(()) | Err(ScrubError::Unreadable) => Ok(()),
             Err(ScrubError::Brick(failure @ BrickError::Disk { .. })) => Err(failure.into()),
             Err(_) => Err(Gone.into()),

@@ -1,4 +1,5 @@
-//! The primary's side of one change: number it, send it, apply it, and say when it may be answered.
+//! The primary's write path for one change: number it, replicate it, apply it, and wait until the
+//! client may be sent a reply.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,21 +19,22 @@ use crate::replica::core::{Answer, Command, NotNow, Role, WaitFor};
 use crate::replica::{Replica, now_ms};
 use crate::steps::is_memory_only;
 
-/// Whose request a change is: (session, slot, seq, index of the operation); all 0 = nobody's.
+/// Identifies the client operation that caused a change. All zero for an internal change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Origin {
-    /// Session id.
+    /// ID of the client's session.
     pub session: u64,
-    /// Slot of the session.
+    /// The session slot that the request uses.
     pub slot: u32,
-    /// Sequence number of the slot.
+    /// Sequence number of the request within its slot.
     pub seq: u64,
-    /// Which operation of the request.
+    /// Index of the operation within the request.
     pub index: u32,
 }
 
 impl Origin {
-    /// Tells the operation from all others, and is the same when it comes again.
+    /// Returns a hash that identifies the client operation and is the same for every
+    /// retransmission.
     pub fn number(&self) -> u64 {
         let Origin {
             session,
@@ -46,33 +48,36 @@ impl Origin {
     }
 }
 
-/// Why a change did not come to an answer.
+/// Why a change did not complete on this primary.
 #[derive(Debug)]
 pub enum NotDone {
-    /// It was not ordered; nothing happened.
+    /// The change was not ordered and had no effect.
     NotNow(NotNow),
-    /// It was ordered, and this copy may not say what became of it: the client asks the next
-    /// primary, which knows.
+    /// The change was ordered, but this replica may no longer report its outcome. The client
+    /// retries with the next primary, which knows it.
     Abandoned,
-    /// This copy's disk failed at it: the copy is out and the client asks the next primary.
+    /// The local disk failed to apply the change. This replica is evicted, and the client retries
+    /// with the next primary.
     Failed,
 }
 
-/// A change on its way to the streams.
+/// An ordered change and the metadata sent with it on the replication streams.
 struct Sending<'a> {
     numbered: &'a Arc<Numbered>,
-    /// Up to which number all is applied everywhere.
+    /// All changes up to this number are applied on every in-sync replica.
     complete: u64,
-    /// What was confirmed as durable since the last change.
+    /// The replicas' sync confirmations, piggybacked on the change.
     synced: Vec<CopySynced>,
     wait: WaitFor,
 }
 
 impl Replica {
-    /// Orders a change and sends it; waits while the core says so, at most `patience`.
+    /// Assigns a change its number and timestamp and sends it to the other replicas. Retries for up
+    /// to `patience` while the replica set is not ready. Returns the change and a handle to wait
+    /// for its acks.
     ///
-    /// `step_at` is asked for the step when its time is fixed; `None` is a step of nothing, which
-    /// is not ordered.
+    /// `step_at` builds the step once the timestamp is known. If it returns `None`, the change
+    /// carries no step.
     pub(in crate::replica) fn order(
         self: &Arc<Self>,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
@@ -139,12 +144,12 @@ impl Replica {
         commands.extend(self.send(&mut streams, &ordered.to, &sending));
         if wait == WaitFor::Nothing {
             self.streams.held_back();
-            // Applied while the order lock is held, so that a table sent to a copy that joins
-            // right after has it: nobody waits for these.
+            // No thread waits for this change. Apply it under the order lock, so that it is in the
+            // session state sent to a replica that joins right afterwards.
             self.lock_memory().apply(&numbered.change);
         }
         if matches!(wait, WaitFor::Heal(_)) {
-            self.pending.advance(ordered.number, Stage::MayAnswer); // Nobody waits for it here.
+            self.pending.advance(ordered.number, Stage::MayAnswer); // No thread waits for a heal change here.
         } else {
             self.tail.keep(&numbered, ordered.complete);
         }
@@ -153,8 +158,9 @@ impl Replica {
         Ok((numbered, waiter))
     }
 
-    /// Writes a change to the streams of these copies. A copy that is being healed and lacks what
-    /// the change needs is passed over: it is marked instead.
+    /// Writes a change to the replication streams of `copies`, and returns the commands that the
+    /// core emits. A syncing replica that lacks the change's prerequisites is skipped; the change
+    /// goes to its heal log instead.
     fn send(
         &self,
         streams: &mut HashMap<BrickId, Outgoing>,
@@ -164,7 +170,8 @@ impl Replica {
         let change = &sending.numbered.change;
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
         let leaves = match sending.wait {
-            // A request may bring hundreds of these; whoever serves it flushes at its end.
+            // One request may carry hundreds of such changes. The serving thread flushes at its
+            // end.
             WaitFor::Nothing => Leaves::WithTheNext,
             WaitFor::Everyone | WaitFor::Heal(_) => Leaves::Now,
         };
@@ -190,8 +197,9 @@ impl Replica {
         commands
     }
 
-    /// Waits until an ordered change may be applied, applies it, lets the next one at its keys,
-    /// and waits until it may be answered.
+    /// Completes an ordered change: waits until all in-sync backups have received it, applies it
+    /// locally, releases the conflict keys in `pass`, and waits until all in-sync replicas have
+    /// applied it.
     pub(in crate::replica) fn finish(
         self: &Arc<Self>,
         numbered: &Arc<Numbered>,
@@ -206,15 +214,15 @@ impl Replica {
         self.event(|core, now| core.applied(number, now));
         drop(pass);
         match self.wait_for(waiter, Stage::MayAnswer) {
-            // The copy was closed in this moment.
+            // This replica has just been fenced, and the split-brain merge will include the change.
             Stage::Abandoned if self.is_merged_too() => Ok(()),
             Stage::Abandoned => Err(NotDone::Abandoned),
             Stage::Ordered | Stage::MayApply | Stage::MayAnswer => Ok(()),
         }
     }
 
-    /// Applies a change on this copy, in memory and on disk, and notes it for copies that may
-    /// lack it. Both primary and backups come through here.
+    /// Applies a change to the local brick and session state, and logs it for replicas that may
+    /// miss it. Used by both the primary and the backups.
     pub(in crate::replica) fn apply_here(&self, numbered: &Numbered) -> Result<(), BrickError> {
         let change = &numbered.change;
         if let Some(time) = change.time {
@@ -250,20 +258,22 @@ impl Replica {
         Ok(())
     }
 
-    /// A copy that is being healed may lack what a change needs: it refuses, and the primary marks
-    /// the change again. A disk may be full, which is told where it matters. Nothing else may fail.
+    /// Logs a failure to apply change `number`, as an error unless the failure is expected.
+    ///
+    /// Two failures are expected. A syncing replica may lack the change's prerequisites, and the
+    /// primary then marks the change dirty again. A disk may be full, which is reported elsewhere.
     fn say_not_applied(&self, number: u64, failure: &BrickError) {
         let is_refused = matches!(failure, BrickError::Refused { .. });
         if is_refused && *self.lock_core().role() == Role::Syncing {
-            debug!(number, %failure, "not healed far enough for a change");
+            debug!(number, %failure, "change rejected: the heal has not yet copied its prerequisites");
         } else if failure.is_for_room() {
-            debug!(number, %failure, "no room for a change");
+            debug!(number, %failure, "change not applied: no free space on the brick");
         } else {
-            error!(number, %failure, "an ordered change could not be applied");
+            error!(number, %failure, "cannot apply an ordered change to the brick");
         }
     }
 
-    /// Bytes of changes applied since the start.
+    /// Returns the total payload bytes of the changes applied since this replica started.
     pub(in crate::replica) fn written_bytes(&self) -> u64 {
         self.usage.bytes_applied()
     }

@@ -1,5 +1,5 @@
-//! The primary's side of its partners: opening streams, reading their answers, handing over the
-//! table, writing down what one that went out may lack.
+//! The primary's handling of the other replicas: opens replication streams, processes acks,
+//! transfers the session state, and logs what an evicted replica may have missed.
 
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::replica::core::{Answer, Role, Votes};
 use crate::replica::{Replica, now_ms};
 use crate::steps::is_heal;
 
-/// A stream that could not be opened is tried again after this.
+/// Delay before a stream reconnects.
 const RETRY: Duration = Duration::from_millis(100);
-/// A copy that takes no bytes for this long has its stream broken: the core decides what then.
+/// Write timeout after which a stream is disconnected. The core decides what happens next.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Replica {
@@ -33,8 +33,8 @@ impl Replica {
         incarnation: Incarnation,
         joined: bool,
     ) {
-        // Another thread may have carried out a later `CloseStream` already. A stream that began now
-        // would stay, and its `joined` would have every later heal of that replica refused.
+        // Another thread may already have executed a later `CloseStream`. A stream opened now would
+        // never be closed, and its `joined` flag would make the replica reject every later heal.
         let is_wanted = || self.lock_core().wants_stream(to, incarnation, joined);
         if let Some(serial) = self.streams.begin(to, incarnation, joined, is_wanted) {
             self.in_background(&format!("stream-{to}"), move |replica| {
@@ -48,7 +48,8 @@ impl Replica {
         self.streams.close(to);
     }
 
-    /// Connects, reads answers, connects again, for as long as the stream is wanted.
+    /// Runs the thread of the replication stream to brick `to`: connects, reads acks, and
+    /// reconnects until the stream is closed or replaced.
     fn keep_stream(self: &Arc<Self>, to: BrickId, incarnation: Incarnation, serial: StreamSerial) {
         let mut said = false;
         while !self.is_stopped() && self.streams.wants(to, serial) {
@@ -56,7 +57,7 @@ impl Replica {
                 Ok(()) | Err(FrameError::Closed) => said = false,
                 Err(error) if !said => {
                     said = true;
-                    debug!(copy = self.ports.name_of(to), %error, "no stream");
+                    debug!(copy = self.ports.name_of(to), %error, "replication stream failed; reconnecting");
                 }
                 Err(_) => {}
             }
@@ -100,12 +101,12 @@ impl Replica {
         if !answer.refusal.is_empty() {
             debug!(
                 copy = self.ports.name_of(to),
-                answer.refusal, "a stream was refused"
+                answer.refusal, "the replica refused the replication stream"
             );
             return Ok(());
         }
         if answer.from_incarnation != incarnation.0 {
-            // Another life of the copy answers: the one that is meant is gone.
+            // Another incarnation replied, so the expected one is dead.
             let state = crate::replica::core::PartnerState {
                 brick: to.0,
                 incarnation: answer.from_incarnation,
@@ -114,7 +115,7 @@ impl Replica {
             debug!(
                 copy = self.ports.name_of(to),
                 ?state,
-                "the copy was restarted"
+                "closing the replication stream: the replica has restarted"
             );
             self.gone(
                 to,
@@ -138,8 +139,9 @@ impl Replica {
         ended
     }
 
-    /// The connection of this very stream broke. All that follows from it is under one order lock:
-    /// the next stream to the copy must not be taken for the one that is down.
+    /// Handles the loss of the connection of stream `serial` to brick `to`, and returns the
+    /// commands that the core emits. Holds the order lock throughout, so that a newer stream to
+    /// that brick is not mistaken for the broken one.
     fn detach(&self, to: BrickId, serial: StreamSerial) -> Vec<crate::replica::core::Command> {
         self.streams.shut_one(to, serial);
         let mut streams = self.streams.lock();
@@ -182,7 +184,8 @@ impl Replica {
         Some((answers, commands))
     }
 
-    /// Reads answers for as long as the connection lives and no request reads them itself.
+    /// Reads a backup's acks on the stream thread until the connection breaks, yielding to request
+    /// threads that read acks themselves.
     fn read_answers(self: &Arc<Self>, answers: &Answers) -> Result<(), FrameError> {
         let mut comers = 0;
         loop {
@@ -195,8 +198,9 @@ impl Replica {
         }
     }
 
-    /// Waits until a change has come as far as `stage`, reading its backup's answers if nobody
-    /// else does.
+    /// Blocks until the change of `waiter` reaches `stage` or a later one, and returns the stage
+    /// reached. With a single backup, reads its acks on this thread unless another thread is doing
+    /// so.
     pub(in crate::replica) fn wait_for(
         self: &Arc<Self>,
         waiter: &Arc<Waiter>,
@@ -247,7 +251,7 @@ impl Replica {
         answers.give_back(reader);
     }
 
-    /// Takes one answer out of the socket and tells the core.
+    /// Reads one ack from a replication stream and reports it to the core.
     fn take_answer(
         self: &Arc<Self>,
         answers: &Answers,
@@ -284,8 +288,11 @@ impl Replica {
         Ok(())
     }
 
-    /// A copy could not apply a change. One that is being healed may lack what the change needs:
-    /// all it touches is marked again. One in sync is out.
+    /// Handles an ack that reports a failure to apply a change, and returns the outcome to pass to
+    /// the core.
+    ///
+    /// A syncing replica may just lack the change's prerequisites, so the affected objects are
+    /// marked dirty again. For an in-sync replica the outcome is `Failed`, which evicts it.
     fn failed(self: &Arc<Self>, from: BrickId, ack: &Ack, unanswered: &Unanswered) -> Answer {
         let numbered = lock_unanswered(unanswered).get(&ack.number).cloned();
         let joined = self.is_in_sync(from);
@@ -293,9 +300,9 @@ impl Replica {
             && !joined
             && let Some(numbered) = numbered
         {
-            debug!(copy = self.ports.name_of(from), ack.reason, "marked again");
+            debug!(copy = self.ports.name_of(from), ack.reason, "a syncing replica rejected a change; it will be healed later");
             if is_heal(&numbered.change) {
-                self.healing.fail(from); // It begins anew: its marks are still there.
+                self.healing.fail(from); // The heal restarts from the dirty records, which still exist.
             } else {
                 self.absent.mark_again(from, &numbered.change);
             }
@@ -303,16 +310,17 @@ impl Replica {
         }
         warn!(
             copy = self.ports.name_of(from),
-            ack.number, ack.reason, "a copy failed at a change"
+            ack.number, ack.reason, "a replica failed to apply a change"
         );
-        // It may be right, and this copy have lost files.
+        // The backup may be right: this brick may be the one that has lost files.
         if joined && let Err(failure) = self.check_names(Look::Now) {
             self.disk_failed(&failure);
         }
         Answer::Failed
     }
 
-    /// The stream to a syncing copy broke: what it did not answer, it may lack.
+    /// Moves the unacknowledged changes of a broken stream to the heal log of brick `to`, if that
+    /// replica is still syncing.
     fn mark_unanswered_of_syncing(&self, to: BrickId, stream: &mut Outgoing) {
         if stream.joined || self.is_in_sync(to) {
             return;
@@ -331,7 +339,8 @@ impl Replica {
             .any(|(listed, _)| *listed == brick)
     }
 
-    /// A copy went out of an epoch in this life.
+    /// Builds the eviction record for incarnation `life` of `brick`, last in sync in `epoch`. The
+    /// record includes the ID of the brick's page cache, or 0 if unknown.
     pub(in crate::replica) fn went_out(
         &self,
         brick: BrickId,
@@ -339,7 +348,7 @@ impl Replica {
         epoch: EpochRef,
     ) -> WentOut {
         let of_stream = self.absent.page_cache_of(brick, life);
-        // An older release names it only in its state.
+        // An older release reports its page cache ID only in its state message.
         let core = self.lock_core();
         let known = core.state_of(brick);
         let known = known.filter(|state| state.incarnation == life.0);
@@ -350,7 +359,9 @@ impl Replica {
         }
     }
 
-    /// Writes down what a copy that went out may lack.
+    /// Writes the changes that the evicted `brick` may have missed to its heal log: those in
+    /// `numbers`, the retained tail, and its unacknowledged changes. With two voters, also records
+    /// that this replica continues standalone.
     pub(in crate::replica) fn mark(
         self: &Arc<Self>,
         brick: BrickId,
@@ -371,8 +382,9 @@ impl Replica {
             (core.votes(), core.role().clone())
         };
         if votes == Votes::Two {
-            // A primary's unanswered changes may be here alone. Whatever a backup received, its
-            // primary has; unless it is started anew, and then all that it may lack counts.
+            // A primary's unacknowledged changes may exist only here. Everything a backup has
+            // received is also on its primary, unless the primary restarts, in which case all that
+            // it may have missed counts.
             let ordered = match role == Role::Primary {
                 true => Ordered::Here,
                 false => Ordered::There,
@@ -382,19 +394,19 @@ impl Replica {
                     .goes_on_alone(brick, went_out, ordered, changes())
             };
             if let Err(failure) = self.note_when_there_is_room(note) {
-                error!(%failure, "that this copy goes on alone could not be written down");
+                error!(%failure, "cannot record on disk that this replica continues standalone");
                 return self.disk_failed(&failure);
             }
         }
         let note = || self.absent.went_out(brick, went_out.epoch, changes());
         if let Err(failure) = self.note_when_there_is_room(note) {
-            error!(%failure, "what a copy lacks could not be written down");
+            error!(%failure, "cannot write the heal log for an evicted replica");
             self.disk_failed(&failure);
         }
     }
 
-    /// Marks exist for every copy of the set that the epoch does not list: looked up before this
-    /// copy serves as primary.
+    /// Ensures that a heal log exists for every brick of the set that is not in the current epoch.
+    /// Called before this replica serves as primary.
     pub(in crate::replica) fn ensure_marks(
         self: &Arc<Self>,
     ) -> Result<(), crate::brick::BrickError> {
@@ -412,8 +424,11 @@ impl Replica {
         Ok(())
     }
 
-    /// The number of the newest change that this copy ordered or received. A copy that was killed
-    /// goes on from a number above all that it can have used, which its stream comes to much later.
+    /// Returns the number of the newest change that this replica has ordered as primary or received
+    /// as a follower.
+    ///
+    /// A follower cannot use the core's counter: after a crash, it restarts above every number that
+    /// may have been used, far ahead of the replication stream.
     pub(in crate::replica) fn newest_number(&self) -> u64 {
         let (role, last) = {
             let core = self.lock_core();
@@ -427,12 +442,12 @@ impl Replica {
         }
     }
 
-    /// Lets go of what is kept for copies that were replaced.
+    /// Drops the heal logs and other state kept for bricks that are no longer in the replica set.
     pub(in crate::replica) fn forget_replaced(&self) {
         self.absent.forget_all_but(|| self.ports.bricks());
     }
 
-    /// Lets go of what was touched, when all copies are in sync.
+    /// Trims the dirty time spans that are durable everywhere, if all replicas are in sync.
     pub(in crate::replica) fn settle_touched(self: &Arc<Self>) {
         let (role, epoch) = self.role();
         let me = self.setting().me;
@@ -451,15 +466,16 @@ impl Replica {
         }
     }
 
-    /// Hands over sessions, locks and results to a copy that lacks nothing. One that something was
-    /// marked for since it was quiet (it refused a change) is healed once more first.
+    /// Sends the session state (sessions, locks and reply cache) to the fully healed brick `to`, so
+    /// that it can join the epoch. If its heal log has new records because it rejected a change,
+    /// restarts the heal instead.
     pub(in crate::replica) fn send_table(self: &Arc<Self>, to: BrickId) {
         if !self.absent.lacks_nothing(to) {
             return self.event(|core, now| core.heal_failed(to, now));
         }
         let mut streams = self.streams.lock();
         if !self.lock_core().awaits_table(to) {
-            return; // Its stream broke meanwhile, and this would make the next one a joined one.
+            return; // The stream broke meanwhile. Sending now would wrongly mark its successor as joined.
         }
         let (results, sessions) = self.lock_memory().export();
         if let Some(stream) = streams.get_mut(&to) {
@@ -468,7 +484,8 @@ impl Replica {
         }
     }
 
-    /// Makes everything applied so far durable and says so: to the primary, or to one's own list.
+    /// Makes all applied changes durable on the local brick and records the synced change number. A
+    /// replica other than the primary also confirms that number to the primary.
     pub(in crate::replica) fn sync_and_confirm(self: &Arc<Self>) {
         let is_primary = matches!(self.role().0, crate::replica::core::Role::Primary);
         let up_to = if is_primary {
@@ -479,7 +496,7 @@ impl Replica {
         let synced = self.store.sync_all();
         match synced.and_then(|()| self.store_synced(up_to)) {
             Ok(()) => {}
-            // A full disk: nothing is confirmed, and it is tried again.
+            // The disk is full. Confirm nothing; the sync is retried later.
             Err(failure) if failure.is_for_room() => return,
             Err(failure) => return self.disk_failed(&failure),
         }

@@ -1,5 +1,5 @@
-//! Who waits for which ordered change: the thread that ordered it sleeps here until the state
-//! machine says that it may apply, and then that it may answer.
+//! Wait queue for ordered changes. The thread that ordered a change sleeps here until the core lets
+//! it apply the change, and again until it may reply.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -8,55 +8,55 @@ use mortar_common::Signal;
 
 use super::answers::Answers;
 
-/// How far an ordered change of this primary's has come.
+/// The replication progress of a change that this primary has ordered.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stage {
-    /// Sent to the backups.
+    /// The change has been sent to the backups.
     Ordered,
-    /// Held by every in-sync backup: apply it here.
+    /// Every in-sync backup has received the change, so the primary may apply it.
     MayApply,
-    /// Applied everywhere: answer.
+    /// Every in-sync replica has applied the change, so the primary may reply.
     MayAnswer,
-    /// This copy may not answer for it any more.
+    /// This replica may no longer report the outcome of the change.
     Abandoned,
 }
 
-/// All ordered changes of this primary that are not answered yet.
+/// The changes that this primary has ordered and that are not yet complete.
 #[derive(Default)]
 pub struct Pending {
     waiters: Mutex<HashMap<u64, Arc<Waiter>>>,
 }
 
-/// One change's waiting place.
+/// The handle on which a thread waits for the progress of one change.
 pub struct Waiter {
     progress: Mutex<Progress>,
     woken: Signal,
-    /// Where the answers to the change come from, when they come from one backup alone.
+    /// The source of the change's acks. Set only if the change goes to exactly one backup.
     answers: OnceLock<Arc<Answers>>,
 }
 
 struct Progress {
     stage: Stage,
-    /// Whoever waits is to read answers itself.
+    /// Set when the waiting thread is to take over reading acks.
     to_read: bool,
 }
 
-/// How a wait that may be ended by having to read came out.
+/// The outcome of [`Waiter::wait_or_read`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wait {
-    /// The stage, or a further one, is reached.
+    /// The change has reached the requested stage or a later one.
     Reached {
-        /// How far the change has come.
+        /// The stage that the change has reached.
         stage: Stage,
-        /// It was also asked to read: somebody else has to.
+        /// The thread was also offered the reader role, and must pass it on.
         to_read: bool,
     },
-    /// Not yet: it is to read answers.
+    /// The stage is not reached yet, and the thread must take over reading acks.
     Read,
 }
 
 impl Pending {
-    /// A place for a change that was ordered this moment.
+    /// Registers the newly ordered change `number` and returns its wait handle.
     pub fn insert(&self, number: u64) -> Arc<Waiter> {
         let waiter = Arc::new(Waiter {
             progress: Mutex::new(Progress {
@@ -70,7 +70,8 @@ impl Pending {
         waiter
     }
 
-    /// Moves a change on; a stage never goes back. One that nobody waits for is ignored.
+    /// Advances change `number` to `stage` and wakes its waiter. Never moves a change backwards,
+    /// and ignores unregistered changes.
     pub fn advance(&self, number: u64, stage: Stage) {
         let waiter = match stage {
             Stage::MayAnswer | Stage::Abandoned => self.lock().remove(&number),
@@ -91,7 +92,7 @@ impl Pending {
 }
 
 impl Waiter {
-    /// Sleeps until the change has come as far as `stage` (or further), and says how far.
+    /// Blocks until the change reaches `stage` or a later one, and returns the stage reached.
     pub fn wait(&self, stage: Stage) -> Stage {
         let mut present = self.lock();
         while present.stage < stage {
@@ -100,7 +101,8 @@ impl Waiter {
         present.stage
     }
 
-    /// As [`Waiter::wait`], or until it is to read answers.
+    /// Blocks until the change reaches `stage`, or until this thread is told to take over reading
+    /// the backup's acks.
     pub fn wait_or_read(&self, stage: Stage) -> Wait {
         let mut present = self.lock();
         while present.stage < stage && !present.to_read {
@@ -114,13 +116,14 @@ impl Waiter {
         Wait::Reached { stage, to_read }
     }
 
-    /// How far the change has come, if that is `stage` or further.
+    /// Returns the current stage of the change if it is `stage` or later. Does not block.
     pub fn reached(&self, stage: Stage) -> Option<Stage> {
         let present = self.lock().stage;
         (present >= stage).then_some(present)
     }
 
-    /// Asks whoever waits for `stage` to read answers; false when it does not wait any more.
+    /// Wakes the waiting thread to take over reading the backup's acks. Returns `false`, without
+    /// waking it, if the change has already reached `stage`.
     pub fn offer_reading(&self, stage: Stage) -> bool {
         let mut present = self.lock();
         if present.stage >= stage {
@@ -131,13 +134,15 @@ impl Waiter {
         true
     }
 
-    /// The change goes to one backup alone, whose answers come here.
+    /// Sets the connection on which the acks for this change arrive, so that the waiting thread can
+    /// read them itself. Only for a change sent to a single backup.
     pub fn answered_by(&self, answers: Arc<Answers>) {
-        // Set once: a change is ordered once.
+        // Cannot fail: a change is ordered only once.
         let _ = self.answers.set(answers);
     }
 
-    /// Where answers come from that the waiting thread may read itself.
+    /// Returns the connection from which the waiting thread may read acks itself, or `None` unless
+    /// the change went to exactly one backup.
     pub fn answers(&self) -> Option<&Arc<Answers>> {
         self.answers.get()
     }

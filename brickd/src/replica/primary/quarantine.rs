@@ -1,9 +1,9 @@
 //! Quarantines objects whose pointer in another replica set is missing.
 //!
-//! A missing pointer is no evidence of a removal: the other set may have been lost, or restored
-//! from a backup. So nothing is freed here. The object is renamed into a directory of this set that
-//! root sees as `/.mortar-quarantine-SET`. It keeps its name, which contains its pointer's number,
-//! and is renamed back if that pointer appears.
+//! A missing pointer does not prove that the object was deleted: the other set may have been lost,
+//! or restored from a backup. So nothing is freed here. The object is renamed into a directory of
+//! this set that root sees as `/.mortar-quarantine-SET`. It keeps its name, which contains its
+//! pointer's gfid, and is renamed back if that pointer reappears.
 
 mod misplaced;
 mod schedule;
@@ -28,37 +28,38 @@ use crate::replica::core::Role;
 use crate::replica::{Replica, lock, now_ms};
 use schedule::{Coverage, Pass, Schedule};
 
-/// Another set has this long to answer.
+/// Timeout of a request to another replica set.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Pointers that one request asks for.
+/// Maximum number of objects queried in one request.
 const ASKED_AT_ONCE: usize = 32;
-/// Names that are tried for the directory. Users of older releases may have taken some.
+/// Number of candidate names for the quarantine directory. Users of older releases may have taken
+/// some.
 const DIRECTORY_NAMES: usize = 8;
 
-/// The quarantine of one replica set, as its primary knows it.
+/// The primary's in-memory state for the quarantine of its replica set.
 #[derive(Default)]
 pub struct Quarantine {
     schedule: Mutex<Schedule>,
     is_busy: AtomicBool,
-    /// The layout version for which the brick was searched for misplaced objects.
+    /// The layout version for which the brick was last searched for misplaced objects.
     searched_version: AtomicU64,
     directory: Mutex<Option<Gfid>>,
-    /// Entries of the directory.
+    /// Number of entries in the quarantine directory.
     shown: AtomicU64,
-    /// Objects without a pointer that stay in [`Gfid::AWAY`], by their names there.
+    /// Names of the objects that have no pointer but must stay in [`Gfid::AWAY`].
     stranded: Mutex<BTreeSet<Bytes>>,
 }
 
-/// What the other sets say of an object's pointer.
+/// Whether an object or pointer exists, according to the replica sets queried.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Evidence {
     Exists,
     Missing,
-    /// A set does not answer.
+    /// A set did not reply, or replied with an unexpected error.
     Unknown,
 }
 
-/// An object that has its name in another set.
+/// A local object whose directory entry is a pointer in another replica set.
 struct Remote {
     name: Bytes,
     object: Gfid,
@@ -82,18 +83,21 @@ impl Remote {
 }
 
 impl Replica {
-    /// The sum of the epoch numbers of the volume's sets.
+    /// Passes the sum of the epoch numbers of all replica sets to the quarantine scheduler. A
+    /// change in the sum triggers an early scan for missing pointers.
     pub fn set_epochs_of_volume(&self, sum: u64) {
         lock(&self.quarantine.schedule).epochs(sum);
     }
 
-    /// Objects of this set that have lost their names.
+    /// Returns the number of objects in this set whose pointer is missing, whether or not they
+    /// could be moved into the quarantine directory.
     pub fn quarantined(&self) -> u64 {
         let stranded = lock(&self.quarantine.stranded).len() as u64;
         self.quarantine.shown.load(Ordering::Relaxed) + stranded
     }
 
-    /// Starts the pass that is due, on a thread of its own.
+    /// Spawns the next quarantine pass (scan, confirm or count) in the background, if one is due
+    /// and none is running.
     pub(in crate::replica) fn look_after_quarantine(self: &Arc<Self>) {
         let (state, began_ms) = (&self.quarantine, now_ms());
         let Some(layout) = self
@@ -113,7 +117,7 @@ impl Replica {
                 Pass::Scan => {
                     let scanned = replica.scan(&layout);
                     let (suspects, coverage) = scanned.unwrap_or_else(|failure| {
-                        debug!(%failure, "remote objects cannot be listed");
+                        debug!(%failure, "quarantine scan failed: cannot list the targets of remote pointers");
                         (BTreeSet::new(), Coverage::Partial)
                     });
                     lock(&state.schedule).scanned((began_ms, now_ms()), suspects, coverage);
@@ -124,14 +128,16 @@ impl Replica {
             };
             let counting_ms = now_ms();
             if let Err(failure) = done.and_then(|()| replica.count_quarantined()) {
-                debug!(%failure, "the quarantine cannot be listed");
+                debug!(%failure, "quarantine pass failed: cannot list its objects");
             }
             lock(&state.schedule).counted((counting_ms, now_ms()));
             state.is_busy.store(false, Ordering::Release);
         });
     }
 
-    /// Releases what has a pointer again. Returns the names that have none.
+    /// Checks the pointers of all objects that are linked from other replica sets, and restores
+    /// quarantined objects whose pointer has reappeared. Returns the names of the objects newly
+    /// found without a pointer, and whether the scan was complete.
     fn scan(&self, layout: &Layout) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
         let (mut coverage, version) = (Coverage::Complete, self.layout_version());
         if self.quarantine.searched_version.load(Ordering::Relaxed) != version {
@@ -146,7 +152,7 @@ impl Replica {
             Some(Ok(directory)) => {
                 for (remote, evidence) in self.judge(layout, self.remotes_in(directory)?) {
                     if evidence == Evidence::Exists && self.rename(&remote, directory, Gfid::AWAY) {
-                        info!(gfid = %remote.object, "a quarantined object has its name again");
+                        info!(gfid = %remote.object, "object restored from quarantine: its directory entry has reappeared");
                     }
                 }
             }
@@ -166,13 +172,14 @@ impl Replica {
         if coverage == Coverage::Complete {
             lock(&self.quarantine.stranded).retain(|name| suspects.contains(name));
         }
-        // These are reported already.
+        // Stranded objects have been reported already.
         let stranded = lock(&self.quarantine.stranded);
         suspects.retain(|name| !stranded.contains(name));
         Ok((suspects, coverage))
     }
 
-    /// An interrupted create leaves an empty object. It stays where it is, and raises no alarm.
+    /// Returns whether `remote` is a non-empty file or directory. Empty objects are not quarantined
+    /// or reported, because an interrupted create leaves them behind.
     fn has_content(&self, remote: &Remote) -> bool {
         let is_empty = |directory| match self.store.is_empty_dir(directory) {
             Ok(is_empty) => is_empty,
@@ -200,12 +207,14 @@ impl Replica {
                         return Ok(());
                     };
                     if self.rename(&remote, Gfid::AWAY, directory) {
-                        warn!(%name, %gfid, "an object has lost its name, and is quarantined");
+                        warn!(%name, %gfid, "object quarantined: its directory entry in another replica set is \
+                             missing");
                     }
                 }
                 Some(false) => {
                     let path = self.store.path_of(gfid).unwrap_or_default();
-                    warn!(path, %gfid, "an object has lost its name, and is kept in the brick");
+                    warn!(path, %gfid, "an object's directory entry is missing and it cannot be quarantined; it \
+                         is kept on the brick");
                     lock(&self.quarantine.stranded).insert(remote.name);
                 }
                 None => {}
@@ -214,8 +223,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Clients find an object by its gfid. They would confuse it with its twin in a restored set,
-    /// and would look for a misplaced one in the wrong set. `None`: a set does not answer.
+    /// Returns whether clients could safely access `remote` in the quarantine directory, or `None`
+    /// if a replica set does not reply.
+    ///
+    /// Clients locate an object by its gfid. They would confuse it with a duplicate in a restored
+    /// set, and would look for a misplaced object in the wrong set.
     fn can_be_shown(&self, layout: &Layout, remote: &Remote) -> Option<bool> {
         let this = SetIndex(self.setting().set);
         if remote.is_directory || !layout.has_relocated() {
@@ -245,8 +257,9 @@ impl Replica {
         Ok(entries.filter_map(Remote::of).collect())
     }
 
-    /// Asks for the pointer of each. That of a directory keeps its number when it moves to another
-    /// set, so all sets are asked before it counts as missing.
+    /// Queries the replica sets for the pointer of each of `remotes`, and returns whether it
+    /// exists. A directory's pointer keeps its gfid when it moves to another set, so it counts as
+    /// missing only if no set has it.
     fn judge(&self, layout: &Layout, remotes: Vec<Remote>) -> Vec<(Remote, Evidence)> {
         let mut by_set: BTreeMap<SetIndex, Vec<Remote>> = BTreeMap::new();
         for remote in remotes {
@@ -270,7 +283,7 @@ impl Replica {
         judged
     }
 
-    /// Whether a set has each of these objects.
+    /// Queries replica set `set` and returns, for each of `gfids`, whether the object exists there.
     fn exist(&self, set: SetIndex, gfids: &[Gfid]) -> Vec<Evidence> {
         let mut found = Vec::new();
         while found.len() < gfids.len() && !self.is_stopped() && self.role().0 == Role::Primary {
@@ -281,7 +294,7 @@ impl Replica {
                 })),
             };
             let ops = gfids[found.len()..].iter().take(ASKED_AT_ONCE).map(getattr);
-            // The first error ends a request.
+            // A request stops at its first failed operation.
             let results = self.ports.ask(set, ops.collect(), PATIENCE);
             let Some(results) = results.filter(|results| !results.is_empty()) else {
                 break;
@@ -296,7 +309,9 @@ impl Replica {
         found
     }
 
-    /// The directory, or else the name that it is to get. `None`: the root's set does not answer.
+    /// Looks up this set's quarantine directory. Returns `Ok` with its gfid if it exists, or `Err`
+    /// with an unused name to create it under. Returns `None` if the root's set does not reply or
+    /// all candidate names are taken.
     fn find_directory(&self) -> Option<Result<Gfid, Bytes>> {
         let mut name = format!("{QUARANTINE_DIR}{}", self.setting().set);
         for _ in 0..DIRECTORY_NAMES {
@@ -336,12 +351,13 @@ impl Replica {
         };
         let errno = self.ask_one(SetIndex(0), OpKind::Create(create))?.errno;
         if errno != 0 {
-            warn!(errno, "the quarantine directory cannot be created");
+            warn!(errno, "cannot create the quarantine directory");
         }
         self.find_directory()?.ok()
     }
 
-    /// An ordinary rename in this set, which keeps the name.
+    /// Moves `remote` from directory `from` to directory `to` of this set, keeping its name.
+    /// Returns whether the rename succeeded.
     fn rename(&self, remote: &Remote, from: Gfid, to: Gfid) -> bool {
         let rename = Rename {
             from_parent: Some(from),

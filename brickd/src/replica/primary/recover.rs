@@ -1,5 +1,5 @@
-//! Becoming primary: everything received is applied, and with more than two copies the longest
-//! tail among them is shared out, before anything new is ordered.
+//! Recovery of a new primary. Before it orders new changes, it applies everything it has received
+//! and, with more than two replicas, distributes the longest tail that any of them holds.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,22 +18,23 @@ use crate::brick::BrickError;
 use crate::replica::Replica;
 use crate::replica::core::Role;
 
-/// A copy that does not give its tail is asked again after this.
+/// Delay before a failed tail request is retried.
 const RETRY: Duration = Duration::from_millis(50);
-/// A copy that stops in the middle of its tail for this long is asked anew.
+/// I/O timeout of a tail transfer, after which the request is retried.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Changes kept after they are complete, for a copy that asks a little late.
+/// Maximum number of changes in the tail. The oldest are dropped first.
 const KEPT_MAX: usize = 4096;
 
-/// Changes that some in-sync copy may not have: kept until all of them have confirmed.
+/// Recent changes that some in-sync replica may lack, retained until all have applied them.
 #[derive(Default)]
 pub struct Tail {
     changes: Mutex<BTreeMap<u64, Arc<Numbered>>>,
 }
 
 impl Tail {
-    /// Keeps a change; lets go of those up to `complete`.
+    /// Appends a change to the tail, and drops the changes up to number `complete`, which all
+    /// in-sync replicas have applied.
     pub fn keep(&self, numbered: &Arc<Numbered>, complete: u64) {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         changes.insert(numbered.change.number, Arc::clone(numbered));
@@ -46,7 +47,7 @@ impl Tail {
         }
     }
 
-    /// Those of these changes that are still kept.
+    /// Returns the changes with the given `numbers` that are still in the tail.
     pub fn get(&self, numbers: &[u64]) -> Vec<Arc<Numbered>> {
         let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         numbers
@@ -55,7 +56,7 @@ impl Tail {
             .collect()
     }
 
-    /// Everything kept above `number`, in order.
+    /// Returns the retained changes numbered above `number`, in order.
     pub fn above(&self, number: u64) -> Vec<Arc<Numbered>> {
         let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         changes
@@ -64,11 +65,12 @@ impl Tail {
             .collect()
     }
 
-    /// What a copy that is lost may lack, or have more of than this one: the changes the core
-    /// names, whatever else is kept, and what it did not answer on its stream.
+    /// Returns the changes on which an evicted replica may differ from this one: the retained ones
+    /// that the core `named`, the rest of the tail, and those `unanswered` on its stream. May
+    /// contain duplicates.
     ///
-    /// Whatever is kept: the lost copy may have applied what it answered and this one has not
-    /// applied. Should this process end before, the other has more.
+    /// The whole tail is included because the evicted replica may have applied changes that this
+    /// one has not applied yet. If this process dies first, the evicted replica is ahead.
     pub fn concerning_lost(
         &self,
         named: &[u64],
@@ -82,8 +84,11 @@ impl Tail {
 }
 
 impl Replica {
-    /// Carries out [`crate::replica::core::Command::Recover`], in a thread of its own. When the epoch
-    /// changes meanwhile this one ends: another has been started.
+    /// Prepares this replica to serve as primary: applies all received changes and the tails of the
+    /// other in-sync replicas, then notifies the core.
+    ///
+    /// Executes [`crate::replica::core::Command::Recover`] on a dedicated thread. Returns early if
+    /// the epoch changes, because a new recovery has then been started.
     pub(in crate::replica) fn recover(self: &Arc<Self>) {
         self.follower.shut();
         let (_, epoch) = self.role();
@@ -107,13 +112,14 @@ impl Replica {
             .max(self.follower.received_max());
         info!(
             volume = self.setting().volume_name,
-            last, "everything received is applied"
+            last, "primary recovery complete: all received changes are applied"
         );
         self.event(|core, now| core.recovered(last, now));
     }
 
-    /// Applies what another in-sync copy received and this one did not; asks until it answers.
-    /// `false`: the epoch has changed, because the copy is gone, or this copy stops.
+    /// Fetches and applies the changes that in-sync replica `from` has received and this one has
+    /// not, retrying until it replies. Returns `false` if the epoch changes first, or if this
+    /// replica stops or its disk fails.
     fn fetch_tail(self: &Arc<Self>, from: BrickId, epoch: &Epoch) -> bool {
         while !self.is_stopped() && self.role() == (Role::Recovering, epoch.clone()) {
             match self.ask_tail(from, epoch) {
@@ -126,7 +132,7 @@ impl Replica {
                     }
                     return true;
                 }
-                Err(error) => debug!(copy = self.ports.name_of(from), %error, "no tail yet"),
+                Err(error) => debug!(copy = self.ports.name_of(from), %error, "cannot fetch a replica's latest changes; retrying"),
             }
             if self.stop.sleep(RETRY) {
                 return false;
@@ -172,8 +178,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Serves a new primary that asks what this copy received: in the calling thread. Only in the
-    /// epoch that it names, in which nothing is taken from the old primary any more.
+    /// Sends a recovering primary the retained changes after `hello.last_number`, on the calling
+    /// thread.
+    ///
+    /// Refuses unless this replica is a backup in the epoch that `hello` names, which guarantees
+    /// that it accepts no more changes from the old primary.
     pub fn give_tail(&self, mut to: TcpStream, hello: &Hello) -> Result<(), FrameError> {
         let refusal = {
             let core = self.lock_core();
@@ -182,7 +191,7 @@ impl Replica {
                 String::new()
             } else {
                 format!(
-                    "this copy is {:?} in epoch {}",
+                    "this replica is {:?} in epoch {}",
                     core.role(),
                     core.epoch().number
                 )
@@ -243,8 +252,8 @@ mod tests {
         assert_eq!(numbers(tail.get(&[1, 3, 9])), [3]);
     }
 
-    /// The lost copy answered 4 as applied, and this one has not applied it: nobody names it, and
-    /// it is marked all the same.
+    /// The evicted replica acknowledged change 4 as applied, but this one has not applied it. The
+    /// core does not name it, yet it must be marked dirty.
     #[test]
     fn a_lost_copy_may_have_what_it_answered_and_this_one_not() {
         let tail = Tail::default();

@@ -1,7 +1,8 @@
-//! A replica set that is fuller than the others gives files to one with more room.
+//! Rebalancing: a replica set that is fuller than the others migrates files to a set with more free
+//! space.
 //!
-//! The largest files go first: then few names lead to another set, and nearly all work in a folder still
-//! concerns one. How a single file goes is in `relocations/leaving.rs`.
+//! The largest files migrate first. That keeps the number of pointers low, so most operations in a
+//! directory still involve only one set. `relocations/leaving.rs` migrates a single file.
 
 mod changed;
 mod given;
@@ -31,73 +32,73 @@ use crate::replica::{Replica, lock, now_ms};
 use changed::Watched;
 use queue::{End, Queue};
 
-/// A set that is fuller than its share by less than this part of its room gives nothing away.
+/// A set migrates nothing unless it exceeds its fair share by this fraction of its capacity.
 const TOLERANCE: f64 = 0.02;
-/// Files found by one walk over the tree.
+/// Maximum number of candidates collected by one tree walk.
 const FOUND_MAX: usize = 1 << 16;
-/// Names that are looked at in one go.
+/// Page size for directory listings.
 const PAGE_BYTES: u32 = 64 << 10;
-/// After a look that found nothing to do at present. One that took long is followed by a longer rest.
+/// Minimum pause after a round that could not migrate anything.
 const REST_MS: u64 = 2_000;
-/// … which is so many times as long as the look.
+/// The pause after such a round is this multiple of the round's duration.
 const REST_FACTOR: u64 = 20;
-/// … but no longer than this.
+/// Maximum pause after such a round.
 const REST_MAX_MS: u64 = 60_000;
 
-/// How a volume is to be evened out.
+/// The rebalance settings of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rebalance {
-    /// How fast.
+    /// How much migration is throttled in favour of applications.
     pub pace: Pace,
-    /// Smaller files stay.
+    /// Files smaller than this are not migrated.
     pub file_bytes_min: u64,
 }
 
-/// What this copy gives away while it is primary.
+/// The rebalance state of this replica, used while it is primary.
 #[derive(Default)]
 pub struct Relocations {
     is_busy: AtomicBool,
     rests_until_ms: AtomicU64,
-    /// `None`: nothing is to be evened out.
+    /// The settings, or `None` if rebalancing is off.
     wanted: Mutex<Option<Rebalance>>,
     progress: Mutex<control::Relocations>,
-    /// The set to which files go, as the log says.
+    /// The target set that was last logged.
     logged: Mutex<Option<SetIndex>>,
-    /// What changes in files that are being copied.
+    /// The ranges written in files that are being migrated.
     pub(super) watched: Watched,
-    /// There may be notes in [`Gfid::GIVEN`].
+    /// Set when [`Gfid::GIVEN`] may contain forwarding records.
     has_given: AtomicBool,
 }
 
-/// What a set has to do with the room of the others.
+/// A set's disk usage compared to its fair share of the volume's.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Share {
-    /// It has not too much.
+    /// The set has no surplus to migrate.
     Fair,
-    /// This would be better in another one.
+    /// The set should migrate `bytes` to set `to`.
     TooMuch { bytes: u64, to: SetIndex },
 }
 
-/// What became of the files that could go.
+/// The combined result of the migrations of one round.
 #[derive(Default)]
 struct Outcome {
     gone: u64,
-    /// Why one of those stays that may go later.
+    /// Why the latest file was skipped that may be migrated later.
     stays_now: Option<Stays>,
-    /// Why no other file was tried.
+    /// The result of the round, if it ended early.
     ended: Option<Round>,
 }
 
-/// What came of a look at the set.
+/// The result of one rebalance round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Round {
-    /// Files went, and more may.
+    /// Files were migrated, and more may follow.
     Moved,
-    /// Nothing can go at present.
+    /// Nothing can be migrated at present.
     Rests,
 }
 
-/// A file that may go. The largest is the greatest.
+/// A candidate for migration, ordered by size.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Found {
     bytes: u64,
@@ -106,17 +107,17 @@ struct Found {
     name: Bytes,
 }
 
-/// Why a file stays.
+/// Why a file was not migrated.
 #[derive(Debug, thiserror::Error)]
 enum Stays {
-    /// It is in use, or has changed meanwhile.
+    /// The file is in use or has changed. It may be migrated later.
     #[error("{0}")]
     Now(FsError),
-    /// Somebody has opened it in the moment when it was to go.
-    #[error("it was opened meanwhile")]
+    /// A client opened the file just before the cutover.
+    #[error("the file was opened during its migration")]
     OpenedMeanwhile,
-    /// Nothing can go to that set at present.
-    #[error("the other replica set does not take files: {0}")]
+    /// The target set cannot accept any file at present.
+    #[error("the target replica set is not accepting files: {0}")]
     NoneGoes(FsError),
     #[error(transparent)]
     Brick(#[from] BrickError),
@@ -129,7 +130,7 @@ impl From<FsError> for Stays {
 }
 
 impl Replica {
-    /// Whether files are to leave this set if it is fuller than others, and how.
+    /// Enables rebalancing of this replica set with the given settings, or disables it with `None`.
     pub fn set_rebalance(&self, wanted: Option<Rebalance>) {
         let mut known = lock(&self.relocations.wanted);
         if *known != wanted && wanted.is_some() {
@@ -138,12 +139,14 @@ impl Replica {
         *known = wanted;
     }
 
-    /// What has left this set since this copy is primary.
+    /// Returns the rebalance progress of this replica: files and bytes migrated, bytes left and the
+    /// current activity.
     pub fn relocations(&self) -> control::Relocations {
         lock(&self.relocations.progress).clone()
     }
 
-    /// Has files leave, on a thread of its own, if there is reason to.
+    /// Spawns a rebalance round in the background if this replica is primary, rebalancing is
+    /// enabled, and a round is due.
     pub(in crate::replica) fn look_after_relocations(self: &Arc<Self>) {
         let known = &self.relocations;
         let rests = now_ms() < known.rests_until_ms.load(Ordering::Relaxed);
@@ -170,16 +173,17 @@ impl Replica {
         is_wanted && !self.is_stopped() && self.role().0 == Role::Primary
     }
 
-    /// Whether every copy of this set and of another one is in sync. Else a file could go from two disks to one.
+    /// Returns whether all replicas of both this set and set `other` are in sync. Migrating
+    /// otherwise could reduce a file's redundancy.
     fn are_whole(&self, other: SetIndex) -> bool {
-        // This copy may know more of its own set than the registry does.
+        // The local epoch may be newer than the registry's.
         let in_sync = self.role().1.in_sync.len() >= self.ports.bricks().len();
         in_sync && self.ports.is_whole(other)
     }
 
     fn give_files_away(self: &Arc<Self>) -> Round {
         let (bytes, to) = match self.share() {
-            None => return self.waits("waits for the other replica sets"),
+            None => return self.waits("waiting for the other replica sets to report their free space"),
             Some(Share::Fair) => {
                 *lock(&self.relocations.logged) = None;
                 return self.is_done("");
@@ -189,7 +193,7 @@ impl Replica {
         let mut progress = lock(&self.relocations.progress);
         (progress.is_done, progress.bytes_left) = (false, bytes);
         drop(progress);
-        self.now_does("looks for files that can go");
+        self.now_does("scanning for files to migrate");
         let found = match self.largest_files(bytes) {
             Ok(found) => found,
             Err(failure) => return self.waits(&failure.to_string()),
@@ -201,10 +205,10 @@ impl Replica {
                 set,
                 to = to.0,
                 bytes,
-                "files move to a replica set with more room"
+                "rebalance: migrating files to a replica set with more free space"
             );
         }
-        self.now_does(&format!("moves files to replica set {}", to.0));
+        self.now_does(&format!("migrating files to replica set {}", to.0));
         self.give_all_away(found, bytes, to)
     }
 
@@ -227,7 +231,7 @@ impl Replica {
             for number in 1..pace.files_at_once() {
                 let thread = std::thread::Builder::new().name(format!("rebalance-{number}"));
                 if let Err(error) = thread.spawn_scoped(scope, give) {
-                    debug!(%error, "fewer files go at once");
+                    debug!(%error, "cannot spawn a rebalance thread; continuing with fewer");
                 }
             }
             give();
@@ -236,25 +240,26 @@ impl Replica {
         match (outcome.ended, outcome.gone, outcome.stays_now) {
             (Some(round), ..) => round,
             (None, 0, None) => {
-                self.is_done("no other file can go: the rest is small or has several names")
+                self.is_done("nothing left to migrate: the remaining files are small or have hard links")
             }
             (
                 None,
                 0,
                 Some(Stays::Now(FsError::Busy | FsError::Again) | Stays::OpenedMeanwhile),
-            ) => self.waits("waits for files that are in use"),
+            ) => self.waits("waiting for files that are in use"),
             (None, 0, Some(stays)) => {
-                self.waits(&format!("waits for files that cannot go now: {stays}"))
+                self.waits(&format!("waiting for files that cannot be migrated now: {stays}"))
             }
             _ => Round::Moved,
         }
     }
 
-    /// Gives files away, one after the other, until none is left. `rate` says how many bytes go in a second when so
-    /// many are left.
+    /// Runs one rebalance worker: migrates files from `queue` to set `to` until the queue is empty,
+    /// and adds the results to `outcome`. `rate` computes the throughput in bytes per second from
+    /// the bytes left.
     ///
     /// # Errors
-    /// What the round comes to when no other file can go.
+    /// The result of the round, if it must end early because no further file can be migrated.
     fn give_what_comes(
         self: &Arc<Self>,
         queue: &Queue,
@@ -266,7 +271,7 @@ impl Replica {
         while let Some(file) = queue.next() {
             let given = match (self.may_relocate(), self.are_whole(to)) {
                 (false, _) => Err(Round::Rests),
-                (true, false) => Err(self.waits("waits until all copies are in sync")),
+                (true, false) => Err(self.waits("waiting until all replicas are in sync")),
                 (true, true) => Ok(self.give_away_and_rest(&file, to, &mut verifier)),
             };
             let end = match given {
@@ -283,7 +288,7 @@ impl Replica {
                 progress.bytes_per_s = rate(left) as u64;
                 continue;
             };
-            debug!(%stays, gfid = %file.gfid, "a file stays");
+            debug!(%stays, gfid = %file.gfid, "rebalance skipped a file");
             lock(&self.relocations.progress).skipped += 1;
             match stays {
                 Stays::Now(_) | Stays::OpenedMeanwhile => lock(outcome).stays_now = Some(stays),
@@ -302,7 +307,7 @@ impl Replica {
         Round::Rests
     }
 
-    /// Says so in reports.
+    /// Sets the activity text shown in the rebalance status.
     fn now_does(&self, what: &str) {
         what.clone_into(&mut lock(&self.relocations.progress).detail);
     }
@@ -312,7 +317,8 @@ impl Replica {
         Round::Rests
     }
 
-    /// `None`: a set does not say how full it is.
+    /// Queries the disk usage of all replica sets and returns how much this set should migrate, and
+    /// where. Returns `None` if a set does not reply or the volume has only one set.
     fn share(&self) -> Option<Share> {
         let layout = self.layout()?;
         let sets: BTreeSet<SetIndex> = layout.sets().collect();
@@ -321,13 +327,14 @@ impl Replica {
         Some(share_of(SetIndex(self.setting().set), &sizes))
     }
 
-    /// The largest files that have one name here and take at most so many bytes, largest first.
+    /// Walks the brick and returns the files to migrate, largest first: regular files with a single
+    /// link, between the configured minimum size and `bytes_max`.
     fn largest_files(&self, bytes_max: u64) -> Result<Vec<Found>, BrickError> {
         let mut largest: BinaryHeap<Reverse<Found>> = BinaryHeap::new();
         let wanted = *lock(&self.relocations.wanted);
         let bytes_min = wanted.map_or(u64::MAX, |wanted| wanted.file_bytes_min);
         let goes_on = self.ports.level_of_others() >= LEVEL_OPEN_FILES;
-        // What lies in the second has its name in another set.
+        // Objects in `AWAY` have their directory entry in another set.
         let mut directories = vec![Gfid::ROOT, Gfid::AWAY];
         while let Some(directory) = directories.pop() {
             let mut page = ReadDir {
@@ -341,7 +348,7 @@ impl Replica {
                     return Ok(Vec::new());
                 }
                 let listed = match self.store.read_dir(&page) {
-                    // It was removed meanwhile.
+                    // The directory was removed meanwhile.
                     Err(BrickError::Refused { .. }) => break,
                     other => other?,
                 };
@@ -381,7 +388,7 @@ fn judge(parent: Gfid, entry: DirEntry) -> Judged {
     let (Some(gfid), Some(object)) = (entry.gfid, entry.object) else {
         return Judged::Nothing;
     };
-    // What is hidden or in conflict stays as it is.
+    // Internal objects and split-brain conflicts are never migrated.
     if is_hidden(gfid) || gfid == Gfid::SPLIT {
         return Judged::Nothing;
     }
@@ -398,7 +405,8 @@ fn judge(parent: Gfid, entry: DirEntry) -> Judged {
     }
 }
 
-/// What one of these sets has to give, by how full all are.
+/// Computes how many bytes set `this` should migrate to the emptiest set, given the disk usage of
+/// all sets in `sizes`.
 fn share_of(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Share {
     let used = |disk: &StatFs| {
         let blocks = disk.blocks.saturating_sub(disk.blocks_free);
@@ -408,7 +416,7 @@ fn share_of(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Share {
         |disk: &StatFs| used(disk) + disk.blocks_available.saturating_mul(disk.block_size) as f64;
     let all_used: f64 = sizes.iter().map(|(_, disk)| used(disk)).sum();
     let all: f64 = sizes.iter().map(|(_, disk)| total(disk)).sum();
-    // How much more than its share a set holds.
+    // Bytes that a set holds beyond its fair share.
     let surplus = |disk: &StatFs| used(disk) - total(disk) * all_used / all.max(1.0);
     let own = sizes.iter().find(|(set, _)| *set == this);
     let own = own.map_or(0.0, |(_, disk)| {
@@ -421,7 +429,7 @@ fn share_of(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Share {
     let emptiest = others.min_by(|one, other| surplus(&one.1).total_cmp(&surplus(&other.1)));
     let all_surplus: f64 = sizes.iter().map(|(_, disk)| surplus(disk).max(0.0)).sum();
     match emptiest {
-        // Other sets may give to the same one.
+        // Other sets may migrate to the same target.
         Some((to, disk)) if own > 0.0 && surplus(disk) < 0.0 => Share::TooMuch {
             bytes: (own * (-surplus(disk) / all_surplus).min(1.0)) as u64,
             to: *to,

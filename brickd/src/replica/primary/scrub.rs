@@ -1,9 +1,9 @@
-//! A scrub, on schedule or by `volume heal V full`, of copies that are in sync: a primary compares all of them, under live
-//! changes, and reads from the disks what these have written.
+//! Scrub: the primary compares the on-disk contents of all in-sync replicas while clients keep
+//! writing. Runs on a schedule or on `volume heal V full`.
 //!
-//! An object is first compared without holding anything up. Only what seems to differ is looked at
-//! again under the object's key, when every change ordered before is applied on all copies: what
-//! differs then, no change explains.
+//! An object is first compared without locking. An apparent difference is rechecked under the
+//! object's conflict key, once all earlier changes are applied on every replica. A difference that
+//! remains cannot be due to a change in flight.
 
 mod bad_blocks;
 mod content;
@@ -50,72 +50,75 @@ pub use damaged::DamagedFiles;
 pub use error::ScrubError;
 pub use verify::Verifier;
 
-/// Bytes of the sums of the first look…
+/// Checksum granularity of the unlocked first pass.
 const SUM_BYTES: u64 = 1 << 20;
-/// … and of those under the key: the file's changes wait while so much is read on each copy.
+/// Checksum granularity of the recheck, which blocks changes to the file while each replica reads
+/// this much.
 const FINE_SUM_BYTES: u64 = 64 * 1024;
-/// Pieces of a file that are looked at again at a time: a file may differ throughout.
+/// Maximum number of suspect pieces rechecked in one batch. A file may differ throughout.
 const PIECES_MAX: usize = 1_024;
-/// Ranges of a file that are named in the log; of more only their number.
+/// Maximum number of differing ranges listed in a log line. The rest are only counted.
 const RANGES_SAID: usize = 4;
-/// Every change ordered before is applied everywhere within this, or the object is left for later.
+/// Timeout for earlier changes to be applied on all replicas. After it, the object is left for a
+/// later scrub.
 const APPLIED_WITHIN_MS: u64 = 5_000;
-/// How long an order of a repair may wait for its turn.
+/// Timeout for ordering a repair.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A file of which two copies hold different bytes.
+/// A file whose data differs between replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Differing {
-    /// The file.
+    /// The gfid of the file.
     pub gfid: Gfid,
-    /// Where.
+    /// The byte ranges that differ.
     pub ranges: Vec<Range<u64>>,
 }
 
-/// What was found of one object so far.
+/// The findings so far for the object being scrubbed.
 #[derive(Default)]
 struct Seen {
-    /// The checksums of its last scrub.
+    /// The checksums stored by the previous scrub.
     stored: Checksums,
-    /// The sums of the pieces that were equal.
+    /// Checksums of the pieces that were equal on all replicas, by piece index.
     sums: BTreeMap<u64, u64>,
-    /// A piece differed or was unreadable at the first look.
+    /// A piece differed or was unreadable in the first pass.
     was_suspect: bool,
-    /// Bytes of one copy were replaced by those of another.
+    /// Data on one replica was repaired from another.
     repaired: bool,
-    /// Bytes of which nobody can tell which copy has the right ones.
+    /// Number of differing bytes for which no replica is known to be correct.
     differing_bytes: u64,
-    /// People were told of it.
+    /// The difference has been reported to the administrator.
     told: bool,
 }
 
-/// The checksums to store for an object that was compared.
+/// The checksums to store for an object after its comparison.
 enum Compared {
-    /// New ones. They are empty unless it is a file that has not changed meanwhile.
+    /// New checksums. Empty unless the object is a file that did not change during the comparison.
     Sound(Checksums),
-    /// The old ones: its content was faulty, and is compared again by the next scrub.
+    /// The old checksums. The data was faulty, so the next scrub compares it again.
     Faulty(Checksums),
 }
 
-/// What an administrator does about a finding.
+/// The remedy to recommend to the administrator for a finding.
 #[derive(Clone, Copy)]
 enum Cure {
-    /// Only that file. Each replica may be the right one for some files.
+    /// Overwrite only this file. The correct replica may differ from file to file.
     Overwrite,
-    /// The whole brick.
+    /// Reset and refill the whole brick.
     Refill,
 }
 
-/// What becomes of a file that only people can decide about.
+/// Preserves both versions of a differing file, so that an administrator can choose between them.
 pub trait KeepVersions {
-    /// Keeps the other copy's version as a conflict, durably; then all copies get this one's.
+    /// Durably saves the other replica's version of the file as a conflict, then overwrites all
+    /// replicas with the primary's version.
     ///
     /// # Errors
-    /// Why that could not be done; the file is reported as different.
+    /// Fails if the version cannot be saved. The file is then reported as differing.
     fn keep(&self, scrubber: &Scrubber<'_>, differing: &Differing) -> Result<(), ScrubError>;
 }
 
-/// One comparison of the copies of a set, by its primary.
+/// One scrub run, in which the primary compares the replicas of its set.
 pub struct Scrubber<'a> {
     replica: &'a Arc<Replica>,
     scrub: Arc<Scrub>,
@@ -125,13 +128,16 @@ pub struct Scrubber<'a> {
 }
 
 impl Replica {
-    /// The comparison of in-sync copies that runs, or ran last.
+    /// Returns the state of the running or most recent scrub, if any.
     pub(in crate::replica) fn scrub(&self) -> Option<Arc<Scrub>> {
         crate::replica::lock(&self.scrub).clone()
     }
 
-    /// Begins one, if this copy is the primary of a set that has all its copies in sync, and none
-    /// runs. A full scrub replaces a scheduled one, and makes a running full one repeat.
+    /// Prepares a scrub, which the caller runs. Returns `None` unless this replica is the primary
+    /// of a set of several replicas that are all in sync.
+    ///
+    /// If a scrub is already running, a scheduled request is dropped (`None`). A full request
+    /// replaces a scheduled scrub, and makes a running full scrub repeat (`None`).
     pub fn begin_scrub(self: &Arc<Self>, extent: Extent) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();
@@ -166,10 +172,11 @@ impl<'a> Scrubber<'a> {
         }
     }
 
-    /// Compares everything.
+    /// Runs the scrub to completion, repeats it if requested meanwhile, and logs the outcome.
+    /// `versions` handles differing files for which no replica is known to be correct.
     pub fn run(self, versions: &dyn KeepVersions) {
         let volume = &self.replica.setting().volume_name;
-        info!(volume, "comparing the copies");
+        info!(volume, "scrub started");
         let mut done = self.compare_all(versions);
         while done.is_ok() && self.scrub.repeat_or_end() {
             done = self.compare_all(versions);
@@ -177,18 +184,18 @@ impl<'a> Scrubber<'a> {
         self.scrub.end();
         let (compared, repaired) = self.scrub.counts();
         match done {
-            Ok(()) => info!(volume, compared, repaired, "the copies are compared"),
+            Ok(()) => info!(volume, compared, repaired, "scrub finished"),
             Err(ScrubError::Brick(failure)) => self.replica.disk_failed(&failure),
-            Err(error) => info!(volume, compared, %error, "the comparison was cut off"),
+            Err(error) => info!(volume, compared, %error, "scrub aborted"),
         }
     }
 
-    /// The primary's copy.
+    /// Returns the primary replica, which runs this scrub.
     pub fn replica(&self) -> &Arc<Replica> {
         self.replica
     }
 
-    /// The other copies.
+    /// Returns the bricks that the primary is compared with.
     pub fn others(&self) -> Vec<BrickId> {
         self.copies.iter().map(Asker::copy).collect()
     }
@@ -231,7 +238,8 @@ impl<'a> Scrubber<'a> {
         self.judge_content(gfid, Version::of(&object), seen)
     }
 
-    /// Under the key of each: what still differs is settled, or told.
+    /// Rechecks each `suspected` difference of object `gfid` under its conflict key. Repairs data
+    /// by majority, and reports or preserves the differences that remain.
     fn look_again(
         &self,
         gfid: Gfid,
@@ -242,15 +250,15 @@ impl<'a> Scrubber<'a> {
         let mut ranges = Vec::new();
         for what in suspected {
             let Some(pass) = self.enter(gfid, &what)? else {
-                continue; // Too busy to be judged; compared again next time.
+                continue; // Earlier changes are still in flight. The next scrub rechecks it.
             };
-            // From here on each of the copies has all that was ordered: one that had gone out before
-            // might outvote those that go on.
+            // If the epoch is unchanged, every replica now has all ordered changes. An evicted
+            // replica could otherwise outvote the current ones with stale data.
             self.check()?;
             match what {
                 What::Attributes => {
                     if judge(&self.plain_sums(gfid)?) != Judgement::Equal {
-                        self.tell(gfid, "its attributes differ", Cure::Refill);
+                        self.tell(gfid, "attributes differ", Cure::Refill);
                     }
                 }
                 What::Name(name) => {
@@ -258,7 +266,7 @@ impl<'a> Scrubber<'a> {
                         let name = String::from_utf8_lossy(&name).into_owned();
                         self.tell(
                             gfid,
-                            &format!("what it holds as '{name}' differs"),
+                            &format!("directory entry '{name}' differs"),
                             Cure::Refill,
                         );
                     }
@@ -281,8 +289,9 @@ impl<'a> Scrubber<'a> {
         self.settle(Differing { gfid, ranges }, seen, versions)
     }
 
-    /// Settles ranges for which no replica is known to be right. The file becomes a conflict with both
-    /// versions. Where that is not possible, the ranges answer EIO and each brick keeps its bytes.
+    /// Handles differing ranges for which no replica is known to be correct. The file becomes a
+    /// conflict that keeps both versions. If that is not possible, reads of the ranges return EIO
+    /// and each brick keeps its data.
     fn settle(
         &self,
         differing: Differing,
@@ -296,7 +305,7 @@ impl<'a> Scrubber<'a> {
                 %gfid,
                 ranges = ranges.len(),
                 first = ?&ranges[..ranges.len().min(RANGES_SAID)],
-                "the copies of a file differ, and no change explains it"
+                "data mismatch between the replicas of a file; no replica is known to be correct"
             );
         }
         seen.differing_bytes += ranges.iter().map(|it| it.end - it.start).sum::<u64>();
@@ -307,9 +316,9 @@ impl<'a> Scrubber<'a> {
         if let Err(error) = kept {
             let can_lose = self.replica.ports.level_of_others() >= LEVEL_LOSE;
             if !std::mem::replace(&mut seen.told, true) {
-                info!(%gfid, %error, "the file does not become a conflict");
+                info!(%gfid, %error, "cannot keep both versions of a mismatched file as a conflict");
                 if !can_lose {
-                    self.tell(gfid, "its content differs", Cure::Overwrite);
+                    self.tell(gfid, "content differs", Cure::Overwrite);
                 }
             }
             if can_lose {
@@ -322,19 +331,20 @@ impl<'a> Scrubber<'a> {
 
     fn conclude(&self, gfid: Gfid, seen: &Seen) -> Result<(), ScrubError> {
         if seen.differing_bytes > 0 {
-            info!(%gfid, bytes = seen.differing_bytes, "what of the file differed");
+            info!(%gfid, bytes = seen.differing_bytes, "total size of the mismatched ranges of a file");
         }
         if seen.repaired {
             self.sync(gfid)?;
-            self.check()?; // What a copy that went out lacks is marked, and is not repaired yet.
+            self.check()?; // An evicted replica is not repaired yet: the repair is only in its heal log.
             let path = self.replica.store().path_of(gfid).unwrap_or_default();
-            warn!(path, %gfid, "a replica had corrupt data, and was repaired from another");
+            warn!(path, %gfid, "corrupt data on one replica was repaired from another replica");
             self.scrub.add_repaired();
         }
         Ok(())
     }
 
-    /// Holds the key of what is looked at, with every change before it applied on all copies.
+    /// Acquires the conflict key for the `what` part of object `gfid`, and waits until all earlier
+    /// changes are applied on every in-sync replica. Returns `None` if that wait times out.
     fn enter(&self, gfid: Gfid, what: &What) -> Result<Option<Pass<'_>>, ScrubError> {
         let mut keys = Keys::none();
         match what {
@@ -363,22 +373,24 @@ impl<'a> Scrubber<'a> {
         let volume = &self.replica.setting().volume_name;
         let cure = match cure {
             Cure::Overwrite => format!(
-                "copy the right version from its brick to a third place, copy it from there over the file in the \
-                 mount, and run 'mortar volume heal {volume} full'"
+                "copy the correct version from its brick to a temporary location, copy it from \
+                 there over the file in the mount, and run 'mortar volume heal {volume} full'"
             ),
             Cure::Refill => format!(
-                "save the listed files from the brick that is wrong, then refill it with 'mortar volume \
-                 reset-brick {volume} BRICK start' and 'mortar volume reset-brick {volume} BRICK BRICK commit force'"
+                "save the listed files from the faulty brick, then rebuild it with 'mortar \
+                 volume reset-brick {volume} BRICK start' and 'mortar volume reset-brick {volume} \
+                 BRICK BRICK commit force'"
             ),
         };
         let others = names.join(", ");
         let why =
-            format!("{what} between this copy and {others}, and no change explains it: {cure}");
-        warn!(%gfid, what, "the copies differ, and no change explains it");
+            format!("{what} between this brick and {others}, although both are in sync: {cure}");
+        warn!(%gfid, what, "scrub: an object's copies differ although their replicas are in sync");
         self.scrub.found(Finding { gfid, why });
     }
 
-    /// Of each copy, this one first; `None` of one that has no such object.
+    /// Returns a checksum of the attributes of object `gfid` from each replica, the primary first.
+    /// An element is `None` if that replica lacks the object.
     fn plain_sums(&self, gfid: Gfid) -> Result<Vec<Option<u64>>, ScrubError> {
         let mine = found(self.replica.store().heal_object(gfid))?;
         let older = mine
@@ -388,7 +400,7 @@ impl<'a> Scrubber<'a> {
         let mine = mine.as_ref().map(plain_sum);
         self.with_others(mine, ask_plain_stat(gfid), |answer| {
             answer.objects.first()?;
-            // A copy of an older release says the same in another way.
+            // An older release computes a different checksum for the same attributes.
             sum_of(answer).map(|sum| mine.filter(|_| Some(sum) == older).unwrap_or(sum))
         })
     }
@@ -406,7 +418,8 @@ impl<'a> Scrubber<'a> {
         })
     }
 
-    /// What a name holds.
+    /// Looks up `name` in directory `parent` on each replica, the primary first. An element is
+    /// `None` if that replica has no such entry.
     fn held(&self, parent: Gfid, name: &[u8]) -> Result<Vec<Option<Gfid>>, ScrubError> {
         let mine = found(self.replica.store().lookup(parent, name))?;
         let lookup = Lookup {
@@ -452,13 +465,13 @@ fn sum_of(answer: &data::Result) -> Option<u64> {
     }
 }
 
-/// A range in pieces of this size.
+/// Splits `range` into consecutive pieces of at most `size` bytes.
 fn pieces(range: Range<u64>, size: u64) -> impl Iterator<Item = Range<u64>> {
     let starts = (range.start..range.end).step_by(size as usize);
     starts.map(move |start| start..(start + size).min(range.end))
 }
 
-/// Adds a range behind the others, to the last one if that ends where it begins.
+/// Appends `range` to `ranges`, merging it into the last element if the two are contiguous.
 fn add_range(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
     match ranges.last_mut() {
         Some(last) if last.end == range.start => last.end = range.end,

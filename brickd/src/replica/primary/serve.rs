@@ -1,4 +1,5 @@
-//! Client connections: one request after the other, executed on the thread that read it.
+//! Serves client connections. The requests of a connection run sequentially, on the thread that
+//! reads them.
 
 mod again;
 mod bad_blocks;
@@ -41,18 +42,19 @@ use turns::Turn;
 pub use turns::Turns;
 use unanswered::{DoneOfIt, Unanswered};
 
-/// A request is held here this long while the set is between two states; then the client is told
-/// to ask again, which it does at once, perhaps elsewhere.
+/// How long a request waits while the replica set is not ready. The client is then told to retry,
+/// which it does at once, possibly on another brick.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// A small request is taken out of the socket in one call.
+/// Size of the read buffer, so that one syscall reads a small request.
 const READ_BUFFER_BYTES: usize = 8 << 10;
-/// What a client is told whose request is not looked at any more.
-const STOPS: &str = "the brick stops";
+/// The reason sent to clients while the brick shuts down.
+const STOPS: &str = "the brick is shutting down";
 
-/// Tells a client that the brick stops: what it sends now is looked at by nobody.
+/// Notifies a client that the brick is shutting down and will execute no further requests, then
+/// closes the write side of the connection.
 ///
-/// What it has sent by then is thrown away. The kernel resets the connection when more comes. The farewell
-/// was sent before, and the client reads it also when it can send nothing any more.
+/// Input already received is discarded, and the kernel resets the connection if more arrives. The
+/// notice is sent first, so the client can read it even if its own sends fail.
 fn say_farewell(mut connection: &TcpStream) -> Result<(), FrameError> {
     let mut farewell = Reply {
         reason: STOPS.to_owned(),
@@ -62,13 +64,13 @@ fn say_farewell(mut connection: &TcpStream) -> Result<(), FrameError> {
     };
     farewell.set_status(ReplyStatus::ReplyNotReady);
     frame::send(&mut connection, Kind::Reply, &farewell, &[])?;
-    // Errors of a connection that was reset change nothing.
+    // Errors are harmless here: the connection may have been reset.
     let _ = connection.shutdown(Shutdown::Write);
     let _ = std::io::copy(&mut connection, &mut std::io::sink());
     Ok(())
 }
 
-/// What a request says that only tells that a session lives.
+/// Returns the keepalive of `request` if that is its only operation.
 fn keep_alive_of(request: &Request) -> Option<&KeepAlive> {
     match &request.ops[..] {
         [
@@ -80,7 +82,7 @@ fn keep_alive_of(request: &Request) -> Option<&KeepAlive> {
     }
 }
 
-/// Who asks what.
+/// A request with the session and the credentials under which it runs.
 struct Asked<'a> {
     request: &'a Request,
     session: SessionId,
@@ -88,10 +90,12 @@ struct Asked<'a> {
 }
 
 impl Replica {
-    /// Greets a client (or, for reads only, a peer) and serves the connection until it ends.
+    /// Completes the handshake with a client, or with a peer that only reads, and serves its
+    /// requests until the connection closes.
     ///
-    /// It counts as served before the greeting: an orderly stop waits for it, or refuses it. A client that
-    /// was greeted and heard nothing more could not know whether its request was done.
+    /// The connection is registered before the handshake, so a clean shutdown either waits for it
+    /// or refuses it. Otherwise a client could be accepted, get no reply, and not know whether its
+    /// request was executed.
     pub fn serve(self: &Arc<Self>, connection: TcpStream, hello: &Hello) -> Result<(), FrameError> {
         let served = self.connections.serve(connection);
         let mut connection = served.socket();
@@ -118,7 +122,7 @@ impl Replica {
         let mut foresight = Foresight::default();
         let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
         loop {
-            // All that was read is answered here.
+            // Every request read so far has been replied to.
             match (self.is_stopped(), from_peer) {
                 (true, true) => return Ok(()),
                 (true, false) => return say_farewell(connection),
@@ -170,12 +174,15 @@ impl Replica {
         }
     }
 
-    /// A client that does not know former layouts would miss what is there; empty = it is welcome.
+    /// Returns the reason to refuse a connection, or an empty string to accept it. A client too old
+    /// to understand layout changes is refused once the layout has changed or files have migrated,
+    /// because it would miss files.
     fn refusal_of(&self, hello: &Hello) -> &'static str {
         let layout = self.layout();
         let has_grown = layout.is_some_and(|it| it.has_changed() || it.has_relocated());
         match hello.role() == HelloRole::Client && has_grown && hello.speaks().level < LEVEL_SETS {
-            true => "this volume has more replica sets than at first: upgrade Mortar on the client",
+            true => "this volume has been expanded with more replica sets, which this client does \
+                 not support: upgrade Mortar on the client",
             false => "",
         }
     }
@@ -199,7 +206,8 @@ impl Replica {
         }
     }
 
-    /// Reads for another copy's heal, answered whatever this copy's role.
+    /// Executes the heal and scrub queries of another replica, regardless of this replica's role.
+    /// Read data is appended to `output`.
     fn answer_peer(&self, request: &Request, output: &mut Vec<u8>) -> Vec<data::Result> {
         let nobody = Asked {
             request,
@@ -236,14 +244,15 @@ impl Replica {
             .map_err(Unanswered::before_anything)?;
         let session = SessionId(request.session);
         if let Some(alive) = keep_alive_of(request) {
-            // Outside of slots: it says that a session lives, and who was heard.
+            // A keepalive uses no slot. It renews the session and reports when the client last
+            // reached the primary.
             self.hear_of_primary(alive);
             self.check_standing(request, session)?;
             self.usage.tell(session, &alive.times);
             return Ok(vec![self.attend(session, alive)]);
         }
         if self.waits_for_merge(request) {
-            let words = "what the other side changed alone is being merged";
+            let words = "a split-brain merge is in progress";
             return Err(Unanswered {
                 done: DoneOfIt::MergesFirst,
                 ..Unanswered::new(ReplyStatus::ReplyNotReady, words)
@@ -262,7 +271,7 @@ impl Replica {
         }
         let changes = !request.ops.iter().all(plan::is_read);
         if changes && request.slot >= SLOTS_PER_SESSION {
-            let reason = "a slot beyond those of a session";
+            let reason = "the request's session slot is out of range";
             return Err(Unanswered::new(ReplyStatus::ReplyMalformed, reason));
         }
         let _turn = changes.then(|| self.turns.take((request.session, request.slot)));
@@ -287,14 +296,16 @@ impl Replica {
             }
         }
         if looked {
-            // The lease is looked at as the answer leaves: what was read is still the truth.
+            // Check the lease just before replying, to ensure that the data read is not stale.
             self.lock_core().may_read(now_ms())?;
         }
         Ok(results)
     }
 
-    /// Does the operations of a request one after the other, up to the first that is refused. Also
-    /// whether any of it was read from this copy's state.
+    /// Executes the operations of a request in order, stopping at the first failure. Returns their
+    /// results, and whether any result reflects local state and so requires a valid lease.
+    ///
+    /// `stops_at` is the index and errno at which an earlier transmission of the request failed.
     fn do_ops(
         self: &Arc<Self>,
         asked: &Asked<'_>,
@@ -309,7 +320,7 @@ impl Replica {
         let mut looked = false;
         for (index, op) in request.ops.iter().enumerate() {
             let result = if let Some(errno) = stops_at.filter(|stop| stop.0 == index as u32) {
-                debug!(%session, slot = request.slot, seq = request.seq, "refused before");
+                debug!(%session, slot = request.slot, seq = request.seq, "retransmitted request: replaying its recorded error");
                 data::Result {
                     errno: errno.1,
                     ..Default::default()
@@ -343,8 +354,8 @@ impl Replica {
         Ok((results, looked))
     }
 
-    /// Clients are witnesses: one that has just heard from the primary tells a backup so, which
-    /// then knows that it is its own link that is broken.
+    /// Tells the core of a backup when a client last reached the primary, as reported in its
+    /// keepalive. A backup that cannot reach the primary then knows that its own link is at fault.
     fn hear_of_primary(&self, alive: &KeepAlive) {
         let mut core = self.lock_core();
         let primary = core.primary().map_or(0, |primary| primary.0);
@@ -358,7 +369,7 @@ impl Replica {
         request: &Request,
         session: SessionId,
     ) -> Result<(), Unanswered> {
-        // Other replica sets ask also when no client is left.
+        // Other replica sets send requests even when no client is left.
         if !self.lock_memory().is_of_a_set(session) {
             self.lock_core().client_here(now_ms());
         }
@@ -383,12 +394,13 @@ impl Replica {
         Ok(())
     }
 
-    /// A client that knows a newer layout names what this copy does not know how to judge yet.
+    /// Waits briefly until this replica knows layout `version`, and fails with `ReplyNotReady`
+    /// otherwise. A request based on a newer layout cannot be validated yet.
     fn wait_for_layout(&self, version: u64) -> Result<(), Unanswered> {
         let give_up_ms = now_ms() + PATIENCE.as_millis() as u64;
         while self.layout_version() < version {
             if now_ms() >= give_up_ms || self.is_stopped() {
-                let words = "this host does not know the volume's newest layout yet";
+                let words = "this host has not yet received the volume's latest layout";
                 return Err(Unanswered::new(ReplyStatus::ReplyNotReady, words));
             }
             self.wait_for_move(Duration::from_millis(5));
@@ -426,7 +438,9 @@ impl Replica {
         }
     }
 
-    /// What any plan is made from.
+    /// Builds the basic context for planning an operation of `caller`, without information about
+    /// other replica sets or split-brain merges. `held` is the set of conflict keys already
+    /// acquired.
     pub(super) fn plain_context<'a>(
         &'a self,
         caller: &'a Caller,
@@ -461,7 +475,7 @@ fn take_payload(op: &Op, input: &mut Bytes) -> Result<Bytes, Unanswered> {
     };
     let len = write.len as usize;
     if len > input.len() {
-        let reason = "a write of more bytes than came with it";
+        let reason = "the write's length exceeds the request's payload";
         return Err(Unanswered::new(ReplyStatus::ReplyMalformed, reason));
     }
     Ok(input.split_to(len))
@@ -483,7 +497,7 @@ fn error_of(error: &PlanError) -> FsError {
 }
 
 fn brick_failed(failure: &crate::brick::BrickError) -> Unanswered {
-    tracing::error!(%failure, "a read failed");
+    tracing::error!(%failure, "cannot read from the brick");
     Unanswered::new(ReplyStatus::ReplyNotReady, failure.to_string())
 }
 
@@ -495,7 +509,8 @@ mod tests {
     use super::*;
     use crate::brick::Reserve;
 
-    /// What a client hears that greets and asks before it reads anything.
+    /// Connects a client that sends a request before it reads the handshake. Returns the handshake
+    /// and the reply, if any.
     fn ask(copy: &Copy) -> (Hello, Option<Reply>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -520,7 +535,7 @@ mod tests {
             let (there, _) = listener.accept().unwrap();
             there.shutdown(Shutdown::Read).unwrap();
             let server = std::thread::spawn(move || say_farewell(&there).unwrap());
-            // The kernel refuses it when the connection was reset before.
+            // The send fails if the connection has already been reset.
             let _ = frame::send(
                 &mut client,
                 Kind::Request,

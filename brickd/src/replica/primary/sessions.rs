@@ -1,4 +1,4 @@
-//! Sessions as the primary minds them: who was heard when, what expires, which orphans are freed.
+//! Session maintenance on the primary: expires idle sessions and frees orphans.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,19 +17,20 @@ use crate::replica::core::{Role, WaitFor};
 use crate::replica::keys::keys_of;
 use crate::replica::{Replica, now_ms};
 
-/// A session that is silent for this long is expired and fenced. With the rounds in which that is
-/// seen, the locks of a client that was killed are gone within 10 s.
+/// A session that sends nothing for this long is expired and fenced. Including the check interval,
+/// the locks of a killed client are released within 10 s.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(8);
-/// This process stood still when the sessions were not looked over for so long.
+/// A gap this long between two session checks means that this process was stalled.
 const STOOD_STILL: Duration = Duration::from_secs(2);
-/// A new primary frees no orphan for this long: sessions may not have reclaimed their opens yet.
+/// Grace period in which a new primary frees no orphans, so that sessions can reclaim their opens.
 const RECLAIM_TIME: Duration = Duration::from_secs(5);
-/// How long housekeeping waits for the set to be ready.
+/// How long an internal change waits for the replica set to be ready.
 const PATIENCE: Duration = Duration::from_millis(200);
 
 impl Replica {
-    /// This copy has become primary: sessions get their whole time anew, and may say for a while
-    /// what they have open.
+    /// Initializes a new primary: resets all session timeouts, starts the grace period in which
+    /// clients reclaim their opens, and in the background loads orphans and removes hidden
+    /// pointers.
     pub(in crate::replica) fn begin_as_primary(self: &Arc<Self>) {
         self.primary_since_ms.store(now_ms(), Ordering::Relaxed);
         let mut memory = self.lock_memory();
@@ -45,14 +46,14 @@ impl Replica {
         });
     }
 
-    /// Expires silent sessions and frees orphans that nobody has open any more.
+    /// Runs the primary's periodic maintenance: expires timed-out sessions, frees orphans that are
+    /// no longer open, and starts deferred unlinks and quarantine passes.
     pub(in crate::replica) fn look_over_sessions(self: &Arc<Self>) {
         if self.role().0 != Role::Primary {
             return;
         }
         let now = now_ms();
-        // Who is not answered, by a primary without a lease or one that stood still, cannot make
-        // itself heard.
+        // Clients cannot renew their sessions while the primary is stalled or has no lease.
         let looked_ms = self.looked_over_ms.swap(now, Ordering::Relaxed);
         let stood_still = now.saturating_sub(looked_ms) > STOOD_STILL.as_millis() as u64;
         if stood_still || self.lock_core().may_read(now).is_err() {
@@ -62,10 +63,10 @@ impl Replica {
             .lock_memory()
             .silent(now, SESSION_TIMEOUT.as_millis() as u64);
         for session in silent {
-            info!(%session, "a session was silent for too long and is expired");
+            info!(%session, "expiring a client session: no keepalive within the session timeout");
             let step = Step::SessionEnd(SessionEndStep { session: session.0 });
             if let Err(reason) = self.housekeeping(&step) {
-                debug!(?reason, "the expiry waits");
+                debug!(?reason, "session expiry postponed");
             }
         }
         let primary_for_ms = now.saturating_sub(self.primary_since_ms.load(Ordering::Relaxed));
@@ -82,19 +83,22 @@ impl Replica {
         for gfid in freeable {
             let step = Step::Free(FreeStep { gfid: Some(gfid) });
             if let Err(reason) = self.housekeeping(&step) {
-                debug!(?reason, "an orphan waits");
+                debug!(?reason, "freeing of an orphan postponed");
                 return;
             }
         }
     }
 
-    /// Orders and finishes a change nobody asked for; lets it be when it is no longer wanted.
+    /// Orders an internal `step`, which no client requested, and waits until all in-sync replicas
+    /// have applied it. Skips a free of an object that may no longer be freed, and an fsync of a
+    /// deleted object.
     pub(in crate::replica) fn housekeeping(self: &Arc<Self>, step: &Step) -> Result<(), NotDone> {
         let pass = self.gate.enter(keys_of(step, SessionId(0)));
         self.housekeeping_with(step, pass)
     }
 
-    /// The same for who holds its keys already.
+    /// Orders an internal `step` whose conflict keys the caller already holds in `pass`, and waits
+    /// until it is applied. Skips a free or fsync that has become obsolete.
     pub(in crate::replica) fn housekeeping_with(
         self: &Arc<Self>,
         step: &Step,
@@ -122,8 +126,10 @@ impl Replica {
         self.finish(&numbered, &waiter, Some(pass))
     }
 
-    /// To be asked before an object is made durable, with its key held. What was removed meanwhile no copy could make
-    /// durable, and each would take that for a fault of its own.
+    /// Returns whether object `gfid` still exists on the local brick.
+    ///
+    /// Call this with the object's conflict key held before ordering an fsync. An fsync of a
+    /// deleted object would fail on every replica, and each would treat that as its own fault.
     pub(in crate::replica) fn is_there(&self, gfid: Gfid) -> bool {
         !matches!(self.store.object(gfid), Err(BrickError::Refused { .. }))
     }

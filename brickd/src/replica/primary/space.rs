@@ -1,11 +1,12 @@
-//! How much each copy can still take: no change is ordered that a copy's disk has no room for.
+//! Free space accounting: no change is ordered unless it fits on the disk of every in-sync replica.
 //!
-//! Disks are not asked for every change. What is ordered is taken off what was measured last, so
-//! that a fast writer cannot run into the reserve between two measurements; and a change that
-//! would be refused is judged once more by what all copies say when they have applied everything
-//! ordered before it: a removal is acknowledged when each copy holds it, and a copy whose disk is
-//! busy gives its room back later than that. So does a new primary, which frees no file that lost
-//! its last name while clients may still have to say that they have it open.
+//! Disks are not measured for every change. Ordered changes are subtracted from the last
+//! measurement, so that a fast writer cannot run into the reserve between two measurements.
+//!
+//! A change that does not fit is checked once more, against the space that all replicas report
+//! after they have applied every earlier change. Space can lag for two reasons. A replica with a
+//! busy disk frees the space of a removal some time after acknowledging it. And a new primary frees
+//! no unlinked files while clients may still reclaim their opens.
 
 mod full;
 mod healed;
@@ -22,28 +23,28 @@ use super::plan::{Space, part_of, smaller, takes_pointers};
 use crate::brick::room_on;
 use crate::replica::{Replica, now_ms};
 
-/// What is known of this copy's disk is asked for again after this.
+/// Maximum age of the cached measurement of the local disk.
 const MEASURED_AGE: Duration = Duration::from_millis(100);
-/// How long a change that finds no room waits for earlier ones to be applied everywhere and then to
-/// hear of the other copies' disks: a copy that takes longer is put out of the set.
+/// How long a change that does not fit waits for earlier changes to be applied and for fresh free
+/// space reports. A replica that takes longer is evicted.
 const NEWS_WITHIN: Duration = Duration::from_secs(10);
-/// Between two looks for such news.
+/// Poll interval while waiting for fresh reports.
 const NEWS_POLL: Duration = Duration::from_millis(20);
 
-/// What is known of all copies' disks.
+/// The known free space of all replicas' disks.
 #[derive(Default)]
 pub struct Disks {
     inner: Mutex<Inner>,
-    /// Why this copy closed itself, if it is to start again by itself.
+    /// Why this replica fenced itself, if it will restart automatically.
     closed: Mutex<Option<ClosedFor>>,
 }
 
-/// Why a copy closed itself that starts again by itself.
+/// A reason for which a replica fences itself and later restarts automatically.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClosedFor {
-    /// Its disk was full.
+    /// The brick's disk was full.
     Room,
-    /// Files were removed from its folder by somebody else.
+    /// Files were deleted from the brick directory behind Mortar's back.
     LostNames,
 }
 
@@ -51,15 +52,15 @@ pub enum ClosedFor {
 struct Inner {
     own: Option<Measured>,
     others: HashMap<BrickId, Said>,
-    /// When copies that are healed were last asked.
+    /// When each heal target was last queried for its free space.
     asked_ms: HashMap<BrickId, u64>,
-    /// Ordered changes that wait for room on this primary's disk, and why.
+    /// Ordered changes that wait for free space on this primary's disk, with their errors.
     waiting: BTreeMap<u64, String>,
-    /// What this copy last refused for want of room.
+    /// The time and error of the last change that this replica rejected for lack of space.
     refused: Option<(Instant, String)>,
 }
 
-/// Sizes of this copy's disk, reserves taken off.
+/// Measures the local disk, with the reserves subtracted.
 type Measure<'a> = &'a dyn Fn() -> StatFs;
 
 #[derive(Clone, Copy, Debug)]
@@ -69,19 +70,20 @@ struct Measured {
     disk: StatFs,
 }
 
-/// What another copy said of itself.
+/// The free space that another replica has reported.
 #[derive(Clone, Copy, Debug)]
 struct Said {
-    /// When it was asked, on the clock of [`now_ms`].
+    /// When the query was sent, on the clock of [`now_ms`].
     asked_ms: u64,
     room: DiskSpace,
     disk: StatFs,
-    /// What a heal may take; `None`: it does not say.
+    /// The space available to a heal, or `None` if the replica does not report it.
     for_heal: Option<DiskSpace>,
 }
 
 impl Disks {
-    /// Another copy measured how much it can take. An older release tells of its free bytes alone.
+    /// Records the free space that another replica reports in a heartbeat reply. An older release
+    /// reports only its free bytes.
     pub fn learned(&self, answer: &BeaconAnswer) {
         let disk = answer.disk.unwrap_or(StatFs {
             block_size: 1,
@@ -98,7 +100,8 @@ impl Disks {
         self.lock().others.insert(copy, said);
     }
 
-    /// A change that takes this much on each copy was ordered.
+    /// Subtracts the `bytes` and inodes (`objects`) of a newly ordered change from the cached free
+    /// space of every replica.
     pub fn taken(&self, bytes: u64, objects: u64) {
         let mut inner = self.lock();
         let Inner { own, others, .. } = &mut *inner;
@@ -108,7 +111,7 @@ impl Disks {
         }
     }
 
-    /// What the fullest of these copies and this one can take.
+    /// Returns the minimum free space across the local disk and the `in_sync` replicas.
     fn least(&self, measure: Measure<'_>, in_sync: &[BrickId]) -> Space {
         let own = self.own(measure, MEASURED_AGE);
         let inner = self.lock();
@@ -123,7 +126,7 @@ impl Disks {
         }
     }
 
-    /// Whether this copy or one of these has little room left.
+    /// Returns whether the local disk or that of any `in_sync` replica is nearly full.
     fn is_nearly_full(&self, measure: Measure<'_>, in_sync: &[BrickId]) -> bool {
         self.own(measure, MEASURED_AGE);
         let inner = self.lock();
@@ -135,7 +138,8 @@ impl Disks {
             .any(|(room, disk)| lacks_room(room, &disk))
     }
 
-    /// Measures this copy's disk now; whether all these copies were asked after `since_ms`.
+    /// Remeasures the local disk, and returns whether the known free space reports of the `in_sync`
+    /// replicas were all requested after `since_ms`.
     fn is_news(&self, measure: Measure<'_>, in_sync: &[BrickId], since_ms: u64) -> bool {
         self.own(measure, Duration::ZERO);
         let inner = self.lock();
@@ -163,30 +167,32 @@ impl Disks {
 }
 
 impl Replica {
-    /// Sizes of this copy's disk, measured now: whoever asks may have waited for just that.
+    /// Measures the local disk, bypassing and refreshing the cache, because the caller may be
+    /// waiting for space to be freed.
     pub(in crate::replica) fn disk_now(&self) -> StatFs {
         let disk = self.measure_disk();
         self.disks.own(&|| disk, Duration::ZERO);
         disk
     }
 
-    /// What the fullest in-sync copy can take.
+    /// Returns the minimum free space (bytes and inodes) across all in-sync replicas.
     pub(in crate::replica) fn space_left(&self) -> Space {
         let measure = || self.measure_disk();
         self.disks.least(&measure, &self.in_sync_bricks())
     }
 
-    /// Whether an in-sync copy has little room left.
+    /// Returns whether the disk of any in-sync replica is nearly full.
     pub(super) fn is_nearly_full(&self) -> bool {
         let measure = || self.measure_disk();
         self.disks.is_nearly_full(&measure, &self.in_sync_bricks())
     }
 
-    /// A change found no room: waits until every in-sync copy has applied what was ordered so far,
-    /// has freed what nobody needs, and has then said anew what it can take; or for a while.
+    /// Waits for up-to-date free space figures before a change fails with ENOSPC. Returns once
+    /// every in-sync replica has applied all earlier changes, freed unused orphans and reported its
+    /// space again, or on timeout.
     pub(in crate::replica) fn wait_for_news_of_space(self: &Arc<Self>) {
         let begin = Instant::now();
-        // Known when nothing is to be freed any more: that is ordered too.
+        // Fixed only once no orphans remain to be freed, because those frees are ordered too.
         let mut ordered = None;
         let mut settled_ms = None;
         while begin.elapsed() < NEWS_WITHIN && !self.is_stopped() && !self.disks.keeps_waiting() {
@@ -207,7 +213,7 @@ impl Replica {
         }
     }
 
-    /// A disk that does not answer has no room.
+    /// Returns the `statfs` of the local brick, or all zeros (no free space) if it fails.
     fn measure_disk(&self) -> StatFs {
         self.store.stat_fs().unwrap_or_default()
     }
@@ -218,7 +224,7 @@ impl Replica {
     }
 }
 
-/// Whether little is left of a disk.
+/// Returns whether the free bytes or inodes in `room` are low relative to the capacity of `disk`.
 pub(super) fn lacks_room(room: DiskSpace, disk: &StatFs) -> bool {
     let bytes = disk.blocks.saturating_mul(disk.block_size);
     is_nearly_full(room.bytes, bytes) || is_nearly_full(room.objects, disk.files)
@@ -285,7 +291,7 @@ mod tests {
         let left = left(&disks, own);
         assert!(
             left == (600, 0) || left == (1000, 90),
-            "{left:?} is not what was left or measured"
+            "{left:?} is neither the accounted nor the measured free space"
         );
     }
 
@@ -310,7 +316,7 @@ mod tests {
         let disks = Disks::default();
         assert_eq!(left(&disks, disk(0, 0)), (0, 0));
         let now = disk(700, 9);
-        assert!(disks.is_news(&|| now, &[OTHER], 5), "nobody else is known");
+        assert!(disks.is_news(&|| now, &[OTHER], 5), "no other replica has reported yet");
         learned(&disks, OTHER, 5, disk(0, 0));
         assert!(!disks.is_news(&|| now, &[OTHER], 5));
         learned(&disks, OTHER, 6, disk(800, 7));

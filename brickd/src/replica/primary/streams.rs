@@ -1,8 +1,8 @@
-//! A primary's ordered streams to the other copies of its set.
+//! The primary's ordered replication streams to the other replicas of its set.
 //!
-//! The table's lock is the *order lock*: a change gets its number and is written to every stream
-//! under it, so that numbers arrive in their order. Lock order: order lock, then the core's, then
-//! a stream's list of unanswered changes.
+//! The lock of the stream table is the *order lock*. A change is numbered and written to every
+//! stream under it, so that changes arrive in order. Lock order: the order lock, then the core's,
+//! then a stream's list of unacknowledged changes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufWriter, Write};
@@ -18,74 +18,82 @@ use tracing::debug;
 
 use super::answers::Answers;
 
-/// A frame that is smaller leaves in one call, several held back together too.
+/// Size of the write buffer, so that one syscall sends a small frame or several deferred ones.
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
 
-/// An ordered change with its bytes, as it is sent, applied, kept and sent again.
+/// An ordered change with its payload: the unit that is sent, applied, retained and retransmitted.
 #[derive(Debug)]
 pub struct Numbered {
-    /// The change.
+    /// The change, including its number and timestamp.
     pub change: Change,
-    /// Its payload.
+    /// The file data that the change writes, if any.
     pub payload: Bytes,
 }
 
-/// Changes sent to one copy that it has not answered as applied.
+/// The changes sent to one replica that it has not acknowledged as applied, by number.
 pub type Unanswered = Arc<Mutex<BTreeMap<u64, Arc<Numbered>>>>;
 
-/// Tells a stream from an earlier one to the same life of the same copy. The thread that keeps the
-/// connection goes by it: two of one stream would break each other's connections without end.
+/// Distinguishes a stream from earlier ones to the same incarnation of a replica. A stream thread
+/// exits when its serial is outdated; two threads for one stream would break each other's
+/// connections forever.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StreamSerial(u64);
 
-/// All streams of one primary.
+/// All replication streams of one primary.
 #[derive(Default)]
 pub struct Streams {
     table: Mutex<HashMap<BrickId, Outgoing>>,
     serials: AtomicU64,
-    /// The same sockets again, so that a stream whose writer hangs can be shut without its lock.
+    /// Clones of the sockets, so that a stream with a blocked writer can be shut down without the
+    /// order lock.
     shutters: Mutex<HashMap<BrickId, (StreamSerial, TcpStream)>>,
-    /// Some stream has bytes that were not handed to the kernel yet.
+    /// Set when some stream has buffered data that has not been flushed.
     unflushed: AtomicBool,
 }
 
-/// When the bytes of a change leave.
+/// When a change is flushed to the socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Leaves {
-    /// At once.
+    /// Flush immediately.
     Now,
-    /// With the next change, or at [`Streams::flush`]: nobody waits for its answers.
+    /// Flush with the next change or at [`Streams::flush`]. For changes whose acks no thread waits
+    /// for.
     WithTheNext,
 }
 
-/// One stream.
+/// The primary's end of one replication stream.
 pub struct Outgoing {
-    /// The life of the copy at the other end.
+    /// The incarnation of the receiving replica.
     pub incarnation: Incarnation,
-    /// Which stream to it this is.
+    /// Distinguishes this stream from earlier ones to the same replica.
     pub serial: StreamSerial,
-    /// Its answers are required.
+    /// Whether changes must wait for this replica's acks.
     pub joined: bool,
-    /// It has sessions, locks and results, so memory-only changes go to it too.
+    /// Whether the replica has the session state, and so also receives memory-only changes.
     pub has_table: bool,
     writer: Option<BufWriter<TcpStream>>,
-    /// What it has not answered.
+    /// Changes that the replica has not acknowledged as applied.
     pub unanswered: Unanswered,
-    /// Where its answers come from, while it is connected.
+    /// The read side of the connection, or `None` while disconnected.
     pub answers: Option<Arc<Answers>>,
-    /// What it writes through, as it said.
+    /// The identity of the replica's page cache, as reported in the handshake.
     pub page_cache: Option<PageCache>,
 }
 
 impl Streams {
-    /// Takes the order lock.
+    /// Takes the order lock, which serializes the numbering and sending of changes, and returns the
+    /// stream table.
     pub fn lock(&self) -> MutexGuard<'_, HashMap<BrickId, Outgoing>> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a stream to a copy: changes for it are kept until it is connected. An older stream
-    /// to another life of it is closed. `None`: it has begun before, or is not wanted. Otherwise the caller starts
-    /// the thread that keeps its connection. `is_wanted` is asked under the order lock.
+    /// Registers a stream to the given incarnation of brick `to`, closing any stream to another
+    /// incarnation. Changes are queued until it connects. `joined` says that changes must wait for
+    /// its acks.
+    ///
+    /// Returns the new stream's serial, for which the caller must spawn the stream thread. Returns
+    /// `None` if the stream already exists, or if `is_wanted`, which runs under the order lock,
+    /// returns false.
     pub fn begin(
         &self,
         to: BrickId,
@@ -120,21 +128,22 @@ impl Streams {
         Some(serial)
     }
 
-    /// Whether this very stream is still wanted.
+    /// Returns whether `serial` is still the current stream to brick `to`.
     pub fn wants(&self, to: BrickId, serial: StreamSerial) -> bool {
         self.lock()
             .get(&to)
             .is_some_and(|stream| stream.serial == serial)
     }
 
-    /// Closes a stream and forgets it.
+    /// Disconnects the stream to brick `to` and removes it from the table.
     pub fn close(&self, to: BrickId) {
-        self.shut(to); // First: whoever holds the order lock may hang in a write to it.
+        self.shut(to); // First, because the holder of the order lock may be blocked writing to it.
         self.lock().remove(&to);
-        self.shut(to); // One that was attached meanwhile.
+        self.shut(to); // Again, in case it reconnected meanwhile.
     }
 
-    /// Closes this very stream, unless another is in its place by now.
+    /// Disconnects and removes the stream to brick `to`, unless a stream other than `serial` has
+    /// replaced it.
     pub fn close_one(&self, to: BrickId, serial: StreamSerial) {
         self.shut_one(to, serial);
         let mut table = self.lock();
@@ -145,7 +154,7 @@ impl Streams {
         self.shut_one(to, serial);
     }
 
-    /// Closes all streams.
+    /// Disconnects and removes all streams.
     pub fn close_all(&self) {
         let all: Vec<BrickId> = self.shutters().keys().copied().collect();
         for to in all {
@@ -154,14 +163,15 @@ impl Streams {
         self.lock().clear();
     }
 
-    /// Breaks the connection; its threads end by themselves.
+    /// Shuts down the socket of the stream to brick `to`, which unblocks its readers and writers.
+    /// The stream stays in the table.
     pub fn shut(&self, to: BrickId) {
         if let Some((_, socket)) = self.shutters().remove(&to) {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
 
-    /// Breaks the connection of this very stream.
+    /// Shuts down the socket of the stream to brick `to`, if it still belongs to stream `serial`.
     pub fn shut_one(&self, to: BrickId, serial: StreamSerial) {
         let mut shutters = self.shutters();
         if shutters.get(&to).is_some_and(|(of, _)| *of == serial)
@@ -175,7 +185,7 @@ impl Streams {
         self.shutters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands to the kernel what [`Leaves::WithTheNext`] has held back.
+    /// Flushes the changes that were buffered with [`Leaves::WithTheNext`] on all streams.
     pub fn flush(&self) {
         if self.unflushed.swap(false, Ordering::AcqRel) {
             for (to, stream) in self.lock().iter_mut() {
@@ -184,16 +194,17 @@ impl Streams {
         }
     }
 
-    /// Notes that something was held back. Call with the order lock held.
+    /// Records that a stream has buffered changes for the next flush. Call with the order lock
+    /// held.
     pub fn held_back(&self) {
         self.unflushed.store(true, Ordering::Release);
     }
 
-    /// Puts a fresh connection in place and sends what was not answered on the old one. Call with
-    /// the order lock held (`stream` is its entry).
+    /// Attaches a new connection to `stream` and retransmits its unacknowledged changes. Call with
+    /// the order lock held; `stream` is the table entry for brick `to`.
     ///
-    /// `tail` is what the copy has not received of the changes this one took over from another
-    /// primary: it goes first.
+    /// `tail` holds the changes inherited from the previous primary that the replica has not
+    /// received. They are sent first.
     pub fn attach(
         &self,
         to: BrickId,
@@ -227,7 +238,9 @@ impl Streams {
 }
 
 impl Outgoing {
-    /// Sends one change, or keeps it for when the stream is connected again.
+    /// Sends one change and retains it until it is acknowledged. If the stream is disconnected, the
+    /// change is sent on reconnect. `complete` (the number up to which all replicas have applied
+    /// changes) and the `synced` confirmations are piggybacked.
     pub fn send(
         &mut self,
         to: BrickId,
@@ -249,7 +262,8 @@ impl Outgoing {
         }
     }
 
-    /// Sends sessions, opens, locks and results, in parts.
+    /// Sends the session state (sessions, opens, locks and reply cache), already split into
+    /// `parts`, and flushes the stream.
     pub fn send_table(&mut self, to: BrickId, parts: &[Ordered]) {
         self.has_table = true;
         for part in parts {
@@ -258,7 +272,7 @@ impl Outgoing {
         self.flush(to);
     }
 
-    /// Forgets a connection that broke.
+    /// Drops the broken connection of this stream. Unacknowledged changes are kept.
     pub fn detach(&mut self) {
         self.writer = None;
         self.answers = None;
@@ -272,9 +286,9 @@ impl Outgoing {
     }
 
     fn broke(&mut self, to: BrickId, error: &dyn std::fmt::Display) {
-        debug!(brick = %to, %error, "a stream broke while it was written");
+        debug!(brick = %to, %error, "write to a replication stream failed");
         if let Some(writer) = self.writer.take() {
-            // The thread that reads the answers sees the end too, and reports it.
+            // The thread that reads acks then sees EOF and reports the failure.
             let _ = writer.get_ref().shutdown(Shutdown::Both);
         }
     }
@@ -289,7 +303,7 @@ impl Outgoing {
     }
 }
 
-/// Locks a list of unanswered changes.
+/// Locks a stream's list of unacknowledged changes, ignoring poisoning.
 pub fn lock_unanswered(unanswered: &Unanswered) -> MutexGuard<'_, BTreeMap<u64, Arc<Numbered>>> {
     unanswered.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -307,8 +321,8 @@ mod tests {
         (near, listener.accept().unwrap().0)
     }
 
-    /// A copy was out of sync for ever: its stream was closed and begun again while its thread
-    /// slept, so that two threads kept it, or none.
+    /// If a stream is closed and reopened while its thread sleeps, exactly one thread must serve
+    /// it. With two or none, the replica would stay out of sync forever.
     #[test]
     fn a_stream_that_is_closed_and_begun_again_has_one_thread_of_its_own() {
         let streams = Streams::default();
@@ -319,16 +333,16 @@ mod tests {
         streams.close(COPY);
         let second = streams
             .begin(COPY, LIFE, false, || true)
-            .expect("it needs a thread");
-        assert!(!streams.wants(COPY, first), "the first thread ends");
+            .expect("the reopened stream needs a new thread");
+        assert!(!streams.wants(COPY, first), "the first thread must exit");
         assert!(streams.wants(COPY, second));
         let (near, far) = connection();
         let mut table = streams.lock();
         let stream = table.get_mut(&COPY).unwrap();
-        assert!(!stream.joined, "nothing is left of the first");
+        assert!(!stream.joined, "no state is inherited from the first stream");
         streams.attach(COPY, stream, near, Vec::new());
         drop(table);
-        // What the first thread still does is about its own stream.
+        // Late calls by the first thread affect only its own stream.
         streams.shut_one(COPY, first);
         streams.close_one(COPY, first);
         assert!(streams.lock().get(&COPY).unwrap().writer.is_some());

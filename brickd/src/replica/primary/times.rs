@@ -1,20 +1,21 @@
-//! The time that a change is given: the same on every copy, and never one that a change had before.
+//! Timestamps of changes: identical on every replica, and strictly increasing.
 
 use mortar_proto::data::Time;
 
 const NS_PER_SEC: i128 = 1_000_000_000;
 
-/// The newest time that this copy has given to a change or seen on one. A clock that is set back,
-/// or another primary's that is ahead, makes no change older than the one before it.
+/// A clock that remembers the latest timestamp this replica has assigned or seen. Timestamps keep
+/// increasing even if the wall clock is set back or the previous primary's clock was ahead.
 ///
-/// It begins anew with the process: when no copy lived through, only the clocks are left.
+/// The state is not persisted: if all replicas restart, only the wall clocks remain.
 #[derive(Debug, Default)]
 pub struct SetTime {
     last_ns: i128,
 }
 
 impl SetTime {
-    /// The time of the next change, at `wall_ns` (ns since 1970) of this host's clock.
+    /// Returns the timestamp for the next change: the wall clock `wall_ns` (ns since 1970), or 1 ns
+    /// after the latest known timestamp if that is later.
     pub fn next(&mut self, wall_ns: i128) -> Time {
         self.last_ns = wall_ns.max(self.last_ns + 1);
         Time {
@@ -23,7 +24,8 @@ impl SetTime {
         }
     }
 
-    /// A change of this time was seen: the next one here is later.
+    /// Advances the clock to the timestamp of an observed change, so that later changes get later
+    /// timestamps.
     pub fn saw(&mut self, time: Time) {
         let seen_ns = i128::from(time.secs) * NS_PER_SEC + i128::from(time.nanos);
         self.last_ns = seen_ns.max(self.last_ns);

@@ -1,14 +1,16 @@
-//! The slot that a set is filling: what leaves a full slot goes there together.
+//! The overflow slot of a replica set: new objects that do not fit in their full slot are all
+//! placed there.
 
 use mortar_common::placement::begin::SLOT_BYTES;
 use mortar_common::placement::{Layout, SetIndex, Slot};
 
-/// The slot, and the bytes in it up to which it is filled.
+/// The current overflow slot, and the byte count at which it is considered full.
 #[derive(Default)]
 pub struct Filling(Option<(Slot, u64)>);
 
 impl Filling {
-    /// The slot, which stays the same until it has taken what a slot is to hold. Then it is the emptiest one.
+    /// Returns the slot of `set` that takes the overflow of full slots. After that slot has grown
+    /// by `SLOT_BYTES`, switches to the set's emptiest slot.
     pub fn slot(&mut self, layout: &Layout, set: SetIndex, bytes_of: impl Fn(Slot) -> u64) -> Slot {
         if let Some((slot, upto)) = self.0
             && bytes_of(slot) < upto

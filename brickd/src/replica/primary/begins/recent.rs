@@ -1,46 +1,48 @@
-//! How big the last files made in each directory have become.
+//! Tracks the mean size of the most recently created files in each directory.
 //!
-//! Only the sizes of files that live with their directory are known here. So where big files get sets of their
-//! own, one in [`APART_MAX`] + 1 stays with the directory: it shows whether they are still big.
+//! Only the sizes of files in the directory's own replica set are known here. While large files are
+//! spread over other sets, one in [`APART_MAX`] + 1 is therefore placed locally, to sample whether
+//! new files are still large.
 
 use std::collections::HashMap;
 
 use mortar_common::Gfid;
 
-/// Files of a directory whose mean size counts.
+/// Number of recent files per directory over which the mean size is taken.
 const FILES: usize = 8;
-/// Directories remembered (about 200 bytes each). One that comes may take the place of another.
+/// Capacity of the table (about 200 bytes per directory). A new directory may evict another.
 const DIRECTORIES_MAX: u64 = 1_024;
-/// The files of a directory are looked at no more often than this.
+/// Minimum interval between two size samples of a directory's files.
 const LOOKED_AT_EVERY_MS: u64 = 1_000;
-/// So many files in a row are made in other sets.
+/// Maximum number of consecutive files placed in other sets.
 const APART_MAX: u32 = 8;
 
-/// The table. A directory's place in it follows from its gfid.
+/// A direct-mapped table of per-directory statistics, indexed by the directory's gfid.
 #[derive(Default)]
 pub struct RecentFiles(HashMap<u64, Recent>);
 
 struct Recent {
     directory: Gfid,
-    /// Of those that live with the directory.
+    /// Ring buffer of the latest files created in the directory's own set.
     files: [Gfid; FILES],
-    /// How many there were, of which the last are in `files`.
+    /// Total number of files created in the directory's own set.
     made: usize,
-    /// Made since in other sets.
+    /// Number of files created in other sets since the last local one.
     apart: u32,
     looked_at_ms: Option<u64>,
     mean_bytes: u64,
 }
 
 impl RecentFiles {
-    /// The mean size of the last files made in a directory; 0 = there were too few, or the next one is to show it.
+    /// Returns the mean size of the files recently created in `directory`. Returns 0 if there are
+    /// too few, or if the next file must be placed locally as a sample.
     pub fn mean_bytes(&self, directory: Gfid) -> u64 {
         let recent = self.of(directory).filter(|it| it.apart < APART_MAX);
         recent.map_or(0, |recent| recent.mean_bytes)
     }
 
-    /// The files to look at before the next one counts; `None` = there are too few, or they were looked at just
-    /// now.
+    /// Returns the recent files of `directory` if their sizes are due to be sampled, or `None` if
+    /// there are too few or the last sample is still fresh.
     pub fn to_look_at(&self, directory: Gfid, now_ms: u64) -> Option<[Gfid; FILES]> {
         let recent = self.of(directory).filter(|it| it.made >= FILES)?;
         let looked_at_ms = recent.looked_at_ms;
@@ -48,14 +50,14 @@ impl RecentFiles {
         is_due.then_some(recent.files)
     }
 
-    /// They have these sizes.
+    /// Updates the mean file size of `directory` from the sampled `sizes` of its recent files.
     pub fn looked_at(&mut self, directory: Gfid, sizes: [u64; FILES], now_ms: u64) {
         let recent = self.of_mut(directory);
         recent.looked_at_ms = Some(now_ms);
         recent.mean_bytes = sizes.map(|bytes| bytes / FILES as u64).iter().sum();
     }
 
-    /// A file was made that lives with its directory.
+    /// Records that `file` was created in the same replica set as its `directory`.
     pub fn made_here(&mut self, directory: Gfid, file: Gfid) {
         let recent = self.of_mut(directory);
         recent.files[recent.made % FILES] = file;
@@ -63,7 +65,7 @@ impl RecentFiles {
         recent.apart = 0;
     }
 
-    /// A file was made that lives in another set.
+    /// Records that a file of `directory` was created in another replica set.
     pub fn made_apart(&mut self, directory: Gfid) {
         self.of_mut(directory).apart += 1;
     }
@@ -90,7 +92,7 @@ impl RecentFiles {
     }
 }
 
-/// The low bits of a gfid tell its kind.
+/// Returns the table index of `directory`. Skips the low bits of the gfid, which encode its kind.
 fn place_of(directory: Gfid) -> u64 {
     (directory.lo >> 8) % DIRECTORIES_MAX
 }

@@ -1,4 +1,5 @@
-//! Where new things of this set's directories begin while the set is nearly full: in another one that has room.
+//! Selects the spill-over target: another replica set with free space, in which new objects are
+//! placed while this set is nearly full.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,16 +13,16 @@ use crate::brick::room_on;
 use crate::replica::primary::space::lacks_room;
 use crate::replica::{Replica, lock, now_ms};
 
-/// This set's disks are looked at this often.
+/// Interval between checks of this set's free space.
 const LOOKED_EVERY_MS: u64 = 100;
-/// The other sets are asked for their room this often, while this one is nearly full.
+/// Interval between free space queries to the other sets, while this set is nearly full.
 const ASKED_EVERY_MS: u64 = 5_000;
-/// One of them has so long to answer.
+/// Timeout of a free space query.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// A slot of the other set is used for so long, so that none gets too much.
+/// Interval at which the target slot rotates, so that no slot grows too large.
 const SLOT_USED_MS: u64 = 3_600_000;
 
-/// What was found last.
+/// The cached spill-over target and the state of its refresh.
 #[derive(Default)]
 pub struct Refuge {
     slot: Mutex<Option<Slot>>,
@@ -32,7 +33,9 @@ pub struct Refuge {
 }
 
 impl Replica {
-    /// The slot in which new things begin, if this set is nearly full and another one is known that is not.
+    /// Returns a slot of another replica set in which to place new objects while this set is nearly
+    /// full. Returns `None` if this set has enough space or no target is known. The cached target
+    /// is refreshed in the background.
     pub(super) fn refuge(self: &Arc<Self>, layout: &Layout) -> Option<Slot> {
         let (known, now) = (&self.begins.refuge, now_ms());
         if now >= known.looked_ms.load(Ordering::Relaxed) + LOOKED_EVERY_MS {
@@ -59,7 +62,8 @@ impl Replica {
         *lock(&known.slot)
     }
 
-    /// A slot of the set with the most room, if that is not nearly full too.
+    /// Queries the other replica sets and returns a slot of the one with the most free space, or
+    /// `None` if all are nearly full or unreachable.
     fn look_for_refuge(&self, layout: &Layout) -> Option<Slot> {
         let this = self.setting().set;
         let others = layout.sets().filter(|set| *set != SetIndex(this));
@@ -69,11 +73,12 @@ impl Replica {
             (!lacks_room(room, &disk)).then_some((room.bytes, set))
         });
         let (_, set) = rooms.max()?;
-        // All that leaves this set in that time stays together.
+        // All objects that spill over from this set in one interval share a slot.
         layout.slot_in(set, now_ms() / SLOT_USED_MS + u64::from(this))
     }
 
-    /// Of the disks of a replica set; `None` when it does not answer.
+    /// Queries the capacity and free space of replica set `set`. Returns `None` if it does not
+    /// reply.
     pub(in crate::replica::primary) fn sizes_of(&self, set: SetIndex) -> Option<StatFs> {
         let ops = vec![Op {
             op: Some(OpKind::Statfs(StatFsOp {})),

@@ -20,7 +20,8 @@ fn make(copy: &Copy, parent: Gfid, name: &str, gfid: Gfid, mode: u32, target: &[
     copy.apply(Step::Create(step), &[]);
 }
 
-/// A file, and behind it a pointer of the same name. Returns the file and the folder of the pointer too.
+/// Creates a replica with a file that hides a pointer of the same name. Returns the replica, the
+/// file and the pointer directory.
 fn with_hidden_pointer() -> (Copy, Gfid, Gfid) {
     let copy = Copy::new(ME, Reserve::default());
     copy.replica.set_layout(Some(Layout::even(2)), 1);
@@ -61,8 +62,8 @@ fn a_hidden_pointer_is_taken_away() {
     assert!(!has_pointer(&copy, folder));
 }
 
-/// A rename puts the pointer behind the file that it replaces, and then removes the file. A new primary that looks for
-/// hidden pointers in between must not take the only name that is left.
+/// A rename creates its pointer behind the file it replaces, then removes the file. A new primary
+/// that scans for hidden pointers in between must not remove the only remaining entry.
 #[test_macros::needs_root]
 #[test]
 fn a_pointer_that_is_about_to_get_its_name_stays() {
@@ -71,7 +72,7 @@ fn a_pointer_that_is_about_to_get_its_name_stays() {
     let rename = copy.replica.gate.enter(Keys::of_name(Gfid::ROOT, &name));
     std::thread::scope(|scope| {
         let looks = scope.spawn(|| copy.replica.take_hidden_pointers());
-        wait_until("it waits for the name, or has ended", || {
+        wait_until("the scan blocks on the entry's key or finishes", || {
             copy.replica.gate.waiting() > 0 || looks.is_finished()
         });
         let unlink = UnlinkStep {
@@ -83,5 +84,5 @@ fn a_pointer_that_is_about_to_get_its_name_stays() {
         copy.apply(Step::Unlink(unlink), &[]);
         drop(rename);
     });
-    assert!(has_pointer(&copy, folder), "the name is lost");
+    assert!(has_pointer(&copy, folder), "the pointer was removed");
 }

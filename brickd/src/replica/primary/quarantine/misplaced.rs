@@ -1,7 +1,8 @@
-//! Finds the objects that a wrong clock has hidden, and has the registry record where they are.
+//! Finds objects that clock skew has made unreachable, and records their location in the registry.
 //!
-//! Up to release 0.2.0, `add-brick` dated the end of the old layout by one host's clock. An object
-//! with a later gfid may still have been made under that layout. Clients look for it in the wrong set.
+//! Up to release 0.2.0, `add-brick` took the end time of the old layout from one host's clock. An
+//! object whose gfid has a later timestamp may still have been created under the old layout, so
+//! clients look for it in the wrong replica set.
 
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, Pointer};
@@ -17,9 +18,12 @@ use crate::replica::Replica;
 use crate::replica::primary::plan::is_hidden;
 
 impl Replica {
-    /// One search of the whole brick. `Partial`: it is to be repeated.
+    /// Searches the whole brick for objects that the layout maps to another replica set, and
+    /// records their real location in the registry. Returns `Partial` if the search must be
+    /// repeated.
     pub(super) fn record_misplaced(&self) -> Result<Coverage, BrickError> {
-        // In this order: with a version that is older than the layout, the registry refuses.
+        // Read the version first: if the layout changes in between, the registry rejects the stale
+        // version.
         let version = self.layout_version();
         let Some(layout) = self.layout().filter(|layout| layout.has_changed()) else {
             return Ok(Coverage::Complete);
@@ -27,7 +31,7 @@ impl Replica {
         let (suspects, mut coverage) = self.suspects(&layout)?;
         let mut misplaced = Vec::new();
         for gfid in suspects {
-            // A set that was restored from a backup may have a twin of it.
+            // A set restored from a backup may hold a duplicate of the object.
             match self.exist(layout.home_of(gfid), &[gfid])[0] {
                 Evidence::Missing => misplaced.push(gfid),
                 Evidence::Exists => {}
@@ -36,7 +40,8 @@ impl Replica {
             if misplaced.len() > layout.room_for_misplaced() {
                 misplaced.pop();
                 warn!(
-                    "more objects are misplaced than can be recorded: 'mortar volume check' lists them; copy them from this brick"
+                    "too many misplaced objects to record in the registry: list them with \
+                     'mortar volume check' and copy them from this brick"
                 );
                 break;
             }
@@ -45,10 +50,11 @@ impl Replica {
             match self.ports.record_misplaced(version, &misplaced) {
                 Ok(()) => warn!(
                     count = misplaced.len(),
-                    "objects that a wrong clock had hidden are visible again"
+                    "objects misplaced by clock skew were recorded in the registry and are \
+                     reachable again"
                 ),
                 Err(refusal) => {
-                    debug!(refusal, "misplaced objects are not recorded yet");
+                    debug!(refusal, "cannot record misplaced objects in the registry; will retry");
                     coverage = Coverage::Partial;
                 }
             }
@@ -61,7 +67,7 @@ impl Replica {
         let is_suspect = |gfid: Gfid| {
             !gfid.is_in_every_set() && !is_hidden(gfid) && layout.may_be_misplaced(gfid, this)
         };
-        // A file that a rebalance has moved is found without the layout.
+        // A file migrated by a rebalance is located without the layout.
         let needs_layout = |gfid: Gfid| {
             let object = self.store.object(gfid);
             object
@@ -90,7 +96,8 @@ impl Replica {
         Ok((suspects, coverage))
     }
 
-    /// Whether the pointer to a file exists and names no set. `None`: its set does not answer.
+    /// Returns whether the pointer to `file` exists and names no home set, so that clients locate
+    /// the file by the layout. Returns `None` if the pointer's set does not reply.
     fn pointer_relies_on_layout(&self, file: &Remote) -> Option<bool> {
         let (set, gfid) = (file.pointer_set, Some(file.pointer));
         let text = self.ask_one(set, OpKind::Readlink(ReadLink { gfid }))?;
@@ -100,7 +107,7 @@ impl Replica {
         if Pointer::from_text(&text).is_none_or(|pointer| pointer.home.is_some()) {
             return Some(false);
         }
-        // An xattr overrides the text of a pointer whose file has moved on.
+        // If the file has migrated again, an xattr overrides the pointer's text.
         let get = GetAttr {
             gfid,
             ..GetAttr::default()

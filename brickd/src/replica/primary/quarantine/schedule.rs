@@ -1,37 +1,38 @@
-//! Decides when the quarantine looks at what. Pure: times and results in, the next pass out.
+//! Schedules the quarantine passes. Pure logic: takes times and results, and returns the next pass.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-/// Between two full scans, unless something has happened.
+/// Default interval between full scans.
 const SCAN_EVERY_MS: u64 = 600_000;
-/// A pointer must be missing for this long. A shorter gap is a create or a rename in flight.
+/// How long a pointer must be missing before its object is quarantined. A shorter gap may be a
+/// create or rename in flight.
 const CONFIRM_AFTER_MS: u64 = 20_000;
-/// A scan that was cut short is repeated after this. It is also the least pause between two.
+/// Delay before an incomplete scan is retried. Also the minimum pause between scans.
 const RETRY_MS: u64 = 10_000;
-/// A pass rests this many times as long as it took.
+/// The pause after a pass is this multiple of its duration.
 const REST: u64 = 10;
 
-/// What to do now.
+/// The kinds of quarantine pass.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Pass {
-    /// Check the pointers of all objects, and of those in quarantine.
+    /// Check the pointers of all objects, including quarantined ones.
     Scan,
-    /// Check these names again, and quarantine what still has no pointer.
+    /// Recheck these names, and quarantine the objects that still have no pointer.
     Confirm(BTreeSet<Bytes>),
-    /// Count the quarantined objects: root may have removed them.
+    /// Recount the quarantined objects, because root may have removed some.
     Count,
 }
 
-/// Whether every replica set has answered.
+/// Whether a scan got replies from every replica set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Coverage {
     Complete,
     Partial,
 }
 
-/// The state of one primary.
+/// The due times of one primary's quarantine passes, and the suspects awaiting confirmation.
 #[derive(Default)]
 pub struct Schedule {
     scan_ms: u64,
@@ -42,19 +43,20 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// The sum of the epoch numbers of the volume's sets. It changes when one of them is restored
-    /// or given up.
+    /// Updates the sum of the epoch numbers of all replica sets, and makes a scan due if it has
+    /// changed. Restoring or abandoning a set changes the sum.
     pub fn epochs(&mut self, sum: u64) {
         if std::mem::replace(&mut self.epochs, sum) != sum {
             self.scan_ms = 0;
         }
     }
 
-    /// The pass that is due. A scan waits for the suspects of the last one.
+    /// Returns the pass that is due at `now_ms`, if any. No scan starts until the suspects of the
+    /// previous one are rechecked. `quarantined` is the current number of quarantined objects.
     pub fn next(&mut self, now_ms: u64, quarantined: u64) -> Option<Pass> {
         if let Some((due_ms, _)) = &self.suspects {
             let suspects = (now_ms >= *due_ms).then(|| self.suspects.take())?;
-            // Its scan releases what has got a pointer after all.
+            // Scan again soon, to restore objects whose pointer appears late.
             self.scan_ms = self.scan_ms.min(now_ms + RETRY_MS);
             return suspects.map(|(_, names)| Pass::Confirm(names));
         }
@@ -65,7 +67,8 @@ impl Schedule {
         (quarantined > 0 && now_ms >= self.count_ms).then_some(Pass::Count)
     }
 
-    /// A scan has ended, with these names without a pointer.
+    /// Records a finished scan and schedules the next passes. `suspects` names the objects found
+    /// without a pointer.
     pub fn scanned(
         &mut self,
         (began_ms, now_ms): (u64, u64),
@@ -75,13 +78,13 @@ impl Schedule {
         self.earliest_scan_ms =
             now_ms + RETRY_MS.max((now_ms - began_ms) * REST).min(SCAN_EVERY_MS);
         if coverage == Coverage::Partial {
-            // Its time went into waiting for the silent set.
+            // No long pause: the scan spent its time waiting for an unresponsive set.
             (self.scan_ms, self.earliest_scan_ms) = (0, now_ms + RETRY_MS);
         }
         self.suspects = (!suspects.is_empty()).then_some((now_ms + CONFIRM_AFTER_MS, suspects));
     }
 
-    /// A count has ended.
+    /// Records a finished count of the quarantined objects and schedules the next one.
     pub fn counted(&mut self, (began_ms, now_ms): (u64, u64)) {
         self.count_ms = now_ms + (RETRY_MS / 2).max((now_ms - began_ms) * REST);
     }
@@ -117,7 +120,7 @@ mod tests {
         assert_eq!(schedule.next(15_000, 0), Some(Pass::Scan));
         schedule.scanned((15_000, 20_000), names(&[]), Coverage::Complete);
         schedule.epochs(1);
-        assert_eq!(schedule.next(60_000, 0), None, "it rests");
+        assert_eq!(schedule.next(60_000, 0), None, "the pause after a scan still applies");
         assert_eq!(schedule.next(70_000, 0), Some(Pass::Scan));
         schedule.scanned((70_000, 70_001), names(&[]), Coverage::Complete);
         assert_eq!(schedule.next(600_000, 0), None);

@@ -1,4 +1,4 @@
-//! What programs change in files while these are copied to another replica set.
+//! Tracks the byte ranges that applications write in files that are being migrated.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -10,32 +10,33 @@ use mortar_proto::data::Change;
 
 use crate::steps::{Effect, TO_THE_END, facts};
 
-/// Changes are noted in blocks of so many bytes.
+/// Granularity of the tracking.
 const BLOCK_BYTES: u64 = 64 << 10;
-/// Ranges noted; beyond them the whole file counts as changed.
+/// Maximum number of ranges per file. Beyond it, the whole file counts as dirty.
 const RANGES_MAX: usize = 1 << 16;
 
-/// Ranges of bytes, in order and apart from each other: the end of each by its start.
+/// Sorted, disjoint dirty byte ranges of one file, as a map from start to end.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changed(BTreeMap<u64, u64>);
 
-/// The files that are being copied, and what has changed in each since it was last asked.
+/// The files that are being migrated, each with the ranges written since they were last taken.
 #[derive(Default)]
 pub struct Watched {
-    /// Whether there is any.
+    /// Whether any file is tracked. Lets the write path skip the lock.
     is_watching: AtomicBool,
     files: Mutex<HashMap<Gfid, Changed>>,
 }
 
 impl Changed {
-    /// Adds all that others are.
+    /// Merges the ranges of `others` into this set of ranges.
     pub fn append(&mut self, others: Changed) {
         for (start, end) in others.0 {
             self.add(&(start..end));
         }
     }
 
-    /// Adds the blocks of a range.
+    /// Adds `range`, rounded out to whole blocks, and merges it with ranges that it overlaps or
+    /// touches.
     fn add(&mut self, range: &Range<u64>) {
         let mut start = range.start - range.start % BLOCK_BYTES;
         let end = range.end.div_ceil(BLOCK_BYTES);
@@ -54,19 +55,20 @@ impl Changed {
         }
     }
 
-    /// The ranges, as far as a file of this size has them.
+    /// Returns the dirty ranges, clipped to a file of `size` bytes.
     pub fn in_file(&self, size: u64) -> impl Iterator<Item = Range<u64>> {
         let within = self.0.iter().take_while(move |(start, _)| **start < size);
         within.map(move |(start, end)| *start..(*end).min(size))
     }
 
-    /// Whether a file may have been shorter than now, or was cut to this size.
+    /// Returns whether a dirty range extends past `size`, in which case the file may have been
+    /// truncated.
     pub fn reaches_behind(&self, size: u64) -> bool {
         let last = self.0.values().next_back();
         last.is_some_and(|end| *end > size)
     }
 
-    /// Bytes in all ranges of a file of this size.
+    /// Returns the number of dirty bytes within the first `size` bytes of the file.
     pub fn bytes(&self, size: u64) -> u64 {
         self.in_file(size)
             .map(|range| range.end - range.start)
@@ -75,25 +77,25 @@ impl Changed {
 }
 
 impl Watched {
-    /// Notes from now on what changes in a file.
+    /// Starts tracking writes to file `gfid`.
     pub fn begin(&self, gfid: Gfid) {
         self.lock().insert(gfid, Changed::default());
         self.is_watching.store(true, Ordering::SeqCst);
     }
 
-    /// Notes nothing of it any more.
+    /// Stops tracking file `gfid` and discards its dirty ranges.
     pub fn end(&self, gfid: Gfid) {
         let mut files = self.lock();
         files.remove(&gfid);
         self.is_watching.store(!files.is_empty(), Ordering::SeqCst);
     }
 
-    /// Whether this file is being copied.
+    /// Returns whether file `gfid` is tracked, that is, being migrated.
     pub fn is_of(&self, gfid: Gfid) -> bool {
         self.lock().contains_key(&gfid)
     }
 
-    /// A change has been applied.
+    /// Records the ranges that an applied `change` has written in tracked files.
     pub fn applied(&self, change: &Change) {
         if !self.is_watching.load(Ordering::SeqCst) {
             return;
@@ -111,7 +113,7 @@ impl Watched {
         }
     }
 
-    /// What has changed in a file since this was last asked.
+    /// Returns and clears the dirty ranges of file `gfid`.
     pub fn take(&self, gfid: Gfid) -> Changed {
         self.lock()
             .get_mut(&gfid)
@@ -119,7 +121,7 @@ impl Watched {
             .unwrap_or_default()
     }
 
-    /// This was taken, and is still to be copied.
+    /// Marks the `taken` ranges of file `gfid` dirty again, because they still have to be copied.
     pub fn put_back(&self, gfid: Gfid, taken: Changed) {
         if let Some(changed) = self.lock().get_mut(&gfid) {
             changed.append(taken);

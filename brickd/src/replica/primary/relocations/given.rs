@@ -1,4 +1,5 @@
-//! Other sets learn that files have gone to a third one of which they have the names: see `plan/given.rs`.
+//! Processes forwarding records: when a file migrates on to a third replica set, tells the set that
+//! holds its pointer about the new home. See `plan/given.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,24 +15,27 @@ use tracing::debug;
 use crate::replica::Replica;
 use crate::replica::primary::plan::Given;
 
-/// What another set is told, and what is done when it knows, or has no such name.
+/// A request to update a pointer in another set, and the local steps to run if it succeeds (first)
+/// or if the pointer no longer exists (second).
 type Told = (Repoint, [Box<Step>; 2]);
 
-/// Files of which another set learns before it makes that durable.
+/// Number of pointer updates batched under one fsync.
 const TOLD_AT_ONCE: usize = 64;
 
 impl Replica {
-    /// Has all notes looked at, soon.
+    /// Schedules a background pass over all forwarding records.
     pub(in crate::replica::primary) fn settle_given_soon(&self) {
         self.relocations.has_given.store(true, Ordering::Release);
     }
 
-    /// Whether there may be notes to look at.
+    /// Returns whether there may be unprocessed forwarding records of migrated files.
     pub(in crate::replica::primary) fn has_given(&self) -> bool {
         self.relocations.has_given.load(Ordering::Acquire)
     }
 
-    /// Has the sets that have names of files which have gone learn where they are. One thread at a time does so.
+    /// Processes the forwarding records of migrated files: updates their pointers in other replica
+    /// sets to the new home. Records that cannot be resolved yet are retried later. Only one thread
+    /// at a time runs this.
     pub(in crate::replica::primary) fn settle_given(self: &Arc<Self>) {
         if !self.relocations.has_given.swap(false, Ordering::AcqRel) {
             return;
@@ -40,14 +44,14 @@ impl Replica {
             Ok(notes) => notes,
             Err(failure) => {
                 self.settle_given_soon();
-                return debug!(%failure, "files that have gone are not looked at");
+                return debug!(%failure, "cannot list the forwarding records of migrated files");
             }
         };
         let objects = notes.iter().filter_map(|note| {
             let name = std::str::from_utf8(&note.name).ok()?;
             name.parse().ok()
         });
-        // The note of a file that is being copied is no sign of anything yet.
+        // Skip files that are still being migrated: their outcome is not known yet.
         let (copied, settled): (Vec<Gfid>, Vec<Gfid>) =
             objects.partition(|object| self.relocations.watched.is_of(*object));
         let stay = |part: &&[Gfid]| !self.settle_notes(part);
@@ -57,7 +61,8 @@ impl Replica {
         }
     }
 
-    /// Whether these notes are gone.
+    /// Resolves the forwarding records of `objects`: updates the remote pointer of each migrated
+    /// file, or cleans up an aborted migration. Returns whether all the records were removed.
     fn settle_notes(self: &Arc<Self>, objects: &[Gfid]) -> bool {
         let mut steps = Vec::new();
         let mut told: BTreeMap<SetIndex, Vec<Told>> = BTreeMap::new();
@@ -76,7 +81,7 @@ impl Replica {
                     of_set.push((repoint, [done, unnamed]));
                 }
                 Err(error) => {
-                    debug!(%error, %object, "a file that has gone is not looked at");
+                    debug!(%error, %object, "cannot evaluate the forwarding record of a migrated file");
                     are_gone = false;
                 }
             }
@@ -94,7 +99,7 @@ impl Replica {
                         debug!(
                             errno,
                             set = set.0,
-                            "a set does not hear where a file has gone"
+                            "another replica set failed to update its pointer to a migrated file"
                         );
                         are_gone = false;
                     }
@@ -103,7 +108,7 @@ impl Replica {
         }
         for step in steps {
             if let Err(reason) = self.housekeeping(&step) {
-                debug!(?reason, "the note of a file that has gone waits");
+                debug!(?reason, "removal of a forwarding record postponed");
                 are_gone = false;
             }
         }

@@ -1,14 +1,14 @@
-//! One file goes to another replica set, also while programs have it open. What happens to its name is in
-//! `plan/relocate.rs`.
+//! Live migration of one file to another replica set, even while applications have it open.
+//! `plan/relocate.rs` handles its directory entry.
 //!
-//! Each client that has the file open is asked first for its session with the other set (`serve/holders.rs`).
-//! From then on it knows that the file may be in either set. What either set loses while the file is between
-//! them counts as lost.
+//! Each client that has the file open is first asked for its session with the target set
+//! (`serve/holders.rs`). From then on the client knows that the file may be in either set. During
+//! the migration, anything that either set loses counts as lost.
 //!
-//! The file is copied while programs write to it, and then what they have changed meanwhile (`changed.rs`),
-//! until little is left. The rest goes while nobody can use the file: who waits then waits for some
-//! milliseconds. The other set is told who has the file open and locked, so that nobody else gets a lock in
-//! between.
+//! The file is copied while applications write to it. The dirty ranges (`changed.rs`) are then
+//! copied repeatedly until few are left. The rest is copied in the cutover, which blocks access to
+//! the file for a few milliseconds. The file's opens and locks are transferred to the target set,
+//! so that no other client can take a lock in between.
 
 #[cfg(test)]
 mod tests;
@@ -37,35 +37,37 @@ use crate::replica::core::Role;
 use crate::replica::primary::scrub::{ScrubError, Verifier};
 use crate::steps::TO_THE_END;
 
-/// Bytes that are sent in one request.
+/// Maximum payload of one write request.
 const PIECE_BYTES: u64 = 1 << 20;
-/// The other set has so long to take one.
+/// Timeout of a request to another replica set.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// What took longer was spent with waiting: it is followed by no longer rest.
+/// Cap on the work time from which a throttling pause is computed. Any excess was spent waiting.
 const WORK_MAX: Duration = Duration::from_secs(1);
-/// Nobody can use a file for longer than this. Then it stays, and is tried again later.
+/// Maximum time for which the cutover blocks a file. After that, the migration is aborted and
+/// retried later.
 const HELD_MAX: Duration = Duration::from_secs(2);
-/// When no more than this has changed since the last time, the file goes.
+/// The cutover starts when no more than this many bytes are dirty.
 const LAST_BYTES: u64 = 4 << 20;
-/// A file in which more changes each time stays.
+/// The migration is aborted if more than this many bytes are still dirty after the last catch-up
+/// pass.
 const LAST_BYTES_MAX: u64 = 32 << 20;
-/// A file up to this long is made durable only once, while nobody can use it.
+/// A file up to this size is fsynced only once, during the cutover.
 const SYNCED_AT_THE_END_BYTES: u64 = 1 << 20;
-/// What has changed is copied so often at most before the file goes.
+/// Maximum number of catch-up passes before the cutover.
 const CATCH_UPS_MAX: u32 = 12;
-/// Locks that are handed over with a file. One with more stays.
+/// Maximum number of locks transferred with a file. A file with more is not migrated.
 const LOCKS_MAX: usize = 256;
-/// A file that others open again and again in the moment when it is to go stays after so many tries.
+/// Maximum number of cutover attempts for a file that new clients keep opening.
 const TRIES_MAX: u32 = 5;
 
-/// The mode of a copy until it takes the place of its original.
+/// The mode of the target copy until it replaces the original.
 const INCOMPLETE_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
 
-/// A copy on its way.
+/// A file migration in progress.
 struct Copying {
     gfid: Gfid,
     to: SetIndex,
-    /// Of the time that it takes, what was rest, or work that was followed by its rest.
+    /// Time already accounted for by throttling: the pauses and the work that they followed.
     paced: Cell<Duration>,
 }
 
@@ -79,16 +81,17 @@ impl Copying {
     }
 }
 
-/// Whether programs have their part of the time while bytes are sent.
+/// Whether copying is throttled or must meet a deadline.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Haste {
     None,
-    /// They wait for the end, but no longer than this.
+    /// The cutover: applications are blocked, so copy unthrottled and finish by this deadline.
     Until(Instant),
 }
 
 impl Haste {
-    /// How long the other set may take for one request.
+    /// Returns the timeout for the next request to the target set: the default, or the time left
+    /// until the cutover deadline.
     fn patience(self) -> Duration {
         match self {
             Haste::None => PATIENCE,
@@ -97,7 +100,8 @@ impl Haste {
     }
 }
 
-/// With which session of the other set each one of this set has the file. `None`: its client does not say.
+/// Maps each local session that has the file open to the same client's session with the target set,
+/// or to `None` if the client did not report one.
 type SessionsThere = HashMap<SessionId, Option<SessionId>>;
 
 impl Replica {
@@ -138,15 +142,15 @@ impl Replica {
             .and_then(|()| self.leave_when_copied(copying, &step(true), &mut there));
         self.relocations.watched.end(file.gfid);
         if is_named_elsewhere {
-            // That set learns where the file is, or this one lets go of what the other has.
+            // Update the remote pointer or, after a failure, unlink the partial copy.
             self.settle_given_soon();
         } else if gone.is_err() {
-            // What the other set has of it is let go with the pointer.
+            // Removing the pointer also unlinks the partial copy.
             self.take_hidden_pointer(file.parent, &file.name);
         }
         if gone.is_err() {
             let stays_in = SetIndex(self.setting().set);
-            // Where that is not certain, clients find out by themselves.
+            // If it is uncertain that the file stayed here, clients find out by themselves.
             let is_here = self.role().0 == Role::Primary && self.store.object(file.gfid).is_ok();
             for session in there.into_keys().filter(|_| is_here) {
                 self.ask_to_move(session, file.gfid, stays_in);
@@ -155,7 +159,9 @@ impl Replica {
         gone
     }
 
-    /// A migration frees all replicas here, so the primary's content must be right. A damaged file stays.
+    /// Verifies and repairs the primary's data of a file before it is migrated, and fails if the
+    /// file is damaged. The migration frees all replicas in this set, so it must not copy corrupt
+    /// data.
     fn verify_before_migration(
         self: &Arc<Self>,
         file: &Copying,
@@ -166,7 +172,7 @@ impl Replica {
             false => Ok(()),
         };
         is_sound()?;
-        // What is appended from now on is not verified: the file may grow for ever.
+        // Data appended from now on is not verified, because the file may grow indefinitely.
         let (mut at, size) = (0, self.store.object(file.gfid)?.size);
         while at < size
             && let Some((start, len, is_hole)) = self.store.next_extent(file.gfid, at)?
@@ -184,8 +190,8 @@ impl Replica {
         is_sound()
     }
 
-    /// Whether the set that has a file's name finds it here. Else this is a copy that is not complete yet, or the
-    /// other set has not heard that the file has come.
+    /// Returns whether the remote pointer of `file` resolves to this replica set. If not, the local
+    /// file is an incomplete migration copy, or the pointer has not been updated yet.
     fn is_led_here(&self, file: &Found) -> Result<bool, Stays> {
         let away = pointer::pointer_to(file.gfid, &file.name);
         let (number, set) = away.ok_or(Stays::Now(FsError::Stale))?;
@@ -207,13 +213,14 @@ impl Replica {
         };
         let home = SetIndex::of_home(leads_to.home);
         let is_here = home.unwrap_or_else(|| layout.home_of(file.gfid)) == this;
-        // Where that set has the file itself, it is only about to leave.
+        // If the pointer's set still stores the file itself, its migration is not finished.
         let has_left = SetIndex(set) == this || object.errno == libc::ESTALE;
         let is_called_so = pointer.ok == Some(result::Ok::Bytes(file.name.clone()));
         Ok(is_here && is_called_so && has_left)
     }
 
-    /// Has every client that has the file open say with which session it will have it there.
+    /// Asks every client that has the file open for its session with the target set, and adds the
+    /// replies to `there`. Fails with `Busy` if a client reports none.
     fn ask_holders(&self, file: &Copying, there: &mut SessionsThere) -> Result<(), Stays> {
         let holders = self.lock_memory().holders(file.gfid);
         let holders = holders.ok_or(Stays::Now(FsError::Again))?;
@@ -229,8 +236,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Copies all of a file as it is now, which may be changed meanwhile. `named_durably`: the pointer that is to
-    /// lead to the copy is durable.
+    /// Creates the file on the target set under the internal name `away` and copies all its data,
+    /// while applications may still write to it. `named_durably` says that the pointer to the new
+    /// copy is already durable.
     fn copy_whole(&self, file: &Copying, away: &[u8], named_durably: bool) -> Result<(), Stays> {
         let whole = self.store.heal_object(file.gfid)?;
         let object = whole.object.ok_or(Stays::Now(FsError::Stale))?;
@@ -252,7 +260,8 @@ impl Replica {
         self.copy_range(file, 0..TO_THE_END, Haste::None, is_new)
     }
 
-    /// Copies what changes until little does, and has the file leave then.
+    /// Copies dirty ranges until few are left, then cuts the file over to the target set. Retries
+    /// if a new client opens the file meanwhile.
     fn leave_when_copied(
         self: &Arc<Self>,
         file: &Copying,
@@ -271,12 +280,13 @@ impl Replica {
         Err(Stays::Now(FsError::Busy))
     }
 
-    /// Copies what has changed, again and again. Returns what is left.
+    /// Copies the ranges written during the migration, in repeated passes, until few are left.
+    /// Returns the ranges left for the cutover, or fails with `Busy` if the writers stay ahead.
     fn catch_up(&self, file: &Copying) -> Result<Changed, Stays> {
         for _ in 0..CATCH_UPS_MAX {
             let is_small = self.store.object(file.gfid)?.size <= SYNCED_AT_THE_END_BYTES;
             if !is_small {
-                // The last part is to find little that is not durable.
+                // Leave little data for the fsync of the cutover.
                 self.have_done(file.to, vec![fsync_of(file.gfid)], &[], PATIENCE)?;
             }
             let changed = self.relocations.watched.take(file.gfid);
@@ -292,7 +302,8 @@ impl Replica {
         }
     }
 
-    /// While nobody can use the file: the other set gets what it lacks, and who holds the file.
+    /// Sends the target set the last dirty ranges and the file's attributes, opens and locks, and
+    /// makes the copy durable. Runs during the cutover, while access to the file is blocked.
     fn bring_the_rest(
         &self,
         file: &Copying,
@@ -306,7 +317,7 @@ impl Replica {
         left.append(self.relocations.watched.take(file.gfid));
         let brought = self.copy_changed(file, left, haste);
         if haste.patience().is_zero() {
-            // Others may be smaller.
+            // Skip only this file: others may be smaller.
             return Err(Stays::Now(FsError::Busy));
         }
         brought?;
@@ -325,7 +336,7 @@ impl Replica {
         let size = self.store.object(file.gfid)?.size;
         let is_new = false;
         if changed.reaches_behind(size) {
-            // What the copy has behind the end would come back when the file grows.
+            // Truncate the copy, or its stale data past EOF would reappear when the file grows.
             let cut = SetAttr {
                 gfid: Some(file.gfid),
                 size: Some(size),
@@ -337,7 +348,8 @@ impl Replica {
         ranges.try_for_each(|range| self.copy_range(file, range, haste, is_new))
     }
 
-    /// Copies a range, with its holes. `is_new`: the copy has only holes yet.
+    /// Copies a byte range of the file to the target set, preserving holes. `is_new` says that the
+    /// target file is still empty, so holes need not be punched.
     fn copy_range(
         &self,
         file: &Copying,
@@ -394,8 +406,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether clients have changed the copy of a file that seems to have stayed here. Then it did
-    /// migrate, and this set was restored from a backup of that moment. `None`: no answer.
+    /// Returns whether set `home` holds a complete copy of the local file `original` with a newer
+    /// ctime, or `None` if that set does not reply.
+    ///
+    /// If so, the migration was not aborted: it completed, and this set was later restored from a
+    /// backup taken during it.
     pub(in crate::replica::primary) fn copy_is_newer(
         &self,
         original: &Object,
@@ -415,7 +430,8 @@ impl Replica {
         }))
     }
 
-    /// The copy of a file that has stayed here is let go: nobody holds it there.
+    /// Clears the opens and locks of the copy that an aborted migration of `gfid` left in set
+    /// `home`, so that the copy can be freed. Best effort.
     pub(in crate::replica::primary) fn nobody_holds_copy(&self, gfid: Gfid, home: SetIndex) {
         let Ok(whole) = self.store.heal_object(gfid) else {
             return;
@@ -427,7 +443,7 @@ impl Replica {
             object: Some(whole),
             ..TakeOver::default()
         });
-        // One that is gone is held by nobody.
+        // Ignore errors: a copy that is already gone has no opens.
         let _ = self.have_done(home, vec![take_over], &[], PATIENCE);
     }
 
@@ -455,7 +471,8 @@ impl Replica {
         }
     }
 
-    /// Gives a file away, and rests for what it took.
+    /// Migrates `file` to replica set `to`, then pauses in proportion to the time taken, as the
+    /// rebalance throttle requires.
     pub(super) fn give_away_and_rest(
         self: &Arc<Self>,
         file: &Found,
@@ -465,16 +482,17 @@ impl Replica {
         let began = Instant::now();
         let copying = Copying::new(file.gfid, to);
         let gone = self.give_away(file, &copying, verifier);
-        // While a large file was copied there were rests already.
+        // The copying of a large file has already been throttled.
         let paced = &copying.paced;
         let work = began.elapsed().saturating_sub(paced.get());
         match self.rest_after(work.min(WORK_MAX), paced) {
-            // Who ended the rest is seen before the next file.
+            // The cause of an interrupted pause is detected before the next file.
             Ok(()) | Err(_) => gone,
         }
     }
 
-    /// Programs have the disks and the network for a part of the time.
+    /// Sleeps in proportion to `work`, to leave disk and network time to applications, and adds
+    /// both durations to `paced`. Fails if rebalancing is disabled or the replica stops.
     fn rest_after(&self, work: Duration, paced: &Cell<Duration>) -> Result<(), Stays> {
         let wanted = *lock(&self.relocations.wanted);
         let wanted = wanted.ok_or(Stays::Now(FsError::Interrupted))?;
@@ -487,7 +505,8 @@ impl Replica {
     }
 }
 
-/// Who holds a file, by the sessions of the other set.
+/// Translates the opens and locks in `holders` to the clients' sessions with the target set. Fails
+/// if `there` has no mapping for a session, or if there are too many locks.
 fn held_there(holders: Holders, there: &SessionsThere) -> Result<(Vec<u64>, Vec<Lock>), Stays> {
     if holders.locks.len() > LOCKS_MAX {
         return Err(Stays::Now(FsError::NoLocks));

@@ -1,7 +1,7 @@
-//! Which files go next, to the threads that give them away.
+//! The work queue of the migration threads.
 //!
-//! Small files go several at once: each waits for disks most of the time, and disks make several files durable
-//! as fast as one. A large file goes alone, so that programs have their part of the disks and the network.
+//! Small files migrate concurrently: each mostly waits for disks, and a disk syncs several files as
+//! fast as one. A large file migrates alone, to leave disk and network bandwidth to applications.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -10,36 +10,37 @@ use mortar_common::Signal;
 
 use super::{Found, lock};
 
-/// Files that go at once have so many bytes together at most. One with more goes alone.
+/// Maximum total size of the files in flight. A larger file migrates alone.
 const BYTES_AT_ONCE_MAX: u64 = 4 << 20;
 
-/// Files that may go, largest first.
+/// The migration candidates, largest first.
 pub struct Queue {
     state: Mutex<State>,
-    /// Signalled when a file has gone or stays.
+    /// Signalled when a migration finishes or the queue is closed.
     ended: Signal,
 }
 
 struct State {
     files: VecDeque<Found>,
-    /// What may still go.
+    /// The remaining byte budget.
     bytes_left: u64,
-    /// Of files that are on their way.
+    /// Total size of the files in flight.
     bytes_under_way: u64,
     is_closed: bool,
 }
 
-/// What became of a file.
+/// The outcome of one file's migration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// It has gone.
+    /// The file was migrated.
     Gone,
-    /// It is still here.
+    /// The file is still in this set.
     Stays,
 }
 
 impl Queue {
-    /// Of these files, no more than so many bytes go.
+    /// Creates a queue that hands out `files` in order, up to a total of `bytes_max` migrated
+    /// bytes.
     pub fn new(files: Vec<Found>, bytes_max: u64) -> Self {
         Queue {
             state: Mutex::new(State {
@@ -52,7 +53,9 @@ impl Queue {
         }
     }
 
-    /// The next file, when it may go beside those that are on their way. [`Queue::end`] is to follow.
+    /// Returns the next file to migrate, blocking while too many bytes are in flight. Skips files
+    /// that exceed the remaining budget. Returns `None` if the queue is empty or closed. The caller
+    /// must call [`Queue::end`] for the file.
     pub fn next(&self) -> Option<Found> {
         let mut state = lock(&self.state);
         loop {
@@ -74,7 +77,8 @@ impl Queue {
         }
     }
 
-    /// A file is not on its way any more. Returns how many bytes may still go, those on their way included.
+    /// Records that the migration of `file` has ended, and refunds its size to the budget if it was
+    /// skipped. Returns the remaining budget plus the bytes in flight.
     pub fn end(&self, file: &Found, end: End) -> u64 {
         let mut state = lock(&self.state);
         state.bytes_under_way -= file.bytes;
@@ -86,7 +90,7 @@ impl Queue {
         state.bytes_left + state.bytes_under_way
     }
 
-    /// Nothing more goes.
+    /// Closes the queue, so that it hands out no more files, and wakes blocked workers.
     pub fn close(&self) {
         lock(&self.state).is_closed = true;
         self.ended.notify_all();

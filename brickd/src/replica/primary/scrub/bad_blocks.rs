@@ -1,4 +1,4 @@
-//! Repairs unreadable blocks from another replica in sync.
+//! Repairs unreadable blocks from another in-sync replica.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,29 +17,32 @@ use crate::heal::scrub::{Extent, Scrub};
 use crate::replica::Replica;
 use crate::steps::BLOCK_BYTES;
 
-/// A disk with more bad blocks has failed, even if its cache returns what was rewritten.
+/// A disk with more bad blocks than this counts as failed, even if its cache returns the rewritten
+/// data.
 const FETCHED_MAX: u64 = 512;
 
-/// Which replicas are searched for bad blocks.
+/// Which replicas to check for bad blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Search {
-    /// The primary's. The others are read only where it fails.
+    /// Only the primary. The others are read only where its read fails.
     Own,
     All,
 }
 
-/// Blocks that this brick could not read since it started, and another one could.
+/// Counts the blocks that this brick could not read, and fetched from another replica, since it
+/// started.
 #[derive(Default)]
 pub struct BadBlocks {
     fetched: AtomicU64,
 }
 
 impl Replica {
-    /// Reads a range for which the disk has returned EIO, and repairs it. `None`: no replica in sync
-    /// can read all of it. The caller must hold no key.
+    /// Reads a file range for which the local disk returned EIO, using the other in-sync replicas,
+    /// and rewrites the bad blocks. Returns `None` if some block is unreadable on all of them. The
+    /// caller must hold no conflict key.
     ///
     /// # Errors
-    /// The set has changed, or this brick has failed.
+    /// Fails if the replica set has changed or this brick has failed.
     pub(in crate::replica) fn read_and_repair(
         self: &Arc<Self>,
         gfid: Gfid,
@@ -55,7 +58,7 @@ impl Replica {
         read
     }
 
-    /// The id of the epoch, and the other replicas that it lists.
+    /// Returns the ID of the current epoch and the other bricks that are in sync in it.
     pub(super) fn others_in_sync(&self) -> (u64, Vec<BrickId>) {
         let (_, epoch) = self.role();
         let mut others = self.others();
@@ -65,8 +68,8 @@ impl Replica {
 }
 
 impl Scrubber<'_> {
-    /// Rewrites the unreadable blocks of a range on all replicas. Returns the bytes of the range,
-    /// unless a block is lost.
+    /// Rewrites the unreadable blocks of a file range on all replicas, from a replica that can read
+    /// them. Returns the data of the range, or `None` if some block is unreadable everywhere.
     pub(super) fn repair_blocks(
         &self,
         gfid: Gfid,
@@ -81,7 +84,7 @@ impl Scrubber<'_> {
         let start = range.start / BLOCK_BYTES * BLOCK_BYTES;
         let (mut bytes, mut rewritten) = (Vec::new(), Vec::new());
         let (mut is_whole, mut is_repaired) = (true, true);
-        // A write of a partial block reads it first, and an older brick takes that EIO for fatal.
+        // A partial block write reads the block first, and an older brick treats that EIO as fatal.
         let takes_partial = self.replica.ports.level_of_others() >= LEVEL_INTEGRITY;
         for block in pieces(
             start..range.end.next_multiple_of(BLOCK_BYTES).min(size),
@@ -111,7 +114,8 @@ impl Scrubber<'_> {
         Ok(is_whole.then(|| Bytes::from(bytes).slice(wanted)))
     }
 
-    /// The content of a block from the first replica that can read it, and whether one could not.
+    /// Returns the data of `block` from the first replica that can read it, if any, and whether
+    /// some replica failed to read it.
     fn find_good_block(
         &self,
         gfid: Gfid,
@@ -159,7 +163,8 @@ impl Scrubber<'_> {
         }
     }
 
-    /// A disk that cannot read what it has just written has failed as a whole.
+    /// Syncs the file and reads back the local blocks at the `rewritten` offsets. If one is still
+    /// unreadable, the whole disk counts as failed.
     fn verify(&self, gfid: Gfid, rewritten: &[u64]) -> Result<(), ScrubError> {
         self.sync(gfid)?;
         self.check()?;

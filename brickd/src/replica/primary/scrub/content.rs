@@ -1,4 +1,4 @@
-//! Compares the content of one file, and checks it against its stored checksums.
+//! Compares the data of one file across replicas, and checks it against its stored checksums.
 
 use std::ops::Range;
 
@@ -51,8 +51,9 @@ impl Scrubber<'_> {
         self.look_again(gfid, suspected, seen, versions)
     }
 
-    /// Repairs the bad blocks of a piece, and then what its checksum decides. Returns the ranges that
-    /// are left to a majority. `donor` is a replica that is not in sync.
+    /// Repairs a suspect `piece` of a file: first its bad blocks, then from any replica that
+    /// matches the stored checksum. Returns the ranges that must still be decided by majority.
+    /// `donor` is an out-of-sync replica that may also supply the correct data.
     pub(super) fn repair_piece(
         &self,
         gfid: Gfid,
@@ -78,7 +79,8 @@ impl Scrubber<'_> {
         Ok(readable.map(What::Bytes).collect())
     }
 
-    /// Repairs a piece from a replica that matches its stored checksum. Returns whether there was one.
+    /// Repairs `piece` from an in-sync replica, or from `donor`, whose data matches the stored
+    /// checksum. Returns whether the piece was repaired.
     fn repair_by_checksum(
         &self,
         gfid: Gfid,
@@ -93,7 +95,7 @@ impl Scrubber<'_> {
             return Ok(false);
         };
         self.check()?;
-        // Otherwise a replica that has lost a write would win.
+        // With an outdated checksum, a replica that has lost a write would win.
         if !self.are_valid(gfid, &seen.stored)? {
             return Ok(false);
         }
@@ -119,7 +121,9 @@ impl Scrubber<'_> {
         Ok(false)
     }
 
-    /// Decides which checksums an object keeps. It had `version` when its comparison began.
+    /// Decides which checksums to store for a compared object, and lists it as damaged if no
+    /// replica matches its stored checksums. `version` is the object's version at the start of the
+    /// comparison.
     pub(super) fn judge_content(
         &self,
         gfid: Gfid,
@@ -147,7 +151,8 @@ impl Scrubber<'_> {
         })
     }
 
-    /// Stores a file's checksums on this replica, so that the next scrub compares the file.
+    /// Stores a file's checksums on the local brick with the last-scrubbed time cleared, so that
+    /// the next scrub compares the file.
     pub(super) fn store_as_due(&self, gfid: Gfid, stored: &mut Checksums) {
         stored.scrubbed_secs = 0;
         for files in checksums::batches(stored.records(gfid).into_iter()) {
@@ -159,7 +164,8 @@ impl Scrubber<'_> {
         }
     }
 
-    /// Whether the checksums describe the version that every replica has.
+    /// Returns whether the `stored` checksums belong to the version of file `gfid` that every
+    /// replica has.
     pub(super) fn are_valid(&self, gfid: Gfid, stored: &Checksums) -> Result<bool, ScrubError> {
         self.all_have(gfid, |held| stored.are_valid_for(held))
     }

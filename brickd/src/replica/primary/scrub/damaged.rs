@@ -1,7 +1,7 @@
-//! The list of files that could not be repaired.
+//! The list of damaged files that could not be repaired.
 //!
-//! The primary keeps it in memory, and stores it on all replicas in sync, as the bucket
-//! [`DAMAGED_BUCKET`] of `.mortar/sums`. So it survives failovers and the replacement of bricks.
+//! The primary keeps the list in memory and stores it on all in-sync replicas, as the bucket
+//! [`DAMAGED_BUCKET`] of `.mortar/sums`. It therefore survives failovers and brick replacement.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,18 +20,18 @@ use crate::replica::core::Role;
 use crate::replica::primary::asker::Asker;
 use crate::replica::{Replica, lock};
 
-/// No directory of handles has this number.
+/// The checksum bucket that stores the list. No handle directory has this number.
 pub(super) const DAMAGED_BUCKET: u32 = u32::MAX - 1;
-/// Files that are listed; more are only logged.
+/// Maximum number of listed files. Further ones are only logged.
 const LISTED_MAX: usize = 1000;
 
-/// What is wrong with a file.
+/// The kind of damage in a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Damage {
-    /// It has a bad block or a lost range.
+    /// The file has a bad block or a lost range.
     Unreadable,
-    /// No replica matches its stored checksum. It is still served: after a power cut, bytes can be
-    /// newer than their version.
+    /// No replica matches the stored checksum. The file is still served, because after a power
+    /// failure its data can be newer than its version.
     Mismatch,
 }
 
@@ -39,24 +39,27 @@ impl Damage {
     fn cure(self) -> &'static str {
         match self {
             Damage::Unreadable => {
-                "it has an unreadable block, or a range in which the replicas differ: replace the file \
-                 with a backup, or copy the right version from a brick to a third place, and from there \
-                 over the file. A brick that was filled since has only zeros in that range"
+                "the file has an unreadable block, or a range in which the replicas differ: \
+                 restore it from a backup, or copy the correct version from a brick to a \
+                 temporary location and from there over the file. A brick that was rebuilt since \
+                 has only zeros in that range"
             }
             Damage::Mismatch => {
-                "its content does not match its checksum: replace the file with a backup or with its copy \
-                 on a replaced brick; if its content is right, replace it with a copy of itself"
+                "the file's content does not match its checksum: restore it from a backup or \
+                 from a replaced brick; if the content is correct, replace the file with a copy \
+                 of itself"
             }
         }
     }
 }
 
-/// The list of one replica.
+/// One replica's in-memory list of damaged files.
 #[derive(Default)]
 pub struct DamagedFiles {
-    /// Each file as it was when the damage was found. `None`: not loaded since this replica is primary.
+    /// The state of each file when its damage was found. `None` until loaded after this replica
+    /// becomes primary.
     files: Mutex<Option<BTreeMap<Gfid, FileSums>>>,
-    /// What the replicas of this epoch have stored.
+    /// The list as last stored on the replicas, with the ID of the epoch in which it was stored.
     stored: Mutex<(u64, Vec<FileSums>)>,
     is_storing: AtomicBool,
 }
@@ -73,7 +76,8 @@ fn record_of(object: &Object, damage: Damage) -> FileSums {
 }
 
 impl Replica {
-    /// For `volume heal V info`.
+    /// Returns an entry for `volume heal V info` for each file that could not be repaired, with its
+    /// path and the remedy.
     pub(in crate::replica) fn damaged_files(&self) -> Vec<HealEntry> {
         let damaged = self.still_damaged();
         if damaged.is_empty() {
@@ -97,7 +101,8 @@ impl Replica {
         files.into_iter().zip(damaged).map(entry).collect()
     }
 
-    /// Whether the file is listed. It is until it is changed or removed, and while it has lost ranges.
+    /// Returns whether file `gfid` is on the list of damaged files. Removes it from the list if it
+    /// has since been modified or deleted and has no lost ranges.
     pub(in crate::replica) fn is_damaged(&self, gfid: Gfid) -> bool {
         let Some(record) = self.with_damaged(|files| files.get(&gfid).cloned()) else {
             return false;
@@ -121,14 +126,15 @@ impl Replica {
         match damage {
             _ if !is_new => {}
             Damage::Unreadable => {
-                warn!(%gfid, "a file has an unreadable block that cannot be repaired");
+                warn!(%gfid, "a file has an unreadable or mismatched range that cannot be repaired");
             }
-            Damage::Mismatch => warn!(%gfid, "no replica of a file matches its checksum"),
+            Damage::Mismatch => warn!(%gfid, "checksum mismatch on all replicas of a file"),
         }
         Ok(())
     }
 
-    /// Stores the list on the replicas in sync, if it or they have changed. Called every second.
+    /// Stores the list of damaged files on all in-sync replicas in the background, if the list or
+    /// the epoch has changed. Called every second.
     pub(in crate::replica) fn store_damaged_files(self: &Arc<Self>) {
         let list = (self.role().1.id, self.still_damaged());
         let is_stored = {
@@ -160,7 +166,8 @@ impl Replica {
         });
     }
 
-    /// Empty unless this replica is the primary.
+    /// Returns the records of the listed files that are still damaged. Returns nothing, and drops
+    /// the cached list, unless this replica is primary.
     fn still_damaged(&self) -> Vec<FileSums> {
         if self.role().0 != Role::Primary {
             *lock(&self.damaged.files) = None;
@@ -179,10 +186,11 @@ impl Replica {
         edit(files.get_or_insert_with(|| loaded.unwrap_or_default()))
     }
 
-    /// A crash raises counters, so a stored record is matched by size and mtime.
+    /// Loads the list of damaged files from the brick. A crash raises data counters, so a record
+    /// whose size and mtime still match takes the file's current counter.
     fn load_damaged(&self) -> BTreeMap<Gfid, FileSums> {
         let records = self.store.load_sums(DAMAGED_BUCKET);
-        // Epoch 0: the next round stores the list again, or removes it.
+        // Epoch 0 makes the next round store the list again, or remove it.
         *lock(&self.damaged.stored) = (0, records.clone());
         let load = |mut record: FileSums| {
             let object = self.store.object(record.gfid?).ok()?;

@@ -1,4 +1,4 @@
-//! Why a scrub or a repair ends early.
+//! Errors that abort a scrub or a repair.
 
 use mortar_common::FsError;
 
@@ -7,28 +7,29 @@ use crate::heal::Gone;
 use crate::replica::primary::order::NotDone;
 use crate::split::merge::MergeError;
 
-/// Why a comparison was cut off; it is asked for anew with `volume heal V full`.
+/// Why a scrub or a repair was aborted. `volume heal V full` restarts a scrub.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrubError {
-    /// The set changed, or a copy is gone.
-    #[error("the copies are not what they were")]
+    /// The membership of the replica set changed, or a replica is unreachable.
+    #[error("the replica set changed or a replica became unavailable")]
     Changed,
-    /// A brick cannot be read.
+    /// An operation on the local brick failed.
     #[error(transparent)]
     Brick(BrickError),
-    /// One of the copies has returned EIO.
-    #[error("a copy cannot be read")]
+    /// A replica returned EIO.
+    #[error("a replica returned an I/O error")]
     Unreadable,
-    /// The file cannot become a conflict.
-    #[error("only a scrub of two replicas in replica set 0 keeps versions")]
+    /// The two versions of the file cannot be kept as a conflict.
+    #[error("both versions can be kept only by a scrub of two replicas in replica set 0")]
     NoVersions,
-    /// The volume answers otherwise than it should.
-    #[error("the volume answers: {0}")]
+    /// An operation on the volume returned an unexpected error.
+    #[error("an operation on the volume failed: {0}")]
     Volume(#[from] FsError),
 }
 
 impl ScrubError {
-    /// What another copy's refusal means.
+    /// Converts an errno from another replica: EIO becomes `Unreadable`, and anything else
+    /// `Changed`.
     pub(super) fn of_errno(errno: i32) -> Self {
         match errno {
             libc::EIO => ScrubError::Unreadable,

@@ -1,4 +1,4 @@
-//! Compares the listings of a directory.
+//! Compares the entries of a directory across replicas.
 
 use bytes::Bytes;
 use mortar_common::Gfid;
@@ -10,13 +10,14 @@ use crate::heal::query::{ask_read_dir, found};
 use crate::heal::scrub::{Judgement, judge};
 use crate::replica::primary::asker::Asker;
 
-/// Bytes of names asked for at a time.
+/// Page size for directory listings.
 const PAGE_BYTES: u32 = 64 << 10;
-/// Differing names of a directory that are looked at again; of more the rest is found next time.
+/// Maximum number of differing entries rechecked per directory. The next scrub finds the rest.
 const NAMES_MAX: usize = 1_024;
 
 impl Scrubber<'_> {
-    /// Names of a directory that are not the same on all copies, as far as a look without a key tells.
+    /// Returns the names of the entries in directory `gfid` that differ between replicas, up to
+    /// `NAMES_MAX`. Takes no conflict key, so changes in flight can cause false positives.
     pub(super) fn differing_names(
         &self,
         gfid: Gfid,
@@ -28,7 +29,8 @@ impl Scrubber<'_> {
             max_bytes: PAGE_BYTES,
             ..Default::default()
         };
-        // Page by page along this copy's listing, so that a big directory is never whole in memory.
+        // Follow the local listing page by page, so that a large directory is never entirely in
+        // memory.
         loop {
             self.check()?;
             let mine = found(self.replica.store().read_dir(&page))?.unwrap_or_default();
@@ -73,7 +75,7 @@ impl Scrubber<'_> {
             let (answers, _) = copy.ask(vec![ask_read_dir(&page)])?;
             let listed = match answers.into_iter().next().and_then(|answer| answer.ok) {
                 Some(Answer::Readdir(listed)) => listed,
-                _ => return Ok(()), // The directory is gone there: its own name tells.
+                _ => return Ok(()), // The directory is missing there. The comparison of its parent reports that.
             };
             for entry in &listed.entries {
                 let place = (entry.hash, entry.name.clone());

@@ -1,4 +1,4 @@
-//! What a comparison changes: all copies get the same bytes, as ordered changes.
+//! Scrub repairs: writes the same data to all replicas as ordinary ordered changes.
 
 use std::ops::Range;
 
@@ -18,9 +18,9 @@ use crate::replica::keys::{Key, Keys, Mode, keys_of};
 use crate::replica::primary::gate::Pass;
 use crate::replica::primary::order::Origin;
 
-/// Of what `blocks` of an object counts.
+/// The unit of an object's `blocks` field.
 const BLOCK_BYTES: u64 = 512;
-/// The kernel takes it away from a file that is written.
+/// The xattr that the kernel removes when a file is written.
 const CAPABILITY: &[u8] = b"security.capability";
 
 pub(super) fn ask_read(gfid: Gfid, range: &Range<u64>) -> Op {
@@ -35,10 +35,11 @@ pub(super) fn ask_read(gfid: Gfid, range: &Range<u64>) -> Op {
 }
 
 impl Scrubber<'_> {
-    /// Bytes of a range as a copy has them: 0 is this one.
+    /// Reads a file range from one replica. `copy` is 0 for the primary, and counts the other
+    /// replicas from 1.
     ///
     /// # Errors
-    /// Those of the disk; that the copy is gone.
+    /// Fails on a disk error or if the replica is unreachable.
     pub fn read(&self, copy: usize, gfid: Gfid, range: &Range<u64>) -> Result<Bytes, ScrubError> {
         let len = (range.end - range.start) as u32;
         let Some(other) = copy.checked_sub(1) else {
@@ -52,20 +53,23 @@ impl Scrubber<'_> {
             .map(|(_, payload)| payload)
     }
 
-    /// Where the first data of another copy's file at or behind an offset is; [`NO_DATA`](crate::heal::query::NO_DATA) when all
-    /// that follows are holes. Copies are counted as for [`Scrubber::read`].
+    /// Returns the offset of the first data at or after `from` in another replica's file, like
+    /// `SEEK_DATA`, or [`NO_DATA`](crate::heal::query::NO_DATA) if only holes follow. `copy` counts
+    /// the other replicas from 1.
     ///
     /// # Errors
-    /// That the copy, or its file, is gone.
+    /// Fails if the replica is unreachable or lacks the file.
     pub fn data_of(&self, copy: usize, gfid: Gfid, from: u64) -> Result<u64, ScrubError> {
         let (answer, _) = self.ask(copy - 1, ask_data_from(gfid, from))?;
         told_data_from(&answer).ok_or(ScrubError::Changed)
     }
 
-    /// Refuses what the fullest of the copies has no room for: one more of another copy's file.
+    /// Checks that every in-sync replica has free space for an extra copy of file `gfid`, at its
+    /// size on replica `copy` (counted from 1).
     ///
     /// # Errors
-    /// [`FsError::NoSpace`]; that the copy, or its file, is gone.
+    /// [`FsError::NoSpace`] if one does not. Also fails if that replica is unreachable or lacks the
+    /// file.
     pub fn check_room(&self, copy: usize, gfid: Gfid) -> Result<(), ScrubError> {
         let (answer, _) = self.ask(copy - 1, ask_plain_stat(gfid))?;
         let object = answer.objects.first().ok_or(ScrubError::Changed)?;
@@ -85,11 +89,13 @@ impl Scrubber<'_> {
         }
     }
 
-    /// Gives all copies this one's bytes, where they differ. Goes on to the end without a copy that
-    /// goes out meanwhile: only so is all of it marked there.
+    /// Overwrites the differing ranges on all replicas with the primary's data, and syncs the file.
+    /// Continues to the end if a replica is evicted meanwhile, so that every range gets into its
+    /// heal log.
     ///
     /// # Errors
-    /// Why not; also that a copy went out: it has what was given only when it is healed.
+    /// Fails if a read or write fails. Also fails if a replica was evicted, because it gets the
+    /// data only when it is healed.
     pub fn give_mine(&self, differing: &Differing) -> Result<(), ScrubError> {
         let gfid = differing.gfid;
         for range in &differing.ranges {
@@ -106,14 +112,14 @@ impl Scrubber<'_> {
         self.check()
     }
 
-    /// Records the differing ranges as lost on all replicas, so that no read returns either version.
+    /// Records the differing ranges as lost on all replicas, so that reads return neither version.
     pub(super) fn lose(&self, differing: &Differing) -> Result<(), ScrubError> {
         let gfid = differing.gfid;
         for range in &differing.ranges {
             let pass = self.enter(gfid, &What::Bytes(range.clone()))?;
             let _pass = pass.ok_or(ScrubError::Changed)?;
             self.check()?;
-            // Clients may have overwritten or truncated part of it since it was compared.
+            // Clients may have overwritten or truncated part of the range since the comparison.
             let Some(object) = found(self.replica.store().object(gfid))? else {
                 return Ok(());
             };
@@ -148,11 +154,12 @@ impl Scrubber<'_> {
         self.order(Step::Setattr(set), Bytes::new(), None)
     }
 
-    /// All copies get these bytes, as a write that nobody sees but in the file's content; whoever has
-    /// the file in a cache hears that it changed. Call with its key held.
+    /// Writes `bytes` to `range` of the file on all replicas, preserving its mtime and
+    /// capabilities. Client caches are invalidated as for any write. The caller must hold the
+    /// file's conflict key.
     ///
-    /// The steps of a heal would do with less, but they are noted for nobody: a copy that goes out
-    /// before it has them on its disk would come back with what it had.
+    /// Heal steps would be cheaper, but they are not entered in any heal log: a replica evicted
+    /// before they reach its disk would rejoin with the old data.
     pub(super) fn repair(
         &self,
         gfid: Gfid,
@@ -165,7 +172,7 @@ impl Scrubber<'_> {
         let object = whole.object.unwrap_or_default();
         let end = range.end.min(object.size);
         if range.start >= end || bytes.len() as u64 != end - range.start {
-            return Ok(()); // It was cut short meanwhile.
+            return Ok(()); // The file was truncated meanwhile.
         }
         let write = WriteStep {
             gfid: Some(gfid),
@@ -188,8 +195,9 @@ impl Scrubber<'_> {
         self.order(Step::Setxattr(set), Bytes::new(), None)
     }
 
-    /// Makes the file durable on all copies. Under its key: an fsync that a copy has done is taken
-    /// to cover every change of the file ordered before it, so it must not overtake one here.
+    /// Fsyncs file `gfid` on all replicas, unless it has been deleted. Takes the file's conflict
+    /// key, because an fsync is assumed to cover all earlier changes to the file and must not
+    /// overtake one.
     pub(super) fn sync(&self, gfid: Gfid) -> Result<(), ScrubError> {
         let step = Step::Fsync(FsyncStep {
             gfid: Some(gfid),

@@ -1,4 +1,4 @@
-//! A primary on a real brick, in this process, and other copies that it can ask.
+//! Test fixture: an in-process primary on a real brick, and other replicas that it can query.
 
 use std::collections::HashMap;
 use std::net::{TcpListener, TcpStream};
@@ -30,12 +30,12 @@ pub const OTHER: BrickId = BrickId(2);
 pub const THIRD: BrickId = BrickId(3);
 pub const WITHIN: Duration = Duration::from_secs(60);
 
-/// A registry of one, and the other copies of the set.
+/// Fake ports: a single-node registry and connections to the other replicas of the set.
 struct Alone {
     me: BrickId,
     epoch: Mutex<Epoch>,
     others: Mutex<HashMap<BrickId, Arc<Replica>>>,
-    /// What another replica set of the volume has.
+    /// The brick that stands in for another replica set of the volume.
     other_set: Mutex<Option<Arc<Brick>>>,
 }
 
@@ -63,11 +63,11 @@ impl Ports for Alone {
     fn connect(&self, to: BrickId, hello: Hello) -> Result<(TcpStream, Hello), FrameError> {
         let other = self.others.lock().unwrap().get(&to).cloned();
         let other = other.ok_or(FrameError::Closed)?;
-        assert_eq!(hello.role(), HelloRole::Peer, "the others are only asked");
+        assert_eq!(hello.role(), HelloRole::Peer, "the fixture supports only peer queries");
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let mut here = TcpStream::connect(listener.local_addr()?)?;
         let (there, _) = listener.accept()?;
-        // It ends with the connection.
+        // The thread exits when the connection closes.
         std::thread::spawn(move || drop(other.serve(there, &hello)));
         let greeting = frame::receive(&mut here)?.decode()?;
         Ok((here, greeting))
@@ -106,7 +106,7 @@ impl Ports for Alone {
         _: Duration,
     ) -> Option<Vec<mortar_proto::data::Result>> {
         let there = self.other_set.lock().unwrap().clone();
-        let there = there.expect("the volume has one replica set");
+        let there = there.expect("the fixture has no second replica set");
         let done = ops.iter().map(|op| {
             apply(&there, step_of(op), payload);
             mortar_proto::data::Result::default()
@@ -115,7 +115,7 @@ impl Ports for Alone {
     }
 }
 
-/// One copy and its brick.
+/// A running replica and its brick.
 pub struct Copy {
     pub replica: Arc<Replica>,
     pub brick: Arc<Brick>,
@@ -124,7 +124,8 @@ pub struct Copy {
 }
 
 impl Copy {
-    /// A copy that is its set's only one as far as the registry knows, and so its primary.
+    /// Starts a replica that its fake registry lists as the set's only member, and waits until it
+    /// is primary.
     pub fn new(me: BrickId, reserve: Reserve) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("brick");
@@ -159,7 +160,7 @@ impl Copy {
             ports.clone(),
             Some(ports.view()),
         );
-        wait_until("it is the primary", || replica.role().0 == Role::Primary);
+        wait_until("the replica is primary", || replica.role().0 == Role::Primary);
         Copy {
             replica,
             brick,
@@ -168,12 +169,12 @@ impl Copy {
         }
     }
 
-    /// A primary and the others that it compares itself with.
+    /// Starts a primary that can scrub against `others`.
     pub fn with_others(others: &[&Copy]) -> Self {
         Copy::new(ME, Reserve::default()).beside(others)
     }
 
-    /// Compares itself with these from now on, and notes for them what changes.
+    /// Makes `others` reachable for scrubs, and starts tracking the changes that they could miss.
     pub fn beside(self, others: &[&Copy]) -> Self {
         for other in others {
             let id = other.replica.setting().me;
@@ -187,12 +188,12 @@ impl Copy {
         self
     }
 
-    /// The volume has another replica set, which is this.
+    /// Uses the brick of `there` as the volume's other replica set.
     pub fn has_other_set(&self, there: &Copy) {
         *self.ports.other_set.lock().unwrap() = Some(Arc::clone(&there.brick));
     }
 
-    /// A comparison with them.
+    /// Returns a scrubber that compares this replica with the connected ones.
     pub fn scrubber(&self) -> Scrubber<'_> {
         let mut others: Vec<BrickId> = self.ports.others.lock().unwrap().keys().copied().collect();
         others.sort_unstable();
@@ -204,7 +205,8 @@ impl Copy {
         )
     }
 
-    /// Has a file with these bytes at these places, without that anybody ordered it.
+    /// Creates a file of `size` bytes directly on the brick, bypassing replication. `parts` lists
+    /// the offsets and data to write.
     pub fn has_file(&self, gfid: Gfid, size: u64, parts: &[(u64, &[u8])]) {
         let create = CreateStep {
             parent: Some(Gfid::ROOT),
@@ -253,7 +255,7 @@ fn apply(brick: &Brick, step: Step, payload: &[u8]) {
     brick.apply(&change, payload).unwrap();
 }
 
-/// What an operation on the bytes of a file comes to.
+/// Converts a write, truncate or fallocate operation to the equivalent step.
 fn step_of(op: &Op) -> Step {
     match op.op.clone() {
         Some(OpKind::Write(op)) => Step::Write(WriteStep {
@@ -274,7 +276,7 @@ fn step_of(op: &Op) -> Step {
             len: op.len,
             ..Default::default()
         }),
-        other => panic!("no operation on bytes: {other:?}"),
+        other => panic!("not a data operation: {other:?}"),
     }
 }
 
@@ -286,7 +288,7 @@ impl Drop for Copy {
     }
 }
 
-/// What the file of [`Copy::has_file`] is called.
+/// The name of the file that [`Copy::has_file`] creates.
 const NAME: &[u8] = b"file";
 
 pub fn file() -> Gfid {
@@ -304,7 +306,7 @@ fn time(after: i64) -> Time {
 pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !done() {
-        assert!(begin.elapsed() < WITHIN, "not within {WITHIN:?}: {what}");
+        assert!(begin.elapsed() < WITHIN, "timed out after {WITHIN:?} waiting until {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -1,4 +1,4 @@
-//! What a comparison changes, and what is known of it when a copy goes out.
+//! Tests of scrub repairs, and of their dirty records when a replica is evicted.
 
 use std::sync::Mutex;
 
@@ -30,7 +30,7 @@ fn an_fsync_does_not_overtake_a_write_that_is_not_applied_here_yet() {
     let replica = &copy.replica;
     let gfid = file();
     copy.has_file(gfid, 5, &[(0, b"right")]);
-    // A client's write is ordered, and its thread has not come to apply it.
+    // A client's write is ordered, but its thread has not applied it yet.
     let step = write(gfid, b"newer");
     let pass = replica.gate.enter(keys_of(&step, SessionId(7)));
     let (numbered, waiter) = replica
@@ -46,10 +46,10 @@ fn an_fsync_does_not_overtake_a_write_that_is_not_applied_here_yet() {
     let ordered = numbered.change.number;
     std::thread::scope(|scope| {
         let syncing = scope.spawn(|| copy.scrubber().sync(gfid));
-        wait_until("the fsync waits, or is ordered", || {
+        wait_until("the fsync is blocked or ordered", || {
             replica.gate.waiting() == 1 || last() > ordered
         });
-        assert_eq!(last(), ordered, "what is not written is taken for durable");
+        assert_eq!(last(), ordered, "the fsync overtook an unapplied write");
         replica.finish(&numbered, &waiter, Some(pass)).unwrap();
         syncing.join().unwrap().unwrap();
     });
@@ -57,7 +57,7 @@ fn an_fsync_does_not_overtake_a_write_that_is_not_applied_here_yet() {
     assert_eq!(copy.read(gfid, 0, 5), b"newer");
 }
 
-/// What the other copy would be healed of first, if it went out now and came back.
+/// Evicts the other replica and returns the first dirty range of file `gfid` in its heal log.
 fn lacked(copy: &Copy, gfid: Gfid) -> Option<Range<u64>> {
     let absent = &copy.replica.absent;
     absent
@@ -93,11 +93,11 @@ fn what_a_repair_changed_is_marked_for_a_copy_that_goes_out() {
     assert_eq!(
         plain_sum(&after),
         plain_sum(&before),
-        "nothing but bytes changed"
+        "the repair must change only the data"
     );
     let counter =
         |whole: mortar_proto::data::HealObjectStep| whole.object.unwrap_or_default().data_counter;
-    assert!(counter(after) > counter(before), "no cache hears of it");
+    assert!(counter(after) > counter(before), "the data counter must rise to invalidate caches");
 }
 
 #[test_macros::needs_root]
@@ -107,7 +107,7 @@ fn what_is_given_is_marked_to_the_end_for_a_copy_that_went_out_meanwhile() {
     let gfid = file();
     copy.has_file(gfid, 300 << 10, &[(0, &[b'c'; 300 << 10])]);
     let mut scrubber = copy.scrubber();
-    // The set is not what it was when the comparison began.
+    // Simulate an epoch change during the scrub.
     scrubber.epoch += 1;
     let given = scrubber.give_mine(&Differing {
         gfid,
@@ -120,7 +120,7 @@ fn what_is_given_is_marked_to_the_end_for_a_copy_that_went_out_meanwhile() {
     assert_eq!(next, Some(10 << 10..300 << 10));
 }
 
-/// Keeps nothing, and remembers what it was asked to keep.
+/// A mock that saves no versions and records the ranges that it was called with.
 #[derive(Default)]
 struct Asked(Mutex<Vec<Vec<Range<u64>>>>);
 
@@ -168,7 +168,7 @@ fn a_comparison_of_a_set_that_changed_repairs_nothing_more() {
     let looked = scrubber.look_again(gfid, what.clone(), &mut seen, &Asked::default());
     assert!(matches!(looked, Err(ScrubError::Changed)), "{looked:?}");
     assert_eq!(copy.read(gfid, 0, 5), b"wrong");
-    // The same copies while they are all there.
+    // With the epoch unchanged, the same replicas are repaired.
     scrubber.epoch -= 1;
     scrubber
         .compare(gfid, Checksums::default(), &Asked::default())
@@ -177,7 +177,7 @@ fn a_comparison_of_a_set_that_changed_repairs_nothing_more() {
     assert_eq!(scrubber.scrub.counts(), (0, 1));
 }
 
-/// Changes bytes as a disk does: no counter moves.
+/// Simulates bit rot: overwrites one byte at `offset` without changing the data counter.
 fn rot(copy: &Copy, gfid: Gfid, offset: u64) {
     let step = HealDataStep {
         gfid: Some(gfid),

@@ -1,8 +1,8 @@
-//! Verifies the primary's content before a heal or a migration copies it.
+//! Verifies the primary's data before a heal or a migration copies it.
 //!
-//! Such a copy replaces or outvotes the other replicas, so it must not spread silent corruption.
-//! Each piece is compared with the other replicas in sync. Without any, it is compared with its stored
-//! checksum, and the target of the heal can supply the right bytes.
+//! The resulting copy replaces or outvotes the other replicas, so it must not spread silent
+//! corruption. Each piece is compared with the other in-sync replicas. If there are none, it is
+//! checked against its stored checksum, and the heal target may supply the correct data.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -21,18 +21,19 @@ use crate::heal::scrub::{Judgement, judge};
 use crate::replica::Replica;
 use crate::replica::primary::asker::Asker;
 
-/// The connections and checksums that one worker reuses from file to file.
+/// Verifies file data for one worker, reusing connections and checksums from file to file.
 #[derive(Default)]
 pub struct Verifier {
-    /// The other replicas in sync.
+    /// Clients for the other in-sync replicas.
     copies: Arc<[Asker]>,
-    /// The checksums of the last directory of handles that was needed.
+    /// The most recently loaded checksum bucket, with its number.
     bucket: Option<(u32, HashMap<Gfid, Checksums>)>,
-    /// The last piece that was verified as a whole. A heal sends it in several blocks.
+    /// The last piece that was verified in full, cached because a heal sends it in several blocks.
     verified: Option<(Gfid, u64)>,
 }
 
-/// A verification makes no conflicts: that takes a client session, and room for the whole file.
+/// Refuses to create conflicts during a verification, which would need a client session and free
+/// space for the whole file.
 struct NoVersions;
 
 impl KeepVersions for NoVersions {
@@ -42,11 +43,13 @@ impl KeepVersions for NoVersions {
 }
 
 impl Verifier {
-    /// Verifies the pieces that overlap `range`, and repairs them. What cannot be repaired is listed,
-    /// see [`Replica::is_damaged`]. The caller must hold no key.
+    /// Verifies and repairs the primary's data in `range` of a file, using the other in-sync
+    /// replicas or the stored checksums. `donor` is an out-of-sync replica that may supply correct
+    /// data. A file that cannot be repaired is listed as damaged, see [`Replica::is_damaged`]. The
+    /// caller must hold no conflict key.
     ///
     /// # Errors
-    /// The set has changed, or this brick has failed.
+    /// Fails if the replica set has changed or this brick has failed.
     pub fn verify(
         &mut self,
         replica: &Arc<Replica>,
@@ -102,7 +105,8 @@ impl Verifier {
         }
     }
 
-    /// True as well if the file's present version has no checksum.
+    /// Returns whether the local data of `piece` matches its stored checksum. Also returns `true`
+    /// if the file's current version has no checksum.
     fn matches_checksum(
         &mut self,
         replica: &Replica,
@@ -159,7 +163,8 @@ impl Verifier {
     }
 }
 
-/// A first look, without the file's key: a write in flight makes equal replicas look different.
+/// Returns whether `range` of the file has the same checksum on all in-sync replicas. Takes no
+/// conflict key, so a write in flight can cause a false mismatch.
 fn are_equal(scrubber: &Scrubber<'_>, gfid: Gfid, range: Range<u64>) -> Result<bool, ScrubError> {
     let len = range.end - range.start;
     let own = found(scrubber.replica.store().sum(gfid, range.start, len))?;

@@ -1,4 +1,5 @@
-//! The walk of a scrub over all objects: which are compared, at what pace, and their checksums.
+//! The scrub's walk over all objects: selects the objects that are due, throttles the work, and
+//! stores checksums.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant, SystemTime};
@@ -15,19 +16,19 @@ use crate::heal::checksums::{self, Checksums};
 use crate::heal::healer::next_chunk;
 use crate::heal::scrub::Extent;
 
-/// A scrub rests for as long as it has worked, so it takes half of a disk's time at most; but never
-/// longer than this at once.
+/// Maximum length of one pause. A scrub pauses for as long as it has worked, so it uses at most
+/// half of a disk's time.
 const REST_MAX: Duration = Duration::from_secs(1);
-/// New checksums are stored at least this often. A scrub that is interrupted resumes behind them.
+/// Interval at which new checksums are stored. An interrupted scrub resumes after the stored ones.
 const STORE_EVERY: Duration = Duration::from_secs(10);
 
-/// The directory of handles that is being walked.
+/// The checksums of the handle directory that is being walked.
 struct Bucket {
     number: u32,
-    /// The stored checksums of objects that the walk has not reached, or that are gone.
+    /// Stored checksums of objects that the walk has not reached yet, or that no longer exist.
     ahead: HashMap<Gfid, Checksums>,
     behind: Vec<(Gfid, Checksums)>,
-    /// Records of objects that were compared since `stored_at`.
+    /// Records of the objects compared since `stored_at`.
     unstored: Vec<FileSums>,
     stored_at: Instant,
     has_changed: bool,
@@ -83,8 +84,8 @@ impl Scrubber<'_> {
         let findings = self.scrub.differing();
         let found = self.compare(gfid, stored, versions)?;
         self.scrub.add_compared(1);
-        // An object with a fault stays due, so that the next scrub reports it again. One that was
-        // repaired gets its checksums then.
+        // A faulty object stays due, so that the next scrub reports it again. A repaired object
+        // gets its checksums in that scrub.
         let (mut found, is_sound) = match found {
             Compared::Sound(sums) => (sums, self.scrub.differing() == findings),
             Compared::Faulty(sums) => (sums, false),
@@ -112,7 +113,8 @@ impl Scrubber<'_> {
         }
     }
 
-    /// Rewrites its file without outdated records.
+    /// Rewrites the checksum file of `bucket` on all replicas without outdated records, if anything
+    /// has changed.
     fn close_bucket(&self, bucket: Bucket) -> Result<(), ScrubError> {
         if !bucket.has_changed && bucket.ahead.is_empty() {
             return Ok(());
@@ -122,7 +124,8 @@ impl Scrubber<'_> {
         self.store_sums(bucket.number, records.collect(), Write::Replace)
     }
 
-    /// On every replica, so that they outlive a failover.
+    /// Appends checksum `records` to `bucket`, or replaces its contents, on every replica so that
+    /// they survive a failover.
     fn store_sums(
         &self,
         bucket: u32,

@@ -1,15 +1,17 @@
-//! Requests that were sent more than once.
+//! Handles retransmitted requests.
 //!
-//! A client sends a request again, under the same (session, slot, seq), when the connection over which it sent
-//! it is lost or given up; it takes an answer from the newest connection alone. The earlier copy may still
-//! arrive, at this brick or another: it lay in a socket, with a host that passes it on, or in a process that
-//! stood still. So such a copy exists only of requests of which one with `again` exists too, and what those
-//! come to is recorded on every copy of the set before it is answered: done, refused or nothing to do. A
-//! refusal that was not answered before its primary was lost may be judged anew, as nobody has heard of it.
+//! A client retransmits a request, with the same (session, slot, seq), when it loses or abandons
+//! the connection, and accepts a reply only on the newest connection. The earlier transmission may
+//! still arrive, at this brick or another: it may have been delayed in a socket, on a relaying
+//! host, or in a stalled process. So a duplicate exists only if some transmission has `again` set.
+//! The outcome of such a request (success, error or no-op) is recorded on every replica before the
+//! reply is sent. An error that was not sent before its primary was lost may be re-evaluated,
+//! because no client has seen it.
 //!
-//! A refusal of a request that was sent once is not recorded: it costs no more than a read.
+//! The error of a request that was sent only once is not recorded, so it costs no more than a read.
 //!
-//! An fsync that comes again is done again, because another copy may merely hold what it is to make durable.
+//! A retransmitted fsync is executed again, because another replica may have received the original
+//! without executing it.
 
 use std::sync::Arc;
 
@@ -26,8 +28,9 @@ use crate::replica::core::WaitFor;
 use crate::replica::primary::order::Origin;
 
 impl Replica {
-    /// The request takes its slot. If an earlier copy of it was refused, it stops where that did:
-    /// at which operation, and with which errno.
+    /// Starts `request` in its session slot, and rejects an outdated sequence number. If an earlier
+    /// transmission of the request failed, returns the index of the failed operation and its errno,
+    /// to be replayed.
     pub(super) fn begin_slot(
         &self,
         request: &Request,
@@ -41,9 +44,9 @@ impl Replica {
         }
     }
 
-    /// Records on every copy what an operation that changed nothing came to, if the request was
-    /// sent before: the earlier copy of it, wherever it comes late, must come to the same. Of one
-    /// that was sent once there is no other copy, so it costs nothing.
+    /// Records on every replica the outcome of operation `index`, which changed nothing, so that a
+    /// delayed duplicate of the request gets the same result. Does nothing unless the request is a
+    /// retransmission, because no duplicate exists otherwise.
     pub(super) fn settle(
         self: &Arc<Self>,
         request: &Request,
@@ -71,8 +74,9 @@ impl Replica {
         Ok(self.finish(&numbered, &waiter, None)?)
     }
 
-    /// Answers for the durability of what is done. This copy has it on its disk, but if it became
-    /// primary since, another copy may merely hold the request of its predecessor.
+    /// Fsyncs `gfid` on all replicas before a duplicate request is confirmed as durable. After a
+    /// failover, another replica may have received the old primary's change without making it
+    /// durable.
     pub(super) fn sync_again(
         self: &Arc<Self>,
         gfid: Gfid,
@@ -85,13 +89,14 @@ impl Replica {
         let op = Op {
             op: Some(OpKind::Fsync(fsync)),
         };
-        // Refused only when the object is gone, and nothing is left to be durable.
+        // This fails with an errno only if the object is gone, which leaves nothing to sync.
         self.carry_out_op(&op, Origin::default(), None, &Bytes::new(), asked)?;
         Ok(())
     }
 }
 
-/// Whether success means that every copy has it on its disk.
+/// Returns whether `op` must be durable on every replica before it succeeds: an fsync or a
+/// synchronous write.
 pub(super) fn is_to_be_durable(op: &Op) -> bool {
     match &op.op {
         Some(OpKind::Fsync(_)) => true,
@@ -101,5 +106,5 @@ pub(super) fn is_to_be_durable(op: &Op) -> bool {
 }
 
 pub(super) fn old_number() -> Unanswered {
-    Unanswered::new(ReplyStatus::ReplyMalformed, "an old sequence number")
+    Unanswered::new(ReplyStatus::ReplyMalformed, "the request's sequence number is outdated")
 }

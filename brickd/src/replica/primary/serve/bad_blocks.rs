@@ -1,4 +1,5 @@
-//! A change that needs an unreadable block: it is repaired first, or the change fails with EIO.
+//! Detects changes that need to read a bad block. The block is repaired first, or the change fails
+//! with EIO.
 
 use std::ops::Range;
 
@@ -9,11 +10,12 @@ use crate::brick::BrickError;
 use crate::replica::Replica;
 use crate::steps::{BLOCK_BYTES, partial_blocks};
 
-/// The source of a copy is checked in pieces of this size.
+/// The source of a `copy_file_range` is checked in pieces of this size.
 const PIECE_BYTES: u64 = 1 << 20;
 
 impl Replica {
-    /// A range that this brick must read to apply the step, and cannot.
+    /// Returns a file range that this brick must read to apply `step` but cannot: a partially
+    /// overwritten block or the source of a range copy. Returns `None` if it finds none.
     pub(super) fn unreadable_input(&self, step: &Step) -> Option<(Gfid, Range<u64>)> {
         let store = &*self.store;
         let is_bad = |gfid, range: &Range<u64>| {
@@ -21,8 +23,8 @@ impl Replica {
             let read = store.read(gfid, range.start, len, &mut Vec::new());
             matches!(read, Err(BrickError::Unreadable(_)))
         };
-        // Reading the source would make every reflink slow. With a second replica, a scrub repairs
-        // what one of them could not copy.
+        // Reading the source would slow down every reflink. With a second replica, a scrub repairs
+        // whatever one of them could not copy.
         if let Step::CopyRange(copy) = step
             && let Some(from) = copy.from
             && (self.role().1.in_sync.len() == 1 || store.has_lost(from, 0..u64::MAX))

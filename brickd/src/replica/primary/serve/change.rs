@@ -1,4 +1,5 @@
-//! One operation that changes something: planned with its keys held, ordered, and answered.
+//! Executes one mutating operation: plans it under its conflict keys, orders the change, and builds
+//! the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,14 +26,18 @@ use crate::replica::primary::plan::{
 use crate::replica::{Replica, now_ms};
 use crate::steps::{StepKind, facts};
 
-/// Another replica set is waited for so long; then the client is told to ask again.
+/// Timeout of a request to another replica set, after which the client is told to retry.
 pub(super) const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
-/// Repairs before one change. A bad block can make its readable neighbours fail again and again.
+/// Maximum number of repairs before one change. A bad block can make reads of its intact neighbours
+/// fail repeatedly.
 const BAD_RANGES_MAX: u32 = 4;
 
 impl Replica {
-    /// One changing operation: its result, and whether it says something of the present state
-    /// (which only a lease can vouch for) rather than of a change that every copy has.
+    /// Executes mutating operation `index` of a request, or replays its result from the reply
+    /// cache. `previous` is the object returned by the preceding operation.
+    ///
+    /// Returns the result, and `true` if it reflects local state, which requires a valid lease,
+    /// rather than a change that every replica has.
     pub(super) fn change(
         self: &Arc<Self>,
         op: &Op,
@@ -46,7 +51,7 @@ impl Replica {
         match seen {
             Seen::New => {}
             Seen::Done(recorded) => {
-                debug!(session = %asked.session, slot, seq, "a request came again");
+                debug!(session = %asked.session, slot, seq, "duplicate request served from the reply cache");
                 return self.answer_again(op, previous, &recorded, asked);
             }
             Seen::Older => return Err(old_number()),
@@ -58,14 +63,17 @@ impl Replica {
             index,
         };
         let done = self.carry_out_op(op, origin, previous, &payload, asked);
-        // Its client may give up. The name would then stay in both sets.
+        // The client may give up on this cross-set rename, which would leave the entry in both
+        // sets.
         if done.is_err() && self.leaves_set(op).is_some() {
             self.end_moves_soon();
         }
         done
     }
 
-    /// Answers what was done before.
+    /// Rebuilds the result of an already executed operation from its reply cache entry, after
+    /// repeating any fsync or notification that a failover may have lost. The flag is always
+    /// `true`: the result requires a valid lease.
     fn answer_again(
         self: &Arc<Self>,
         op: &Op,
@@ -83,8 +91,8 @@ impl Replica {
         self.tell_who_left(op, recorded, asked.session);
         match plan::reply_of_recorded(op, previous, recorded, &*self.store) {
             Ok(mut result) => {
-                // A directory of another set is not here, which does not mean that it is gone. And what is here of the
-                // root is not the root.
+                // A directory of another set is absent here but not deleted, and this set's
+                // stand-in for the root is not the real root.
                 let is_known = |object: &data::Object| {
                     let is_here =
                         object.mode != 0 && !object.gfid.is_some_and(Gfid::is_in_every_set);
@@ -110,7 +118,7 @@ impl Replica {
         let mut held = keys_of_op(op, asked.session, previous);
         let lock_until_ms = now_ms() + lock_wait_ms(op);
         let mut heard_of_space = false;
-        // Who waits anyway asks nobody.
+        // A blocking lock request waits anyway, so it does not call back the holder.
         let mut holder_was_asked = lock_wait_ms(op) > 0;
         let (mut is_noted, mut moves_ended, mut bad_ranges) = (false, 0, 0);
         let mut turns: Vec<Turn<'_, Gfid>> = Vec::new();
@@ -119,7 +127,7 @@ impl Replica {
             if self.leaves_set(op).is_some()
                 && let Some(recorded) = self.recorded(origin)
             {
-                // Somebody else has ended it.
+                // Another thread has completed this rename.
                 drop(pass);
                 return self.answer_again(op, previous, &recorded, asked);
             }
@@ -137,7 +145,7 @@ impl Replica {
                 }
                 Ok(Plan::First(First::EndMove(object))) => {
                     drop(pass);
-                    // It may be the same object, in somebody else's move.
+                    // The other rename may involve an object that this thread has locked.
                     turns.clear();
                     told.retain(|(ask, _)| !matches!(ask, Ask::Look(_)));
                     moves_ended += 1;
@@ -146,7 +154,7 @@ impl Replica {
                     }
                     self.end_move(object)?;
                 }
-                // Before another set makes something for it.
+                // Check before another set creates anything for this operation.
                 Ok(Plan::First(First::There(_))) if self.is_misled(op, asked) => {
                     return Ok((plan::refused(FsError::Stale), true));
                 }
@@ -157,11 +165,11 @@ impl Replica {
                     drop(pass);
                     let mut objects: Vec<Gfid> = turns.iter().map(Turn::of).collect();
                     objects.push(object);
-                    // Always in this order: nobody waits for who waits for him.
+                    // Lock in sorted order to avoid deadlock.
                     objects.sort_unstable();
                     turns.clear();
                     turns.extend(objects.into_iter().map(|object| self.moves.take(object)));
-                    // It may be gone since others had their turn.
+                    // The object may have been removed while other threads held its lock.
                     told.retain(|(ask, _)| !matches!(ask, Ask::Look(_)));
                 }
                 Ok(Plan::First(First::There(Ask::Arrive(_)))) if !is_noted => {
@@ -211,12 +219,13 @@ impl Replica {
                     }
                     return Ok(done);
                 }
-                // Another file may have that name now, of which this is not true.
+                // The name may refer to another file by now, to which this error does not apply.
                 Err(PlanError::Refused(_)) if self.is_misled(op, asked) => {
                     return Ok((plan::refused(FsError::Stale), true));
                 }
                 Err(PlanError::Refused(FsError::Again)) if waits_for_move(op) => {
-                    // Names that change places between two sets: this one is to arrive first.
+                    // Two sets may be renaming entries into each other. The outgoing rename must
+                    // complete first.
                     self.end_moves_soon();
                     return Ok((plan::refused(FsError::Again), true));
                 }
@@ -239,7 +248,8 @@ impl Replica {
                     heard_of_space = true;
                 }
                 Err(PlanError::Refused(FsError::NotConnected)) => {
-                    // The session ended while the request waited: that is no answer of the file's.
+                    // The session ended while the request waited. That must not be returned as an
+                    // errno of the file.
                     return Err(Unanswered::new(
                         ReplyStatus::ReplyFenced,
                         "the session has ended",
@@ -250,7 +260,9 @@ impl Replica {
         }
     }
 
-    /// What a plan is to know of the volume's other sets.
+    /// Builds the planner's view of the volume's other replica sets, or returns `None` if there is
+    /// no `layout` (a single set). `told` holds the replies already received from them for this
+    /// operation.
     pub(in crate::replica::primary) fn other_sets<'a>(
         &self,
         layout: Option<&'a Layout>,
@@ -272,16 +284,17 @@ impl Replica {
             (Some(Err(FsError::Again)), Ask::Arrive(_)) => Ok(Err(FsError::Again)),
             (Some(Err(FsError::Again)), _) => Err(self.held_up()),
             (Some(told), _) => Ok(told),
-            // Its client has it made elsewhere. What was made all the same has no name, and is let go.
+            // The client retries the create in another set. An object that was created nevertheless
+            // has no entry and is freed.
             (None, Ask::Make(_)) => Ok(Err(FsError::SetDown)),
             (None, _) => {
-                let words = "the replica set that holds the object does not answer";
+                let words = "the replica set that holds the object did not reply";
                 Err(Unanswered::new(ReplyStatus::ReplyNotReady, words))
             }
         }
     }
 
-    /// Makes an object durable that was changed a moment before.
+    /// Fsyncs object `gfid` on all in-sync replicas, unless it has been deleted.
     pub(super) fn make_durable(self: &Arc<Self>, gfid: Gfid) -> Result<(), Unanswered> {
         let fsync = data::FsyncStep {
             gfid: Some(gfid),
@@ -295,7 +308,9 @@ impl Replica {
         }
     }
 
-    /// Asks the set in which an object lives.
+    /// Sends the request `ask` to the object's home set and returns the result or errno of its
+    /// first operation. Returns `None` if the outcome is unknown: the set did not reply, or the
+    /// following fsync failed.
     pub(in crate::replica::primary) fn ask_home(
         &self,
         ask: &Ask,
@@ -308,20 +323,21 @@ impl Replica {
         let first = results.first()?;
         if first.errno != 0 {
             let has_gone = first.objects.first().is_some_and(|it| it.elsewhere);
-            // Whoever has the pointer to it learns where in a moment.
+            // The object has migrated. The set that holds its pointer will soon learn the new home.
             let error = match has_gone {
                 true => FsError::Again,
                 false => FsError::from_errno(first.errno),
             };
             return Some(Err(error));
         }
-        // What follows the first makes it durable. Where that failed, nobody knows what will be there.
+        // The remaining operations make the first one durable. If they failed, its outcome is
+        // unknown.
         let is_durable = results.len() == count && results.iter().all(|result| result.errno == 0);
         is_durable.then(|| Ok(first.clone()))
     }
 
-    /// The pointers to a file that was made for another set a short while ago are to be as durable as it
-    /// is.
+    /// Fsyncs the recently created pointers to file `gfid` in other replica sets, so that the
+    /// file's directory entries are as durable as its data.
     fn sync_pointers(&self, gfid: Gfid) -> Result<(), Unanswered> {
         let young = self.lock_memory().young_pointers(gfid);
         if young.is_empty() {
@@ -335,9 +351,9 @@ impl Replica {
             let ops = vec![Op {
                 op: Some(OpKind::Fsync(fsync)),
             }];
-            // One that is refused is gone.
+            // An errno means that the pointer is gone.
             if self.ports.ask(set, ops, OTHERS_PATIENCE).is_none() {
-                let words = "the replica set that has the file's name does not answer";
+                let words = "the replica set that holds the file's directory entry did not reply";
                 return Err(Unanswered::new(ReplyStatus::ReplyNotReady, words));
             }
         }
@@ -345,7 +361,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Orders a step and sees it done.
+    /// Orders `step` and blocks until all in-sync replicas have applied it. Releases the conflict
+    /// keys in `pass` after the local apply.
     pub(super) fn order_step(
         self: &Arc<Self>,
         step: Step,
@@ -379,12 +396,12 @@ impl Replica {
             Work::MemoryOnly(_) | Work::Disk(_) => WaitFor::Everyone,
         };
         if matches!(planned.answer, Answer::Refused(_)) {
-            origin = Origin::default(); // Nothing records it as done.
+            origin = Origin::default(); // Keep it out of the reply cache.
         }
         origin = planned.recorded_as.unwrap_or(origin);
         let then = std::mem::take(&mut planned.then);
         let made_durable = planned.step().and_then(made_durable);
-        // The step that decides is what a request that comes again is answered from.
+        // Only the deciding step carries the origin, so duplicates are served from its result.
         let (of_first, of_last) = match planned.decides {
             Decides::First => (origin, Origin::default()),
             Decides::Last => (Origin::default(), origin),
@@ -423,7 +440,8 @@ impl Replica {
     }
 }
 
-/// The file that was made for another set, if that set has made sure that its name outlives a power cut.
+/// Returns the file that `op` creates on behalf of another replica set, if that set has already
+/// made its pointer durable.
 fn named_durably(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::MakeAway(make)) if make.named_durably => make.step.as_ref()?.gfid,
@@ -431,17 +449,18 @@ fn named_durably(op: &Op) -> Option<Gfid> {
     }
 }
 
-/// What a client is told when an operation was not done.
+/// Converts a planning error into a result with an errno, or into a retry status if the brick has
+/// failed.
 pub(super) fn refusal(error: PlanError) -> Result<data::Result, Unanswered> {
     match error {
         PlanError::Refused(error) => Ok(plan::refused(error)),
         PlanError::Brick(failure) => Err(brick_failed(&failure)),
-        // Only a plan of a change has anything done first.
+        // Unreachable in practice: only plans of mutating operations have prerequisites.
         PlanError::First(_) => Ok(plan::refused(FsError::Io)),
     }
 }
 
-/// The object that a step makes durable.
+/// Returns the object that `step` makes durable, if it is an fsync or a synchronous write.
 fn made_durable(step: &Step) -> Option<Gfid> {
     let facts = facts(step);
     match facts.kind {

@@ -1,7 +1,8 @@
-//! Holds creates back while the volume's layout is fenced.
+//! Blocks creates while the volume's layout is fenced for a layout change.
 //!
-//! An object lives where the layout of its gfid's clock says. So a new layout must begin after every
-//! gfid that any set has accepted, whatever the clocks of clients and hosts say.
+//! An object's home follows from the layout that was in effect at its gfid's timestamp. A new
+//! layout must therefore start after the timestamp of every gfid that any set has accepted,
+//! regardless of clock skew between clients and hosts.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,18 +15,21 @@ use mortar_proto::data::{Op, ReplyStatus};
 use super::Unanswered;
 use crate::replica::{Replica, lock};
 
-/// The latest clock in the gfid of a create that this copy has begun. It may be on no disk yet.
+/// The latest gfid timestamp of any create that this replica has started. That create may not be on
+/// disk yet.
 #[derive(Default)]
 pub struct NewestCreate(Mutex<Option<u64>>);
 
 impl Replica {
-    /// The layout by which an operation is to be planned.
+    /// Returns the layout with which to plan `op`, or `None` in a volume of one replica set. For a
+    /// create, waits briefly while the layout is fenced, and records the new gfid's timestamp.
     pub(super) fn layout_for(&self, op: &Op) -> Result<Option<Arc<Layout>>, Unanswered> {
         let Some(gfid) = created_by(op).filter(|gfid| gfid.is_placed()) else {
             return Ok(self.layout());
         };
         loop {
-            // Under this lock, a create either sees the fence or is seen by who asks behind it.
+            // This lock ensures that a create either sees the fence or is seen by a query made
+            // after the fence.
             let mut newest_us = lock(&self.newest_create.0);
             let version = self.layout_version();
             let layout = self.layout();
@@ -41,16 +45,17 @@ impl Replica {
             self.wait_for_layout(version + 1).map_err(|_| {
                 Unanswered::new(
                     ReplyStatus::ReplyNotReady,
-                    "the volume is getting more bricks",
+                    "creates are paused while bricks are added to the volume",
                 )
             })?;
         }
     }
 
-    /// The latest clock of a create that was begun before this version of the layout.
+    /// Waits until this replica knows the fenced layout `layout_version`, then returns the latest
+    /// gfid timestamp (µs) of the creates it has started, if any.
     ///
     /// # Errors
-    /// This copy does not know that version yet.
+    /// Fails if that layout version does not arrive in time.
     pub fn newest_create_us(&self, layout_version: u64) -> Result<Option<u64>, String> {
         self.wait_for_layout(layout_version)
             .map_err(|it| it.reason)?;
@@ -58,7 +63,8 @@ impl Replica {
     }
 }
 
-/// What another set asks for was counted there.
+/// Returns the gfid of the new object if `op` is a client's create. A create on behalf of another
+/// set is ignored, because that set has accounted for it.
 fn created_by(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::Create(create)) => create.gfid,

@@ -1,11 +1,11 @@
-//! Locks that are not free: waited for, or asked about once. And files that are open and are to move to another
-//! replica set: their clients are asked with which session they hold them there.
+//! Callbacks to clients, for contended locks and for open files that are about to migrate. For a
+//! migration, each client is asked for its session with the target replica set.
 //!
-//! A kernel closes a file without waiting for that to reach the primary, so a lock may still be here
-//! although its holder has closed the file. Who does not want to wait is refused only when the
-//! holder's client has passed on every close that its kernel had told it of. For that a client keeps
-//! a request open here, which is answered with the number of the question. One of an older release
-//! does not, and is not asked.
+//! The kernel completes a close without waiting for it to reach the primary, so a lock may outlive
+//! its holder's close. A non-blocking lock request therefore fails only after the holder's client
+//! has forwarded every close it knows of. To receive callbacks, a client keeps a long-poll request
+//! open, whose reply carries the callback's number. Clients of older releases do not, and get no
+//! callbacks.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,18 +18,18 @@ use mortar_proto::data::{self, KeepAlive, Op};
 
 use super::{Asked, Replica, Unanswered, now_ms};
 
-/// A lock that is not free is looked at again this often.
+/// Poll interval while waiting for a contended lock.
 const LOCK_POLL: Duration = Duration::from_millis(10);
-/// A client's request is kept open for at most so long.
+/// Maximum duration of a client's long poll.
 const ATTENDS_MAX: Duration = Duration::from_secs(2);
-/// Whose last request is older is not there any more.
+/// A client that has not polled for this long gets no callbacks.
 const IS_THERE: Duration = Duration::from_secs(3);
-/// A holder that does not answer holds nobody up for longer. On a busy machine its client takes a while.
+/// Timeout for a client's reply to a callback. A client on a busy host can be slow.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often whatever waits here looks whether the brick stops.
+/// Interval at which a long poll checks whether the brick is shutting down.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The clients that can be asked.
+/// The callback channels of the clients that are polling.
 #[derive(Default)]
 pub struct Holders {
     state: Mutex<HashMap<SessionId, Holder>>,
@@ -37,25 +37,27 @@ pub struct Holders {
 }
 
 struct Holder {
-    /// Number of the last question.
+    /// Number of the latest callback.
     asked: u64,
     answered: u64,
     heard: Instant,
-    /// A question has room for one file. Who asks about another one waits until this is taken away.
+    /// The pending migration notice. A callback carries only one, so others wait until it is
+    /// cleared.
     moving: Option<Moving>,
 }
 
-/// A file that may move, and the set to which: part of every question until it is answered.
+/// A notice that a file may migrate to set `to`. Included in every callback until the client
+/// replies.
 struct Moving {
     gfid: Gfid,
     to: SetIndex,
-    /// The first question that it was part of.
+    /// Number of the first callback that included the notice.
     question: u64,
-    /// The session that its client answered with; 0 = none.
+    /// The client's session with the target set, once it has replied. 0 if it has none.
     session_there: Option<u64>,
 }
 
-/// What a client is asked.
+/// A callback to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Question {
     number: u64,
@@ -63,8 +65,9 @@ struct Question {
 }
 
 impl Holders {
-    /// A client has answered up to this question. Returns the last one, as soon as there is a new one or the time
-    /// is over.
+    /// Serves a client's long poll. Records that it has handled the callbacks up to `answered`, and
+    /// its session with a migration's target set. Then blocks until there is a new callback, `time`
+    /// elapses or `goes_on` returns false, and returns the latest callback.
     fn attend(
         &self,
         session: SessionId,
@@ -81,7 +84,7 @@ impl Holders {
             heard: began,
             moving: None,
         });
-        // Another primary may have asked more.
+        // A previous primary may have used higher numbers.
         holder.asked = holder.asked.max(answered);
         holder.answered = answered;
         holder.heard = began;
@@ -107,7 +110,8 @@ impl Holders {
         }
     }
 
-    /// Asks a client whether its locks are on their way to be given up; whether it has answered.
+    /// Calls back the client of `session` so that it flushes its pending closes, which may release
+    /// locks. Returns whether it replied in time.
     fn ask(&self, session: SessionId) -> bool {
         let mut state = self.lock();
         let Some(holder) = there(&mut state, session) else {
@@ -119,8 +123,8 @@ impl Holders {
             .is_some()
     }
 
-    /// Tells a client that a file may move to another set. Returns its session with that set; `None` = it has none
-    /// yet, or does not answer.
+    /// Notifies the client of `session` that file `gfid` may migrate to set `to`. Returns the
+    /// client's session with that set, or `None` if it has none yet or does not reply.
     fn ask_to_move(&self, session: SessionId, gfid: Gfid, to: SetIndex) -> Option<SessionId> {
         let state = self.lock();
         let mut state = self.wait(state, session, |holder| holder.moving.is_none())?;
@@ -145,7 +149,8 @@ impl Holders {
         its.session_there.filter(|there| *there != 0).map(SessionId)
     }
 
-    /// Waits for a client, but not for long. `None` = in vain.
+    /// Waits until `is_done` holds for the callback channel of `session`, and returns the lock
+    /// guard. Returns `None` on timeout or if the channel does not exist.
     fn wait<'a>(
         &self,
         mut state: MutexGuard<'a, HashMap<SessionId, Holder>>,
@@ -175,14 +180,15 @@ impl Holder {
     }
 }
 
-/// A client that can be asked.
+/// Returns the callback channel of `session` if its client has polled recently.
 fn there(state: &mut HashMap<SessionId, Holder>, session: SessionId) -> Option<&mut Holder> {
     let holder = state.get_mut(&session);
     holder.filter(|holder| holder.heard.elapsed() < IS_THERE)
 }
 
 impl Replica {
-    /// What a keep-alive is answered: at once, or with a question when there is one.
+    /// Returns the reply to a keepalive: at once for a plain one, and for a long poll when a
+    /// callback is pending or the poll times out.
     pub(super) fn attend(&self, session: SessionId, alive: &KeepAlive) -> data::Result {
         if alive.attend_ms == 0 {
             return data::Result::default();
@@ -204,8 +210,9 @@ impl Replica {
         }
     }
 
-    /// Tells a client that a file which it has open may move to another set, or that it stays in this one. Returns
-    /// its session with that set.
+    /// Notifies a client that its open file `gfid` may migrate to set `to`, or that it stays if
+    /// `to` is this set. Returns the client's session with that set, or `None` if it has none or
+    /// does not reply.
     pub(in crate::replica::primary) fn ask_to_move(
         &self,
         session: SessionId,
@@ -215,19 +222,21 @@ impl Replica {
         self.holders.ask_to_move(session, gfid, to)
     }
 
-    /// Asks the client whose lock is in the way of this one; whether it may be gone now.
+    /// Calls back the client whose lock conflicts with the lock request `op`, so that it flushes
+    /// its pending closes. Returns whether the request is worth retrying.
     pub(super) fn ask_holder(&self, op: &Op, previous: Option<Gfid>, asked: &Asked<'_>) -> bool {
         let Some((gfid, lock)) = wanted(op, previous, asked) else {
             return false;
         };
         let in_the_way = self.lock_memory().conflicting_lock(gfid, &lock);
-        // None: it went since the lock was refused.
+        // No conflict: the lock has been released meanwhile.
         in_the_way.is_none_or(|held| {
             held.session != asked.session.0 && self.holders.ask(SessionId(held.session))
         })
     }
 
-    /// Sleeps a little while a lock is not free; EDEADLK when that would never end.
+    /// Sleeps for one poll interval on behalf of the blocked lock request `op`, registered as a
+    /// waiter for deadlock detection. Fails if this replica may no longer serve reads.
     pub(super) fn wait_for_lock(
         &self,
         op: &Op,
@@ -235,7 +244,7 @@ impl Replica {
         asked: &Asked<'_>,
     ) -> Result<(), Unanswered> {
         if let Some((gfid, lock)) = wanted(op, previous, asked) {
-            // The plan refuses with EDEADLK what would close a circle of those noted here.
+            // The planner returns EDEADLK for a request that would close a cycle of these waiters.
             let _ = self.lock_memory().wait_begin(gfid, &lock);
             self.wait_for_move(LOCK_POLL);
             self.lock_memory().wait_end(&lock);
@@ -267,7 +276,7 @@ mod tests {
     #[test]
     fn who_attends_is_asked_and_the_answer_is_waited_for() {
         let holders = Arc::new(Holders::default());
-        assert!(!holders.ask(HOLDER), "nobody is there");
+        assert!(!holders.ask(HOLDER), "no client is polling");
         let client = {
             let holders = holders.clone();
             std::thread::spawn(move || {
@@ -282,10 +291,10 @@ mod tests {
         }
         assert!(holders.ask(HOLDER));
         assert_eq!(client.join().unwrap().number, 5);
-        assert!(!holders.ask(HOLDER), "it does not answer any more");
+        assert!(!holders.ask(HOLDER), "the client has stopped polling");
     }
 
-    /// A question has room for one file, and several move at once.
+    /// A callback carries one file, but several files migrate concurrently.
     #[test]
     fn each_file_that_may_move_is_told_and_has_its_own_answer() {
         const FILES: u64 = 8;
@@ -324,7 +333,7 @@ mod tests {
                 })
                 .collect();
             for file in files {
-                assert!(file.join().unwrap(), "an answer was another file's");
+                assert!(file.join().unwrap(), "got the reply for another file");
             }
             assert!(locks.join().unwrap());
             ended.store(true, std::sync::atomic::Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! How many names an object has, as clients of a volume of several replica sets are told.
+//! Corrects the link counts reported to clients in a volume of several replica sets.
 
 use mortar_common::Gfid;
 use mortar_common::placement::{Layout, SetIndex};
@@ -8,11 +8,15 @@ use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::primary::plan;
 use crate::replica::{Replica, now_ms};
 
-/// What btrfs and overlayfs say too: the links of this directory tell nothing of the directories in it.
+/// The link count of a directory whose subdirectories are not counted, as on btrfs and overlayfs.
 const NOT_COUNTED: u32 = 1;
 
 impl Replica {
-    /// Puts the number of names into an answer. `names_went`: how many had gone before anything of it was read.
+    /// Corrects `nlink` in `results`: subtracts links with a pending deferred unlink, and reports 1
+    /// for a directory whose subdirectories cannot be counted locally.
+    ///
+    /// `names_went` is the count of completed deferred unlinks from before the results were read,
+    /// and detects races with them.
     pub(super) fn count_links(
         &self,
         layout: &Layout,
@@ -36,9 +40,11 @@ impl Replica {
         }
     }
 
-    /// The names of an object, without those that are about to go. `None`: it is gone.
+    /// Returns the link count of object `gfid` minus its pending deferred unlinks, or `None` if the
+    /// object no longer exists.
     fn links_of(&self, gfid: Gfid) -> Option<u32> {
-        // A name goes from the disk a moment before it goes from memory. Whoever removes it has the object.
+        // An unlink updates the disk before the session state. It holds the object's key
+        // throughout.
         let mut keys = Keys::none();
         keys.add(Key::Object(gfid), Mode::Use);
         let _pass = self.gate.enter(keys);
@@ -47,8 +53,9 @@ impl Replica {
         Some(there.nlink.saturating_sub(leaving))
     }
 
-    /// Whether the disk counts other directories than clients see: those that are pointers are missing, and
-    /// in the root there are those of the brick.
+    /// Returns whether `object` is a local directory whose on-disk link count may be wrong for
+    /// clients. That count omits subdirectories that are pointers and, for the root, includes the
+    /// brick's internal directories.
     fn may_have_directories_elsewhere(&self, layout: &Layout, object: &Object) -> bool {
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR;
         let is_there = object.nlink > 0 && !object.elsewhere;

@@ -1,7 +1,9 @@
-//! Names that files lose although the files are in another replica set than the names.
+//! Invalidates dentries of files that are stored in a different replica set than their directory
+//! entry.
 //!
-//! The set that has the name tells the set that has the file, before the client hears that the name is gone. Every copy
-//! there notes it, so that no failover makes another mount open the file by that name.
+//! The set that holds the entry notifies the file's home set before it replies to the unlink or
+//! rename. Every replica of the home set records the invalidation, so that even after a failover no
+//! other mount opens the file through a stale dentry.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,26 +22,30 @@ use crate::replica::primary::order::Origin;
 use crate::replica::primary::plan::{Planned, Target};
 use crate::replica::{Replica, now_ms};
 
-/// Names that went before a failover and may not have been told. Of more, none is told, and the client waits.
+/// Maximum number of invalidations resent after a failover. With more, none is sent, and the reply
+/// waits for the dentry TTL.
 const TOLD_AGAIN_MAX: usize = 64;
 
-/// A pointer to a file that has moved is looked at again so often.
+/// Retry interval while the new home of a migrated file is unknown.
 const MOVED_POLL: Duration = Duration::from_millis(5);
 
-/// No mount believes any more in a name that has been gone for so long.
+/// Sleeps until the dentry TTL has elapsed since `gone_since`, after which no mount still caches
+/// the removed entry.
 fn wait_until_forgotten(gone_since: Instant) {
     let believed = Duration::from_millis(BELIEVED_MS);
     std::thread::sleep(believed.saturating_sub(gone_since.elapsed()));
 }
 
 impl Replica {
-    /// Whether an operation comes by a name that its file has just lost.
+    /// Returns whether `op` may reach its file through a stale dentry, because another session has
+    /// just unlinked or renamed that file.
     pub(super) fn is_misled(&self, op: &Op, asked: &Asked<'_>) -> bool {
         self.lost_names.may_mislead(op, asked.session, now_ms())
     }
 
-    /// Tells other sets at once that names of their files are gone. Other mounts may not open the files by
-    /// these names any more, and the client hears how many names are left.
+    /// Notifies the home sets of the remote files that `planned` has unlinked or renamed, so that
+    /// other mounts cannot open them through stale dentries. Adds the files' new attributes (link
+    /// counts) to the reply. If a set cannot be notified, sleeps for the dentry TTL instead.
     pub(super) fn tell_who_leaves(&self, planned: &mut Planned, request: &Request) {
         let gone_since = Instant::now();
         let by = SessionId(request.session);
@@ -58,7 +64,7 @@ impl Replica {
             };
             match planned.told.iter_mut().find(|it| it.gfid == Some(gfid)) {
                 Some(told) => *told = object,
-                // The one that was replaced: after all others.
+                // The replaced file is listed last.
                 None => planned.told.push(object),
             }
         }
@@ -67,8 +73,9 @@ impl Replica {
         }
     }
 
-    /// A request that took a name came again and was done before. If it was done by another primary, that one may
-    /// have been lost before it told the other sets.
+    /// Resends the dentry invalidations to other replica sets for a duplicate unlink or rename,
+    /// because the primary that executed it may have failed before sending them. If they cannot all
+    /// be sent, sleeps for the dentry TTL instead.
     pub(super) fn tell_who_left(&self, op: &Op, recorded: &Recorded, by: SessionId) {
         let gone_since = Instant::now();
         let takes_name = matches!(&op.op, Some(OpKind::Unlink(_) | OpKind::Rename(_)));
@@ -89,7 +96,10 @@ impl Replica {
         }
     }
 
-    /// What the set that has the file answers. `None`: it may not know.
+    /// Notifies the home set of `target` that session `by` has removed or renamed a directory entry
+    /// of the file, following the file if it migrates. `name` is the file's internal name in that
+    /// set, or empty for a rename. Returns the set's reply, or `None` if it may not have been
+    /// notified.
     fn tell_lost_name(
         &self,
         target: &Target,
@@ -114,7 +124,7 @@ impl Replica {
             if result.errno == 0 || !has_gone {
                 return Some(result);
             }
-            // It has moved on. Its pointer says where in a moment.
+            // The file has migrated. Its pointer will soon name the new home.
             std::thread::sleep(MOVED_POLL);
             if let Some(pointer) = self.debt_for(target.object) {
                 (target, name) = (Target::of(&pointer), Bytes::from(pointer.away));
@@ -125,7 +135,7 @@ impl Replica {
         None
     }
 
-    /// The last pointer to this object that was removed, if its name is still to be let go.
+    /// Returns a deleted pointer to `object` whose deferred unlink is still pending, if any.
     fn debt_for(&self, object: Gfid) -> Option<Pointer> {
         let debts = self.lock_memory().debts();
         let debts = debts
@@ -135,14 +145,15 @@ impl Replica {
         pointers.find(|pointer| pointer.object == object)
     }
 
-    /// A file of this set has lost a name that was in another one.
+    /// Handles another replica set's notice that a directory entry of a local file was removed or
+    /// renamed, and replicates the invalidation to all in-sync replicas.
     pub(super) fn hear_who_leaves(
         self: &Arc<Self>,
         op: &data::LeaveAway,
     ) -> Result<(), Unanswered> {
         let gfid = op.gfid.unwrap_or_default();
-        // An older release does not say who did it. Its own mount must not be refused: overlayfs opens files
-        // that it renamed, and does not try again.
+        // An older release does not name the originating mount. That mount must not get ESTALE:
+        // overlayfs opens files that it has renamed, and does not retry.
         let by = op.by.as_ref();
         let by = by.map(|mount| self.lock_memory().session_of(mount).map_or(0, |by| by.0));
         let mut lost = LostName {
@@ -170,7 +181,8 @@ impl Replica {
         self.order_step(step(&lost), Origin::default(), Some(pass))
     }
 
-    /// Every copy notes what the primary was told.
+    /// Records a replicated dentry invalidation on this replica: the pending unlink, if any, and
+    /// the session that caused it.
     pub(in crate::replica) fn note_lost_name(&self, lost: &LostName) {
         let gfid = lost.gfid.unwrap_or_default();
         if !lost.away.is_empty() {

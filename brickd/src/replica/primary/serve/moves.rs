@@ -1,5 +1,5 @@
-//! Names that move to a directory of another replica set: who works on one, and who ends one that was left
-//! off. See [`plan`]'s `departure`.
+//! Renames into a directory of another replica set: detects them, and completes interrupted ones.
+//! See `departure` in [`plan`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,18 +18,20 @@ use crate::replica::clients::memory::Seen;
 use crate::replica::primary::order::Origin;
 use crate::replica::primary::plan::{Answer, Planned};
 
-/// Moves that one operation brings to their end; then its client asks again.
+/// Maximum number of pending renames that one operation completes before its client is told to
+/// retry.
 pub(super) const MOVES_ENDED_MAX: u32 = 4;
-/// Of two sets that wait for each other, one tries again this much later than the other.
+/// Backoff step. Two sets that wait for each other retry at least this far apart.
 const HELD_UP: Duration = Duration::from_millis(10);
-/// Different times that there are.
+/// Number of distinct backoff delays.
 const HELD_UP_TURNS: u32 = 8;
 
 impl Replica {
-    /// Brings a move of an object's name to its end, whoever began it. The other set may refuse: then the
-    /// name stays.
+    /// Completes the pending cross-set rename of `object`, whichever client started it. If the
+    /// target set rejects the rename, the old entry stays.
     pub(super) fn end_move(self: &Arc<Self>, object: Gfid) -> Result<(), Unanswered> {
-        // Nothing of this is to be recorded as done for a client that merely meets it.
+        // Run without a session, so that nothing enters the reply cache of a client that merely ran
+        // into the rename.
         let asked = Asked {
             request: &Request::default(),
             session: SessionId(0),
@@ -44,7 +46,7 @@ impl Replica {
             .map(drop)
     }
 
-    /// The directory that a name leaves for one of another set by this operation.
+    /// Returns the source directory if `op` is a rename into a directory of another replica set.
     pub(super) fn leaves_set(&self, op: &Op) -> Option<Gfid> {
         let Some(OpKind::Rename(rename)) = &op.op else {
             return None;
@@ -54,15 +56,16 @@ impl Replica {
         rename.from_parent.filter(|_| leaves)
     }
 
-    /// Whether an object lives in this replica set.
+    /// Returns whether the layout places `object` in this replica set.
     pub(super) fn is_home_of(&self, object: &Object) -> bool {
         let gfid = object.gfid.unwrap_or_default();
         let home = self.layout().map(|layout| layout.home_of(gfid));
         home.is_none_or(|home| home == SetIndex(self.setting().set))
     }
 
-    /// What an operation came to, if it is done. That is recorded by the change that takes the old name:
-    /// whoever finds no name there finds this.
+    /// Returns the reply cache entry of the operation `origin`, if it has been executed. A
+    /// cross-set rename creates that entry in the change that removes the old name, so a retry
+    /// finds either the name or the entry.
     pub(super) fn recorded(&self, origin: Origin) -> Option<Recorded> {
         let Origin {
             session,
@@ -77,27 +80,29 @@ impl Replica {
         }
     }
 
-    /// The client is to ask again: what it names is on its way from one set to another. Sets that wait for
-    /// each other try again after different times.
+    /// Backs off, then returns the status that makes a client retry an operation blocked by a
+    /// cross-set rename. The delay depends on the set index, so that sets that wait for each other
+    /// retry at different times.
     pub(super) fn held_up(&self) -> Unanswered {
         std::thread::sleep(HELD_UP * (self.setting().set % HELD_UP_TURNS));
-        let words = "a name is on its way to another replica set";
+        let words = "a rename to another replica set is in progress";
         Unanswered::new(ReplyStatus::ReplyNotReady, words)
     }
 
-    /// Has the moves ended that were begun here, soon.
+    /// Schedules the background completion of the cross-set renames that started in this set.
     pub(super) fn end_moves_soon(&self) {
         self.debts.has_moves.store(true, Ordering::Release);
     }
 
-    /// Ends all moves that were begun here. Whoever began them may be gone.
+    /// Completes all cross-set renames that have a rename intent in this set, if a pass has been
+    /// scheduled. The clients that started them may be gone.
     pub(in crate::replica::primary) fn end_moves(self: &Arc<Self>) {
         if !self.debts.has_moves.swap(false, Ordering::AcqRel) {
             return;
         }
         let notes = match self.entries_of(Gfid::LEAVING) {
             Ok(notes) => notes,
-            Err(failure) => return debug!(%failure, "moves between replica sets are not looked at"),
+            Err(failure) => return debug!(%failure, "cannot list the pending renames to other replica sets"),
         };
         for note in notes {
             let object = std::str::from_utf8(&note.name).ok();
@@ -106,19 +111,20 @@ impl Replica {
             };
             if let Err(unanswered) = self.end_move(object) {
                 let reason = unanswered.reason;
-                debug!(reason, "a move to another replica set waits");
+                debug!(reason, "completion of a rename to another replica set postponed");
                 self.end_moves_soon();
             }
         }
     }
 }
 
-/// Whether an operation of another set that is told to try again waits for a move.
+/// Returns whether `op` is one for which EAGAIN means that it is blocked by a pending cross-set
+/// rename: an incoming rename or an rmdir.
 pub(super) fn waits_for_move(op: &Op) -> bool {
     matches!(op.op, Some(OpKind::Arrive(_) | OpKind::Rmdir(_)))
 }
 
-/// Whether another set turned a name away that it may take in a moment.
+/// Returns whether `op` is a cross-set rename that the target set has rejected for now with EAGAIN.
 pub(super) fn is_held_up(op: &Op, planned: &Planned) -> bool {
     let moves = matches!(op.op, Some(OpKind::Rename(_) | OpKind::EndMove(_)));
     moves && planned.answer == Answer::Refused(FsError::Again)

@@ -1,4 +1,4 @@
-//! One operation that changes nothing.
+//! Executes one read-only operation.
 
 use std::sync::Arc;
 
@@ -45,7 +45,8 @@ impl Replica {
         Ok(result)
     }
 
-    /// Answers from the other replicas, or with EIO if they cannot read the range either.
+    /// Serves a read that hit a local bad block from the other in-sync replicas, and repairs the
+    /// block. The result is EIO if they cannot read it either.
     fn read_bad_range(
         self: &Arc<Self>,
         gfid: Gfid,
@@ -53,7 +54,7 @@ impl Replica {
         output: &mut Vec<u8>,
     ) -> Result<data::Result, Unanswered> {
         let not_ready = |why: String| Unanswered::new(ReplyStatus::ReplyNotReady, why);
-        // As for every read, the attributes must not be newer than the bytes.
+        // Read the attributes first: as for every read, they must not be newer than the data.
         let object = self.store.object(gfid);
         let object = object.map_err(|error| not_ready(error.to_string()))?;
         let end = read

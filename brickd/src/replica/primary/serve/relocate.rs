@@ -1,4 +1,5 @@
-//! Files that live in another replica set than the layout says: clients are told, and files leave this set.
+//! The request-path side of migration: reports the home set of files to clients, and executes the
+//! steps that move a file out of this set.
 
 use std::sync::Arc;
 
@@ -16,8 +17,11 @@ use crate::replica::primary::order::Origin;
 use crate::replica::primary::plan::{self, Plan, Planned};
 
 impl Replica {
-    /// Says of each object of this set that it is here. Other sets have said it of theirs, unless they do not know
-    /// yet that files may move: then the layout is right. And says where an object has gone that was not found.
+    /// Sets the `home` field of every object in `results` that is stored in this replica set. If
+    /// the last operation failed because its object has migrated, adds the new home to that result.
+    ///
+    /// Other sets fill in `home` for their own objects, unless they do not yet know that files may
+    /// migrate. In that case the layout is still correct.
     pub(super) fn tell_homes(&self, layout: &Layout, ops: &[Op], results: &mut [data::Result]) {
         if let Some(last) = results.len().checked_sub(1)
             && matches!(results[last].errno, libc::ESTALE | libc::ENOENT)
@@ -33,10 +37,10 @@ impl Replica {
         }
     }
 
-    /// Makes the pointer ready that a file leaves behind.
+    /// Creates the pointer or forwarding record that will lead to a file after its migration.
     ///
     /// # Errors
-    /// [`FsError::Again`] when it cannot go now, also because this copy cannot order anything.
+    /// [`FsError::Again`] if the file cannot migrate now, or if this replica cannot order changes.
     pub(in crate::replica::primary) fn prepare_to_leave(
         self: &Arc<Self>,
         relocate: Relocate,
@@ -53,12 +57,15 @@ impl Replica {
         }
     }
 
-    /// Has a file leave for the set that has a copy. Before, `last_part` brings what that copy lacks. Meanwhile nobody
-    /// can change, open or lock the file, nor use its name. The other set may be asked all the same, because it waits
-    /// for nobody who waits here: no client knows of the copy.
+    /// Performs the cutover of a migration: runs `last_part` to complete the target set's copy,
+    /// then redirects the file's directory entry to that copy.
+    ///
+    /// Holds the conflict keys throughout, so no client can change, open, lock or rename the file.
+    /// Calling the target set under these keys cannot deadlock, because no client knows of the copy
+    /// yet.
     ///
     /// # Errors
-    /// Those of `last_part`; [`FsError::Again`] when the file cannot go now.
+    /// The errors of `last_part`, or [`FsError::Again`] if the file cannot migrate now.
     pub(in crate::replica::primary) fn leave<E: From<FsError>>(
         self: &Arc<Self>,
         relocate: &Relocate,
@@ -89,7 +96,8 @@ impl Replica {
         }
     }
 
-    /// The name leads to the other set from now on, also after a power cut: only then may the copy be changed.
+    /// Orders the `planned` steps that durably redirect a migrated file's directory entry to the
+    /// target set. Clients may modify the target copy only after that.
     fn leave_for_good(self: &Arc<Self>, planned: &Planned) -> Result<(), Unanswered> {
         let fsync = planned.synced.map(|parent| {
             Step::Fsync(FsyncStep {
@@ -109,7 +117,8 @@ impl Replica {
     }
 }
 
-/// Whether an object of an answer lives in this set, and does not say so yet.
+/// Returns whether `object` in a reply is stored in `set` and its `home` field is still unset.
+/// `is_stored` tests whether a gfid exists on the local brick.
 fn is_of(
     set: SetIndex,
     layout: &Layout,
@@ -122,7 +131,7 @@ fn is_of(
     })
 }
 
-/// What no client asks for.
+/// Wraps `request` as an internal request, with no client session and default credentials.
 fn housekeeping(request: &Request) -> Asked<'_> {
     Asked {
         request,
@@ -149,11 +158,11 @@ mod tests {
         assert!(is_of(home, &layout, &object, |_| false));
         assert!(
             !is_of(other, &layout, &object, |_| false),
-            "just made there"
+            "a file just created in the other set"
         );
         assert!(
             is_of(other, &layout, &object, |_| true),
-            "it has moved here"
+            "a file that has migrated here"
         );
         let root = data::Object {
             gfid: Some(Gfid::ROOT),

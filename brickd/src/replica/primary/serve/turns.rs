@@ -1,4 +1,4 @@
-//! Who works on a thing alone, and who waits for that.
+//! Mutual exclusion per key.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -6,8 +6,9 @@ use std::sync::{Mutex, PoisonError};
 
 use mortar_common::Signal;
 
-/// What is being worked on, by one thread each: the slots of sessions, so that a request that comes again
-/// over another connection waits for the result of the first; objects of other sets whose names move or go.
+/// A mutex per key. Used for session slots, so that a retransmission on another connection waits
+/// for the result of the original, and for remote objects whose entries are being renamed or
+/// removed.
 #[derive(Default)]
 pub struct Turns<K> {
     busy: Mutex<HashSet<K>>,

@@ -1,22 +1,22 @@
-//! Why a request was not judged here, as the client is told.
+//! The status sent to a client whose request this replica could not serve.
 
 use mortar_proto::data::ReplyStatus;
 
 use super::super::order::NotDone;
 use crate::replica::core::NotNow;
 
-/// A request that was not judged, and why.
+/// Why a request has no results: the status and reason sent to the client instead.
 pub(super) struct Unanswered {
     pub(super) status: ReplyStatus,
     pub(super) reason: String,
     pub(super) done: DoneOfIt,
 }
 
-/// What of a request that is not answered was done in this attempt.
+/// How much of an unserved request took effect in this attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DoneOfIt {
     Nothing,
-    /// Nothing, until what the client did on the other side of a split is merged.
+    /// Nothing took effect, and nothing will until the client's side of a split-brain is merged.
     MergesFirst,
     PerhapsSome,
 }
@@ -30,7 +30,8 @@ impl Unanswered {
         }
     }
 
-    /// The client may ask anybody again, whatever becomes of its session.
+    /// Marks the request as having had no effect, so that the client may safely retry it on any
+    /// brick, even with a new session.
     pub(super) fn before_anything(self) -> Self {
         Unanswered {
             done: DoneOfIt::Nothing,
@@ -38,7 +39,7 @@ impl Unanswered {
         }
     }
 
-    /// Operations before this one were carried out.
+    /// Marks the request as possibly executed in part, because its earlier operations have run.
     pub(super) fn after_something(self) -> Self {
         Unanswered {
             done: DoneOfIt::PerhapsSome,
@@ -51,7 +52,7 @@ impl From<NotNow> for Unanswered {
     fn from(not_now: NotNow) -> Self {
         match not_now {
             NotNow::NotPrimary(_) => Unanswered::new(ReplyStatus::ReplyNotPrimary, ""),
-            NotNow::Wait => Unanswered::new(ReplyStatus::ReplyNotReady, "between two states"),
+            NotNow::Wait => Unanswered::new(ReplyStatus::ReplyNotReady, "the replica set is changing state"),
             NotNow::Awaits(awaited) => {
                 Unanswered::new(ReplyStatus::ReplyNotReady, awaited.words("another brick"))
             }
@@ -65,7 +66,7 @@ impl From<NotDone> for Unanswered {
         match not_done {
             NotDone::NotNow(not_now) => not_now.into(),
             NotDone::Abandoned => {
-                Unanswered::new(ReplyStatus::ReplyNotPrimary, "no longer the primary")
+                Unanswered::new(ReplyStatus::ReplyNotPrimary, "this brick is no longer the primary")
             }
             NotDone::Failed => Unanswered::new(ReplyStatus::ReplyNotReady, "the brick failed"),
         }

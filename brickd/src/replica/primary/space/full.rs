@@ -1,8 +1,9 @@
-//! A disk that has no room for a change that was ordered already, or for a note: others write to it
-//! too, and a quota on it may not be seen beforehand.
+//! Handles ENOSPC for an already ordered change or for a heal log write. It can occur because other
+//! programs share the disk, or because a quota is not visible in advance.
 //!
-//! The brick has a part of its reserve for that. Where it does not suffice, this copy goes out when
-//! another one has the change, and comes back by itself when there is room. The last copy waits.
+//! Part of the brick's reserve covers this case. If that is not enough, the replica leaves the
+//! epoch once another one has applied the change, and rejoins automatically when space is
+//! available. The last replica waits instead.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,18 +17,20 @@ use crate::replica::primary::space::ClosedFor;
 use crate::replica::primary::streams::Numbered;
 use crate::replica::{Replica, lock, now_ms};
 
-/// Where another copy has the change, this one gives its place away after this.
+/// A primary that is out of space steps down after this long, if another replica has applied the
+/// change.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Why a copy refused a change for want of room is told for so long: a heal tries it again before.
+/// How long a rejection for lack of space is reported. A heal retries within this time.
 const SAID_FOR: Duration = Duration::from_secs(10);
-/// Between two tries.
+/// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(250);
-/// With this much room a copy that closed itself for want of it starts again.
+/// Free bytes required to restart a replica that fenced itself on a full disk.
 const START_BYTES_MIN: u64 = 1 << 20;
 
 impl Replica {
-    /// Applies an ordered change on the primary, or waits for room with it and with what is queued
-    /// behind it: reads and all else go on, removals too.
+    /// Applies an ordered change on the primary, retrying while the disk is full. That blocks only
+    /// conflicting changes: reads and removals continue. Fails this brick on any other error, or if
+    /// the disk stays full and another replica has applied the change.
     pub(in crate::replica) fn apply_as_primary(
         self: &Arc<Self>,
         numbered: &Numbered,
@@ -51,7 +54,8 @@ impl Replica {
         }
     }
 
-    /// Writes a note without which this copy cannot go on: waits until there is room for it.
+    /// Runs `note`, a metadata write that this replica cannot continue without, retrying while the
+    /// disk is full and the replica is not stopped.
     pub(in crate::replica) fn note_when_there_is_room<T>(
         &self,
         mut note: impl FnMut() -> Result<T, BrickError>,
@@ -64,24 +68,27 @@ impl Replica {
         }
     }
 
-    /// Why changes wait for room here, if they do.
+    /// Returns the error of the oldest ordered change that is blocked on a full local disk, if any.
     pub fn waits_to_apply(&self) -> Option<String> {
         self.disks.lock().waiting.values().next().cloned()
     }
 
-    /// Why this copy, which follows another, did not take a change lately: there was no room.
+    /// Returns the error with which this non-primary replica recently rejected a change for lack of
+    /// space, if any.
     pub fn refused_for_room(&self) -> Option<String> {
         let inner = self.disks.lock();
         let (at, why) = inner.refused.as_ref()?;
         (at.elapsed() < SAID_FOR).then(|| why.clone())
     }
 
-    /// Why this copy closed itself, if it starts again by itself.
+    /// Returns why this replica fenced itself, if the cause is one after which it restarts
+    /// automatically.
     pub fn closed_for(&self) -> Option<ClosedFor> {
         *lock(&self.disks.closed)
     }
 
-    /// Whether it closed itself, and can start again now.
+    /// Returns whether this replica has fenced itself and can be restarted now. After a full disk,
+    /// that requires free space.
     pub fn may_start_again(&self) -> bool {
         let has_room = || {
             let room = self.store.room(RoomFor::Users);
@@ -96,7 +103,7 @@ impl Replica {
     }
 }
 
-/// A change waits for as long as this lives.
+/// Registers a change as waiting for free space until dropped.
 struct Waits<'a> {
     disks: &'a super::Disks,
     number: u64,
@@ -104,14 +111,14 @@ struct Waits<'a> {
 
 impl Drop for Waits<'_> {
     fn drop(&mut self) {
-        info!(number = self.number, "it waits no more");
+        info!(number = self.number, "a change is no longer waiting for free disk space");
         self.disks.lock().waiting.remove(&self.number);
     }
 }
 
 impl super::Disks {
     fn begin_to_wait(&self, number: u64, failure: &BrickError) -> Waits<'_> {
-        info!(number, %failure, "a change waits for room on the disk");
+        info!(number, %failure, "disk full: a change is waiting for free space");
         self.lock().waiting.insert(number, failure.to_string());
         Waits {
             disks: self,
@@ -119,17 +126,19 @@ impl super::Disks {
         }
     }
 
-    /// Whether an ordered change waits for room here.
+    /// Returns whether any ordered change is blocked on a full local disk.
     pub(super) fn keeps_waiting(&self) -> bool {
         !self.lock().waiting.is_empty()
     }
 
-    /// This copy, which follows another, did not take a change for want of room.
+    /// Records, for status reports, that this non-primary replica rejected a change for lack of
+    /// space.
     pub(in crate::replica) fn refused(&self, failure: &BrickError) {
         self.lock().refused = Some((Instant::now(), failure.to_string()));
     }
 
-    /// This copy closes itself because of this failure.
+    /// Records the `failure` for which this replica is fencing itself, which determines whether it
+    /// restarts automatically.
     pub(in crate::replica) fn closes(&self, failure: &BrickError) {
         *lock(&self.closed) = match failure {
             BrickError::Emptied(_) => Some(ClosedFor::LostNames),

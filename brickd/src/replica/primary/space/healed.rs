@@ -1,5 +1,4 @@
-//! Room on the disk of a copy that is being healed: how the primary learns of it, and what that copy
-//! itself does not take.
+//! Free space on a heal target: how the primary tracks it, and which changes the target rejects.
 
 use mortar_common::{BrickId, FsError};
 use mortar_proto::data::change::Step;
@@ -11,17 +10,18 @@ use crate::replica::core::Role;
 use crate::replica::{Replica, now_ms};
 use crate::steps::facts;
 
-/// The copy is asked for its room this often while something is carried to it.
+/// Interval between free space queries to a heal target while data is sent to it.
 const ASKED_EVERY_MS: u64 = 250;
-/// What it said counts for so long: one that answers nothing may have room.
+/// How long a report stays valid. After that, the target is assumed to have space.
 const SAID_AGE_MS: u64 = 5_000;
-/// With less than this a heal does not go on.
+/// A heal is considered blocked below this many free bytes.
 const HEAL_BYTES_MIN: u64 = 1 << 20;
 const HEAL_OBJECTS_MIN: u64 = 2;
 
 impl Disks {
-    /// Takes this much of a copy's disk for a heal, if there is so much; and whether it is time to
-    /// ask the copy again. One that does not say what it has is not spared.
+    /// Reserves `bytes` and inodes (`objects`) for a heal from the cached free space of brick
+    /// `copy`. Returns whether they fit, and whether the brick is due to be queried again. Without
+    /// a recent report, everything fits.
     fn take_for_heal(&self, copy: BrickId, bytes: u64, objects: u64, now_ms: u64) -> (bool, bool) {
         let mut inner = self.lock();
         let asked_ms = inner.asked_ms.entry(copy).or_default();
@@ -43,7 +43,8 @@ impl Disks {
 }
 
 impl Replica {
-    /// Takes room on the disk of a copy that this primary heals, if it has so much.
+    /// Reserves `bytes` and inodes (`objects`) on the heal target `copy`, and returns whether they
+    /// fit. Periodically requests a fresh free space report from the target.
     pub(in crate::replica) fn take_for_heal(
         &self,
         copy: BrickId,
@@ -53,22 +54,23 @@ impl Replica {
         let now_ms = now_ms();
         let (fits, asks) = self.disks.take_for_heal(copy, bytes, objects, now_ms);
         if asks {
-            // Its answer tells.
+            // The heartbeat reply carries the free space.
             self.ports.send(copy, self.beacon(copy, now_ms));
         }
         fits
     }
 
-    /// What a heal may take of this copy's disk.
+    /// Returns the local free space that a heal may use, or `None` if it cannot be measured.
     pub(in crate::replica) fn room_for_heal(&self) -> Option<DiskSpace> {
         self.store.room(RoomFor::Heal).ok()
     }
 
-    /// Why the heal of this copy waits, if its disk is the reason.
+    /// Returns the name of the resource (disk space or inodes) that is too low on the local disk
+    /// for a heal to continue, if any. Used in status messages.
     pub fn lacks_room(&self) -> Option<&'static str> {
         let room = self.room_for_heal()?;
         if room.bytes < HEAL_BYTES_MIN {
-            Some("room")
+            Some("free space")
         } else if room.objects < HEAL_OBJECTS_MIN {
             Some("inodes")
         } else {
@@ -76,8 +78,8 @@ impl Replica {
         }
     }
 
-    /// Refuses what would fill the disk of a copy that is not in sync yet: the primary marks it
-    /// again, and it comes when there is room.
+    /// Rejects `change` with ENOSPC if this replica is still syncing and the change does not fit on
+    /// its disk. The primary then marks it dirty again and heals it once there is space.
     pub(in crate::replica) fn check_room_while_healed(
         &self,
         change: &Change,
@@ -93,13 +95,14 @@ impl Replica {
             return Ok(());
         }
         Err(BrickError::Refused {
-            what: format!("change {} of a copy that is healed", change.number).into(),
+            what: format!("change {} on a replica that is being healed", change.number).into(),
             error: FsError::NoSpace,
         })
     }
 
-    /// Whether a change heals the attributes of an object that this copy has: that takes no inode. Without them the
-    /// heal would not come to what makes room.
+    /// Returns whether `change` heals the attributes of an object that already exists locally, and
+    /// so needs no inode. Rejecting such a change would keep the heal from reaching the removals
+    /// that free space.
     fn has_what_it_heals(&self, change: &Change) -> bool {
         let Some(Step::HealObject(step)) = &change.step else {
             return false;

@@ -7,7 +7,7 @@ use crate::replica::primary::scrub::rig::{self, Copy, ME, OTHER};
 
 const BYTES: usize = 300 << 10;
 
-/// A program changes the file while it is copied.
+/// Applies `step` as an application's change to a file that is being migrated.
 fn change(here: &Copy, step: Step, payload: &[u8]) {
     here.apply(step.clone(), payload);
     here.replica.relocations.watched.applied(&Change {
@@ -51,7 +51,7 @@ fn what_was_cut_off_is_not_there_when_the_file_has_grown_again() {
 
     cut(&here, file, 10);
     catch_up();
-    // What lies between is a hole now.
+    // The gap before this write becomes a hole.
     let at = BYTES as u64 - 3;
     let write = WriteStep {
         gfid: Some(file),

@@ -1,4 +1,4 @@
-//! Compiles the .proto files with protox, so that building needs no protoc on the machine.
+//! Compiles the .proto files with protox, so that the build does not need protoc.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
@@ -11,12 +11,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .extern_path(".mortar.Gfid", "::mortar_common::Gfid")
         .bytes(".mortar.data")
-        // The registry's messages are also what `--json` prints and what the Raft log holds.
+        // Registry messages are also serialized for `--json` output and for the Raft log.
         .type_attribute(
             ".mortar.registry",
             "#[derive(serde::Serialize, serde::Deserialize)]",
         )
-        // A log or snapshot written before a field existed stays readable.
+        // Keeps logs and snapshots readable that were written before a field was added.
         .message_attribute(".mortar.registry", "#[serde(default)]")
         .compile_fds(descriptors)?;
     Ok(())

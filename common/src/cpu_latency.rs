@@ -1,14 +1,14 @@
-//! Keeps the CPUs of a busy host from sleeping deeply.
+//! Keeps the CPUs of a busy host out of deep idle states.
 //!
-//! A small request goes through six threads of three processes, and each finds a CPU that has just
-//! gone idle. Where waking one costs 20 µs or more, that is most of the request: in a guest with
-//! two CPUs an unlink on two copies took 430 µs, and 157 µs with CPUs that stay awake. Threads that
-//! poll for their next request gain nothing there: they take the CPU that the others need.
+//! A small request passes through six threads in three processes, and each runs on a CPU that has
+//! just gone idle. If a wakeup costs 20 µs or more, wakeups dominate the latency: in a guest with
+//! two CPUs, an unlink on two replicas took 430 µs, and 157 µs with the CPUs kept awake.
+//! Busy-polling threads do not help there, because they take the CPU that the other threads need.
 //!
-//! So while requests come, a process holds the kernel's own request for it, an open
-//! `/dev/cpu_dma_latency` (<https://docs.kernel.org/power/pm_qos_interface.html>). It costs power,
-//! ends a moment after the last request, and with the process. Where there is no such device (most
-//! containers), nothing happens.
+//! While requests arrive, the process therefore holds a PM QoS request by keeping
+//! `/dev/cpu_dma_latency` open (<https://docs.kernel.org/power/pm_qos_interface.html>). This costs
+//! power. It ends shortly after the last request, or when the process exits. Without the device (in
+//! most containers), this module does nothing.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -21,20 +21,20 @@ use std::time::{Duration, Instant};
 const DEVICE: &str = "/dev/cpu_dma_latency";
 const DRIVER: &str = "/sys/devices/system/cpu/cpuidle/current_driver";
 
-/// The clock is looked at once in so many requests.
+/// Number of requests per burst. The clock is read once per burst.
 const BURST: u64 = 32;
-/// A host is busy when that many come within this time.
+/// The host is busy if a burst completes within this time.
 const BURST_WITHIN: Duration = Duration::from_millis(100);
-/// It is no longer busy when fewer than that came in this time.
+/// The host is no longer busy if less than a burst arrives within this time.
 const QUIET: Duration = Duration::from_millis(250);
 
-/// How long an idle CPU of this host may take to wake while requests come.
+/// The wakeup latency allowed for this host's idle CPUs while requests arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum CpuLatency {
-    /// As little as costs nobody else anything.
+    /// The lowest latency that does not slow down other workloads.
     #[default]
     Low,
-    /// As long as the system has it.
+    /// No limit: the system's idle policy applies.
     Any,
 }
 
@@ -45,14 +45,15 @@ impl FromStr for CpuLatency {
         match text {
             "low" => Ok(CpuLatency::Low),
             "any" => Ok(CpuLatency::Any),
-            _ => Err(format!("'{}' is neither low nor any", text.escape_debug())),
+            _ => Err(format!("invalid CPU latency '{}': expected low or any", text.escape_debug())),
         }
     }
 }
 
 static OF_PROCESS: Demand = Demand::new(DEVICE);
 
-/// Says what this process may ask for; [`CpuLatency::Low`] until then.
+/// Sets whether this process may limit CPU wakeup latency while it is busy. The default is
+/// [`CpuLatency::Low`], which allows it.
 pub fn allow(latency: CpuLatency) {
     let is_forbidden = latency == CpuLatency::Any;
     OF_PROCESS
@@ -60,19 +61,21 @@ pub fn allow(latency: CpuLatency) {
         .store(is_forbidden, Ordering::Relaxed);
 }
 
-/// A request has come. Costs an addition, as a rule.
+/// Counts a file system request, and limits CPU wakeup latency once the request rate is high.
+/// Usually costs one atomic increment.
 pub fn request_came() {
     OF_PROCESS.request_came();
 }
 
-/// What a process asks of the device.
+/// The state of a process's PM QoS request.
 struct Demand {
     device: &'static str,
     requests: AtomicU64,
-    /// Or the device is not there: then it is never looked for again.
+    /// Set if the limit is disabled, or if the device could not be opened, so that it is not
+    /// retried.
     is_forbidden: AtomicBool,
     is_held: AtomicBool,
-    /// When the last burst was complete.
+    /// When the last burst completed.
     last_burst: Mutex<Option<Instant>>,
 }
 
@@ -113,7 +116,8 @@ impl Demand {
         }
     }
 
-    /// Holds the request until it is quiet.
+    /// Holds the PM QoS latency limit, and returns when the request rate drops or the limit is
+    /// disabled.
     fn hold(&self) {
         match ask(self.device) {
             Ok(_held) => {
@@ -129,7 +133,8 @@ impl Demand {
             }
             Err(error) => {
                 if error.kind() != ErrorKind::NotFound {
-                    tracing::info!("CPUs may sleep as they like: {}: {error}", self.device);
+                    tracing::info!("cannot limit CPU wakeup latency, so deep idle states stay enabled: {}: \
+                         {error}", self.device);
                 }
                 self.is_forbidden.store(true, Ordering::Relaxed);
             }
@@ -138,18 +143,20 @@ impl Demand {
     }
 }
 
-/// The limit holds for as long as the file is open.
+/// Opens the PM QoS device and writes the wakeup latency limit, which applies until the returned
+/// file is closed.
 fn ask(device: &str) -> std::io::Result<File> {
     let mut file = File::options().write(true).open(Path::new(device))?;
     file.write_all(limit_us_hex().as_bytes())?;
     Ok(file)
 }
 
-/// The most that a wake may cost, in µs and as the kernel reads it.
+/// Returns the wakeup latency limit in µs, as the hexadecimal string that the kernel expects.
 ///
-/// A guest has this driver when its hypervisor says that its CPUs are its own. There every sleep
-/// goes through the hypervisor, and 0 means to poll instead, at nobody's cost. Elsewhere 10 µs
-/// leaves the first levels of sleep, and other CPUs their share of power and heat.
+/// A guest has the `haltpoll` driver if its hypervisor reports dedicated CPUs. There every sleep
+/// goes through the hypervisor, and a limit of 0 polls instead, at no cost to other guests.
+/// Elsewhere, 10 µs still allows shallow idle states, which leaves other CPUs their power and
+/// thermal budget.
 fn limit_us_hex() -> &'static str {
     match std::fs::read_to_string(DRIVER) {
         Ok(driver) if driver.trim() == "haltpoll" => "0",
@@ -182,15 +189,15 @@ mod tests {
         for _ in 0..BURST {
             demand.request_came();
         }
-        assert!(!demand.is_held.load(Ordering::Relaxed), "by one burst");
-        until("it is never held", || {
+        assert!(!demand.is_held.load(Ordering::Relaxed), "held after a single burst");
+        until("the limit is never held", || {
             demand.request_came();
             demand.is_held.load(Ordering::Relaxed)
         });
         until("the limit is never written", || {
             std::fs::read_to_string(&device).unwrap() == limit_us_hex()
         });
-        until("it is held for ever", || {
+        until("the limit is never released", || {
             !demand.is_held.load(Ordering::Relaxed)
         });
         std::fs::remove_file(&device).unwrap();
@@ -199,7 +206,7 @@ mod tests {
     #[test]
     fn a_host_without_the_device_is_asked_once() {
         let demand = demand_on(Path::new("/nonexistent/cpu-latency"));
-        until("it goes on asking", || {
+        until("the missing device is retried", || {
             demand.request_came();
             demand.is_forbidden.load(Ordering::Relaxed)
         });

@@ -1,10 +1,10 @@
-//! The one table between what can go wrong with a file operation and an errno.
+//! File operation errors and their mapping to errno values.
 
-/// Why a file operation is refused or failed, as an application sees it.
+/// The error of a file operation, as an application sees it.
 ///
-/// The wire carries the errno, never words; [`FsError::from_errno`] is the reverse.
+/// The wire carries only the errno; [`FsError::from_errno`] converts it back.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
-#[allow(missing_docs)] // Each variant is its sentence.
+#[allow(missing_docs)] // Each variant is documented by its message.
 pub enum FsError {
     #[error("operation not permitted")]
     NotPermitted,
@@ -26,7 +26,7 @@ pub enum FsError {
     Busy,
     #[error("file exists")]
     Exists,
-    #[error("crosses from one file system to another")]
+    #[error("invalid cross-device link")]
     CrossDevice,
     #[error("not a directory")]
     NotDirectory,
@@ -76,16 +76,18 @@ pub enum FsError {
     Quota,
     #[error("out of memory")]
     NoMemory,
-    /// Never seen by an application: the answer to who merges two sides of a split.
-    #[error("changed by both sides of a split")]
+    /// Internal: tells a split-brain merge that both replicas modified the object. Applications
+    /// never see it.
+    #[error("modified on both replicas during a split-brain")]
     ChangedByBoth,
-    /// Never seen by an application: its mount has the object made in another replica set.
+    /// Internal: the mount reacts by creating the object in another replica set. Applications never
+    /// see it.
     #[error("the replica set is down")]
     SetDown,
 }
 
 impl FsError {
-    /// The errno of this error.
+    /// Returns the errno for this error.
     pub fn errno(self) -> i32 {
         match self {
             FsError::NotPermitted => libc::EPERM,
@@ -128,7 +130,7 @@ impl FsError {
         }
     }
 
-    /// The error of an errno; one that is not in the table becomes [`FsError::Io`].
+    /// Converts an errno to an error. An unknown errno becomes [`FsError::Io`].
     pub fn from_errno(errno: i32) -> Self {
         match errno {
             libc::EPERM => FsError::NotPermitted,

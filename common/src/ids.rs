@@ -1,4 +1,4 @@
-//! Ids, each a type of its own so that one cannot be passed for another.
+//! Identifiers. Each has its own type, so that they cannot be mixed up.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,18 +6,19 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::placement::{Layout, Slot};
 
-/// Bits of a [`Gfid`] that hold its maker's clock.
+/// Number of bits in a [`Gfid`] that hold the creation timestamp.
 const CLOCK_BITS: u32 = 50;
-/// The bits of a [`Gfid::clock_us`].
+/// Mask for the timestamp returned by [`Gfid::clock_us`].
 pub(crate) const CLOCK_MASK: u64 = (1 << CLOCK_BITS) - 1;
 
-/// Compares two clocks of gfids, which wrap around after 35 years.
+/// Returns whether the gfid timestamp `one_us` is earlier than `other_us`, allowing for wraparound
+/// every 35 years.
 pub fn is_before(one_us: u64, other_us: u64) -> bool {
     let ahead_us = other_us.wrapping_sub(one_us) & CLOCK_MASK;
     ahead_us != 0 && ahead_us <= CLOCK_MASK / 2
 }
 
-/// The later of two such clocks.
+/// Returns the later of two gfid timestamps, allowing for wraparound.
 pub fn later(one_us: u64, other_us: u64) -> u64 {
     if is_before(one_us, other_us) {
         other_us
@@ -26,23 +27,23 @@ pub fn later(one_us: u64, other_us: u64) -> u64 {
     }
 }
 
-/// Bits of the random half that tell what an id is of.
+/// The bits of a gfid's random half that encode its kind.
 const KIND_MASK: u64 = 3;
-/// Of a pointer.
+/// Kind bit of a pointer.
 const KIND_POINTER: u64 = 1;
-/// Of an object whose slot does not say where it lives.
+/// Kind bit of an object whose slot does not determine its replica set.
 const KIND_UNPLACED: u64 = 2;
 
-/// Id of an object: 14 bits of slot, 50 bits of clock in µs, 64 random bits.
+/// The id of a file system object: a 14-bit slot, a 50-bit timestamp in µs, and 64 random bits.
 ///
-/// Objects made together have neighbouring ids, so that their handles lie in one directory of the
-/// brick; the slot says which replica set is an object's home.
+/// Objects created together have adjacent ids, so their handles share a directory on the brick. The
+/// slot determines the object's home set.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
 pub struct Gfid {
-    /// Slot and clock.
+    /// Slot and timestamp.
     #[prost(fixed64, tag = "1")]
     pub hi: u64,
-    /// Random; also what `st_ino` shows.
+    /// Random bits, also reported as `st_ino`.
     #[prost(fixed64, tag = "2")]
     pub lo: u64,
 }
@@ -50,42 +51,48 @@ pub struct Gfid {
 impl Gfid {
     /// The root directory of every volume.
     pub const ROOT: Gfid = Gfid { hi: 0, lo: 1 };
-    /// The folder [`crate::name::SPLIT_DIR`] of every volume that has one.
+    /// The directory [`crate::name::SPLIT_DIR`], in volumes that have one.
     pub const SPLIT: Gfid = Gfid { hi: 0, lo: 2 };
 
-    /// The folder [`crate::name::AWAY_DIR`] of a replica set: what lives in the set and has its name in
-    /// another one.
+    /// A replica set's directory [`crate::name::AWAY_DIR`], which holds the objects whose directory
+    /// entry is in another set.
     pub const AWAY: Gfid = Gfid { hi: 0, lo: 3 };
-    /// The folder [`crate::name::POINTERS_DIR`] of a replica set: a folder of pointers for each directory
-    /// that has some.
+    /// A replica set's directory [`crate::name::POINTERS_DIR`], with one subdirectory for each
+    /// directory that contains pointers.
     pub const POINTERS: Gfid = Gfid { hi: 0, lo: 4 };
 
-    /// A folder in [`Gfid::POINTERS`]: names that move to a directory of another replica set are noted there.
+    /// The subdirectory of [`Gfid::POINTERS`] that holds the intents of renames to another replica
+    /// set.
     pub const LEAVING: Gfid = Gfid { hi: 1, lo: 9 };
-    /// A folder in [`Gfid::POINTERS`]: pointers that are to take the place of something.
+    /// The subdirectory of [`Gfid::POINTERS`] that stages pointers about to replace an existing
+    /// entry.
     pub const ARRIVING: Gfid = Gfid { hi: 1, lo: 13 };
 
-    /// A folder in [`Gfid::POINTERS`]: where objects have gone that had their names in other replica sets.
+    /// The subdirectory of [`Gfid::POINTERS`] that holds forwarding records, for migrated objects
+    /// whose directory entry is in another replica set.
     pub const GIVEN: Gfid = Gfid { hi: 1, lo: 17 };
 
-    /// Whether every replica set has a folder of this id: the root, and what is hidden in it. The volume's is that
-    /// of the first set.
+    /// Returns whether every replica set has its own directory with this id, as for the root and
+    /// the internal directories in it. Clients see the one in the first set.
     pub fn is_in_every_set(self) -> bool {
         self.hi == 0
     }
 
-    /// Whether the slot says where the object lives. It does not in volumes that began with one replica
-    /// set: there it is a hash of the name that the object was made with, and the first set has them all.
+    /// Returns whether the gfid's slot determines the object's replica set. It does not in volumes
+    /// that were created with a single set: there the slot is a hash of the original name, and all
+    /// such objects are in the first set.
     pub fn is_placed(self) -> bool {
         self.lo & KIND_UNPLACED == 0
     }
 
-    /// Whether the object is a pointer, or a folder of pointers. Only a primary makes such ids.
+    /// Returns whether the gfid identifies a pointer (a directory entry for an object in another
+    /// replica set) or a directory of pointers. Only a primary generates such ids.
     pub fn is_pointer(self) -> bool {
         self.hi != 0 && self.lo & KIND_MASK == KIND_POINTER
     }
 
-    /// The id of a pointer to this object. `request` tells it from those that other requests make.
+    /// Derives the gfid of a pointer to this object. `request` makes it distinct from the pointers
+    /// that other requests create.
     pub fn pointer(self, request: u64) -> Gfid {
         let unlike = request.rotate_left(32) ^ self.lo;
         Gfid {
@@ -94,7 +101,7 @@ impl Gfid {
         }
     }
 
-    /// Puts an id together. `clock_us` is cut to 50 bits.
+    /// Builds a gfid from its parts. `clock_us` is truncated to 50 bits.
     pub fn new(slot: Slot, clock_us: u64, random: u64) -> Self {
         Gfid {
             hi: u64::from(slot.get()) << CLOCK_BITS | clock_us & CLOCK_MASK,
@@ -102,17 +109,18 @@ impl Gfid {
         }
     }
 
-    /// The slot whose replica set is this object's home.
+    /// Returns the gfid's placement slot, which the volume's layout maps to a replica set.
     pub fn slot(self) -> Slot {
         Slot::new((self.hi >> CLOCK_BITS) as u16)
     }
 
-    /// The maker's clock in µs since 1970, when the object was made.
+    /// Returns the gfid's creation timestamp, in µs since 1970 modulo 2^50, by the creating host's
+    /// clock.
     pub fn clock_us(self) -> u64 {
         self.hi & CLOCK_MASK
     }
 
-    /// Big-endian bytes, as the brick's xattr and file names hold them.
+    /// Returns the gfid as big-endian bytes, the form used in a brick's xattrs and file names.
     pub fn to_bytes(self) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.hi.to_be_bytes());
@@ -120,7 +128,7 @@ impl Gfid {
         bytes
     }
 
-    /// The reverse of [`Gfid::to_bytes`].
+    /// Decodes a gfid from the big-endian bytes produced by [`Gfid::to_bytes`].
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         let value = u128::from_be_bytes(bytes);
         Gfid {
@@ -129,19 +137,19 @@ impl Gfid {
         }
     }
 
-    /// From a slice of exactly 16 bytes.
+    /// Decodes a gfid from big-endian bytes. Returns `None` unless the slice has exactly 16 bytes.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self::from_bytes)
     }
 
-    /// What `stat` shows as the inode number: never 0 or 1 but for the root.
+    /// Returns the inode number that `stat` reports. It is never 0, and is 1 only for the root.
     pub fn ino(self) -> u64 {
         self.lo
     }
 }
 
 impl fmt::Display for Gfid {
-    /// As a uuid is written: 8-4-4-4-12 hex digits.
+    /// Formats the gfid like a UUID: 8-4-4-4-12 hex digits.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_uuid(f, &self.to_bytes())
     }
@@ -156,27 +164,30 @@ impl std::str::FromStr for Gfid {
     }
 }
 
-/// Text that is not an id.
+/// The error for a string that is not a valid id.
 #[derive(Debug, thiserror::Error)]
-#[error("'{0}' is not an id of 32 hex digits")]
+#[error("'{0}' is not a valid id: expected 32 hex digits")]
 pub struct ParseIdError(String);
 
-/// Makes gfids whose clock part never repeats within this maker.
+/// Generates gfids with strictly increasing timestamps.
 #[derive(Debug, Default)]
 pub struct GfidMaker {
     last_clock_us: AtomicU64,
-    /// Added to the wall clock, so that it is not before the newest layout.
+    /// Added to the wall clock so that timestamps are not earlier than the latest layout's
+    /// cut-over.
     offset_us: AtomicU64,
 }
 
 impl GfidMaker {
-    /// The clock of an id that is made now.
+    /// Returns the current wall-clock time as a gfid timestamp: µs since 1970, truncated to 50
+    /// bits.
     pub fn clock_us() -> u64 {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         now.map_or(1, |since| since.as_micros() as u64 & CLOCK_MASK)
     }
 
-    /// A new id in `slot`.
+    /// Generates a gfid in `slot` for a single-set volume. The gfid is flagged so that its slot
+    /// does not determine its replica set.
     pub fn make(&self, slot: Slot) -> Gfid {
         let now_us = Self::clock_us() + self.offset_us.load(Ordering::Relaxed);
         let clock_us = self
@@ -188,8 +199,9 @@ impl GfidMaker {
         Gfid::new(slot, clock_us, random_id() | KIND_UNPLACED)
     }
 
-    /// A new id of an object that lives where the newest layout has `slot`, however far behind this
-    /// host's clock is.
+    /// Generates a gfid that belongs to the replica set that currently owns `slot`. If this host's
+    /// clock is behind the layout's cut-over, the timestamp is advanced so that no earlier layout
+    /// applies.
     pub fn make_in(&self, layout: &Layout, slot: Slot) -> Gfid {
         if let Some(cut_over_us) = layout.cut_over_us() {
             let now_us = Self::clock_us();
@@ -201,7 +213,7 @@ impl GfidMaker {
         self.make_placed(slot)
     }
 
-    /// A new id of an object that lives in the replica set of `slot`.
+    /// Generates a gfid in `slot`, flagged so that the slot determines the object's replica set.
     pub fn make_placed(&self, slot: Slot) -> Gfid {
         let made = self.make(slot);
         Gfid {
@@ -218,7 +230,7 @@ macro_rules! id64 {
         pub struct $name(pub u64);
 
         impl $name {
-            /// A random id; never 0, which stands for "none" on the wire.
+            /// Generates a random id. It is never 0, which means "none" on the wire.
             pub fn random() -> Self {
                 Self(random_id())
             }
@@ -237,50 +249,53 @@ macro_rules! id64 {
 }
 
 id64!(
-    /// A host running brickd; random, made with its data directory; also its Raft node id.
+    /// The id of a host running brickd, and its Raft node id. Generated randomly with the data
+    /// directory.
     PeerId
 );
 id64!(
-    /// One brick of one volume.
+    /// The id of a brick.
     BrickId
 );
 id64!(
-    /// One life of a brick, or of a brickd: new at each start.
+    /// The id of one run of a brick or of a brickd process. It changes at each start.
     Incarnation
 );
-/// Low bits of a brick's incarnation that count the bricks that its process has started.
+/// Number of low bits in a brick's incarnation that count the brick starts within its process.
 const STARTS_BITS: u32 = 24;
 
 impl Incarnation {
-    /// The life of a brick that is the `nth` start of its process, counted from 1. Its upper bits are
-    /// the process's: when a process is known to be dead, so are its lives and no others, however
-    /// late that is known and whatever has been heard of the next process by then.
+    /// Returns the incarnation for the `nth` brick start (counted from 1) in the brickd process
+    /// `process`.
+    ///
+    /// The upper bits are those of the process. Proof of a process's death therefore covers exactly
+    /// its bricks' incarnations, even if it arrives after the next process has been seen.
     pub fn of_start(process: Incarnation, nth: u32) -> Incarnation {
         let count = u64::from(nth) & ((1 << STARTS_BITS) - 1);
         Incarnation(process.0 >> STARTS_BITS << STARTS_BITS | count)
     }
 
-    /// Whether this life of a brick is, or was, in that process.
+    /// Returns whether this brick incarnation was started by the brickd incarnation `process`.
     pub fn is_of(self, process: Incarnation) -> bool {
         self.0 >> STARTS_BITS == process.0 >> STARTS_BITS
     }
 }
 
 id64!(
-    /// One mounted client, until it expires or unmounts.
+    /// The id of a client's session, valid until it expires or the client unmounts.
     SessionId
 );
 id64!(
-    /// One pool of peers.
+    /// The id of a pool of peers.
     PoolId
 );
 
-/// Id of a volume: 128 random bits.
+/// The id of a volume: 128 random bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VolumeId(pub [u8; 16]);
 
 impl VolumeId {
-    /// A random id.
+    /// Generates a random volume id.
     pub fn random() -> Self {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&random_id().to_be_bytes());
@@ -288,7 +303,7 @@ impl VolumeId {
         VolumeId(bytes)
     }
 
-    /// From a slice of exactly 16 bytes.
+    /// Builds a volume id from bytes. Returns `None` unless the slice has exactly 16 bytes.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(VolumeId)
     }
@@ -300,7 +315,7 @@ impl fmt::Display for VolumeId {
     }
 }
 
-/// 64 random bits, never 0.
+/// Returns a random nonzero 64-bit id.
 pub fn random_id() -> u64 {
     rand::random::<u64>().max(1)
 }

@@ -1,7 +1,7 @@
-//! Extended attributes that a host's security modules keep for themselves.
+//! Extended attributes that belong to a host's security modules.
 
-/// The names of host labels. A final `*` matches any suffix. SELinux's tools record in `sehash` and
-/// `restorecon_last` what they have labelled.
+/// The xattr names of host-local security labels. A trailing `*` matches any suffix. SELinux tools
+/// use `sehash` and `restorecon_last` to record what they have labelled.
 pub const HOST_LABELS: [&str; 8] = [
     "security.selinux",
     "security.sehash",
@@ -13,9 +13,9 @@ pub const HOST_LABELS: [&str; 8] = [
     "security.bpf.*",
 ];
 
-/// Whether an attribute is a label of the host that the file lies on: what SELinux, Smack, AppArmor,
-/// IMA, EVM or a BPF module think of it there. Each host has its own, so it is nobody's data. Not the
-/// capabilities (`security.capability`) and what programs keep under `security.`: those are.
+/// Returns whether the xattr `name` is a host-local security label of SELinux, Smack, AppArmor,
+/// IMA, EVM or a BPF module. Each host has its own labels, so they are not user data.
+/// `security.capability` and applications' own `security.` xattrs are user data.
 pub fn is_host_label(name: &[u8]) -> bool {
     let matches = |label: &&str| match label.strip_suffix('*') {
         Some(prefix) => name.starts_with(prefix.as_bytes()),

@@ -1,9 +1,10 @@
-//! How long operations take: counted where they are done, told to people and to monitoring.
+//! Latency histograms of file operations, for the CLI and for monitoring.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The longest time of each bucket, in microseconds. What took longer is in one more.
+/// Inclusive upper bound of each histogram bucket, in microseconds. One more bucket counts longer
+/// operations.
 pub const BOUNDS_US: [u64; 16] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 5_000_000, 10_000_000,
@@ -11,15 +12,15 @@ pub const BOUNDS_US: [u64; 16] = [
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
-        /// What an operation is about.
+        /// The category of a file operation in latency statistics.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum OperationKind { $($(#[$doc])* $kind,)* }
 
         impl OperationKind {
-            /// All of them.
+            /// All operation kinds.
             pub const ALL: [OperationKind; [$($name),*].len()] = [$(OperationKind::$kind),*];
 
-            /// As people and monitoring read it.
+            /// Returns the operation kind's name, as shown in CLI output and metrics.
             pub fn name(self) -> &'static str {
                 match self { $(OperationKind::$kind => $name,)* }
             }
@@ -28,43 +29,43 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// What has a name.
+    /// Looking up a directory entry.
     Lookup = "lookup",
-    /// Attributes are read.
+    /// Reading attributes.
     GetAttr = "getattr",
-    /// Attributes, or the size, are changed.
+    /// Changing attributes or the size.
     SetAttr = "setattr",
-    /// Something is made.
+    /// Creating an object of any type.
     Create = "create",
-    /// A file is opened.
+    /// Opening a file.
     Open = "open",
-    /// A file is closed.
+    /// Closing a file.
     Close = "close",
-    /// Bytes, or where a link leads.
+    /// Reading file data or a symlink target.
     Read = "read",
-    /// Bytes, or room for them.
+    /// Writing file data or allocating space.
     Write = "write",
     /// fsync(2).
     Sync = "sync",
-    /// A name, or an empty directory, is removed.
+    /// Removing a directory entry or an empty directory.
     Unlink = "unlink",
-    /// A name is changed.
+    /// Renaming a directory entry.
     Rename = "rename",
-    /// A file gets one more name.
+    /// Creating a hard link.
     Link = "link",
-    /// A directory is listed.
+    /// Listing a directory.
     List = "list",
-    /// Extended attributes.
+    /// Any operation on extended attributes.
     Xattr = "xattr",
-    /// Locks that are free, or not waited for.
+    /// Lock operations that do not block.
     Lock = "lock",
-    /// The room of the file system.
+    /// statfs(2).
     StatFs = "statfs",
     /// Everything else.
     Other = "other",
 }
 
-/// How long operations took, by their kind. It only grows.
+/// Cumulative latency histograms, one per operation kind.
 #[derive(Debug, Default)]
 pub struct Latencies([Histogram; OperationKind::ALL.len()]);
 
@@ -75,21 +76,21 @@ struct Histogram {
     longest_us: AtomicU64,
 }
 
-/// The operations of one kind.
+/// A snapshot of the latency histogram of one operation kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Times {
-    /// Their kind.
+    /// The operation kind.
     pub kind: OperationKind,
-    /// How many took how long: see [`BOUNDS_US`].
+    /// The number of operations per bucket; see [`BOUNDS_US`].
     pub buckets: Vec<u64>,
-    /// All of them together.
+    /// The sum of all latencies.
     pub total_us: u64,
-    /// The longest.
+    /// The maximum latency.
     pub longest_us: u64,
 }
 
 impl Latencies {
-    /// Counts one more.
+    /// Adds one operation that lasted `took` to the histogram of `kind`.
     pub fn note(&self, kind: OperationKind, took: Duration) {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let histogram = &self.0[kind as usize];
@@ -99,7 +100,7 @@ impl Latencies {
         histogram.longest_us.fetch_max(took_us, Ordering::Relaxed);
     }
 
-    /// Of each kind of which there was one.
+    /// Returns a snapshot of the histogram of each operation kind that has occurred at least once.
     pub fn times(&self) -> Vec<Times> {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let times = OperationKind::ALL.iter().zip(&self.0);
@@ -126,7 +127,7 @@ mod tests {
             latencies.note(OperationKind::Read, Duration::from_micros(took_us));
         }
         let [read] = &latencies.times()[..] else {
-            panic!("one kind")
+            panic!("expected exactly one operation kind")
         };
         assert_eq!(
             (read.kind, read.longest_us),

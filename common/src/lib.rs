@@ -1,8 +1,8 @@
-//! What every part of Mortar agrees on: ids, placement, names, errors, logging, and what its
-//! processes ask of their host.
+//! Types and helpers shared by all of Mortar: ids, placement, names, errors, logging, and
+//! process-level host settings.
 //!
-//! This crate knows no network and no disk, and a clock only in [`ids::GfidMaker`] and
-//! [`cpu_latency`].
+//! This crate accesses neither the network nor bricks. It reads a clock only in [`ids::GfidMaker`]
+//! and [`cpu_latency`].
 
 pub mod cpu_latency;
 pub mod errors;

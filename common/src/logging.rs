@@ -1,7 +1,7 @@
-//! Logging: one line an event on standard error or in a file, level by flag.
+//! Logging: one line per event, to standard error or a file, filtered by level.
 //!
-//! SIGHUP opens the log file anew, as logrotate expects, and ends nobody: a closed terminal sends it
-//! too.
+//! SIGHUP reopens the log file, as logrotate expects. It never terminates the process, because
+//! closing a terminal also sends it.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,34 +13,35 @@ use signal_hook::consts::SIGHUP;
 use signal_hook::iterator::Signals;
 use tracing_subscriber::EnvFilter;
 
-/// Starts logging for this process, and a thread that waits for SIGHUP. Call once, after the last
-/// fork.
+/// Initializes logging to `file`, or to standard error if `None`, and spawns a thread that reopens
+/// the file on SIGHUP. Call it once, after the last fork.
 ///
-/// `level` is `error`, `warn`, `info`, `debug`, `trace` or a filter as tracing-subscriber takes it.
+/// `level` is `error`, `warn`, `info`, `debug`, `trace` or a tracing-subscriber filter.
 ///
 /// # Errors
-/// When the level cannot be read or the file cannot be opened, in words.
+/// Returns a message if the level is invalid or the file cannot be opened.
 pub fn start(level: &str, file: Option<&Path>) -> Result<(), String> {
-    // openraft warns of every late message, and h2 of a peer that was frozen and gives up many calls
-    // at once; what matters of either the registry says itself. Naming one in the level switches it
-    // on.
+    // openraft warns about every late message, and h2 about a peer that resumes after a freeze and
+    // cancels many calls at once. The registry logs the important cases itself. Naming either crate
+    // in `level` enables it again.
     let filter = EnvFilter::try_new(format!("openraft=off,h2=error,{level}"))
-        .map_err(|error| format!("'{level}' is not a log level: {error}"))?;
+        .map_err(|error| format!("'{level}' is not a valid log level: {error}"))?;
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_target(true)
         .with_ansi(false)
-        // It would tell of a closed terminal on that very terminal, and panic.
+        // Otherwise a write error on a closed terminal is reported to that same terminal, which
+        // panics.
         .log_internal_errors(false);
     let file = file.map(LogFile::open).transpose()?.map(Arc::new);
     match file.clone() {
         None => subscriber.with_writer(io::stderr).init(),
         Some(file) => subscriber.with_writer(move || file.current()).init(),
     }
-    reopen_on_hangup(file).map_err(|error| format!("cannot wait for SIGHUP: {error}"))
+    reopen_on_hangup(file).map_err(|error| format!("cannot install the SIGHUP handler: {error}"))
 }
 
-/// A log file that can be opened anew under its name.
+/// A log file that can be reopened by path after rotation.
 #[derive(Debug)]
 struct LogFile {
     path: PathBuf,
@@ -49,8 +50,8 @@ struct LogFile {
 
 impl LogFile {
     fn open(path: &Path) -> Result<LogFile, String> {
-        let words = |error| format!("cannot write the log {}: {error}", path.display());
-        // A daemon leaves the folder that it was started in.
+        let words = |error| format!("cannot write to the log file {}: {error}", path.display());
+        // A daemon changes its working directory after it starts.
         let path = std::path::absolute(path).map_err(words)?;
         let file = RwLock::new(Arc::new(append_to(&path).map_err(words)?));
         Ok(LogFile { path, file })
@@ -61,7 +62,7 @@ impl LogFile {
         Arc::clone(&file)
     }
 
-    /// The old file is written to until the new one is open.
+    /// Reopens the log file by path. Logging continues to the old file until the new one is open.
     fn reopen(&self) -> io::Result<()> {
         let new = Arc::new(append_to(&self.path)?);
         *self.file.write().unwrap_or_else(PoisonError::into_inner) = new;
@@ -70,7 +71,7 @@ impl LogFile {
 }
 
 fn append_to(path: &Path) -> io::Result<File> {
-    // The log may belong to another user, who has shared it.
+    // Ignore failure: the log may be a shared file that belongs to another user.
     let _ = crate::private::restrict(path);
     let mut options = OpenOptions::new();
     options.create(true).append(true).mode(0o644).open(path)
@@ -82,10 +83,10 @@ fn reopen_on_hangup(file: Option<Arc<LogFile>>) -> io::Result<()> {
     thread.spawn(move || {
         for _ in hangups.forever() {
             match file.as_deref().map(LogFile::reopen) {
-                None => tracing::info!("SIGHUP: the log is not a file, nothing to do"),
-                Some(Ok(())) => tracing::info!("SIGHUP: the log file was opened anew"),
+                None => tracing::info!("SIGHUP ignored: there is no log file to reopen"),
+                Some(Ok(())) => tracing::info!("SIGHUP: reopened the log file"),
                 Some(Err(error)) => {
-                    tracing::warn!("SIGHUP: the log file cannot be opened anew: {error}");
+                    tracing::warn!("SIGHUP: cannot reopen the log file: {error}");
                 }
             }
         }

@@ -1,30 +1,32 @@
-//! How a program that is linked statically looks up the names of hosts.
+//! Host name resolution in statically linked binaries.
 //!
-//! `/etc/nsswitch.conf` names the C library's modules for this. A static program loads them from the
-//! system that it happens to be on, where they are missing or made for another C library. Then it finds
-//! no name, or glibc aborts it: on Debian 11 `myhostname` did.
+//! `/etc/nsswitch.conf` lists the NSS modules that the C library uses. A static binary loads them
+//! from the system it runs on, where they may be missing or built for another C library. Resolution
+//! then fails or glibc aborts, as it does with `myhostname` on Debian 11.
 
-/// Makes a static program look names up in `/etc/hosts`, then by DNS, which it can do by itself.
-/// Others go on asking the modules of their system. Call it before any thread is started.
+/// Restricts host name resolution in a static binary to glibc's built-in sources, `/etc/hosts` and
+/// then DNS. Has no effect in a dynamically linked binary. Call it before spawning any thread.
 pub fn without_modules() {
     #[cfg(target_env = "gnu")]
     if is_static() {
-        // SAFETY: both are strings that end with a zero; the library copies what it keeps.
+        // SAFETY: both arguments are NUL-terminated strings, and glibc copies what it keeps.
         let refused = unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
-        debug_assert_eq!(refused, 0, "glibc has both of them built in since 2.34");
+        debug_assert_eq!(refused, 0, "glibc has had both sources built in since 2.34");
     }
 }
 
-/// The kernel says where it has put the dynamic linker; a static program has none.
+/// Returns whether this binary is statically linked, that is, the kernel reports no dynamic linker
+/// address.
 #[cfg(target_env = "gnu")]
 fn is_static() -> bool {
-    // SAFETY: it reads what the kernel gave the process at its start.
+    // SAFETY: `getauxval` only reads the process's auxiliary vector.
     unsafe { libc::getauxval(libc::AT_BASE) == 0 }
 }
 
 #[cfg(target_env = "gnu")]
 unsafe extern "C" {
-    /// Of `<nss.h>`: what `/etc/nsswitch.conf` would say of a database.
+    /// Overrides the `/etc/nsswitch.conf` entry for `database` with `modules`. Declared in
+    /// `<nss.h>`.
     fn __nss_configure_lookup(
         database: *const libc::c_char,
         modules: *const libc::c_char,

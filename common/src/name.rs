@@ -1,30 +1,30 @@
-//! Names of directory entries and of volumes, checked once at the edge.
+//! Validation of directory entry names and volume names, and the names that Mortar reserves.
 
 use crate::errors::FsError;
 
-/// Longest name of an entry, in bytes.
+/// Maximum length of a directory entry name, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
-/// Longest name of a volume, in bytes.
+/// Maximum length of a volume name, in bytes.
 pub const VOLUME_NAME_BYTES_MAX: usize = 255;
-/// The brick's own folder in its root: no client can name it.
+/// The metadata directory in a brick's root. Clients cannot access it.
 pub const PRIVATE_DIR: &str = ".mortar";
-/// The folder in a volume's root that holds the other side's version of each file that both sides
-/// of a split changed.
+/// The directory in a volume's root that holds the fenced replica's version of each file that both
+/// replicas modified during a split-brain.
 pub const SPLIT_DIR: &str = ".split-brain";
 
-/// The folder in the root of a brick that holds what has its name in another replica set. No client sees
-/// it. Each set's is called otherwise, by the set's number, so that copies of all bricks can lie in one
-/// folder.
+/// Name prefix of the hidden directory in a brick's root that holds objects whose directory entry
+/// is in another replica set. The set's index follows, so that the contents of all bricks can be
+/// copied into one directory.
 pub const AWAY_DIR: &str = ".mortar-set-";
-/// The folder in the root of a brick that holds pointers to objects of other replica sets. No client sees
-/// it.
+/// The hidden directory in a brick's root that holds pointers to objects in other replica sets.
 pub const POINTERS_DIR: &str = ".mortar-pointers";
 
-/// The directory in a volume's root that holds the objects of one replica set that have lost their
-/// names. The set's number follows.
+/// Name prefix of the directory in a volume's root that holds a replica set's objects that have
+/// lost their directory entries. The set's index follows.
 pub const QUARANTINE_DIR: &str = ".mortar-quarantine-";
 
-/// Whether a name in the root of a volume of several sets is reserved for Mortar.
+/// Returns whether `name` is reserved for Mortar's internal directories in the root of a multi-set
+/// volume.
 pub fn is_reserved(name: &[u8]) -> bool {
     let prefixes = [AWAY_DIR, POINTERS_DIR, QUARANTINE_DIR];
     prefixes
@@ -32,8 +32,8 @@ pub fn is_reserved(name: &[u8]) -> bool {
         .any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
-/// Checks the last component of a path: 1 to 255 bytes, no `/`, no NUL, neither `.` nor `..`.
-/// Newlines and bytes that are not UTF-8 are names like any other.
+/// Validates a directory entry name: 1 to 255 bytes, no `/` or NUL, and neither `.` nor `..`.
+/// Newlines and invalid UTF-8 are allowed.
 pub fn check_entry_name(name: &[u8]) -> Result<(), FsError> {
     if name.len() > NAME_BYTES_MAX {
         return Err(FsError::NameTooLong);
@@ -48,7 +48,7 @@ pub fn check_entry_name(name: &[u8]) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Why a volume cannot have this name; `None` = it can.
+/// Returns an error message if `name` is not a valid volume name, or `None` if it is valid.
 pub fn volume_name_refusal(name: &str) -> Option<String> {
     if name.is_empty() {
         return Some("a volume name cannot be empty".to_owned());
@@ -60,12 +60,13 @@ pub fn volume_name_refusal(name: &str) -> Option<String> {
         ));
     }
     if name == "all" {
-        return Some("'all' means every volume and cannot be a volume's name".to_owned());
+        return Some("'all' is reserved to mean every volume and cannot be used as a volume name".to_owned());
     }
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     if !name.chars().all(plain) || name.starts_with('-') {
         return Some(format!(
-            "the volume name '{name}' may hold only letters, digits, '-' and '_', and not begin with '-'"
+            "the volume name '{name}' may contain only letters, digits, '-' and '_', and must \
+             not start with '-'"
         ));
     }
     None

@@ -1,7 +1,8 @@
-//! Placement: which replica set a name or an object belongs to. Pure functions.
+//! Placement: pure functions that map names and objects to replica sets.
 //!
-//! An object lives in the set of its slot, which is part of its gfid. [`begin`] says in which slot a new
-//! object begins, [`even_out`] which slots move when sets are not equally full.
+//! An object is stored in the set that owns its slot, which is part of its gfid. [`begin`] chooses
+//! the slot of a new object, and [`even_out`] chooses the slots to move when the sets are unevenly
+//! full.
 
 pub mod begin;
 pub mod even_out;
@@ -21,18 +22,19 @@ pub const SLOTS: u16 = 16384;
 pub struct Slot(u16);
 
 impl Slot {
-    /// Cut to 14 bits.
+    /// Creates a slot from `value`, truncated to 14 bits.
     pub fn new(value: u16) -> Self {
         Slot(value % SLOTS)
     }
 
-    /// 0 to 16383.
+    /// Returns the slot number, from 0 to 16383.
     pub fn get(self) -> u16 {
         self.0
     }
 }
 
-/// The hash that places a name and orders a directory's listing: xxh3_64(parent gfid ‖ name).
+/// Returns the hash that is used to place a directory entry and to order listings: xxh3_64(parent
+/// gfid ‖ name).
 pub fn name_hash(parent: Gfid, name: &[u8]) -> u64 {
     let mut key = Vec::with_capacity(16 + name.len());
     key.extend_from_slice(&parent.to_bytes());
@@ -40,13 +42,15 @@ pub fn name_hash(parent: Gfid, name: &[u8]) -> u64 {
     xxh3_64(&key)
 }
 
-/// The slot of a name: the top 14 bits of the hash of what the name is placed as.
+/// Returns the slot of a directory entry: the top 14 bits of its name hash. An rsync temporary name
+/// is hashed as its final name.
 pub fn name_slot(parent: Gfid, name: &[u8]) -> Slot {
     Slot((name_hash(parent, placed_as(name)) >> 50) as u16)
 }
 
-/// A temporary name as rsync makes it (`.f.Xy12Ab`) is placed as the name it will get (`f`), so
-/// that the final rename stays inside one set. Every other name is placed as itself.
+/// Returns the name to hash for placement. An rsync temporary name (`.f.Xy12Ab`) maps to its final
+/// name (`f`), so that the final rename stays within one replica set. Other names are returned
+/// unchanged.
 pub fn placed_as(name: &[u8]) -> &[u8] {
     const SUFFIX: usize = 7; // a dot and six characters
     if name.len() > SUFFIX + 1 && name[0] == b'.' {

@@ -1,30 +1,31 @@
-//! A name whose object lives in another replica set than its directory.
+//! Pointers: directory entries whose object is in a different replica set than the directory.
 //!
-//! It is kept as a symlink in a folder beside the directory: its text says what it leads to.
+//! A pointer is stored as a symlink in a hidden companion of its directory. The symlink's text
+//! identifies the object.
 
 use crate::Gfid;
 use crate::name::{NAME_BYTES_MAX, check_entry_name};
 use crate::placement::SetIndex;
 
-/// An xattr of a pointer whose object has moved since: see [`Pointer::moved_text`].
+/// The xattr of a pointer whose object has since migrated; see [`Pointer::moved_text`].
 pub const HOME_XATTR: &[u8] = b"trusted.mortar-home";
 
-/// Where a name leads.
+/// The target of a directory entry whose object is in another replica set.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Pointer {
-    /// The object.
+    /// The target object.
     pub object: Gfid,
-    /// What it is: S_IFMT bits.
+    /// The target's file type, as `S_IFMT` bits.
     pub file_type: u32,
-    /// How it is called in the folder [`Gfid::AWAY`] of its own set.
+    /// The target's name in the directory [`Gfid::AWAY`] of its home set.
     pub away: Vec<u8>,
-    /// Its own set, if that is not the one that the layout says.
+    /// The target's home set, if it differs from the one that the layout assigns.
     pub home: Option<SetIndex>,
 }
 
 impl Pointer {
-    /// As the symlink's text: `<gfid> <type in octal> <name>`, with `@<set>` behind the type where `home` says
-    /// one.
+    /// Encodes the pointer as symlink text: `<gfid> <type in octal> <name>`, with `@<set>` after
+    /// the type if `home` is set.
     pub fn to_text(&self) -> Vec<u8> {
         let home = self.home.map_or(String::new(), |set| format!("@{}", set.0));
         let mut text = format!("{} {:o}{home} ", self.object, self.file_type).into_bytes();
@@ -32,12 +33,14 @@ impl Pointer {
         text
     }
 
-    /// The value of [`HOME_XATTR`]: the number of the set in which the object is now, and how it is called there.
+    /// Encodes the value of [`HOME_XATTR`] for a migrated object: the index of its new replica set,
+    /// a space, and its name in that set.
     pub fn moved_text(home: SetIndex, away: &[u8]) -> Vec<u8> {
         [format!("{} ", home.0).as_bytes(), away].concat()
     }
 
-    /// Leads to where such a value says; `None` = it is none.
+    /// Returns the pointer redirected to the replica set and name in `text`, a value of
+    /// [`HOME_XATTR`]. Returns `None` if `text` is malformed.
     pub fn moved(self, text: &[u8]) -> Option<Self> {
         let at = text.iter().position(|byte| *byte == b' ')?;
         let home = std::str::from_utf8(&text[..at]).ok()?.parse().ok()?;
@@ -50,7 +53,8 @@ impl Pointer {
         })
     }
 
-    /// The reverse of [`Pointer::to_text`]; `None` = it is no such text.
+    /// Parses the symlink text produced by [`Pointer::to_text`]. Returns `None` if `text` is
+    /// malformed.
     pub fn from_text(text: &[u8]) -> Option<Self> {
         let mut parts = text.splitn(3, |byte| *byte == b' ');
         let object = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
@@ -70,8 +74,9 @@ impl Pointer {
     }
 }
 
-/// The name that an object gets in the folder [`Gfid::AWAY`] of its own set: what people call it, and after a
-/// `~` the number of the pointer that leads to it and of the replica set that has the pointer.
+/// Builds the name under which a remote object is stored in the directory [`Gfid::AWAY`] of its
+/// home set: `<name>~<pointer id>.<set>`, where `set` is the replica set that holds the pointer.
+/// `name` is truncated to fit.
 pub fn away_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
     let unique = format!("~{:016x}.{set}", pointer.lo);
     let room = NAME_BYTES_MAX - unique.len();
@@ -80,8 +85,10 @@ pub fn away_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
     away
 }
 
-/// The name that an object gets when it moves on to another set: with the number of the move, and with something that
-/// tells it from an attempt that failed. So what is let go late by an old name is not the object that has come back.
+/// Builds the name that a remote object gets in its next replica set when it migrates, from its
+/// current name `away`. The name includes an incremented migration count and `attempt`, which
+/// distinguishes it from failed attempts. A late unlink of an old name therefore cannot remove an
+/// object that has migrated back.
 pub fn next_away_name(away: &[u8], attempt: u16) -> Vec<u8> {
     let (name, last, number) = split_move(away);
     let room = NAME_BYTES_MAX - number.len() - MOVE_BYTES;
@@ -89,13 +96,15 @@ pub fn next_away_name(away: &[u8], attempt: u16) -> Vec<u8> {
     [&name[..name.len().min(room)], this.as_bytes(), number].concat()
 }
 
-/// Whether an object got this name by a later move than that one.
+/// Returns whether the remote object name `away` has a higher migration count than `than`, allowing
+/// for wraparound.
 pub fn is_later_name(away: &[u8], than: &[u8]) -> bool {
     let ahead = split_move(away).1.wrapping_sub(split_move(than).1);
     (1..u16::MAX / 2).contains(&ahead)
 }
 
-/// What people call an object, how often it has moved on, and the rest of its name.
+/// Splits a remote object's name into the user-visible name, the migration count, and the suffix
+/// that identifies the pointer.
 fn split_move(away: &[u8]) -> (&[u8], u16, &[u8]) {
     let at = away.iter().rposition(|byte| *byte == b'~');
     let (name, number) = away.split_at(at.unwrap_or(away.len()));
@@ -107,10 +116,12 @@ fn split_move(away: &[u8]) -> (&[u8], u16, &[u8]) {
     moved.unwrap_or((name, 0, number))
 }
 
-/// Of what tells moves apart in a name.
+/// Length of the migration tag in a name: `~`, then the count and the attempt as 4 hex digits each.
 const MOVE_BYTES: usize = 9;
 
-/// The pointer that an object is called by, as [`away_name`] tells, and the replica set that has it.
+/// Parses a remote object's name, as built by [`away_name`], and returns the gfid of the pointer to
+/// the object and the index of the replica set that holds the pointer. Returns `None` if the name
+/// is malformed.
 pub fn pointer_to(object: Gfid, away: &[u8]) -> Option<(Gfid, u32)> {
     let at = away.iter().rposition(|byte| *byte == b'~')?;
     let (number, set) = std::str::from_utf8(&away[at + 1..]).ok()?.split_once('.')?;

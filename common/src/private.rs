@@ -1,5 +1,5 @@
-//! Creates files that only their owner may write. brickd runs with umask 0, so that bricks get the
-//! modes that clients ask for.
+//! Creates files and directories that only their owner may write. Explicit modes are needed because
+//! brickd runs with umask 0, so that files on bricks get the modes that clients request.
 
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io;
@@ -9,17 +9,18 @@ use std::path::Path;
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 const STICKY: u32 = 0o1000;
 
-/// Options that create a file with mode 0600.
+/// Returns `OpenOptions` that open a file for writing and create it with mode 0600 if it is
+/// missing.
 pub fn file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).create(true).mode(0o600);
     options
 }
 
-/// Creates a directory with mode 0700, and its missing parents with 0755.
+/// Creates a directory with mode 0700, and its missing parents with mode 0755.
 ///
 /// # Errors
-/// Those of mkdir(2), unless the directory exists.
+/// The errors of mkdir(2). An existing directory is not an error.
 pub fn directory(path: &Path) -> io::Result<()> {
     let create = |path, mode| DirBuilder::new().recursive(true).mode(mode).create(path);
     path.parent()
@@ -27,11 +28,11 @@ pub fn directory(path: &Path) -> io::Result<()> {
     create(path, 0o700)
 }
 
-/// Takes write access from the group and from others. Devices, and shared directories such as
-/// `/tmp`, are left alone.
+/// Removes group and other write permission from `path`. Devices and sticky directories such as
+/// `/tmp` are left unchanged.
 ///
 /// # Errors
-/// Those of stat(2) and chmod(2), unless the path is absent.
+/// The errors of stat(2) and chmod(2). A missing path is not an error.
 pub fn restrict(path: &Path) -> io::Result<()> {
     let metadata = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -1,15 +1,16 @@
-//! A condition variable that is free to signal while nobody sleeps on it: the standard library's
-//! makes a system call each time, and on the data path most signals find nobody.
+//! A condition variable whose notification is free when no thread is waiting. The standard
+//! library's makes a system call every time, and most notifications on the data path have no
+//! waiter.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Wakes threads that wait for what a mutex guards to change.
+/// A condition variable that skips the system call when no thread is waiting.
 ///
-/// A change made under the mutex and then signalled, with or without the mutex, is never missed by
-/// a sleeper that looked for it under the mutex: either it sees the change, or it is counted before
-/// the change is made.
+/// A waiter that checks its condition under the mutex never misses a change that is made under the
+/// mutex and then signalled, with or without the mutex. Either it sees the change, or it was
+/// counted as a waiter before the change.
 #[derive(Debug, Default)]
 pub struct Signal {
     condvar: Condvar,
@@ -17,21 +18,22 @@ pub struct Signal {
 }
 
 impl Signal {
-    /// Wakes everybody.
+    /// Wakes all waiting threads.
     pub fn notify_all(&self) {
         if self.sleepers.load(Ordering::SeqCst) > 0 {
             self.condvar.notify_all();
         }
     }
 
-    /// Wakes one.
+    /// Wakes one waiting thread, if there is any.
     pub fn notify_one(&self) {
         if self.sleepers.load(Ordering::SeqCst) > 0 {
             self.condvar.notify_one();
         }
     }
 
-    /// Sleeps until signalled, or for no reason. A poisoned mutex is taken as it is.
+    /// Releases the mutex, blocks until notified, and reacquires it. May wake spuriously. Ignores
+    /// mutex poisoning.
     pub fn wait<'a, T>(&self, guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
         self.sleepers.fetch_add(1, Ordering::SeqCst);
         let guard = self.condvar.wait(guard);
@@ -39,7 +41,7 @@ impl Signal {
         guard.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// As [`Signal::wait`], at most for `time`.
+    /// Blocks like [`Signal::wait`] until notified, but for at most `time`.
     pub fn wait_timeout<'a, T>(
         &self,
         guard: MutexGuard<'a, T>,
@@ -51,7 +53,8 @@ impl Signal {
         outcome.unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Sleeps while `condition` holds, at most for `time`.
+    /// Blocks while `condition` returns `true`, for at most `time`. The mutex is released while
+    /// waiting.
     pub fn wait_timeout_while<'a, T>(
         &self,
         guard: MutexGuard<'a, T>,
@@ -64,7 +67,7 @@ impl Signal {
         outcome.unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Sleeps while `condition` holds.
+    /// Blocks while `condition` returns `true`. The mutex is released while waiting.
     pub fn wait_while<'a, T>(
         &self,
         guard: MutexGuard<'a, T>,

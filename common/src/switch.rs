@@ -1,6 +1,7 @@
-//! The words by which people switch something on and off.
+//! Parsing of boolean option values.
 
-/// `None` = it is no such word.
+/// Parses a boolean option value (`on`/`off`, `enable`/`disable`, `yes`/`no`, `true`/`false`,
+/// `1`/`0`), ignoring case. Returns `None` for any other text.
 pub fn read(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "on" | "enable" | "yes" | "true" | "1" => Some(true),

@@ -1,11 +1,12 @@
-//! Whether what waits for its turn is still to be done.
+//! Cancellation of registry proposals that are waiting for a Raft leader.
 
 use std::sync::Arc;
 
-/// Asked of a change that waits for a leader, before each try.
+/// Callback checked before each attempt to submit a registry proposal. Returning `false` cancels
+/// the proposal.
 pub type StillWanted = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Of a change that nothing takes back.
+/// Returns a callback that always returns `true`, for a registry proposal that is never cancelled.
 pub fn always() -> StillWanted {
     Arc::new(|| true)
 }

@@ -1,5 +1,6 @@
-//! Where the files of typical trees lie in volumes of 2 to 1,000 replica sets: how evenly, how many changes
-//! concern two sets, what moves when a set is added, and what deciding costs.
+//! Simulates the placement of typical trees in volumes of 2 to 1,000 replica sets. Measures the
+//! balance, the share of changes that span two sets, the data moved when a set is added, and the
+//! cost of a decision.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -11,29 +12,29 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 const GIB: u64 = 1 << 30;
-/// Clients hear of the sets' rooms after so many things they made.
+/// Clients refresh the sets' free space after this many independent placements.
 const TOLD_EVERY: u32 = 8;
 const SET_BYTES: u64 = 4096 * GIB;
 
-/// A volume as far as placement knows it. Files that are alike and lie together are counted as one.
+/// A model of a volume for placement. Similar files in the same slot are added as one batch.
 struct Volume {
     layout: Layout,
     rooms: Vec<Room>,
-    /// As clients were told of them last.
+    /// The sets' space as last reported to clients.
     told: Rooms,
     told_ago: u32,
     slot_bytes: Vec<u64>,
     filling: Vec<Slot>,
     random: StdRng,
     names: u64,
-    /// Names whose object lives in another set than their directory.
+    /// The number of entries whose object is in a different set than their directory.
     pointers: u64,
-    /// Names that were moved to another directory, and of these to one in another set.
+    /// The number of entries renamed to another directory, and of those that crossed sets.
     renamed: u64,
     renamed_far: u64,
 }
 
-/// A directory.
+/// A simulated directory.
 #[derive(Clone, Copy)]
 struct Folder {
     slot: Slot,
@@ -106,7 +107,7 @@ impl Volume {
                     self.told_ago = 0;
                 }
                 let hash = self.random.next_u64();
-                self.told.draw(hash, &self.layout).expect("there is room")
+                self.told.draw(hash, &self.layout).expect("a set has free space")
             }
         }
     }
@@ -135,9 +136,9 @@ impl Volume {
         }
     }
 
-    /// So many files of this size, made one after the other.
+    /// Creates `count` files of `file_bytes` each in `parent`, one after the other.
     fn files(&mut self, parent: &Folder, count: u64, file_bytes: u64) {
-        // Many small ones are put down together, up to what may change where the next begin.
+        // Small files are added in batches, small enough not to skip a change in placement.
         let at_once = (GIB / file_bytes.max(1)).clamp(1, 100_000);
         let mut made = 0;
         while made < count {
@@ -160,14 +161,15 @@ impl Volume {
         }
     }
 
-    /// The use of the fullest set, of the mean.
+    /// Returns the used bytes of the fullest replica set divided by the mean.
     fn unevenness(&self) -> f64 {
         let used = || self.rooms.iter().map(|room| room.used_bytes as f64);
         let mean = used().sum::<f64>() / self.rooms.len() as f64;
         used().fold(0.0, f64::max) / mean
     }
 
-    /// Adds a set and evens out: the part of all bytes that moves, of the new set's fair share.
+    /// Adds a replica set and rebalances. Returns the bytes moved divided by the new set's fair
+    /// share.
     fn grow(&mut self) -> f64 {
         let sets = self.rooms.len() + 1;
         let moves = even_out(&self.layout, &self.slot_bytes, &vec![SET_BYTES; sets]);
@@ -195,7 +197,7 @@ impl Volume {
 type Tree = fn(&mut Volume, &Folder);
 
 const TREES: &[(&str, Tree)] = &[
-    ("200 home folders in the root", |volume, root| {
+    ("200 home directories in the root", |volume, root| {
         for _ in 0..200 {
             let home = volume.folder(root);
             let below: Vec<Folder> = (0..8).map(|_| volume.folder(&home)).collect();
@@ -206,7 +208,7 @@ const TREES: &[(&str, Tree)] = &[
             volume.rename(&below[0], &below[1], 50);
         }
     }),
-    ("100,000 upload folders in /uploads", |volume, root| {
+    ("100,000 upload directories in /uploads", |volume, root| {
         let uploads = volume.folder(root);
         for _ in 0..100_000 {
             let folder = volume.folder(&uploads);
@@ -214,7 +216,7 @@ const TREES: &[(&str, Tree)] = &[
         }
     }),
     (
-        "10,000 mail folders, each mail renamed twice",
+        "10,000 maildirs, each message renamed twice",
         |volume, root| {
             for _ in 0..10_000 {
                 let user = volume.folder(root);
@@ -226,7 +228,7 @@ const TREES: &[(&str, Tree)] = &[
         },
     ),
     (
-        "40 images of 50 GiB in a folder that is spread",
+        "40 images of 50 GiB in a directory with the spread policy",
         |volume, root| {
             let images = Folder {
                 wish: Wish::Spread,
@@ -236,7 +238,7 @@ const TREES: &[(&str, Tree)] = &[
         },
     ),
     (
-        "30 snapshots with hard links, kept together",
+        "30 hard-linked snapshots with the together policy",
         |volume, root| {
             let backup = Folder {
                 wish: Wish::Together,
@@ -311,7 +313,7 @@ fn typical_trees_are_spread_and_stay_whole() {
     }
     let row = |tree: usize, sets| &rows[&(TREES[tree].0, sets)];
     for sets in [2, 3, 10] {
-        // Many trees: even, and their work stays inside of a set.
+        // Many trees are spread evenly, and work within a tree stays in one set.
         assert!(row(0, sets).unevenness < 1.5);
         assert!(row(1, sets).unevenness < 1.1);
         assert!(row(2, sets).unevenness < 1.1);
@@ -319,8 +321,8 @@ fn typical_trees_are_spread_and_stay_whole() {
         for tree in [0, 2, 5, 6] {
             assert!(row(tree, sets).pointers < 0.01, "{}", TREES[tree].0);
         }
-        assert_eq!(row(2, sets).renamed_far, 0.0, "a mail changes its set");
-        assert_eq!(row(4, sets).renamed_far, 0.0, "a hard link to another set");
+        assert_eq!(row(2, sets).renamed_far, 0.0, "a maildir rename crossed sets");
+        assert_eq!(row(4, sets).renamed_far, 0.0, "a hard link crossed sets");
         // A new set takes its share and no more.
         for tree in [0, 1, 2, 6] {
             assert!(
@@ -343,7 +345,7 @@ fn deciding_costs_less_than_a_request() {
         let drawn = (0..NAMES).filter_map(|_| volume.told.draw(random.next_u64(), &volume.layout));
         assert_eq!(drawn.count() as u64, NAMES);
         let each = began.elapsed() / NAMES as u32;
-        println!("{sets} sets: {each:?} for a name");
+        println!("{sets} sets: {each:?} per placement");
         assert!(each.as_micros() < 100, "{each:?}");
     }
 }

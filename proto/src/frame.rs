@@ -1,4 +1,4 @@
-//! Frames of the data plane: a fixed preamble, a prost header, raw bytes beside it.
+//! Data plane framing: a fixed preamble, a protobuf header and a raw payload.
 //!
 //! ```text
 //!  0      4     5     6        8             12             16            20
@@ -6,30 +6,32 @@
 //!  |      |     |     |        | (LE)        | (LE)         | 0..16 and header |
 //! ```
 //!
-//! The form is how a frame is laid out, 1 so far; which messages may be in it is a matter of the wire
-//! version ([`crate::wire`]). A Hello is always in form 1, so that every release can read who greets
-//! and say why it refuses.
+//! `form` is the frame format version, currently 1. The wire version ([`crate::wire`]) separately
+//! determines which messages a frame may carry. A `Hello` always uses format 1, so that every
+//! release can identify the sender and explain a rejection.
 //!
-//! The checksum covers preamble and header; the payload is covered by TCP and, at rest, by the
-//! brick's own checks. Malformed input is an error that names what is wrong; whoever reads it
-//! closes the connection with one log line.
+//! The checksum covers the preamble and the header. The payload relies on TCP and, at rest, on the
+//! brick's own checks. Malformed input yields a specific error, which the reader logs once before
+//! it closes the connection.
 
 use std::io::{self, IoSlice, Read, Write};
 
 use bytes::Bytes;
 
-/// First bytes of a data connection; a gRPC connection begins with `PRI `.
+/// The first bytes of every frame, which identify a data connection. A gRPC connection starts with
+/// `PRI `.
 pub const MAGIC: [u8; 4] = *b"MRTR";
-/// How frames are laid out.
+/// The frame format version.
 const FORM: u8 = 1;
-/// Bytes before the header.
+/// Size of the preamble that precedes the header.
 pub const PREAMBLE_BYTES: usize = 20;
-/// Largest header: a listing page, or a part of a joining copy's table, stays below it.
+/// Maximum header size. A readdir page, or a chunk of the reply cache sent to a joining replica,
+/// stays below it.
 pub const HEADER_BYTES_MAX: usize = 4 << 20;
-/// Largest payload: one FUSE write of 1 MiB and some room.
+/// Maximum payload size: one FUSE write of 1 MiB, plus headroom.
 pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
 
-/// What a frame's header is.
+/// The message type of a frame's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Kind {
@@ -61,22 +63,22 @@ impl Kind {
     }
 }
 
-/// A frame as it came.
+/// A received frame whose header is not yet decoded.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// What the header is.
+    /// The message type of the header.
     pub kind: Kind,
     /// The encoded header.
     pub header: Bytes,
-    /// The bytes beside it.
+    /// The raw payload.
     pub payload: Bytes,
 }
 
 impl Frame {
-    /// Decodes the header.
+    /// Decodes the frame's header as the protobuf message `M`.
     ///
     /// # Errors
-    /// [`FrameError::Header`] when the bytes are no such message.
+    /// [`FrameError::Header`] if the header is not a valid `M`.
     pub fn decode<M: prost::Message + Default>(&self) -> Result<M, FrameError> {
         M::decode(self.header.clone()).map_err(FrameError::Header)
     }
@@ -85,44 +87,45 @@ impl Frame {
 /// Why a frame could not be read or sent.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The other side closed the connection between two frames.
+    /// The remote end closed the connection at a frame boundary.
     #[error("the connection was closed")]
     Closed,
     /// The connection failed.
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
-    /// Not a Mortar frame.
-    #[error("bytes that are no Mortar frame: {0:02x?}")]
+    /// The frame does not start with [`MAGIC`].
+    #[error("not a Mortar frame: bad magic number {0:02x?}")]
     Magic([u8; 4]),
-    /// A form that this release does not know.
-    #[error("frame of unknown form {0}")]
+    /// The frame format version is unknown to this release.
+    #[error("unknown frame format version {0}")]
     Form(u8),
-    /// The two sides have no version of the wire in common.
+    /// The two sides have no wire version in common.
     #[error("{0}")]
     Release(String),
-    /// A kind that this version does not know.
-    #[error("frame of unknown kind {0}")]
+    /// The frame kind is unknown to this release.
+    #[error("unknown frame kind {0}")]
     Kind(u8),
-    /// A length above the bound.
-    #[error("frame of {header} header and {payload} payload bytes is too large")]
+    /// The header or the payload exceeds its size limit.
+    #[error("frame too large: {header} bytes of header and {payload} bytes of payload")]
     TooLarge {
-        /// Bytes of header announced.
+        /// The declared header size.
         header: usize,
-        /// Bytes of payload announced.
+        /// The declared payload size.
         payload: usize,
     },
     /// The checksum does not match.
-    #[error("frame header with a wrong checksum")]
+    #[error("frame header checksum mismatch")]
     Checksum,
-    /// The header is no such message.
-    #[error("frame header that cannot be read: {0}")]
+    /// The header is not a valid protobuf message of the expected type.
+    #[error("cannot decode the frame header: {0}")]
     Header(prost::DecodeError),
 }
 
-/// Sends one frame: preamble and header in one buffer, the payload parts as they lie, one writev.
+/// Writes one frame with `message` as its header. The payload parts are sent in the same vectored
+/// write, without copying.
 ///
 /// # Errors
-/// [`FrameError::Io`]; [`FrameError::TooLarge`] before anything is sent.
+/// [`FrameError::Io`], or [`FrameError::TooLarge`] before anything is sent.
 pub fn send<M: prost::Message>(
     to: &mut impl Write,
     kind: Kind,
@@ -145,10 +148,12 @@ pub fn send<M: prost::Message>(
     Ok(())
 }
 
-/// Reads one frame, waiting for it as the reader's own timeout allows.
+/// Reads one frame and verifies its checksum. Blocks for as long as the reader's own timeout
+/// allows.
 ///
 /// # Errors
-/// [`FrameError::Closed`] at a clean end; anything else means the connection is to be closed.
+/// [`FrameError::Closed`] on EOF at a frame boundary. After any other error the connection must be
+/// closed.
 pub fn receive(from: &mut impl Read) -> Result<Frame, FrameError> {
     let mut preamble = [0; PREAMBLE_BYTES];
     let first = from.read(&mut preamble)?;

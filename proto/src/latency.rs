@@ -1,4 +1,4 @@
-//! Times of operations as they travel.
+//! Conversions and statistics for the wire form of latency histograms.
 
 use mortar_common::latency::{BOUNDS_US, Latencies, Times};
 
@@ -16,22 +16,23 @@ impl From<Times> for OperationTimes {
 }
 
 impl OperationTimes {
-    /// What was counted, by kind.
+    /// Converts `latencies` to wire histograms, one for each operation kind that has occurred.
     pub fn of(latencies: &Latencies) -> Vec<Self> {
         latencies.times().into_iter().map(Self::from).collect()
     }
 
-    /// How many operations there were.
+    /// Returns the number of operations in the histogram.
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
-    /// Their mean.
+    /// Returns the mean latency in µs, or 0 if the histogram is empty.
     pub fn mean_us(&self) -> u64 {
         self.total_us.checked_div(self.count()).unwrap_or(0)
     }
 
-    /// So many percent took no longer than this: the bound of a bucket, or the longest time.
+    /// Returns an upper bound in µs for the latency percentile `percent`: the bound of its bucket,
+    /// capped at the maximum latency.
     pub fn percentile_us(&self, percent: u64) -> u64 {
         let wanted = (self.count() * percent).div_ceil(100);
         let mut counted = 0;
@@ -44,7 +45,7 @@ impl OperationTimes {
         self.longest_us
     }
 
-    /// Counts those of another place too, of the same operation.
+    /// Merges `other`, a histogram of the same operation kind, into this histogram.
     pub fn add(&mut self, other: &Self) {
         self.buckets
             .resize(self.buckets.len().max(other.buckets.len()), 0);
@@ -55,7 +56,8 @@ impl OperationTimes {
         self.longest_us = self.longest_us.max(other.longest_us);
     }
 
-    /// What came since `before`, of the same operation. Counters that began anew count from nothing.
+    /// Returns the histogram of the operations recorded since the earlier snapshot `before`. If the
+    /// counters were reset in between, returns the whole current histogram.
     pub fn since(&self, before: &Self) -> Self {
         let is_newer = self.count() >= before.count() && self.total_us >= before.total_us;
         if !is_newer || self.buckets.len() != before.buckets.len() {
@@ -65,7 +67,7 @@ impl OperationTimes {
         let buckets: Vec<u64> = buckets
             .map(|(now, then)| now.saturating_sub(*then))
             .collect();
-        // The longest ever may have come before: of these only the bucket is known.
+        // The all-time maximum may predate `before`; for the interval, only its bucket is known.
         let last = buckets.iter().rposition(|count| *count > 0);
         let bound_us = last.and_then(|last| BOUNDS_US.get(last).copied());
         OperationTimes {

@@ -1,30 +1,32 @@
-//! A volume's layout and replica sets, as the registry keeps them.
+//! Helpers for a volume's layout and replica sets as stored in the registry.
 
 use mortar_common::placement::{Former, Layout, LayoutError, SetIndex, SlotRange};
 
 use crate::registry::{self, Epoch, Limits, ReplicaSet, Volume};
 
 impl Volume {
-    /// The replica set that has this brick.
+    /// Returns the replica set that contains the brick with id `brick`, if any.
     pub fn set_with(&self, brick: u64) -> Option<&ReplicaSet> {
         self.sets.iter().find(|set| set.bricks.contains(&brick))
     }
 
-    /// The index of a brick's replica set.
+    /// Returns the index of the replica set that contains `brick`, or 0 if none does.
     pub fn set_of(&self, brick: u64) -> u32 {
         self.set_with(brick).map_or(0, |set| set.index)
     }
 
-    /// The bricks of a replica set, and those to which it moves, if it does.
+    /// Splits the brick ids of `set` into its original bricks and the new bricks that it is
+    /// migrating to. The second slice is empty if the set is not migrating.
     pub fn old_and_new<'a>(&self, set: &'a ReplicaSet) -> (&'a [u64], &'a [u64]) {
         let replica = self.replica.max(1) as usize;
         set.bricks.split_at(replica.min(set.bricks.len()))
     }
 
-    /// Which replica set each slot of the volume belongs to, and did before.
+    /// Builds the volume's mapping of slots to replica sets, including its earlier layouts and
+    /// exceptions.
     ///
     /// # Errors
-    /// When a slot belongs to no set or to two.
+    /// Fails unless each layout covers every slot exactly once.
     pub fn layout(&self) -> Result<Layout, LayoutError> {
         let former = self.former_layouts.iter().map(|former| Former {
             until_us: former.until_us,
@@ -54,21 +56,23 @@ fn read_range(range: &registry::SlotRange) -> SlotRange {
 }
 
 impl ReplicaSet {
-    /// Whether this copy has all that was acknowledged.
+    /// Returns whether the current epoch lists `brick` as in sync, so that it has all acknowledged
+    /// changes.
     pub fn is_in_sync(&self, brick: u64) -> bool {
         self.epoch.as_ref().is_some_and(|epoch| epoch.lists(brick))
     }
 }
 
 impl Epoch {
-    /// Whether this copy was in sync in it.
+    /// Returns whether this epoch lists `brick` as in sync.
     pub fn lists(&self, brick: u64) -> bool {
         self.in_sync.iter().any(|copy| copy.brick == brick)
     }
 }
 
 impl Limits {
-    /// What both can hold. 0 = not known.
+    /// Returns the smaller of each pair of file system limits. A limit of 0 means unknown and is
+    /// ignored.
     #[must_use]
     pub fn of_both(self, other: Limits) -> Limits {
         fn smaller<T: Ord + Default>(one: T, other: T) -> T {
@@ -85,7 +89,7 @@ impl Limits {
     }
 }
 
-/// A layout's ranges, as the registry keeps them.
+/// Converts the current slot ranges of `layout` to their registry representation.
 pub fn to_ranges(layout: &Layout) -> Vec<registry::SlotRange> {
     let range = |range: &SlotRange| registry::SlotRange {
         first: range.first,

@@ -1,6 +1,7 @@
-//! Mortar's wire: the messages of both planes and the frames of the data plane.
+//! Mortar's wire protocol: the messages of the control and data planes, and the data plane's
+//! framing.
 //!
-//! The messages are the domain types too: no other crate holds a second copy of one.
+//! The messages also serve as the domain types; no other crate duplicates them.
 
 pub mod frame;
 mod latency;
@@ -10,19 +11,19 @@ pub mod wire;
 
 pub use greeting::Program;
 
-/// What greetings of both planes share.
+/// Handshake messages shared by both planes.
 #[allow(missing_docs)] // Documented in proto/ids.proto.
 mod greeting {
     tonic::include_proto!("mortar");
 }
 
 /// The data plane: requests, replies, ordered changes, links between peers.
-#[allow(missing_docs)] // Documented in proto/data.proto, from which this is made.
+#[allow(missing_docs)] // Generated from proto/data.proto and documented there.
 pub mod data {
     tonic::include_proto!("mortar.data");
 }
 
-/// The registry's state and the changes to it.
+/// The registry's state and the commands that change it.
 #[allow(missing_docs)] // Documented in proto/registry.proto.
 #[allow(clippy::large_enum_variant)] // Commands are rare, and never copied in bulk.
 pub mod registry {
@@ -35,9 +36,10 @@ pub mod control {
     tonic::include_proto!("mortar.control");
 }
 
-/// What a session gives as its mount point by which the replica sets of a volume ask one another.
+/// The mount point reported by sessions that one replica set opens with another.
 pub const OF_REPLICA_SETS: &str = "replica sets";
 
-/// Slots of a session: changes it can have under way at a time. Bricks keep the last result of each;
-/// a change in a slot beyond them is refused, since nothing would tell that it came twice.
+/// The number of slots per session, which limits its changes in flight. Bricks cache the last reply
+/// of each slot. A change in a higher slot is rejected, because its duplicates could not be
+/// detected.
 pub const SLOTS_PER_SESSION: u32 = 1024;

@@ -1,9 +1,9 @@
-//! What the results of operations hold.
+//! Accessors for operation results.
 
 use crate::data::{self, Object, result};
 
 impl data::Result {
-    /// All objects in it, those of a listing too.
+    /// Iterates mutably over all objects in the result, including those of readdir entries.
     pub fn objects_mut(&mut self) -> impl Iterator<Item = &mut Object> {
         let listed = match &mut self.ok {
             Some(result::Ok::Readdir(page)) => &mut page.entries[..],

@@ -1,74 +1,77 @@
-//! Which version of the wire two sides speak, and what a release can do.
+//! Wire version negotiation and feature levels.
 //!
-//! Hosts and clients are upgraded one at a time, so releases meet. Each says the oldest version of the
-//! wire that it still understands and the newest that it speaks, and both use the newest that both
-//! speak ([`agree`]). Version 1 is the first release's, 0.1.0, which takes only who says exactly 1.
+//! Servers and clients are upgraded one at a time, so different releases must interoperate. Each
+//! side announces the oldest and the newest wire version that it supports, and both use the newest
+//! common one ([`agree`]). Version 1 is that of release 0.1.0, which accepts only peers that
+//! announce exactly 1.
 //!
-//! What changes how:
+//! Rules for changing the protocol:
 //!
-//! - A new field that an old release may overlook changes no version.
-//! - A message, operation or value that an old release would misread is a new version: [`NEWEST`]
-//!   grows, and it is sent only over a connection on which [`agree`] gave that version.
-//! - What *all* peers of a pool must understand, such as a command of the registry, is a new
-//!   [`LEVEL`]: it is used only when every one of them has it.
-//! - [`OLDEST`] grows when a version is no longer understood. From then on hosts that know nothing
-//!   newer are refused with a sentence.
+//! - A new field that an old release can safely ignore needs no new version.
+//! - A message, operation or value that an old release would misinterpret needs a new version.
+//!   Increment [`NEWEST`], and send it only on connections for which [`agree`] returned that
+//!   version.
+//! - A feature that *all* peers of a pool must understand, such as a registry command, needs a new
+//!   [`LEVEL`]. It is used only once every peer supports that level.
+//! - Increment [`OLDEST`] when support for a version is dropped. Hosts that support nothing newer
+//!   are then rejected with an explanation.
 
 use crate::Program;
 use crate::control::{Identity, JoinRequest};
 use crate::data::{Hello, Role};
 
-/// The newest version of the wire that this release speaks.
+/// The newest wire version that this release supports.
 pub const NEWEST: u32 = 1;
-/// The oldest that it still understands; what `wire_version` says in every greeting.
+/// The oldest wire version that this release supports. Sent as `wire_version` in every handshake.
 pub const OLDEST: u32 = 1;
-/// What this release can do. 0: the first release, 0.1.0. 1: it says what it can do. [`LEVEL_PLACEMENT`],
-/// [`LEVEL_COPIES`], [`LEVEL_SETS`], [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`],
-/// [`LEVEL_RECOVERY`], [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`].
+/// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
+/// reporting the level. The later ones are [`LEVEL_PLACEMENT`], [`LEVEL_COPIES`], [`LEVEL_SETS`],
+/// [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`], [`LEVEL_RECOVERY`],
+/// [`LEVEL_INTEGRITY`] and [`LEVEL_LOSE`].
 pub const LEVEL: u32 = LEVEL_LOSE;
-/// A new folder takes over where its parent's files begin: `CreateStep.placement`.
+/// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
-/// The number of copies of a volume changes: the command `ChangeCopies` of the registry.
+/// A volume's replica count can change: the registry command `ChangeCopies`.
 pub const LEVEL_COPIES: u32 = 3;
-/// A volume gets more replica sets while it is used: the command `AddSets` of the registry. Clients and bricks
-/// wait for each other until both know the same layout.
+/// Replica sets can be added to a volume in use: the registry command `AddSets`. Clients and bricks
+/// wait until both have the same layout version.
 pub const LEVEL_SETS: u32 = 4;
-/// A replica set moves to other disks: the command `MoveSet` of the registry.
+/// A replica set can migrate to other disks: the registry command `MoveSet`.
 pub const LEVEL_MOVES: u32 = 5;
-/// A file moves to another replica set although it is open (`TakeOver.sessions`), or has its name in a third one
-/// (`Repoint`).
+/// A file can migrate to another replica set while it is open (`TakeOver.sessions`), or while its
+/// directory entry is in a third set (`Repoint`).
 pub const LEVEL_OPEN_FILES: u32 = 6;
-/// It is decided which hosts may mount a volume and administer the pool: `auth.allow`, and the command
-/// `SetAdminAllow` of the registry.
+/// Access control for mounting a volume (`auth.allow`) and for administering the pool (the registry
+/// command `SetAdminAllow`).
 pub const LEVEL_ACCESS: u32 = 7;
-/// Locks and groups of services: the commands `TakeClaim` and `EndClaim` of the registry. Clients heed
+/// Service locks and groups: the registry commands `TakeClaim` and `EndClaim`. Clients honor
 /// `server.root-squash`.
 pub const LEVEL_SERVICES: u32 = 8;
-/// The commands `FenceLayout`, `GiveUpSet` and `AdoptDefinition` of the registry.
+/// The registry commands `FenceLayout`, `GiveUpSet` and `AdoptDefinition`.
 pub const LEVEL_RECOVERY: u32 = 9;
-/// Bricks record lost ranges (`HealDataStep.lost`) and store checksums (`StoreSums`). The commands
-/// `AddMisplaced` and `SetSoleSync` of the registry.
+/// Bricks record lost ranges (`HealDataStep.lost`) and store checksums (`StoreSums`). Also adds the
+/// registry commands `AddMisplaced` and `SetSoleSync`.
 pub const LEVEL_INTEGRITY: u32 = 10;
 /// An ordered change records a range as lost on all replicas: `FallocateStep.lose`.
 pub const LEVEL_LOSE: u32 = 11;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 
-/// What one side of a greeting speaks.
+/// The wire versions and the pool level that one side of a handshake supports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Speaks {
-    /// The oldest version that it understands.
+    /// The oldest supported wire version.
     pub oldest: u32,
-    /// The newest that it speaks.
+    /// The newest supported wire version.
     pub newest: u32,
-    /// Its release, as people know it.
+    /// The release number, such as `0.1.0`.
     pub release: String,
-    /// What it can do; see [`LEVEL`].
+    /// The highest supported pool level; see [`LEVEL`].
     pub level: u32,
 }
 
 impl Speaks {
-    /// This release.
+    /// Returns the wire versions and the pool level that this release supports.
     pub fn ours() -> Self {
         Self::said(OLDEST, Some(&ours()))
     }
@@ -91,13 +94,15 @@ impl Speaks {
     }
 }
 
-/// The newest version that both sides speak; each is given with its name.
+/// Negotiates the newest wire version that both sides support. Each side is given with a name for
+/// the error message.
 ///
 /// # Errors
-/// There is none: the sentence names both releases and which host to upgrade.
+/// If there is no common version, returns a message that names both releases and the host to
+/// upgrade.
 pub fn agree(one: (&str, &Speaks), other: (&str, &Speaks)) -> Result<u32, String> {
     let newest = one.1.newest.min(other.1.newest);
-    // 0 is said by who does not know what a version is.
+    // Version 0 means that the sender announced no version.
     let both_say = one.1.oldest > 0 && other.1.oldest > 0;
     if both_say && newest >= one.1.oldest.max(other.1.oldest) {
         return Ok(newest);
@@ -107,7 +112,7 @@ pub fn agree(one: (&str, &Speaks), other: (&str, &Speaks)) -> Result<u32, String
         false => (other, one),
     };
     Err(format!(
-        "{} runs Mortar {} ({}), {} runs Mortar {} ({}), and neither understands the other: upgrade \
+        "{} runs Mortar {} ({}) and {} runs Mortar {} ({}), which are incompatible: upgrade \
          Mortar on {}",
         older.0,
         older.1.release,
@@ -119,7 +124,8 @@ pub fn agree(one: (&str, &Speaks), other: (&str, &Speaks)) -> Result<u32, String
     ))
 }
 
-/// What this release says of itself wherever it greets.
+/// Returns the release number, newest wire version and pool level that this binary announces in
+/// handshakes.
 pub fn ours() -> Program {
     Program {
         release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -129,7 +135,8 @@ pub fn ours() -> Program {
 }
 
 impl Hello {
-    /// A greeting of this release; the caller adds what the role needs.
+    /// Creates a handshake message with `role` and this release's version fields. The caller fills
+    /// in the role-specific fields.
     pub fn new(role: Role) -> Self {
         Hello {
             wire_version: OLDEST,
@@ -139,21 +146,21 @@ impl Hello {
         }
     }
 
-    /// What its sender speaks.
+    /// Returns the wire versions and the pool level that the sender of this handshake supports.
     pub fn speaks(&self) -> Speaks {
         Speaks::said(self.wire_version, self.program.as_ref())
     }
 }
 
 impl Identity {
-    /// What its sender speaks.
+    /// Returns the wire versions and the pool level that the identified peer supports.
     pub fn speaks(&self) -> Speaks {
         Speaks::said(self.wire_version, self.program.as_ref())
     }
 }
 
 impl JoinRequest {
-    /// What its sender speaks.
+    /// Returns the wire versions and the pool level that the inviting peer supports.
     pub fn speaks(&self) -> Speaks {
         Speaks::said(self.wire_version, self.program.as_ref())
     }
@@ -175,7 +182,7 @@ mod tests {
     fn agreed(one: &Speaks, other: &Speaks) -> Option<u32> {
         let there = agree(("gfs01", one), ("gfs02", other)).ok();
         let back = agree(("gfs02", other), ("gfs01", one)).ok();
-        assert_eq!(there, back, "both sides decide alike");
+        assert_eq!(there, back, "both sides negotiate the same version");
         there
     }
 
@@ -221,7 +228,7 @@ mod tests {
         assert_eq!(agreed(&speaks(u32::MAX, 0, ""), &Speaks::ours()), None);
     }
 
-    /// The first release compares this number for equality.
+    /// Release 0.1.0 compares `wire_version` for equality.
     #[test]
     fn the_first_release_is_greeted_with_its_own_version() {
         assert_eq!(Hello::new(Role::Link).wire_version, 1);

@@ -1,4 +1,4 @@
-//! One blocking TCP connection to a brick: a request out, its reply back.
+//! A blocking TCP connection from a client to a brick, with one request in flight at a time.
 
 use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
@@ -13,102 +13,111 @@ use mortar_proto::wire;
 
 use crate::view::BrickAddress;
 
-/// A host that does not answer a connect within this is passed over for now.
+/// Timeout for the TCP connect to one address of a host.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A brick that took the connection and does not greet within this is passed over for now.
+/// Timeout for the brick's `Hello` after the TCP connection is established.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// While an answer is awaited, the caller is asked this often whether it still wants it.
+/// Interval at which the caller's cancellation callback is polled while waiting for a reply.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Over another host an answer is awaited for so long: the host may stand still, and its kernel
-/// goes on confirming what nobody reads. A request that is slow is sent again and found under way.
+/// Reply timeout on a relayed connection. It is needed because the relay host may hang while its
+/// kernel keeps acknowledging data. A request that is merely slow is retried, and the primary
+/// recognizes the retry as in flight.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
-/// The kernel ends a connection whose bytes were not confirmed for this long.
+/// `TCP_USER_TIMEOUT`: the kernel aborts a connection whose data stays unacknowledged this long.
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
-/// An idle connection is probed after this long, then once a second, [`PROBES`] times.
+/// TCP keepalive idle time. After it, [`PROBES`] probes are sent at intervals of one second.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 const PROBES: u32 = 3;
-/// Small replies are taken out of the socket in one call.
+/// Size of the read buffer, chosen so that a small reply takes one system call.
 const READ_BUFFER_BYTES: usize = 8 << 10;
 
-/// Why a request on this connection has no answer.
+/// The reason why connecting to a brick failed or a request got no reply.
 #[derive(Debug, thiserror::Error)]
 pub enum Lost {
-    /// No connection could be made, so nothing was sent.
+    /// The connection could not be established, so no request was sent.
     #[error("cannot connect to {address}: {source}")]
     Connect {
-        /// `HOST:PORT`.
+        /// The remote address, as `HOST:PORT`.
         address: String,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The brick does not take this client, or is another one.
-    #[error("{address} refuses the connection: {reason}")]
+    /// The brick rejected the handshake, is not the expected brick, or violated the protocol.
+    #[error("{address} rejected the connection: {reason}")]
     Refused {
-        /// `HOST:PORT`.
+        /// The remote address, as `HOST:PORT`.
         address: String,
-        /// In the brick's words.
+        /// Human-readable reason for the rejection.
         reason: String,
     },
-    /// An administrator has decided that this client may not mount the volume.
-    #[error("{address} refuses this client: {reason}")]
+    /// The volume's access control does not allow this client to mount it.
+    #[error("{address} denied access to this client: {reason}")]
     NotAllowed {
-        /// `HOST:PORT`.
+        /// The remote address, as `HOST:PORT`.
         address: String,
-        /// In the brick's words.
+        /// The reason given by the brick.
         reason: String,
     },
-    /// The connection broke; whether the request was executed is not known.
+    /// The connection broke. The request may or may not have been executed.
     #[error("{address}: {source}")]
     Broken {
-        /// `HOST:PORT`.
+        /// The remote address, as `HOST:PORT`.
         address: String,
-        /// What happened.
+        /// The I/O or framing error.
         source: FrameError,
     },
-    /// The caller stopped waiting.
-    #[error("{address} did not answer")]
+    /// The caller cancelled the wait for the reply, or the relay timed out.
+    #[error("{address} did not reply")]
     GivenUp {
-        /// `HOST:PORT`.
+        /// The remote address, as `HOST:PORT`.
         address: String,
     },
 }
 
 impl Lost {
-    /// Whether the host itself could not be reached, which another host may be able to.
+    /// Returns whether connecting failed for a reason other than `ECONNREFUSED`, so that relaying
+    /// through another host might succeed.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, Lost::Connect { source, .. }
             if source.kind() != io::ErrorKind::ConnectionRefused)
     }
 }
 
-/// Asked every [`TICK`] while an answer is awaited.
+/// Cancellation callback, polled every [`TICK`] while waiting for a reply. Returning `true` ends
+/// the wait.
 pub type GiveUp<'a> = &'a dyn Fn() -> bool;
 
-/// A connection that has been greeted and answers requests of one session.
+/// A connection to a brick that has completed the handshake and carries the requests of one
+/// session.
 #[derive(Debug)]
 pub struct Connection {
     reader: BufReader<TcpStream>,
     address: String,
-    /// Another host passes on what is said: its silence is not that of the brick.
+    /// Whether another host relays the traffic. If so, a timeout does not imply that the brick is
+    /// unresponsive.
     is_relayed: bool,
-    /// As the brick names its own, and those of the copies in sync with it.
+    /// Page cache ids from the handshake: the brick's own, then those of its in-sync replicas.
     page_caches: Vec<PageCache>,
 }
 
 impl Connection {
-    /// Connects and greets: `volume` is its 16 bytes, `session` the session's id.
+    /// Connects directly to a brick and performs the handshake. `volume` is the 16-byte volume id
+    /// and `session` the session id.
     ///
     /// # Errors
-    /// [`Lost`]; never after a request was sent.
+    /// Returns [`Lost`] if the connect or the handshake fails. No request has been sent at that
+    /// point.
     pub fn open(to: &BrickAddress, volume: &[u8], session: u64) -> Result<Connection, Lost> {
         Connection::open_through(to, to.brick, volume, session, &|| false)
     }
 
-    /// The same to `brick` through the host of another brick of its set, which passes on what the
-    /// two say to each other. `give_up` ends the wait for the greeting.
+    /// Connects to `brick` via the host of `to` and performs the handshake. If `to` is another
+    /// brick of the replica set, its host relays the traffic. `give_up` cancels the wait for the
+    /// handshake.
     ///
     /// # Errors
-    /// [`Lost`]; never after a request was sent.
+    /// Returns [`Lost`] if the connect or the handshake fails. No request has been sent at that
+    /// point.
     pub fn open_through(
         to: &BrickAddress,
         brick: BrickId,
@@ -140,10 +149,11 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Sends one request and waits for its reply, for as long as `give_up` says no.
+    /// Sends one request and blocks until the reply arrives or `give_up` returns `true`. Returns
+    /// the reply and its payload.
     ///
     /// # Errors
-    /// After any error the connection is to be dropped.
+    /// The connection must be dropped after any error.
     pub fn exchange(
         &mut self,
         request: &Request,
@@ -166,7 +176,7 @@ impl Connection {
         let outcome = match sent {
             Ok(()) => receive(&mut patient),
             Err(error) if is_given_up(&error) => Err(error),
-            // A brick that stops says farewell before the kernel refuses what is sent.
+            // A brick that shuts down sends a farewell reply before its kernel rejects our data.
             Err(error) => match receive(&mut patient) {
                 Ok(answer) if answer.0.farewell => Ok(answer),
                 _ => Err(error),
@@ -175,22 +185,24 @@ impl Connection {
         let (reply, frame) = outcome.map_err(|source| self.lost(source))?;
         let is_asked = (reply.slot, reply.seq) == (request.slot, request.seq) || reply.farewell;
         if frame.kind != Kind::Reply || !is_asked {
-            return Err(self.refused("it answered something that was not asked".to_owned()));
+            return Err(self.refused("the reply does not match the request".to_owned()));
         }
         Ok((reply, frame.payload))
     }
 
-    /// What the brick and the copies in sync with it write through: the brick's comes first.
+    /// Returns the page cache ids received in the handshake: first the brick's own, then those of
+    /// its in-sync replicas.
     pub fn page_caches(&self) -> &[PageCache] {
         &self.page_caches
     }
 
-    /// Whether it goes through another host.
+    /// Returns whether the connection is relayed through another host.
     pub fn is_relayed(&self) -> bool {
         self.is_relayed
     }
 
-    /// Whether the other end still has it open and has said nothing: looked at without waiting.
+    /// Returns whether the remote end has neither closed this idle connection nor sent unexpected
+    /// data. Does not block.
     pub fn is_open(&self) -> bool {
         let mut byte = [MaybeUninit::uninit(); 1];
         let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
@@ -214,7 +226,7 @@ impl Connection {
             Err(source) => return Err(self.unanswered(source)),
         };
         if kind != Kind::Hello {
-            return Err(self.refused("it did not greet".to_owned()));
+            return Err(self.refused("its first frame is not a handshake".to_owned()));
         }
         let us = ("this client", &hello.speaks());
         if let Err(sentence) = wire::agree(us, (&self.address, &answer.speaks())) {
@@ -230,7 +242,7 @@ impl Connection {
             return Err(self.refused(answer.refusal));
         }
         if answer.from_brick != 0 && answer.from_brick != brick.0 {
-            return Err(self.refused("another brick answers there".to_owned()));
+            return Err(self.refused("a different brick is listening at this address".to_owned()));
         }
         self.page_caches = answer.page_caches;
         Ok(())
@@ -264,14 +276,14 @@ impl Connection {
     }
 }
 
-/// Whether the caller stopped waiting, as [`Patient`] tells it.
+/// Returns whether `error` is the one that [`Patient`] returns when the caller cancels the wait.
 fn is_given_up(error: &FrameError) -> bool {
     matches!(error, FrameError::Io(error) if error.kind() == io::ErrorKind::TimedOut)
 }
 
-/// Tries each address of the host.
+/// Resolves `host` and connects to the first of its addresses that accepts.
 fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     let addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
     for address in addresses {
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
@@ -295,8 +307,8 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
-/// Reads and writes across the socket's short timeouts until the caller gives up, so that a frame
-/// is never cut in two by one of them.
+/// Retries reads and writes across the socket's short timeouts until the caller cancels, so that a
+/// timeout never splits a frame.
 struct Patient<'a> {
     reader: &'a mut BufReader<TcpStream>,
     give_up: GiveUp<'a>,
@@ -316,7 +328,7 @@ impl Patient<'_> {
                     ) =>
                 {
                     if error.raw_os_error() == Some(libc::ETIMEDOUT) {
-                        // The kernel's own verdict on the connection, not our tick.
+                        // The kernel aborted the connection; this is not our polling timeout.
                         return Err(io::ErrorKind::ConnectionAborted.into());
                     }
                     if (self.give_up)() {
@@ -356,7 +368,7 @@ mod tests {
 
     use super::*;
 
-    /// What a brick says before it stops is heard, though the kernel refuses the request that is sent.
+    /// The farewell of a stopping brick is received even though its kernel rejects the request.
     #[test]
     fn a_farewell_is_heard_when_the_request_can_not_be_sent() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -383,7 +395,7 @@ mod tests {
         });
         let mut connection = Connection::open(&brick, &[7; 16], 5).unwrap();
         let _open = host.join().unwrap();
-        // More than the kernel keeps for a connection: it is reset in the middle.
+        // Larger than the socket buffers, so the connection is reset in the middle of the send.
         let payload = vec![1; 64 << 20];
         let (reply, _) = connection
             .exchange(&Request::default(), &[&payload], &|| false)
@@ -391,8 +403,8 @@ mod tests {
         assert!(reply.farewell);
     }
 
-    /// The kernel of a host that stands still goes on confirming: a request over it was awaited for
-    /// as long as it stood still.
+    /// The kernel of a hung relay host keeps acknowledging data, so only the relay timeout ends the
+    /// wait.
     #[test]
     fn a_relay_that_says_nothing_is_not_waited_for() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,10 +1,11 @@
-//! Which object an operation is addressed to: the replica set that it lives in answers.
+//! Maps an operation to its target object, whose home set serves the operation.
 
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op;
 
-/// The object whose home an operation goes to. That of a name is its directory. `None`: any set can
-/// answer, or the operation concerns the session.
+/// Returns the object whose home set must serve `op`. For an operation on a directory entry, that
+/// is the parent directory. Returns `None` if any replica set can serve `op`, or if it is a session
+/// operation.
 pub fn addressed_to(op: &Op) -> Option<Gfid> {
     match op {
         Op::Lookup(op) => op.parent,
@@ -53,8 +54,8 @@ pub fn addressed_to(op: &Op) -> Option<Gfid> {
     }
 }
 
-/// The file that an operation opens or changes through a name from the kernel's cache. That name may
-/// be stale.
+/// Returns the file that `op` opens or accesses through a dentry cached by the kernel, which may be
+/// stale. Returns `None` if `op` does not rely on a cached dentry.
 pub fn reached_by_name(op: &Op) -> Option<Gfid> {
     match op {
         Op::Open(open) if !open.unnamed => open.gfid,

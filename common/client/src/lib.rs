@@ -1,7 +1,8 @@
-//! What every client of a volume needs, whether it is a mount or a host that merges two copies.
+//! Client library shared by FUSE mounts and by hosts that merge two replicas after a split-brain.
 //!
-//! [`session`] sends requests to the primary, again and under the same number until they are
-//! answered, over a [`connection`]; a [`router`] has one with each replica set; [`view`] follows the registry and says where the bricks are.
+//! A [`session`] sends requests to the primary over a [`connection`] and retries them under the
+//! same sequence number until it gets a reply. A [`router`] holds one session per replica set.
+//! [`view`] watches the registry and provides the addresses of the bricks.
 
 pub mod connection;
 mod home;

@@ -1,5 +1,5 @@
-//! The way of a client's operations to the replica sets of a volume: a session with each set that it
-//! uses, begun when it is first used.
+//! Routes a client's operations to the replica sets of a volume. The session with each set is
+//! opened on first use.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,31 +16,31 @@ use crate::session::holdings::Table;
 use crate::session::{FIRST_SERVICE_WAIT, Mounted, Session};
 use crate::view::{ViewWatch, Volume};
 
-/// A mount of a volume with several replica sets waits this long for each set, until one serves.
+/// How long a mount of a multi-set volume waits for one replica set before it tries the next.
 const EACH_SET_WAIT: Duration = Duration::from_secs(6);
 
-/// Files remembered that live elsewhere than the layout says. Beyond them all are forgotten: their names tell it
-/// again.
+/// Maximum number of cached locations of migrated files. The cache is cleared when it is full;
+/// later lookups refill it.
 const RELOCATED_MAX: usize = 1 << 16;
 
-/// A client's sessions.
+/// Holds a client's sessions, one per replica set, and maps objects to them.
 #[derive(Debug)]
 pub struct Router {
     view: Arc<ViewWatch>,
     mounted: Mounted,
-    /// By the index of their set. Not held while a session is waited for.
+    /// Indexed by replica set. The lock is not held while waiting for a session.
     sessions: RwLock<Vec<Option<Arc<Session>>>>,
     on_session: OnceLock<OnSession>,
     closed: AtomicBool,
-    /// Files that live elsewhere than the layout says, as they were told of lately.
+    /// Cached locations of files that are not in the replica set that the layout assigns.
     relocated: RwLock<HashMap<Gfid, SetIndex>>,
-    /// Whether there ever was one.
+    /// Whether `relocated` has ever had an entry. Lets readers skip the lock.
     knows_relocated: AtomicBool,
 }
 
 struct OnSession(Box<TellSession>);
 
-/// Called with each session.
+/// Callback that is invoked once for each session.
 type TellSession = dyn Fn(&Arc<Session>) -> std::io::Result<()> + Send + Sync;
 
 impl fmt::Debug for OnSession {
@@ -50,7 +50,7 @@ impl fmt::Debug for OnSession {
 }
 
 impl Router {
-    /// Sessions that are begun when they are used.
+    /// Creates a router without sessions. Each session is opened on first use.
     pub fn new(view: Arc<ViewWatch>, mounted: Mounted) -> Router {
         Router {
             view,
@@ -63,11 +63,11 @@ impl Router {
         }
     }
 
-    /// Opens the session with the set that holds the root of the volume that `view` follows; if that is
-    /// down, and the volume has others, with one of those.
+    /// Creates a router and opens the session with the replica set that holds the root directory.
+    /// If that set is down, opens a session with another set of the volume instead.
     ///
     /// # Errors
-    /// Those of [`Session::open_within`].
+    /// Same as [`Session::open_within`].
     pub fn open(view: Arc<ViewWatch>, mounted: Mounted) -> Result<Arc<Router>, String> {
         let router = Router::new(view, mounted);
         let root = router.home_of(Gfid::ROOT);
@@ -80,7 +80,7 @@ impl Router {
         while let Err(problem) = router.begin_with(root, EACH_SET_WAIT) {
             let mut others = (0..sets).map(SetIndex).filter(|set| *set != root);
             if others.any(|set| router.begin_with(set, EACH_SET_WAIT).is_ok()) {
-                tracing::warn!("the replica set that holds the root is down: {problem}");
+                tracing::warn!("the replica set that holds the root directory is down: {problem}");
                 break;
             }
             if Instant::now() > until {
@@ -101,22 +101,23 @@ impl Router {
         Ok(())
     }
 
-    /// Whether root of this host is nobody on the mount.
+    /// Returns whether root squashing applies to this mount, which maps root to the user `nobody`.
     pub fn squashes_root(&self) -> bool {
         self.view.squashes_root()
     }
 
-    /// How long programs have waited for the mount.
+    /// Returns the mount's operation latency histograms, as seen by applications.
     pub fn latencies(&self) -> &Latencies {
         &self.mounted.latencies
     }
 
-    /// What the mount holds at the primaries.
+    /// Returns the table of open files and locks that the mount holds at the primaries.
     pub fn held(&self) -> &Table {
         &self.mounted.held
     }
 
-    /// A reply told where an object lives.
+    /// Caches the home set of an object as reported in a reply. `home` is the set index plus 1, or
+    /// 0 for the set that the layout assigns.
     pub fn learn_home(&self, gfid: Gfid, home: u32) {
         let home = SetIndex::of_home(home);
         if gfid.is_in_every_set() || self.relocated_to(gfid) == home {
@@ -136,7 +137,8 @@ impl Router {
         };
     }
 
-    /// The set of a file that was told to live elsewhere than the layout says, or may.
+    /// Returns the cached home set of a file that may have been migrated. `None` means that no
+    /// location is cached and the layout applies.
     pub fn relocated_to(&self, gfid: Gfid) -> Option<SetIndex> {
         if !self.knows_relocated.load(Ordering::Acquire) {
             return None;
@@ -148,7 +150,7 @@ impl Router {
         relocated.get(&gfid).copied()
     }
 
-    /// The set in which an object lives, as the layout says.
+    /// Returns the replica set that the volume's layout assigns to `gfid`, ignoring migrations.
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
         match self.view.current().0 {
             Volume::Present(volume) => volume.layout.home_of(gfid),
@@ -156,19 +158,21 @@ impl Router {
         }
     }
 
-    /// The session with the set in which an object lives.
+    /// Returns the session with the replica set that the layout assigns to `gfid`, creating the
+    /// session if needed.
     ///
     /// # Errors
-    /// [`FsError::Io`] when no thread can be started for a new one; [`FsError::NotConnected`] when all
-    /// have ended.
+    /// [`FsError::Io`] if no thread can be spawned for a new session; [`FsError::NotConnected`] if
+    /// a new session is needed after the router was closed.
     pub fn session_of(&self, gfid: Gfid) -> Result<Arc<Session>, FsError> {
         self.session_with(self.home_of(gfid))
     }
 
-    /// The session with a set.
+    /// Returns the session with replica set `set`. A missing session is created and opens in the
+    /// background.
     ///
     /// # Errors
-    /// Those of [`Router::session_of`].
+    /// Same as [`Router::session_of`].
     pub fn session_with(&self, set: SetIndex) -> Result<Arc<Session>, FsError> {
         if let Some(session) = self.there_is(set) {
             return Ok(session);
@@ -188,21 +192,21 @@ impl Router {
         let begun = begun.and_then(|session| {
             let told = self.on_session.get().map_or(Ok(()), |on| (on.0)(&session));
             told.map(|()| session)
-                .map_err(|error| format!("cannot start a thread: {error}"))
+                .map_err(|error| format!("cannot spawn a thread: {error}"))
         });
         let session = begun.map_err(|problem| {
-            tracing::error!("no session with replica set {}: {problem}", set.0);
+            tracing::error!("cannot open a session with replica set {}: {problem}", set.0);
             FsError::Io
         })?;
         put(&mut sessions, set, session.clone());
         Ok(session)
     }
 
-    /// Has `tell` called with each session, those that are there first. Only the first one set is
-    /// called.
+    /// Invokes `tell` for every existing session and registers it for all future sessions. Only the
+    /// first registered callback is ever used.
     ///
     /// # Errors
-    /// Those of `tell`.
+    /// Returns the first error of the callback.
     pub fn with_each_session(
         &self,
         tell: impl Fn(&Arc<Session>) -> std::io::Result<()> + Send + Sync + 'static,
@@ -212,13 +216,14 @@ impl Router {
         there.iter().try_for_each(|session| (tell.0)(session))
     }
 
-    /// The sessions that there are.
+    /// Returns all sessions created so far.
     pub fn sessions(&self) -> Vec<Arc<Session>> {
         let sessions = self.sessions.read().unwrap_or_else(PoisonError::into_inner);
         sessions.iter().flatten().cloned().collect()
     }
 
-    /// Where objects live in a volume of several replica sets; `None` = it has one.
+    /// Returns the volume's layout, or `None` if the volume has a single replica set or no longer
+    /// exists.
     pub fn layout(&self) -> Option<Layout> {
         match self.view.current().0 {
             Volume::Present(volume) if volume.sets.len() > 1 => Some(volume.layout.clone()),
@@ -226,12 +231,13 @@ impl Router {
         }
     }
 
-    /// The names in the root, as the hosts of the pool know them: see [`ViewWatch::root_names`].
+    /// Fetches the root directory's entries from the peers' caches, for use while the root's
+    /// replica set is down. See [`ViewWatch::root_names`].
     pub fn root_names(&self) -> Option<RootNames> {
         self.view.root_names()
     }
 
-    /// How many replica sets the volume has.
+    /// Returns the number of replica sets in the volume, or 0 if the volume no longer exists.
     pub fn sets(&self) -> u32 {
         match self.view.current().0 {
             Volume::Present(volume) => volume.sets.len() as u32,
@@ -239,7 +245,7 @@ impl Router {
         }
     }
 
-    /// Ends all sessions, side by side: each may wait for a primary.
+    /// Closes all sessions in parallel, because each may block waiting for its primary.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         std::thread::scope(|scope| {

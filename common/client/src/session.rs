@@ -1,5 +1,5 @@
-//! A client's session with a replica set: requests go out in numbered slots and are sent again,
-//! under the same number, until they are answered. A lost brick is a pause, never an error.
+//! A client's session with a replica set. Each change occupies a slot and is retried under the same
+//! sequence number until it gets a reply. Losing a brick delays requests but does not fail them.
 
 mod attendant;
 mod begin;
@@ -34,29 +34,30 @@ pub use call::{Answer, Asker, Call, Effect, Precondition};
 pub use life::LifeNumber;
 pub use waiting::{Waiting, caller_is_dying, is_unmounting, signal_waits};
 
-/// A mount waits this long for a brick that serves.
+/// How long a new mount waits for a serving brick.
 pub const FIRST_SERVICE_WAIT: Duration = Duration::from_secs(20);
-/// A set whose primary is silent for so long is down.
+/// A replica set is considered down when its primary has not replied for this long.
 const DOWN_AFTER: Duration = Duration::from_secs(5);
-/// How often what waits for the session to open looks whether it has.
+/// Polling interval while waiting for the session to open.
 const OPEN_TICK: Duration = Duration::from_millis(50);
-/// One attempt to open the session later on lasts this long.
+/// Timeout of one background attempt to open the session.
 const OPEN_AGAIN: Duration = Duration::from_secs(60);
-/// An unmount waits this long for the primary to take the session's end.
+/// How long an unmount waits for the primary to acknowledge the session close.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
-/// What the sessions of a mount have in common.
+/// State shared by all sessions of a mount.
 #[derive(Clone, Debug)]
 pub struct Mounted {
-    /// This host's name.
+    /// The client's host name.
     pub host: String,
-    /// Where the volume is mounted.
+    /// The path at which the volume is mounted.
     pub mount_point: String,
-    /// How long a request waits for a lost brick before it fails; `None` = as the volume says.
+    /// How long a request waits for an unavailable brick before it fails. `None` uses the volume's
+    /// `client.io-timeout`.
     pub io_timeout: Option<Duration>,
-    /// What they hold at the primaries.
+    /// The open files and locks that the sessions hold at the primaries.
     pub held: Arc<Table>,
-    /// How long programs have waited for the mount.
+    /// Operation latencies as seen by applications.
     pub latencies: Arc<Latencies>,
 }
 
@@ -68,38 +69,38 @@ pub struct Session {
     route: Route,
     mounted: Mounted,
     life: Mutex<Arc<Life>>,
-    /// Held by the thread that opens a new life after the old one was fenced.
+    /// Held by the thread that opens a new incarnation after the old one was fenced.
     renewal: Mutex<()>,
-    /// Told of files whose locks are lost.
+    /// Callback that receives the files whose locks were lost.
     on_lost_locks: OnceLock<OnLostLocks>,
     idle: Mutex<Vec<Idle>>,
     holdings: Arc<Holdings>,
     caches: PageCaches,
     closing: AtomicBool,
-    /// Whether the primary was told; held while it is.
+    /// Whether the close was sent to the primary. The mutex is held while it is sent.
     closed: Mutex<bool>,
-    /// The primary knows this session. Until then calls wait.
+    /// Whether the primary has registered this session. Calls block until then.
     opened: AtomicBool,
-    /// A brick of the set took this client's connection, whether it serves or not.
+    /// Whether any brick of the set, serving or not, has accepted this client's connection.
     greeted: AtomicBool,
-    /// No other client had a session when the primary last answered.
+    /// Whether this was the only client with a session at the primary's last reply.
     alone: AtomicBool,
-    /// The log says that this client may not mount the volume any more.
+    /// Whether the denial of access has been logged already.
     not_allowed: AtomicBool,
 }
 
-/// How often a replica set may have lost what was not synced.
+/// Counts how many times a replica set may have lost unsynced writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Losses {
-    /// The set.
+    /// The replica set.
     pub set: SetIndex,
-    /// The number of times.
+    /// The number of possible losses.
     pub count: u64,
 }
 
 struct OnLostLocks(Box<LostLocks>);
 
-/// Called with the files whose locks are lost.
+/// Callback that receives the files whose locks were lost.
 type LostLocks = dyn Fn(&[Gfid]) + Send + Sync;
 
 impl fmt::Debug for OnLostLocks {
@@ -116,10 +117,10 @@ struct Idle {
 }
 
 impl Session {
-    /// As [`Session::open_within`], for as long as a mount waits.
+    /// Opens a session with the primary of `set`, waiting up to [`FIRST_SERVICE_WAIT`].
     ///
     /// # Errors
-    /// Those of [`Session::open_within`].
+    /// Same as [`Session::open_within`].
     pub fn open(
         view: Arc<ViewWatch>,
         set: SetIndex,
@@ -128,11 +129,11 @@ impl Session {
         Session::open_within(FIRST_SERVICE_WAIT, view, set, mounted)
     }
 
-    /// Opens a session at the primary of a set of the volume that `view` follows. When a brick is
-    /// there and none may serve yet, the session opens later, and calls wait for that.
+    /// Opens a session with the primary of `set`, waiting up to `wait`. If a brick is reachable but
+    /// none is serving yet, the session opens in the background and calls block until it is open.
     ///
     /// # Errors
-    /// In words, when there is no brick within this time that takes this client.
+    /// Returns a message if no brick accepts this client within `wait`.
     pub fn open_within(
         wait: Duration,
         view: Arc<ViewWatch>,
@@ -149,7 +150,8 @@ impl Session {
             Err(problem) if session.greeted.load(Ordering::Acquire) => {
                 tracing::warn!(
                     set = set.0,
-                    "no brick may serve yet: whoever uses the mount waits ({problem})"
+                    "no brick of the replica set is serving yet; I/O on the mount blocks until \
+                     one is ({problem})"
                 );
                 session.open_in_background()?;
             }
@@ -158,10 +160,11 @@ impl Session {
         Ok(session)
     }
 
-    /// The same without waiting: the session opens as soon as a brick serves, and calls wait for that.
+    /// Creates a session that opens in the background as soon as a brick of `set` is serving. Calls
+    /// block until it is open.
     ///
     /// # Errors
-    /// In words, when no thread can be started.
+    /// Returns a message if the background thread cannot be spawned.
     pub fn open_later(
         view: Arc<ViewWatch>,
         set: SetIndex,
@@ -200,40 +203,41 @@ impl Session {
             .name("opener".to_owned())
             .spawn(move || begin::open_later(&weak))
             .map(drop)
-            .map_err(|error| format!("cannot start a thread: {error}"))
+            .map_err(|error| format!("cannot spawn a thread: {error}"))
     }
 
     fn has_opened(self: &Arc<Self>) -> Result<(), String> {
-        keeper::start(self).map_err(|error| format!("cannot start a thread: {error}"))?;
+        keeper::start(self).map_err(|error| format!("cannot spawn a thread: {error}"))?;
         self.opened.store(true, Ordering::Release);
         self.route.wake();
         Ok(())
     }
 
-    /// Whether the primary knows this session.
+    /// Returns whether the session has been opened at the primary.
     pub fn is_open(&self) -> bool {
         self.opened.load(Ordering::Acquire)
     }
 
-    /// Whether no primary of the set has answered for longer than it takes another copy to become one. A set that
-    /// refuses this client is not down: programs are to get EACCES.
+    /// Returns whether no primary of the replica set has replied for longer than a failover takes.
+    /// A set that denies access to this client is not down, because applications must get EACCES.
     pub fn is_down(&self) -> bool {
         Duration::from_millis(self.route.silent_ms()) >= DOWN_AFTER
     }
 
-    /// Has `tell` called with the files whose locks are lost, before the next life of the session
-    /// begins. It must not wait for an answer of this session. Only the first one set is called.
+    /// Registers a callback that receives the files whose locks were lost when the session was
+    /// fenced. It runs before the session's next incarnation opens, so it must not wait for a reply
+    /// on this session. Only the first registered callback is used.
     pub fn when_locks_are_lost(&self, tell: impl Fn(&[Gfid]) + Send + Sync + 'static) {
         let _ = self.on_lost_locks.set(OnLostLocks(Box::new(tell)));
     }
 
-    /// What this session holds at the primary: opens and locks.
+    /// Returns the open files and locks that this session holds at the primary.
     pub fn holdings(&self) -> &Arc<Holdings> {
         &self.holdings
     }
 
-    /// How often what was written to this set and not synced may have been lost: whoever syncs it afterwards is
-    /// to be told once.
+    /// Returns how many times the replica set may have lost unsynced writes. The next fsync after
+    /// each loss must report it once.
     pub fn losses(&self) -> Losses {
         Losses {
             set: self.set,
@@ -241,15 +245,18 @@ impl Session {
         }
     }
 
-    /// Whether no other client had a session with the set when its primary last answered.
+    /// Returns whether this was the only client with a session on the replica set at the primary's
+    /// last reply.
     pub fn is_alone(&self) -> bool {
         self.alone.load(Ordering::Relaxed)
     }
 
-    /// The session's id on the wire, which another replica set may be told.
+    /// Waits until the session is open and returns its wire id, which may be passed to another
+    /// replica set.
     ///
     /// # Errors
-    /// [`FsError::SetDown`], and those of [`Session::may_go_on`], while it is not open.
+    /// While the session is not open: [`FsError::SetDown`] and the errors of
+    /// [`Session::may_go_on`].
     pub fn wire_id(&self, waiting: &Waiting) -> Result<u64, FsError> {
         while !self.is_open() {
             self.may_go_on(waiting)?;
@@ -261,13 +268,14 @@ impl Session {
         Ok(self.life().id())
     }
 
-    /// The life that a call made now begins in.
+    /// Returns the number of the session's current incarnation, which increases each time the
+    /// session is fenced and reopened.
     pub fn life_number(&self) -> LifeNumber {
         self.life().number()
     }
 
-    /// Ends the session: its locks and opens go. Later calls fail with ENOTCONN, and so do those
-    /// that wait. Returns when it has ended, whoever was first to say so.
+    /// Closes the session, which releases its locks and open files. Pending and later calls fail
+    /// with ENOTCONN. Concurrent callers all block until the session is closed.
     pub fn close(&self) {
         let mut closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
         if std::mem::replace(&mut *closed, true) {
@@ -276,7 +284,7 @@ impl Session {
         let call = Call::new(Caller::default(), vec![session_close()], Effect::Repeatable);
         let waiting = Waiting::until(Instant::now() + CLOSE_WAIT);
         if let Err(error) = self.call_while(call, &waiting) {
-            tracing::info!("the session's end did not reach the primary: {error}");
+            tracing::info!("cannot notify the primary that the session is closed: {error}");
         }
         self.closing.store(true, Ordering::Release);
         self.route.wake();
@@ -293,7 +301,8 @@ impl Session {
             .clone()
     }
 
-    /// The set as the newest view has it.
+    /// Returns the replica set from the latest registry view, and updates the cached primary from
+    /// it.
     fn set_now(&self) -> Result<Arc<SetView>, FsError> {
         let set = self.set_seen().ok_or(FsError::NotConnected)?;
         self.route.learn(set.primary, &set.epoch);
@@ -304,11 +313,11 @@ impl Session {
         self.view.set(self.set)
     }
 
-    /// Whether what waits is to go on waiting.
+    /// Checks whether a blocked request should keep waiting; `Ok` means that it should.
     ///
     /// # Errors
-    /// As [`Waiting::check`]; [`FsError::NotConnected`] when the mount ends; [`FsError::SetDown`] when that is
-    /// to end it.
+    /// The errors of [`Waiting::check`]; [`FsError::NotConnected`] if the session is closing;
+    /// [`FsError::SetDown`] if the replica set is down and `waiting` does not wait for such a set.
     pub fn may_go_on(&self, waiting: &Waiting) -> Result<(), FsError> {
         if self.closing.load(Ordering::Acquire) {
             return Err(FsError::NotConnected);
@@ -319,7 +328,7 @@ impl Session {
         waiting.check()
     }
 
-    /// Whether the mount is ending.
+    /// Returns whether the session has been closed because the mount is ending.
     pub fn is_closing(&self) -> bool {
         self.closing.load(Ordering::Acquire)
     }

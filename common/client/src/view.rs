@@ -1,7 +1,7 @@
-//! What the client knows of the registry: one volume, its bricks, its primary.
+//! The client's registry view of one volume: its bricks, primaries and layout.
 //!
-//! A thread of its own follows `Pool.WatchView` from any peer, bootstrap hosts first, and goes to
-//! the next one when the stream ends; everybody else reads what it has learned.
+//! A background thread streams `Pool.WatchView` from any peer, bootstrap hosts first, and moves to
+//! the next peer when the stream ends. Other threads read the cached view.
 
 mod follow;
 mod root_names;
@@ -19,19 +19,19 @@ use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{self, Peer, ReplicaSet, View, VolumeStatus};
 
-/// The option by which root of other hosts is nobody.
+/// The volume option that maps root on hosts outside the pool to `nobody`.
 const ROOT_SQUASH: &str = "server.root-squash";
-/// A mount waits this long for a first view from any host.
+/// How long a mount waits for its first registry view.
 pub const FIRST_VIEW_WAIT: Duration = Duration::from_secs(5);
 
-/// A brick and where its peer listens.
+/// A brick and the network address of its peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BrickAddress {
-    /// The brick.
+    /// The brick's id.
     pub brick: BrickId,
-    /// Its peer's name, as probed, or as this client reaches it.
+    /// The peer's host name as probed, or the alternative by which this client reaches it.
     pub host: String,
-    /// Its peer's port.
+    /// The peer's port.
     pub port: u16,
 }
 
@@ -41,12 +41,12 @@ impl fmt::Display for BrickAddress {
     }
 }
 
-/// One peer to ask for the view.
+/// The address of a peer from which the registry view can be fetched.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Host {
-    /// Name or address.
+    /// Host name or IP address.
     pub name: String,
-    /// Its port.
+    /// TCP port.
     pub port: u16,
 }
 
@@ -60,54 +60,54 @@ impl fmt::Display for Host {
     }
 }
 
-/// What a view says of the mounted volume.
+/// The mounted volume as described by a registry view.
 #[derive(Clone, PartialEq, Debug)]
 pub struct VolumeView {
     /// Started, stopped or never started.
     pub status: VolumeStatus,
-    /// Its replica sets, by their index.
+    /// The replica sets, by index.
     pub sets: Vec<Arc<SetView>>,
-    /// Which of them each slot belongs to.
+    /// The mapping of slots to replica sets.
     pub layout: Layout,
-    /// Grows whenever the layout changes.
+    /// Incremented whenever the layout changes.
     pub layout_version: u64,
-    /// The volume's `client.io-timeout`; `None` = wait for ever.
+    /// The volume's `client.io-timeout`; `None` = wait forever.
     pub io_timeout: Option<Duration>,
     /// The volume's `client.inode-limit`, if it was set.
     pub inode_limit: Option<usize>,
 }
 
-/// What a view says of one replica set.
+/// One replica set as described by a registry view.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SetView {
-    /// Its number in the volume.
+    /// The set's index in the volume.
     pub index: SetIndex,
     /// The volume's id: 16 bytes.
     pub volume: Vec<u8>,
-    /// Its bricks, in the order of `volume create`.
+    /// The set's bricks, in the order given to `volume create`.
     pub bricks: Vec<BrickAddress>,
-    /// The primary of the newest epoch this view knows.
+    /// The primary of the latest epoch in this view.
     pub primary: Option<BrickId>,
-    /// That epoch.
+    /// The latest epoch in this view.
     pub epoch: EpochRef,
     /// The version of the volume's layout.
     pub layout_version: u64,
 }
 
-/// What is known of the volume.
+/// The result of looking up the volume in the registry view.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Volume {
-    /// It is in the view.
+    /// The volume exists.
     Present(Arc<VolumeView>),
-    /// The view knows no such volume.
+    /// The view contains no such volume.
     Absent,
 }
 
-/// Follows the registry until it is dropped.
+/// Watches the registry in the background until it is dropped.
 #[derive(Debug)]
 pub struct ViewWatch {
     shared: Arc<Shared>,
-    /// Whether this host is one of the pool's, once somebody had to know.
+    /// Whether this host is a peer of the pool. Computed on first use.
     is_of_pool: OnceLock<bool>,
     stop: Option<tokio::sync::oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -126,32 +126,33 @@ struct Shared {
 struct State {
     volume: Option<Volume>,
     hosts: Vec<Host>,
-    /// The newest view.
+    /// The latest registry view.
     view: Option<View>,
-    /// Peers whose advertised address this client cannot reach, and how it reaches them.
+    /// Alternative addresses of peers whose advertised address is unreachable, by peer id.
     ways: HashMap<u64, Way>,
     pool: u64,
-    /// (generation, index) of the newest view seen: an older one is passed over.
+    /// Generation and index of the latest view. Older views are ignored.
     newest: (u64, u64),
-    /// Grows with each change of `volume`.
+    /// Incremented on each change of `volume`.
     version: u64,
-    /// Why the last host asked gave no view.
+    /// The last error in fetching the view.
     problem: Option<String>,
 }
 
-/// How a peer is reached whose advertised address cannot be reached from here.
+/// An alternative address for a peer whose advertised address this client cannot reach.
 #[derive(Debug)]
 struct Way {
-    /// Holds for this advertised address only.
+    /// The override applies only while the peer advertises this address.
     advertised: Host,
     by: Host,
 }
 
 impl ViewWatch {
-    /// Starts following the volume called `name`, asking these hosts first.
+    /// Spawns a thread that watches the registry for the volume `name`, contacting the `bootstrap`
+    /// hosts first.
     ///
     /// # Errors
-    /// When the thread or its runtime cannot be made.
+    /// Fails if the thread or its runtime cannot be created.
     pub fn start(name: &str, bootstrap: Vec<Host>) -> std::io::Result<ViewWatch> {
         let state = State {
             hosts: bootstrap.clone(),
@@ -190,10 +191,10 @@ impl ViewWatch {
         })
     }
 
-    /// Waits for the first view.
+    /// Blocks until the first registry view arrives, and returns the volume's state in it.
     ///
     /// # Errors
-    /// In words, when no host gave one within [`FIRST_VIEW_WAIT`].
+    /// Returns a message if no host sends a view within [`FIRST_VIEW_WAIT`].
     pub fn first(&self) -> Result<Volume, String> {
         let deadline = Instant::now() + FIRST_VIEW_WAIT;
         let mut state = self.shared.lock();
@@ -206,13 +207,14 @@ impl ViewWatch {
                 return Err(state
                     .problem
                     .clone()
-                    .unwrap_or_else(|| "no host of the pool answers".to_owned()));
+                    .unwrap_or_else(|| "no peer of the pool is responding".to_owned()));
             }
             state = wait(&self.shared.changed, state, left);
         }
     }
 
-    /// The volume as last seen, and a number that grows with each change.
+    /// Returns the volume's latest known state, and a version number that increases whenever that
+    /// state changes.
     pub fn current(&self) -> (Volume, u64) {
         let state = self.shared.lock();
         (
@@ -221,7 +223,8 @@ impl ViewWatch {
         )
     }
 
-    /// One replica set of the volume as last seen; `None` = there is no such volume, or set.
+    /// Returns the latest known state of replica set `set`, or `None` if the volume or the set does
+    /// not exist.
     pub fn set(&self, set: SetIndex) -> Option<Arc<SetView>> {
         match &self.shared.lock().volume {
             Some(Volume::Present(volume)) => volume.sets.get(set.0 as usize).cloned(),
@@ -229,7 +232,8 @@ impl ViewWatch {
         }
     }
 
-    /// Waits, at most `timeout`, until the view has this version of the volume's layout or a newer one.
+    /// Blocks until the volume's layout in the registry view is at least `layout_version`, or until
+    /// `timeout` elapses.
     pub fn wait_for_layout(&self, layout_version: u64, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
@@ -244,7 +248,8 @@ impl ViewWatch {
         }
     }
 
-    /// Waits until the view is newer than `version`, at most `timeout`; returns its version.
+    /// Blocks until the version of the volume's state exceeds `version` or `timeout` elapses, and
+    /// returns the current version.
     pub fn wait_newer(&self, version: u64, timeout: Duration) -> u64 {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
@@ -284,11 +289,12 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in a view unless it is older than one seen before or of another pool.
+    /// Applies a registry view received from a peer. Ignores a view older than the current one, and
+    /// rejects a view from another pool.
     fn learn(&self, view: &View) -> Result<(), String> {
         let mut state = self.lock();
         if state.pool != 0 && state.pool != view.pool {
-            return Err("it belongs to another pool now".to_owned());
+            return Err("the peer now belongs to a different pool".to_owned());
         }
         if state.volume.is_some() && (view.generation, view.index) < state.newest {
             return Ok(());
@@ -299,7 +305,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Takes over what a view says, with the addresses by which this client reaches the peers.
+    /// Makes `view` the current registry view, applying this client's peer address overrides, and
+    /// wakes waiting threads.
     fn publish(&self, mut state: MutexGuard<'_, State>, view: View) {
         let hosts: HashMap<u64, Host> = view
             .peers
@@ -329,13 +336,14 @@ impl Shared {
         self.lock().view.is_some()
     }
 
-    /// Where other peers reach this one.
+    /// Returns the address that `peer` advertises in the registry view.
     fn advertised(&self, peer: u64) -> Option<Host> {
         let state = self.lock();
         state.view.as_ref()?.peers.get(&peer).map(advertised)
     }
 
-    /// This peer is reached by another address than it advertises.
+    /// Makes this client contact `peer` at the address `by` for as long as the peer advertises
+    /// `advertised`.
     fn reach_by(&self, peer: u64, advertised: Host, by: Host) {
         let mut state = self.lock();
         state.ways.insert(peer, Way { advertised, by });
@@ -368,7 +376,7 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
     let layout = match volume.layout() {
         Ok(layout) => layout,
         Err(error) => {
-            tracing::error!("the view of volume {name} is damaged: {error}");
+            tracing::error!("the registry view has an invalid layout for volume {name}: {error}");
             return None;
         }
     };
@@ -416,7 +424,8 @@ fn read_set(
     }
 }
 
-/// An option that is a number, with or without the unit of seconds. 0 is as if it were not set.
+/// Parses a numeric volume option, with an optional `s` suffix for seconds. Returns `None` if the
+/// option is unset, invalid or 0.
 fn number(volume: &mortar_proto::registry::Volume, option: &str) -> Option<u64> {
     let value = volume.options.get(option)?.trim().trim_end_matches('s');
     value.parse().ok().filter(|number| *number != 0)
@@ -488,7 +497,7 @@ mod tests {
         shared.reach_by(5, inner, outer);
         assert_eq!(address(), "192.0.2.1:8");
         shared.learn(&view(2, 9)).unwrap();
-        assert_eq!(address(), "192.0.2.1:8", "a new view forgot it");
+        assert_eq!(address(), "192.0.2.1:8", "a new view dropped the address override");
         let mut moved = view(3, 9);
         moved.peers.get_mut(&5).unwrap().host = "gfs01.example".to_owned();
         shared.learn(&moved).unwrap();

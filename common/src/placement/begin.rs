@@ -1,54 +1,57 @@
-//! Where new objects begin. Only this file knows of policy: what is there stays where it is, so the rules
-//! can change with any release.
+//! The placement policy for new objects. No other module encodes policy, and existing objects are
+//! unaffected by it, so the rules may change in any release.
 //!
-//! Nearly all work happens inside one directory, so that a tree is to stay in one replica set. Room and
-//! chance decide where trees begin.
+//! Nearly all work happens within one directory, so a tree should stay in one replica set. New
+//! trees are placed randomly, weighted by free space.
 
 use super::{Layout, SLOTS, SetIndex, Slot};
 
-/// Folders right below the root gather new folders until their slot holds this.
+/// New subdirectories of a top-level directory stay in its slot until the slot holds this many
+/// bytes.
 const TREE_BYTES: u64 = 1 << 30;
-/// New objects leave the slot of their directory when it holds this.
+/// New objects stop using their directory's slot once it holds this many bytes.
 pub const SLOT_BYTES: u64 = 64 << 30;
-/// Files of this size get a set of their own.
+/// New files are placed independently if the recent files in their directory average at least this
+/// size.
 const BIG_FILE_BYTES: u64 = 16 << 20;
 
-/// A replica set that has less than this part of its room left gets nothing new while another has more.
+/// A replica set is nearly full when less than 1/N of its capacity is free. It then gets no new
+/// objects while another set has more free space.
 const NEARLY_FULL_PART: u64 = 10;
 
-/// Whether so little is left of `total`, in bytes or in objects.
+/// Returns whether `free` is less than a tenth of `total`. Both are in bytes, or both in inodes.
 pub fn is_nearly_full(free: u64, total: u64) -> bool {
     free < total / NEARLY_FULL_PART
 }
 
-/// How far below the root a directory lies.
+/// The depth of a directory below the volume's root.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Depth {
-    /// It is the root.
+    /// The root directory.
     Root,
-    /// Its parent is the root.
+    /// A direct child of the root.
     Top,
-    /// Anywhere else.
+    /// Any deeper directory.
     Deeper,
 }
 
-/// What people have said of a directory, with the xattr [`Wish::XATTR`].
+/// The placement policy that a user has set on a directory with the xattr [`Wish::XATTR`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Wish {
-    /// Nothing.
+    /// No policy is set.
     #[default]
     None,
-    /// All that is made in it stays with it.
+    /// All new objects stay in the directory's replica set.
     Together,
-    /// Each new file gets a set of its own.
+    /// Each new file is placed independently of the directory.
     Spread,
 }
 
 impl Wish {
-    /// The xattr's name.
+    /// The name of the xattr that holds the policy.
     pub const XATTR: &str = "user.mortar.placement";
 
-    /// From the xattr's value; `None` = it is no wish.
+    /// Parses the value of the placement xattr. Returns `None` unless it is `together` or `spread`.
     pub fn parse(value: &[u8]) -> Option<Wish> {
         match value.trim_ascii() {
             b"together" => Some(Wish::Together),
@@ -58,50 +61,51 @@ impl Wish {
     }
 }
 
-/// What is made.
+/// The kind of object being created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum New {
     /// A directory.
     Folder,
-    /// Anything else.
+    /// Any object other than a directory.
     File,
 }
 
-/// What a directory's home knows when something new is to be made there.
+/// The inputs for placing a new object, as known to the parent directory's home set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Directory {
-    /// Where it lies.
+    /// The directory's depth below the root.
     pub depth: Depth,
-    /// What people said of it.
+    /// The placement policy set on the directory.
     pub wish: Wish,
-    /// Its set is nearly full: this slot belongs to one that is not.
+    /// The spill-over target if the directory's set is nearly full: a slot of a set that is not.
     pub refuge: Option<Slot>,
-    /// Its slot.
+    /// The directory's slot.
     pub slot: Slot,
-    /// Bytes in that slot.
+    /// The bytes stored in that slot.
     pub slot_bytes: u64,
-    /// The slot that its set is filling.
+    /// The slot that the directory's set currently uses for overflow from full slots.
     pub filling: Slot,
-    /// The mean size of the last files made here; 0 = there were too few.
+    /// The mean size of the files recently created in the directory; 0 = too few samples.
     pub recent_file_bytes: u64,
 }
 
-/// Where a new object begins.
+/// The placement decision for a new object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Begin {
-    /// In this slot.
+    /// Place the object in this slot.
     In(Slot),
-    /// In a set of its own: see [`Rooms::draw`].
+    /// Choose a replica set independently of the parent directory; see [`Rooms::draw`].
     Apart,
 }
 
-/// The codes that name no slot. Higher ones do: the slot's number comes after these.
+/// Wire codes of a placement. A code from `CODE_SLOTS` up is a slot number plus `CODE_SLOTS`.
 const CODE_HERE: u32 = 0;
 const CODE_APART: u32 = 1;
 const CODE_SLOTS: u32 = 2;
 
 impl Begin {
-    /// As a directory's home tells clients. `here` is the directory's slot.
+    /// Encodes the placement as the wire code that is sent to clients. `here` is the parent
+    /// directory's slot.
     pub fn code(self, here: Slot) -> u32 {
         match self {
             Begin::In(slot) if slot == here => CODE_HERE,
@@ -110,7 +114,8 @@ impl Begin {
         }
     }
 
-    /// The reverse of [`Begin::code`]. What makes no sense begins with the directory.
+    /// Decodes a wire code produced by [`Begin::code`]. An invalid code yields `here`, the parent
+    /// directory's slot.
     pub fn from_code(code: u32, here: Slot) -> Begin {
         match code {
             CODE_APART => Begin::Apart,
@@ -123,7 +128,8 @@ impl Begin {
     }
 }
 
-/// Where something new in a directory begins.
+/// Decides where to place a new object in `directory`: in a specific slot, or in an independently
+/// chosen replica set.
 pub fn begin(directory: &Directory, new: New) -> Begin {
     let stays = match (directory.refuge, directory.slot_bytes < SLOT_BYTES) {
         (Some(refuge), _) => Begin::In(refuge),
@@ -143,20 +149,20 @@ pub fn begin(directory: &Directory, new: New) -> Begin {
     }
 }
 
-/// The room of a replica set.
+/// The free and used space of a replica set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Room {
-    /// Bytes that it can still take; 0 = it gets nothing new.
+    /// Free bytes; 0 = the set gets no new objects.
     pub free_bytes: u64,
-    /// Bytes in it.
+    /// Used bytes.
     pub used_bytes: u64,
 }
 
-/// The rooms of all sets, by their index, to draw from.
+/// The space of all replica sets, by index, for weighted random selection.
 #[derive(Clone, Debug)]
 pub struct Rooms {
     sets: Vec<Room>,
-    /// Free bytes of each set and those before it.
+    /// Prefix sums of the free bytes of the eligible sets.
     free_upto: Vec<u128>,
 }
 
@@ -168,7 +174,8 @@ impl Room {
 }
 
 impl Rooms {
-    /// The rooms as they are now.
+    /// Builds the selection weights from the space of each replica set. Nearly full sets get no
+    /// weight unless all sets are nearly full.
     pub fn new(sets: Vec<Room>) -> Self {
         let all_are_nearly_full = !sets.iter().any(Room::takes_more);
         let sum = |free: &mut u128, room: &Room| {
@@ -181,15 +188,16 @@ impl Rooms {
         Rooms { sets, free_upto }
     }
 
-    /// A slot for what gets a set of its own: the hash of its name draws two sets, in proportion to
-    /// their free room, and the emptier one is taken. `None` = no set has room.
+    /// Chooses a slot for an independently placed object. The name hash `hash` picks two replica
+    /// sets, weighted by free space, and the one with fewer used bytes wins. Returns `None` if no
+    /// set has free space.
     pub fn draw(&self, hash: u64, layout: &Layout) -> Option<Slot> {
         let free = self.free_upto.last().copied().filter(|free| *free > 0)?;
         let drawn = |hash: u64| {
             let at = (u128::from(hash) * free) >> 64;
             self.free_upto.partition_point(|upto| *upto <= at)
         };
-        // The halves of a good hash say nothing of each other.
+        // The two halves of a good hash are independent.
         let (one, other) = (drawn(hash), drawn(hash.rotate_left(32)));
         let used = |set: usize| self.sets.get(set).map(|room| room.used_bytes);
         let set = if used(other) < used(one) { other } else { one };

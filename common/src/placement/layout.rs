@@ -1,8 +1,8 @@
-//! Which replica set each slot of a volume belongs to.
+//! The layout: the mapping of a volume's slots to replica sets.
 //!
-//! A volume that gets more sets gets a new version of its layout. Clients and bricks name the version that they
-//! know in each request and reply, and who knows an older one waits for the newer. So nobody judges a name by
-//! another layout than the one who asked.
+//! Adding replica sets creates a new layout version. Every request and reply carries the sender's
+//! version, and the side with the older one waits for the newer. A name is therefore never
+//! evaluated under a different layout than the requester's.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +10,21 @@ use super::{SLOTS, Slot};
 use crate::Gfid;
 use crate::ids::is_before;
 
-/// Misplaced objects of one volume. Every view carries them.
+/// Maximum number of misplaced objects per volume. Every registry view carries the list.
 pub const MISPLACED_MAX: usize = 10_000;
 
-/// A replica set's number in its volume.
+/// The index of a replica set in its volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct SetIndex(pub u32);
 
-/// The slots `first` to `last` belong to `set`.
+/// An inclusive range of slots that belongs to one replica set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SlotRange {
     /// The lowest slot.
     pub first: u32,
     /// The highest slot.
     pub last: u32,
-    /// Their replica set.
+    /// The replica set that owns the range.
     pub set: SetIndex,
 }
 
@@ -35,65 +35,67 @@ impl SlotRange {
 }
 
 impl SetIndex {
-    /// As messages name the set in which an object lives: 0 is left for the one that the layout says.
+    /// Encodes an object's replica set for the `home` field of messages: the index plus 1, or 0 for
+    /// `None`, which means the set that the layout assigns.
     pub fn to_home(set: Option<SetIndex>) -> u32 {
         set.map_or(0, |set| set.0 + 1)
     }
 
-    /// The reverse of [`SetIndex::to_home`].
+    /// Decodes the `home` field of a message. Returns `None` for 0, which means the set that the
+    /// layout assigns.
     pub fn of_home(home: u32) -> Option<SetIndex> {
         home.checked_sub(1).map(SetIndex)
     }
 }
 
-/// Which replica set each slot of a volume belongs to.
+/// The mapping of a volume's slots to replica sets.
 ///
-/// A layout that changes moves nothing: an object lives where the layout of its birth says, which the clock in
-/// its gfid tells.
+/// Changing the layout moves no data. An object stays where the layout at its creation placed it,
+/// and the timestamp in its gfid identifies that layout.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
-    /// In the order of their slots, without a gap.
+    /// Sorted by slot, without gaps.
     ranges: Vec<SlotRange>,
-    /// Oldest first.
+    /// Earlier layouts, oldest first.
     former: Vec<Former>,
-    /// Files may live in other sets.
+    /// Whether files may have been migrated to other sets.
     relocated: bool,
-    /// It is about to change.
+    /// Whether a layout change is being prepared.
     fenced: bool,
-    /// Sets that have lost their objects once.
+    /// Sets that were lost and restarted empty.
     given_up: Vec<SetIndex>,
-    /// Objects that live elsewhere than their gfids say.
+    /// The actual set of each object whose gfid maps to a different one.
     misplaced: BTreeMap<Gfid, SetIndex>,
 }
 
-/// A layout that held until some time.
+/// An earlier layout and the time at which it was replaced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Former {
-    /// For objects whose clock is before this, in µs.
+    /// The layout applies to objects whose gfid timestamp is before this time, in µs.
     pub until_us: u64,
-    /// Its ranges, in the order of their slots.
+    /// The slot ranges, sorted by slot.
     pub ranges: Vec<SlotRange>,
 }
 
-/// Why ranges of slots are no layout.
+/// The reason why a list of slot ranges is not a valid layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
-    /// It belongs to no set.
+    /// The slot belongs to no set.
     #[error("slot {0} belongs to no replica set")]
     Gap(u32),
-    /// It belongs to two ranges, or a range ends before it begins.
+    /// The slot belongs to two ranges, or starts a range that ends before it.
     #[error("slot {0} belongs to two replica sets")]
     Overlap(u32),
-    /// There is no such slot.
-    #[error("there is no slot {0}")]
+    /// The slot number is out of range.
+    #[error("slot {0} is out of range")]
     NoSuchSlot(u32),
 }
 
 impl Layout {
-    /// The layout made of these ranges, in any order.
+    /// Builds a layout from slot ranges, given in any order.
     ///
     /// # Errors
-    /// When a slot belongs to no set or to two.
+    /// Fails unless the ranges cover every slot exactly once.
     pub fn new(ranges: impl IntoIterator<Item = SlotRange>) -> Result<Self, LayoutError> {
         let mut ranges: Vec<SlotRange> = ranges.into_iter().collect();
         ranges.sort_by_key(|range| range.first);
@@ -123,10 +125,11 @@ impl Layout {
         })
     }
 
-    /// The same layout, after others, oldest first.
+    /// Attaches the volume's earlier layouts, oldest first, which locate the objects created under
+    /// them.
     ///
     /// # Errors
-    /// When a slot belonged to no set or to two.
+    /// Fails unless each earlier layout covers every slot exactly once.
     pub fn after(self, former: Vec<Former>) -> Result<Self, LayoutError> {
         for one in &former {
             Layout::new(one.ranges.iter().copied())?;
@@ -134,44 +137,49 @@ impl Layout {
         Ok(Layout { former, ..self })
     }
 
-    /// The same layout, of a volume whose files may have moved to other sets. Whoever names one says where it is.
+    /// Sets whether files may have been migrated away from the replica set that the layout assigns.
+    /// References to such a file then carry its actual set.
     pub fn with_relocated(self, relocated: bool) -> Self {
         Layout { relocated, ..self }
     }
 
-    /// The same layout, fenced or not.
+    /// Sets whether the layout is fenced, which blocks object creation while the next layout is
+    /// prepared.
     pub fn with_fence(self, fenced: bool) -> Self {
         Layout { fenced, ..self }
     }
 
-    /// Whether the next layout is being prepared. No object is created meanwhile, so that its
-    /// cut-over can be put behind every gfid that exists.
+    /// Returns whether the next layout is being prepared. No object is created in the meantime, so
+    /// that the cut-over time can be later than every existing gfid.
     pub fn is_fenced(&self) -> bool {
         self.fenced
     }
 
-    /// The same layout, of a volume in which these sets were lost and started empty.
+    /// Sets the list of replica sets that were permanently lost and restarted empty.
     pub fn with_given_up(self, given_up: Vec<SetIndex>) -> Self {
         Layout { given_up, ..self }
     }
 
-    /// Whether a set was lost and started empty. Names of its former objects remain in other sets.
+    /// Returns whether `set` was permanently lost and restarted empty. Other sets may still have
+    /// directory entries for its former objects.
     pub fn was_given_up(&self, set: SetIndex) -> bool {
         self.given_up.contains(&set)
     }
 
-    /// The same layout, with exceptions.
+    /// Sets the exceptions to the layout: objects stored in a different replica set than their gfid
+    /// maps to.
     pub fn with_misplaced(self, misplaced: BTreeMap<Gfid, SetIndex>) -> Self {
         Layout { misplaced, ..self }
     }
 
-    /// How many more exceptions it can take.
+    /// Returns how many more misplaced objects can be recorded before [`MISPLACED_MAX`] is reached.
     pub fn room_for_misplaced(&self) -> usize {
         MISPLACED_MAX.saturating_sub(self.misplaced.len())
     }
 
-    /// Whether an object that is stored in `set` may have been made there under a former layout,
-    /// although its clock is behind the end of that layout.
+    /// Returns whether an object stored in `set` may be misplaced because of clock skew: its gfid
+    /// maps to another set, but `set` owned its slot in an earlier layout. Objects already recorded
+    /// as misplaced yield `false`.
     pub fn may_be_misplaced(&self, gfid: Gfid, set: SetIndex) -> bool {
         let had_its_slot = |former: &Former| set_in(&former.ranges, gfid.slot()) == set;
         gfid.is_placed()
@@ -180,22 +188,25 @@ impl Layout {
             && self.former.iter().any(had_its_slot)
     }
 
-    /// Whether files may live elsewhere.
+    /// Returns whether a rebalance may have migrated files away from the replica set that the
+    /// layout assigns.
     pub fn has_relocated(&self) -> bool {
         self.relocated
     }
 
-    /// Whether other layouts came before.
+    /// Returns whether the volume has had an earlier layout.
     pub fn has_changed(&self) -> bool {
         !self.former.is_empty()
     }
 
-    /// The clock in gfids from which on this layout holds; `None` if it is the first.
+    /// Returns the gfid timestamp from which this layout applies, or `None` if it is the volume's
+    /// first layout.
     pub fn cut_over_us(&self) -> Option<u64> {
         self.former.last().map(|former| former.until_us)
     }
 
-    /// Equal shares for `sets` replica sets, at least one and at most one for each slot.
+    /// Builds a layout that divides the slots evenly among `sets` replica sets. `sets` is clamped
+    /// between 1 and the number of slots.
     pub fn even(sets: u32) -> Self {
         let slots = u32::from(SLOTS);
         let sets = sets.clamp(1, slots);
@@ -215,7 +226,7 @@ impl Layout {
         }
     }
 
-    /// The layout in which `set_of` says whose each slot is.
+    /// Builds a layout that assigns each slot to the replica set returned by `set_of`.
     pub fn of_slots(set_of: impl Fn(Slot) -> SetIndex) -> Self {
         let mut ranges: Vec<SlotRange> = Vec::new();
         for slot in 0..SLOTS {
@@ -239,8 +250,8 @@ impl Layout {
         }
     }
 
-    /// The layout of a volume that had `sets` replica sets and gets `more`: each old one gives them an equal
-    /// share of its slots, and keeps its lowest.
+    /// Returns the layout after adding `more` replica sets to the existing `sets`. Each existing
+    /// set keeps its lowest slots and hands an equal share to the new sets.
     pub fn with_more_sets(&self, sets: u32, more: u32) -> Self {
         let mut given: Vec<Slot> = Vec::new();
         for set in (0..sets).map(SetIndex) {
@@ -256,17 +267,18 @@ impl Layout {
         })
     }
 
-    /// Its ranges, in the order of their slots.
+    /// Returns the current slot ranges, sorted by slot.
     pub fn ranges(&self) -> &[SlotRange] {
         &self.ranges
     }
 
-    /// The replica set that a slot belongs to: what is new in it lives there.
+    /// Returns the replica set that currently owns `slot` and so stores the new objects in it.
     pub fn set_of(&self, slot: Slot) -> SetIndex {
         set_in(&self.ranges, slot)
     }
 
-    /// The replica set in which an object lives.
+    /// Returns the home set of `gfid`: the set that owned its slot when the object was created,
+    /// unless it is recorded as misplaced. Migrations are not taken into account.
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
         if !gfid.is_placed() {
             return SetIndex(0);
@@ -279,8 +291,8 @@ impl Layout {
         set_in(ranges.unwrap_or(&self.ranges), gfid.slot())
     }
 
-    /// The slot in which new things begin that stay with a directory. It is the directory's own, if that still
-    /// belongs to the set in which the directory lives.
+    /// Returns a slot that keeps new objects in the same replica set as `directory`. That is the
+    /// directory's own slot if its home set still owns it, and otherwise another slot of that set.
     pub fn slot_of(&self, directory: Gfid) -> Slot {
         let home = self.home_of(directory);
         match directory.is_placed() && self.set_of(directory.slot()) == home {
@@ -289,14 +301,14 @@ impl Layout {
         }
     }
 
-    /// The slots of a set.
+    /// Returns the slots that `set` currently owns.
     pub fn slots_of(&self, set: SetIndex) -> impl Iterator<Item = Slot> {
         let ranges = self.ranges.iter().filter(move |range| range.set == set);
         let slots = ranges.flat_map(|range| range.first..=range.last);
         slots.map(|slot| Slot::new(slot as u16))
     }
 
-    /// One of a set's slots, picked by a hash; `None` = it has none.
+    /// Picks one of the slots of `set` by `hash`. Returns `None` if the set owns no slots.
     pub fn slot_in(&self, set: SetIndex, hash: u64) -> Option<Slot> {
         let of_set = || self.ranges.iter().filter(|range| range.set == set);
         let count: u32 = of_set().map(SlotRange::len).sum();
@@ -310,7 +322,7 @@ impl Layout {
         None
     }
 
-    /// The sets that slots belong to, each range's.
+    /// Returns the replica set of each slot range, in slot order. A set appears once per range.
     pub fn sets(&self) -> impl Iterator<Item = SetIndex> {
         self.ranges.iter().map(|range| range.set)
     }
@@ -415,9 +427,9 @@ mod tests {
         assert_eq!(
             layout.home_of(gfid(CLOCK_MASK)).0,
             0,
-            "the clock began anew"
+            "the timestamp wrapped around"
         );
-        // What is new in a directory begins in the set where that lives.
+        // New objects in a directory are placed in the directory's home set.
         for directory in born {
             let slot = layout.slot_of(directory);
             assert_eq!(layout.set_of(slot), layout.home_of(directory));

@@ -1,8 +1,9 @@
-//! Answers the primary's questions: whether a lock of this mount is on its way to be given up, and with which
-//! session this mount is to have a file open that may move to another replica set.
+//! The callback channel, over which the primary queries the client. The primary asks it to flush
+//! pending lock releases, or to name the session that will hold an open file after the file
+//! migrates to another replica set.
 //!
-//! A keep-alive is kept open at the primary, which answers it with its question. A brick of an older release
-//! answers it at once and never asks.
+//! The client long-polls with a keepalive, and the primary sends its callback as the reply. A brick
+//! of an older release replies at once and never sends a callback.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -15,56 +16,59 @@ use super::Session;
 use crate::connection::Connection;
 use crate::view::BrickAddress;
 
-/// How long the primary may keep the request: less than a relay waits for an answer.
+/// How long the primary may hold the long poll. Must be shorter than the relay timeout.
 const ATTENDS: Duration = Duration::from_secs(2);
-/// An answer that takes longer is none.
+/// Timeout for the reply to a long poll.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// After this a primary that could not be reached, or may be of a newer release now, is tried again.
+/// Retry delays: after the primary was unreachable, and after it turned out to run an older
+/// release.
 const PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_OF_OLDER: Duration = Duration::from_secs(10);
 
-/// A session that begins is looked at this often: locks may be asked about as soon as it is open.
+/// Polling interval while a new session opens. It is short because a lock callback may follow at
+/// once.
 const LOOK: Duration = Duration::from_millis(5);
-/// One that has not opened by then has no brick that serves.
+/// A session that is not open after this long has no serving brick, and is polled less often.
 const OPENS_WITHIN: Duration = Duration::from_secs(10);
 
-/// To the primary, in one life of the session.
+/// The callback connection to the primary, valid for one incarnation of the session.
 struct Line {
     to: BrickAddress,
     life: u64,
     connection: Connection,
 }
 
-/// What a primary wants to know.
+/// A callback from the primary.
 struct Question {
     number: u64,
-    /// A file that may move, and the set to which.
+    /// A file that may migrate, and its target replica set.
     moving: Option<(Gfid, SetIndex)>,
 }
 
-/// What a client has answered.
+/// The client's response to the last callback.
 #[derive(Clone, Copy, Default)]
 struct Answered {
-    /// The number of the last question.
+    /// The number of the last callback handled.
     number: u64,
-    /// The session that it was answered with; 0 = none.
+    /// The client's session with the migration target; 0 = none.
     session_there: u64,
 }
 
-/// Answers a primary.
+/// Handles callbacks from a primary on behalf of the mount.
 pub trait Attendant: Send {
-    /// Returns when all that the kernel had told of is passed on.
+    /// Blocks until every file close that the kernel has reported so far has been sent to the
+    /// primary.
     fn catch_up(&self);
-    /// This mount's session with a replica set, to which a file may move that is open; `None` = there is none
-    /// yet.
+    /// Returns the id of this mount's session with `set`, the target of an open file's migration.
+    /// Returns `None` if that session is not open yet.
     fn session_with(&self, set: SetIndex) -> Option<u64>;
 }
 
 impl Session {
-    /// Has the primary's questions answered.
+    /// Spawns the thread that receives the primary's callbacks and passes them to `attendant`.
     ///
     /// # Errors
-    /// When no thread can be started.
+    /// Fails if the thread cannot be spawned.
     pub fn attend(self: &Arc<Self>, attendant: impl Attendant + 'static) -> std::io::Result<()> {
         let weak = Arc::downgrade(self);
         std::thread::Builder::new()
@@ -73,7 +77,8 @@ impl Session {
         Ok(())
     }
 
-    /// A file that may move is held with this session from now on, if that has it.
+    /// Records that a file may migrate to the replica set `to`, and returns the id of this mount's
+    /// session with that set. Returns 0 if the migration is declined or there is no such session.
     fn answer_move(&self, (gfid, to): (Gfid, SetIndex), attendant: &dyn Attendant) -> u64 {
         let there = (self.holdings.may_move(gfid, to)).then(|| attendant.session_with(to));
         there.flatten().unwrap_or(0)
@@ -110,7 +115,8 @@ fn attend(weak: &Weak<Session>, attendant: &dyn Attendant) {
     }
 }
 
-/// The primary's last question; `Some(None)` = it is of an older release, `None` = it could not be asked.
+/// Long-polls the primary and returns its latest callback. Returns `Some(None)` if the primary runs
+/// an older release without callbacks, and `None` if the poll failed.
 fn wait_for_question(
     session: &Session,
     line: &mut Option<Line>,
@@ -149,7 +155,7 @@ fn wait_for_question(
         }],
         ..Default::default()
     };
-    // What it says of another primary ends the wait too.
+    // Also stop waiting when the client learns of a new primary.
     let give_up = || {
         Instant::now() >= gives_up
             || session.is_closing()

@@ -1,5 +1,5 @@
-//! How a session begins: at the mount, and after a fence in place of the one before, with what that
-//! had open.
+//! Establishes a session: at mount time, and again after fencing, when the new incarnation
+//! re-registers the files that the old one had open.
 
 use std::sync::{Arc, PoisonError, TryLockError, Weak};
 use std::time::{Duration, Instant};
@@ -13,15 +13,16 @@ use super::life::Life;
 use super::route::Hunt;
 use super::{Mounted, OPEN_AGAIN, Session, Waiting};
 
-/// Whoever waits for another thread to begin a session looks this often.
+/// Polling interval while another thread is renewing the session.
 const RENEWAL_TICK: Duration = Duration::from_millis(10);
 
 impl Session {
-    /// Opens a session and takes again what the last one held.
+    /// Opens a new incarnation of the session at the primary and re-registers the files that the
+    /// previous one had open.
     ///
-    /// What opens a session is sent once under its id. If it is lost, another id is tried: should it
-    /// arrive after all, even when every brick that knew the session was started again, it must not
-    /// bring back a session whose results and locks nobody remembers.
+    /// A `SessionOpen` is sent only once per session id. If it gets no reply, a new id is used. A
+    /// delayed duplicate could otherwise arrive after all bricks have restarted, and revive a
+    /// session whose reply cache and locks are gone.
     pub(super) fn introduce(&self, waiting: &Waiting) -> Result<Arc<Life>, String> {
         let mut hunt = Hunt::default();
         loop {
@@ -46,13 +47,13 @@ impl Session {
             .filter(|errno| *errno != 0)
         {
             return Err(format!(
-                "the session was refused: {}",
+                "the primary refused to open the session: {}",
                 FsError::from_errno(errno)
             ));
         }
         for mut ops in self.holdings.reopen_in_pieces() {
             while !ops.is_empty() {
-                // An object that is gone meanwhile ends the request; the rest is sent again.
+                // The request stops at an object that no longer exists; resend the remaining opens.
                 let mut hunt = Hunt::default();
                 let results = self.introduce_with(life, ops.clone(), &mut hunt, waiting)?;
                 let results = results.unwrap_or_default();
@@ -62,7 +63,8 @@ impl Session {
         Ok(())
     }
 
-    /// `None`: what opens the session was sent and lost.
+    /// Sends `ops` in an incarnation that is still being established, and returns their results.
+    /// Returns `None` if a `SessionOpen` was sent but got no reply.
     fn introduce_with(
         &self,
         life: &Arc<Life>,
@@ -87,20 +89,21 @@ impl Session {
             }
             Ok(Judged::NotOpened) => Ok(None),
             Ok(Judged::Expired | Judged::Forgotten) => {
-                Err("the new session was refused".to_owned())
+                Err("the primary rejected the new session".to_owned())
             }
             Err(error) => Err(waiting.problem().unwrap_or_else(|| error.to_string())),
         }
     }
 
-    /// After a fence: a new session takes the place of `old`, once, whoever notices first.
+    /// Replaces the fenced incarnation `old` with a new one and marks its locks as lost. Only the
+    /// first of several concurrent callers does the work.
     pub(super) fn renew(
         &self,
         old: &Arc<Life>,
         end: End,
         waiting: &Waiting,
     ) -> Result<(), FsError> {
-        // Not waited for in the lock: whoever is killed meanwhile must get out.
+        // Poll instead of blocking on the mutex, so that a killed caller can return.
         let _one = loop {
             match self.renewal.try_lock() {
                 Ok(one) => break one,
@@ -121,17 +124,16 @@ impl Session {
             self.caches.begin_anew();
         }
         let life = self.introduce(waiting).map_err(|problem| {
-            tracing::debug!("no new session: {problem}");
-            // A program would take ENOTCONN for the end of the mount.
+            tracing::debug!("cannot renew the session: {problem}");
+            // Avoid ENOTCONN, which an application would take for a dead mount.
             self.may_go_on(waiting).err().unwrap_or(FsError::Io)
         })?;
-        // A replica set that asks another one has no files open, and syncs what must be durable.
+        // A session between replica sets has no open files, and syncs whatever must be durable.
         let is_mount = self.mounted.mount_point != OF_REPLICA_SETS;
         if end == End::Forgotten && self.caches.judge() && is_mount {
             tracing::warn!(
-                "every copy was started anew and the one that serves has another page cache: what \
-                 was not synced may be lost; files and directories that are open answer EIO to \
-                 their next fsync"
+                "all replicas restarted and the primary's page cache did not survive: unsynced \
+                 writes may be lost; the next fsync of each open file or directory returns EIO"
             );
         }
         self.say_renewal(old, &life, lost.locks);
@@ -143,20 +145,21 @@ impl Session {
         Ok(())
     }
 
-    /// Lost locks are for a human to look at: what they protected may have changed.
+    /// Logs that the session was renewed. Lost locks make it a warning, because the data that they
+    /// protected may have changed.
     fn say_renewal(&self, old: &Life, new: &Life, lost_locks: usize) {
         let (old, new) = (old.id(), new.id());
         if lost_locks == 0 {
             tracing::info!(
-                "session {old:016x} is over, {new:016x} begins: this client was silent for too \
-                 long, or every brick that knew it was started again"
+                "session {old:016x} ended and was replaced by session {new:016x}: this client \
+                 timed out, or all bricks that knew the session restarted"
             );
         } else {
             tracing::warn!(
-                "session {old:016x} is over, {new:016x} begins: this client was silent for too \
-                 long, or every brick that knew it was started again; {lost_locks} locks are lost, \
-                 files they were held on answer EIO until they are closed, and so do all changes \
-                 of the processes that took them"
+                "session {old:016x} ended and was replaced by session {new:016x}: this client \
+                 timed out, or all bricks that knew the session restarted; {lost_locks} locks are \
+                 lost: the locked files return EIO until they are closed, and so do all \
+                 modifications by the processes that held the locks"
             );
         }
     }
@@ -173,7 +176,8 @@ fn session_open(mounted: &Mounted) -> Op {
     }
 }
 
-/// Opens the session as soon as a brick serves.
+/// Retries opening the session until a brick is serving or the session is closed. Runs on a
+/// background thread.
 pub(super) fn open_later(weak: &Weak<Session>) {
     loop {
         let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) else {
@@ -186,13 +190,14 @@ pub(super) fn open_later(weak: &Weak<Session>) {
                 match session.has_opened() {
                     Ok(()) => {
                         let set = session.set.0;
-                        tracing::info!(set, "a brick serves: whoever waited for it goes on");
+                        tracing::info!(set, "session opened: a brick of the replica set is now serving, and \
+                             blocked requests resume");
                     }
                     Err(problem) => tracing::error!("{problem}"),
                 }
                 return;
             }
-            Err(problem) => tracing::debug!("no brick may serve yet: {problem}"),
+            Err(problem) => tracing::debug!("no brick of the replica set is serving yet: {problem}"),
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Whether what was written and not yet synced is still there. A brick names its page cache, which
-//! is another one after the host or the disk went down. While one copy remembers the session,
-//! nothing is lost; when every copy was started anew, the one that serves must have the page cache
-//! that it had before, or an fsync that comes now would call durable what is gone.
+//! Detects the possible loss of unsynced writes.
+//!
+//! Each brick reports an id for its page cache, which changes when its host or disk goes down.
+//! Nothing is lost while any replica remembers the session. After all replicas have restarted, the
+//! primary must still have its previous page cache; otherwise an fsync would report lost data as
+//! durable.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use mortar_proto::data::PageCache;
 
-/// The page caches that this session was served from.
+/// The page cache ids of the bricks that have served this session, and of their in-sync replicas.
 #[derive(Debug, Default)]
 pub struct PageCaches {
     state: Mutex<State>,
@@ -19,19 +21,19 @@ pub struct PageCaches {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Bounded by the bricks of a volume.
+    /// Page cache id by brick id. Bounded by the number of bricks in the volume.
     seen: HashMap<u64, Bytes>,
-    /// A brick has served from one that was not seen before.
+    /// Whether a brick has served a request from a page cache that was not seen before.
     doubtful: bool,
 }
 
 impl PageCaches {
-    /// A brick that named its page cache, and then those of the copies in sync with it, has served
-    /// a request.
+    /// Records the page cache ids of a brick that has served a request, and flags a possible loss
+    /// if its own id is new. `caches` lists the serving brick first, then its in-sync replicas.
     pub fn served(&self, caches: &[PageCache]) {
         let mut state = self.lock();
-        // The others serve nothing: what they are is remembered for when they do. Another brick of a host that has been
-        // up since has all that was written, or it would not serve.
+        // The backups' ids are recorded for a later failover. Any known id counts: another brick of
+        // a host that stayed up has all writes, or it would not be serving.
         let serves = caches.first();
         state.doubtful |=
             serves.is_some_and(|it| !state.seen.values().any(|name| *name == it.name));
@@ -39,8 +41,9 @@ impl PageCaches {
         state.seen.extend(named);
     }
 
-    /// The same brick, which serves all the time, names them again: copies may have joined it since. They have all that
-    /// it has.
+    /// Records the page cache ids of replicas that have come in sync with the primary, and so have
+    /// all its writes. `caches` lists the primary first; the call is ignored unless the primary's
+    /// id is unchanged.
     pub fn joined(&self, caches: &[PageCache]) {
         let mut state = self.lock();
         let [serves, others @ ..] = caches else {
@@ -53,12 +56,14 @@ impl PageCaches {
         state.seen.extend(others);
     }
 
-    /// No copy knows the session any more. What is served from now on is judged.
+    /// Clears the possible-loss flag. Called when no replica knows the session any more, so that
+    /// `judge` considers only requests served from now on.
     pub fn begin_anew(&self) {
         self.lock().doubtful = false;
     }
 
-    /// Whoever serves now has done so: whether what was not synced may be lost.
+    /// Returns whether unsynced writes may have been lost, and counts a loss if so. Call it after
+    /// the new primary has served a request.
     pub fn judge(&self) -> bool {
         let doubtful = self.lock().doubtful;
         if doubtful {
@@ -67,7 +72,7 @@ impl PageCaches {
         doubtful
     }
 
-    /// How often what was not synced may have been lost.
+    /// Returns how many times unsynced writes may have been lost.
     pub fn losses(&self) -> u64 {
         self.losses.load(Ordering::Acquire)
     }
@@ -96,18 +101,18 @@ mod tests {
         };
         assert!(
             !served_anew(of(1, "before")),
-            "its process alone was started anew"
+            "only its process restarted"
         );
         assert!(
             !served_anew(of(2, "beside")),
-            "it was in sync with the other"
+            "it was in sync with the primary"
         );
-        assert!(served_anew(of(1, "after")), "its host was started anew");
+        assert!(served_anew(of(1, "after")), "its host rebooted");
         assert!(!served_anew(of(1, "after")));
-        assert!(served_anew(of(3, "elsewhere")), "it was never heard of");
+        assert!(served_anew(of(3, "elsewhere")), "the brick was never seen before");
         assert!(
             !served_anew(of(4, "elsewhere")),
-            "its host has been up since"
+            "its host stayed up"
         );
         assert_eq!(caches.losses(), 2);
     }
@@ -121,7 +126,7 @@ mod tests {
         };
         caches.served(&[of(1, "old")]);
         caches.begin_anew();
-        // Of a brick whose host was started anew nothing is believed.
+        // The report of a brick whose host has rebooted is ignored.
         caches.joined(&[of(1, "new"), of(2, "beside the new")]);
         caches.joined(&[of(1, "old"), of(3, "beside the old")]);
         caches.begin_anew();

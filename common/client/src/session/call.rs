@@ -1,5 +1,5 @@
-//! One request of a session: it is sent until a brick judges it, and in another life of the session only if
-//! that does no harm.
+//! Sends a request and retries it until a primary processes it. After the session is fenced, the
+//! request is retried in the new incarnation only if that is safe.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,67 +17,70 @@ use super::{Idle, OPEN_TICK, Session, Waiting};
 use crate::connection::Lost;
 use crate::view::{BrickAddress, SetView, Volume};
 
-/// A client that hears of a newer layout waits so long for it.
+/// How long a client waits for a newer layout version that a reply has announced.
 const LAYOUT_WITHIN: Duration = Duration::from_secs(5);
 
-/// A client that may not mount the volume asks for so long.
+/// How long a client retries after access is denied, before it returns EACCES.
 const REFUSED_FOR: Duration = Duration::from_secs(2);
 
-/// What sending a request twice would do, if it ever had to be sent in another session.
+/// Whether a request can safely be retried in a new session, where the reply cache cannot detect
+/// the duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Nothing: it reads. It takes no slot.
+    /// Read-only. Always safe to retry, and needs no slot.
     Read,
-    /// The same again, and nobody else can tell: it asks for what is this session's own, or for
-    /// durability.
+    /// Idempotent and invisible to other clients: it changes only the session's own state, or syncs
+    /// data.
     Repeatable,
-    /// The same again: it names what it sets. Not when the session has expired, though: others may
-    /// have built on what it did, and would find their own changes overwritten by its second time.
+    /// Idempotent, because it sets absolute values. It is not retried after the session has
+    /// expired, since it could overwrite later changes of other clients.
     Overwrites,
-    /// Something else: it makes, removes, moves or appends. Never sent again in another session.
+    /// Not idempotent: it creates, removes, renames or appends. Never retried in a new session.
     Once,
 }
 
-/// Who has something done.
+/// The kind of sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Asker {
-    /// A client.
+    /// An ordinary client.
     #[default]
     Client,
-    /// Another replica set of the volume: it may name what no client sees.
+    /// Another replica set of the volume, which may access objects that are hidden from clients.
     ReplicaSet,
 }
 
-/// Checked before a call is first sent, and again before it is retried in a new session.
+/// A condition that is checked before a call is first sent, and again before it is retried in a new
+/// session.
 pub trait Precondition: fmt::Debug + Sync {
-    /// Runs with no mutex or slot held, so it may send requests of its own.
+    /// Checks that the call may be sent. Runs with no mutex or slot held, so it may send requests
+    /// of its own.
     ///
     /// # Errors
     /// The error with which the call fails.
     fn check(&self) -> Result<(), FsError>;
 }
 
-/// One request: operations in order, with the bytes that writes among them carry.
+/// A request to send: a list of operations and the data of its writes.
 #[derive(Clone, Debug)]
 pub struct Call<'a> {
-    /// On whose behalf.
+    /// Credentials of the calling process.
     pub caller: Caller,
-    /// What to do.
+    /// The operations, executed in order.
     pub ops: Vec<Op>,
-    /// Bytes of the writes, in the order of the operations.
+    /// The data of the writes, in the order of the operations.
     pub payload: &'a [u8],
-    /// What sending it twice would do.
+    /// Whether the request can be retried in a new session.
     pub effect: Effect,
-    /// What it has to do with a split; nothing, for a mount.
+    /// The request's role in split-brain recovery; none for a mount.
     pub split: SplitWork,
-    /// Who asks.
+    /// Whether a client or another replica set sends the request.
     pub asker: Asker,
     /// Fails the call when a lock that it depends on is lost, also while it is in flight.
     pub precondition: Option<&'a dyn Precondition>,
 }
 
 impl Call<'_> {
-    /// Operations of a client that carry no bytes and go through no open file.
+    /// Creates an ordinary client call without payload or precondition.
     pub fn new(caller: Caller, ops: Vec<Op>, effect: Effect) -> Self {
         Call {
             caller,
@@ -91,27 +94,28 @@ impl Call<'_> {
     }
 }
 
-/// The primary's answer to a [`Call`].
+/// The primary's reply to a [`Call`].
 #[derive(Debug)]
 pub struct Answer {
-    /// One result for each operation up to the first that failed.
+    /// One result per operation, up to and including the first that failed.
     pub results: Vec<OpResult>,
-    /// Bytes of the reads, in the order of the results.
+    /// The data of the reads, in the order of the results.
     pub payload: Bytes,
-    /// When the attempt that was answered was sent.
+    /// When the successful attempt was sent.
     pub sent_at: Instant,
-    /// Which replica set answered.
+    /// The replica set that replied.
     pub set: SetIndex,
-    /// In which life of the session.
+    /// The session incarnation in which the reply was received.
     pub life: LifeNumber,
-    /// No other client had a session.
+    /// Whether this was the only client with a session.
     pub alone: bool,
-    /// The operations, given back.
+    /// The request's operations, returned to the caller.
     pub asked: Vec<Op>,
 }
 
 impl Answer {
-    /// What others than the set itself know.
+    /// Builds a reply from `results` that come from the peers' caches instead of from the replica
+    /// set's primary.
     pub fn of_others(results: Vec<OpResult>) -> Answer {
         Answer {
             results,
@@ -124,10 +128,10 @@ impl Answer {
         }
     }
 
-    /// The result of operation `at`, taken out.
+    /// Takes the result of the operation at index `at` out of the reply.
     ///
     /// # Errors
-    /// What the operation failed with; [`FsError::Io`] when it was not come to.
+    /// The operation's own error, or [`FsError::Io`] if the operation was not executed.
     pub fn take(&mut self, at: usize) -> Result<OpResult, FsError> {
         let result = self
             .results
@@ -142,19 +146,22 @@ impl Answer {
 }
 
 impl Session {
-    /// Sends a call until it is answered.
+    /// Sends `call` to the primary and blocks until it replies, retrying across failovers. Errors
+    /// of individual operations are returned in the [`Answer`].
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] when the caller is being killed; [`FsError::TimedOut`] after
-    /// `client.io-timeout`; [`FsError::NotConnected`] when the volume is gone or the mount ends;
-    /// [`FsError::Io`] when a [`Effect::Once`] call may or may not have been done by a session
-    /// that was fenced, and when a lock it was made under was lost with that session. Failures of operations are in the [`Answer`].
+    /// - [`FsError::Interrupted`] if the calling process is being killed.
+    /// - [`FsError::TimedOut`] after `client.io-timeout`.
+    /// - [`FsError::NotConnected`] if the volume is gone or the mount is ending.
+    /// - [`FsError::Io`] if the session was fenced and either the outcome of an [`Effect::Once`]
+    ///   call is unknown or a lock that the call depends on was lost.
     pub fn call(&self, call: Call<'_>) -> Result<Answer, FsError> {
         let waiting = self.patience(&call.caller);
         self.call_while(call, &waiting)
     }
 
-    /// How long a request of this caller waits.
+    /// Returns the wait policy for a request of `caller`: the mount's I/O timeout, or else the
+    /// volume's.
     pub fn patience(&self, caller: &Caller) -> Waiting {
         let io_timeout = self
             .mounted
@@ -166,10 +173,11 @@ impl Session {
         Waiting::of(caller, io_timeout)
     }
 
-    /// As [`Session::call`] for what only reads; `None` when the set is down.
+    /// Sends a read-only call like [`Session::call`], but returns `None` instead of blocking if the
+    /// replica set is down.
     ///
     /// # Errors
-    /// Those of [`Session::call`].
+    /// Same as [`Session::call`].
     pub fn call_unless_down(&self, call: &Call<'_>) -> Result<Option<Answer>, FsError> {
         let waiting = self.patience(&call.caller).while_it_is_up();
         match self.call_while(call.clone(), &waiting) {
@@ -178,17 +186,18 @@ impl Session {
         }
     }
 
-    /// As [`Session::call`], for as long as `waiting` says.
+    /// Sends a call and blocks for the reply like [`Session::call`], with the timeout and
+    /// cancellation given by `waiting`.
     ///
     /// # Errors
-    /// Those of [`Session::call`].
+    /// Same as [`Session::call`].
     pub fn call_while(&self, call: Call<'_>, waiting: &Waiting) -> Result<Answer, FsError> {
         while !self.is_open() {
             self.may_go_on(waiting)?;
             self.route.sleep(OPEN_TICK);
         }
-        // The locks of a life are lost before the next one begins: a request in this life either
-        // is made under its locks, or is refused with it.
+        // An incarnation's locks are marked lost before the next one opens. A request in this
+        // incarnation therefore either executes under its locks or is rejected with it.
         let mut life = self.life();
         call.precondition.map_or(Ok(()), Precondition::check)?;
         let mut slot = take_slot(&life, call.effect, waiting)?;
@@ -228,8 +237,8 @@ impl Session {
                     };
                     if tries.unanswered && is_final {
                         tracing::warn!(
-                            "a change was under way when this client was put out for its silence; \
-                             whether it was made is not known, the application gets EIO"
+                            "a modification was in flight when this client timed out and was \
+                             evicted; its outcome is unknown, so the application gets EIO"
                         );
                         return Err(FsError::Io);
                     }
@@ -243,7 +252,8 @@ impl Session {
         }
     }
 
-    /// Tries bricks until one judges the request.
+    /// Sends `request` to the bricks of the replica set in turn, until one executes it or rejects
+    /// the session.
     pub(super) fn until_judged(
         &self,
         life: &Life,
@@ -273,7 +283,7 @@ impl Session {
                         self.route.confirm(brick.brick, reply.epoch.as_ref());
                         self.route.was_served(reply.epoch);
                         if reply.layout_version > set.layout_version {
-                            // What it tells of may live where this client does not look yet.
+                            // The reply may refer to objects that only the newer layout can locate.
                             self.view
                                 .wait_for_layout(reply.layout_version, LAYOUT_WITHIN);
                         }
@@ -292,8 +302,9 @@ impl Session {
                         tries.unanswered |= !reply.untouched;
                         if reply.merging && tries.may_be_merged() {
                             tracing::warn!(
-                                "a change was under way as a brick died whose changes are merged now; whether it \
-                                 was made is not known, the application gets EIO"
+                                "a modification was in flight to a brick that failed and is now \
+                                 being merged after a split-brain; its outcome is unknown, so the \
+                                 application gets EIO"
                             );
                             return Err(FsError::Io);
                         }
@@ -304,7 +315,7 @@ impl Session {
                     ReplyStatus::ReplyFenced => return Ok(Judged::Expired),
                     ReplyStatus::ReplyUnknownSession => return Ok(Judged::Forgotten),
                     ReplyStatus::ReplyMalformed => {
-                        tracing::error!("{brick} does not understand a request: {}", reply.reason);
+                        tracing::error!("{brick} rejected a request as malformed: {}", reply.reason);
                         return Err(FsError::Io);
                     }
                 },
@@ -320,7 +331,7 @@ impl Session {
                         self.route.refuses();
                         if tries.are_all_refused() {
                             if !self.not_allowed.swap(true, Ordering::Relaxed) {
-                                tracing::warn!("{lost}; programs get EACCES");
+                                tracing::warn!("{lost}; applications get EACCES");
                             }
                             return Err(FsError::Access);
                         }
@@ -333,9 +344,9 @@ impl Session {
         }
     }
 
-    /// One attempt: over an idle connection if there is one, and at once over a new one if that
-    /// turns out to be dead. Once it was sent, every further attempt says so: what was sent over a
-    /// connection that is given up may still arrive.
+    /// Sends `request` to `brick` and returns the reply. Uses an idle connection if there is one,
+    /// and falls back to a new one if that is dead. After the first send the request is flagged as
+    /// a retransmission, because data on an abandoned connection may still arrive.
     fn exchange(
         &self,
         set: &SetView,
@@ -357,7 +368,7 @@ impl Session {
                 }
                 Err(lost @ Lost::GivenUp { .. }) => {
                     if idle.connection.is_relayed() {
-                        // The others of its kind go the same way.
+                        // The other idle connections use the same relay.
                         self.drop_idle(brick);
                     }
                     return Err(lost);
@@ -366,8 +377,8 @@ impl Session {
                     self.drop_idle(brick);
                     return Err(lost);
                 }
-                // The brick went away, and with it all connections of its like: perhaps after it
-                // had done what it was asked for.
+                // The brick went down, possibly after executing the request. Its other idle
+                // connections are dead too.
                 Err(lost) => {
                     tracing::debug!("{lost}");
                     tries.unanswered = true;
@@ -391,7 +402,7 @@ impl Session {
     }
 
     fn not_here(&self, brick: &BrickAddress, reply: &Reply, hunt: &mut Hunt) {
-        tracing::debug!("{brick} is not the one to ask: {}", reply.reason);
+        tracing::debug!("{brick} is not serving as primary: {}", reply.reason);
         self.route.hint(reply.primary, reply.epoch.as_ref());
         hunt.failed(brick.brick, format!("{brick}: {}", reply.reason));
     }
@@ -399,20 +410,20 @@ impl Session {
 
 pub(super) enum Judged {
     Answer(Answer),
-    /// The session was ended for its silence.
+    /// The session expired because the client timed out.
     Expired,
-    /// No copy knows the session: all were started anew.
+    /// No replica knows the session, because all of them restarted.
     Forgotten,
-    /// What was to open the session was sent, and nobody said what became of it.
+    /// A `SessionOpen` was sent and its outcome is unknown.
     NotOpened,
 }
 
-/// How a life of the session ended.
+/// The reason why an incarnation of the session ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum End {
-    /// For its silence: a copy remembers that.
+    /// The client timed out, and a replica remembers the expiry.
     Expired,
-    /// No copy knows of it.
+    /// No replica knows the session.
     Forgotten,
 }
 
@@ -425,14 +436,14 @@ impl End {
     }
 }
 
-/// What has become of a request so far in this life of the session.
+/// The retry state of a request in the current incarnation of the session.
 #[derive(Default)]
 pub(super) struct Tries {
-    /// It was sent at least once and nobody said whether it was done.
+    /// Whether an attempt was sent whose outcome is unknown.
     unanswered: bool,
-    /// To do it twice would do something else.
+    /// Whether the request is not idempotent.
     is_once: bool,
-    /// Since when this client is told that it may not mount the volume.
+    /// When a brick first denied this client access.
     refused_since: Option<Instant>,
 }
 
@@ -444,13 +455,14 @@ impl Tries {
         }
     }
 
-    /// Whether a merge may bring what the request is to do, and it would be done twice.
+    /// Returns whether a split-brain merge may already contain this non-idempotent request, so that
+    /// a retry could apply it twice.
     fn may_be_merged(&self) -> bool {
         self.unanswered && self.is_once
     }
 
-    /// A brick says that this client may not mount the volume: whether that is final. A host that has just started
-    /// may not know yet from which addresses the others of its pool speak.
+    /// Records that a brick denied access, and returns whether denials have lasted long enough to
+    /// be final. A host that has just started may not yet know the source addresses of its peers.
     fn are_all_refused(&mut self) -> bool {
         let since = *self.refused_since.get_or_insert_with(Instant::now);
         since.elapsed() >= REFUSED_FOR

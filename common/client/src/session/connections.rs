@@ -1,4 +1,4 @@
-//! Connections of a session: made, kept while idle, dropped.
+//! Opens a session's connections to bricks and pools the idle ones.
 
 use std::sync::PoisonError;
 
@@ -6,11 +6,12 @@ use super::{Idle, Session};
 use crate::connection::{Connection, Lost};
 use crate::view::{BrickAddress, SetView};
 
-/// Idle connections kept per mount: one for each thread of the kernel loop and some to spare.
+/// Maximum size of the idle connection pool: one per FUSE thread, plus some spare.
 const IDLE_CONNECTIONS_MAX: usize = 32;
 
 impl Session {
-    /// A connection to a brick; where this client cannot reach its host, through another brick's.
+    /// Connects to the brick `to`. If its host is unreachable, connects through the host of another
+    /// brick of the replica set, which acts as a relay.
     pub(super) fn connect(
         &self,
         set: &SetView,
@@ -29,7 +30,7 @@ impl Session {
             match Connection::open_through(through, to.brick, &set.volume, session, give_up) {
                 Ok(connection) => {
                     if self.route.detour(to.brick) {
-                        tracing::info!("{to} cannot be reached: it is asked through {through}");
+                        tracing::info!("{to} is unreachable; relaying requests through {through}");
                         self.drop_idle(to);
                     }
                     return Ok(connection);
@@ -43,7 +44,9 @@ impl Session {
         }))
     }
 
-    /// A brick that was reached through another, tried itself again.
+    /// Tries a direct connection to a brick that is currently reached through a relay, and stops
+    /// relaying on success. Returns `None` if the brick is not relayed, no retry is due yet, or the
+    /// attempt fails.
     pub(super) fn connect_straight(
         &self,
         volume: &[u8],
@@ -54,14 +57,15 @@ impl Session {
             return None;
         }
         let connection = Connection::open(to, volume, session).ok()?;
-        tracing::info!("{to} can be reached again");
+        tracing::info!("{to} is directly reachable again");
         self.route.straight(to.brick);
         self.drop_idle(to);
         Some(connection)
     }
 
-    /// One that the brick has not closed meanwhile: what is sent over such a one was sent to nobody,
-    /// and would count as perhaps done.
+    /// Takes an idle connection to `brick` for `session` from the pool. Connections that the brick
+    /// has closed are discarded, because a request sent on one would wrongly count as possibly
+    /// executed.
     pub(super) fn take_idle(&self, brick: &BrickAddress, session: u64) -> Option<Idle> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         loop {

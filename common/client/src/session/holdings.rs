@@ -1,10 +1,11 @@
-//! What a mount holds at the primaries: which objects are registered as open, and which owners hold locks.
-//! Kept so that an open is registered once, released in the background, and taken again by the next session
-//! after a fence.
+//! Tracks the open files and locks that a mount holds at the primaries. This lets the mount
+//! register an open only once, release it in the background, and re-register it after the session
+//! is fenced.
 //!
-//! All sessions of a mount share one table, because a file that is open may move to another replica set. The
-//! primary of its set says so before (`attendant.rs`). From then on the file may be in either set: what one of
-//! the two loses counts as lost, and the next request finds out where the file is ([`Table::has_moved`]).
+//! All sessions of a mount share one table, because an open file may migrate to another replica
+//! set. Its primary announces that in advance (`attendant.rs`). From then on the file may be in
+//! either set: losing either session loses its locks, and the next request finds out where the file
+//! is ([`Table::has_moved`]).
 
 mod suspects;
 #[cfg(test)]
@@ -23,70 +24,70 @@ use super::life::LifeNumber;
 
 pub use suspects::{Suspect, Suspects};
 
-/// Opens taken again in one request after a fence.
+/// Maximum number of opens re-registered per request after fencing.
 const REOPEN_OPS_MAX: usize = 256;
 
-/// Files that may be on their way at a time. One more stays where it is.
+/// Maximum number of open files that may be migrating at a time. Further migrations are declined.
 const MOVING_MAX: usize = 4096;
 
-/// Whoever waits is asked this often whether it still wants to.
+/// Interval at which a blocked caller is checked for cancellation.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Asked every [`TICK`] while something is waited for.
+/// Cancellation callback, polled every [`TICK`] during a wait. An error ends the wait.
 pub type GoOn<'a> = &'a dyn Fn() -> Result<(), FsError>;
 
-/// Opens and locks of a mount, as its session with one replica set sees them.
+/// One session's view of the mount's table of open files and locks.
 #[derive(Debug, Default)]
 pub struct Holdings {
     set: SetIndex,
     table: Arc<Table>,
 }
 
-/// Opens and locks of a mount.
+/// The open files and locks of a mount, across all replica sets.
 #[derive(Debug, Default)]
 pub struct Table {
     state: Mutex<State>,
     changed: Signal,
-    /// Whether a file may have moved while it was open.
+    /// Whether any open file has ever started to migrate. Lets readers skip the mutex.
     has_moving: AtomicBool,
-    /// Its mutex is taken after `state`.
+    /// Lock order: its mutex is taken after `state`.
     suspects: Suspects,
 }
 
 #[derive(Debug, Default)]
 struct State {
     held: HashMap<Gfid, Held>,
-    /// Files that may have moved to another set, with all that is held of them.
+    /// Target set of each file that may have migrated, together with its opens and locks.
     moving: HashMap<Gfid, SetIndex>,
-    /// The last life of each session whose locks are lost.
+    /// Per replica set, the last session incarnation whose locks were lost.
     lost: HashMap<SetIndex, LifeNumber>,
 }
 
 #[derive(Debug, Default)]
 struct Held {
-    /// The set that has it registered.
+    /// The replica set at which the open is registered.
     set: SetIndex,
-    /// It moved there while it was held.
+    /// Whether the file migrated to `set` while it was open.
     has_moved: bool,
-    /// Handles of this mount, those being opened included.
+    /// Number of this mount's handles, including those being opened.
     handles: u32,
     stage: Stage,
     /// When the last handle was closed.
     idle_since: Option<Instant>,
-    /// Until then another open is expected: it is not released.
+    /// Another open is expected until this time, so the object is not released before.
     awaited_until: Option<Instant>,
     locks: Vec<HeldLock>,
-    /// The last life that was lost when it was taken to be released.
+    /// The last fenced incarnation at the time when the release began.
     taken_after: Option<LifeNumber>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Stage {
-    /// The primary does not know (or is being told).
+    /// The open is not registered at the primary, or its registration is in flight.
     #[default]
     Unregistered,
     Registered,
-    /// The primary is being told that nobody has it open: a new open waits for that to end.
+    /// The release is in flight to the primary. A new open waits for it to finish.
     Releasing,
 }
 
@@ -95,48 +96,51 @@ enum Stage {
 pub struct HeldLock {
     /// The kernel's lock owner.
     pub owner: u64,
-    /// The thread group that took it; 0 if that is outside the mount's PID namespace.
+    /// The process (thread group) that took the lock; 0 if it is outside the mount's PID namespace.
     pub process: u32,
-    /// `CLOCK_BOOTTIME` at the request. A process that started later has only reused the id.
+    /// `CLOCK_BOOTTIME` at the lock request. A process that started later has merely reused the
+    /// PID.
     pub requested_at: Duration,
-    /// The handle through which it was taken.
+    /// The file handle through which the lock was taken.
     pub handle: u64,
-    /// Its kind. An open-file-description lock and a flock of one open file have one owner.
+    /// POSIX lock or flock. An open file description lock and a flock on the same open file have
+    /// the same owner.
     pub kind: LockKind,
-    /// Set when a fence has taken the lock away.
+    /// Set when the lock is lost because the session was fenced.
     pub lost: Arc<AtomicBool>,
 }
 
-/// What a fence took away.
+/// The locks lost when a session was fenced.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lost {
-    /// How many owners lost one.
+    /// The number of lock owners affected.
     pub locks: usize,
-    /// Files they were held on.
+    /// The files on which the locks were held.
     pub files: Vec<Gfid>,
 }
 
 /// Whether an open must be registered at the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Registration {
-    /// Send an Open, then say how it went.
+    /// The caller must send an `Open` and report its outcome.
     Needed,
-    /// The primary knows of an earlier one.
+    /// An earlier open is still registered at the primary.
     Known,
 }
 
 impl Holdings {
-    /// What the session with this set sees of a mount's table.
+    /// Creates the view of the mount's `table` for the session with replica set `set`.
     pub fn of(set: SetIndex, table: Arc<Table>) -> Self {
         Holdings { set, table }
     }
 
-    /// The primary of this set says that a file may move to another one. Where that is this set, the file stays.
-    /// Returns whether it may: not when too many do.
+    /// Records the primary's notice that an open file may migrate to the replica set `to`, and
+    /// returns whether the migration is accepted. Returns `false` if too many files are migrating,
+    /// or if `to` is this session's set, which cancels the migration.
     pub fn may_move(&self, gfid: Gfid, to: SetIndex) -> bool {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid) {
-            // Who says it has the file.
+            // The primary that sends the notice holds the file.
             held.has_moved |= held.set != self.set;
             held.set = self.set;
         }
@@ -149,11 +153,11 @@ impl Holdings {
         true
     }
 
-    /// One more handle is being opened. Waits while the object is being released, for as long as
-    /// `go_on` allows.
+    /// Counts a new handle for `gfid` and returns whether the open must be registered at the
+    /// primary. Blocks while a release of the object is in flight.
     ///
     /// # Errors
-    /// Those of `go_on`.
+    /// Returns the error with which `go_on` cancels the wait.
     pub fn begin_open(&self, gfid: Gfid, go_on: GoOn<'_>) -> Result<Registration, FsError> {
         let mut state = self.lock();
         loop {
@@ -181,7 +185,8 @@ impl Holdings {
         Ok(state)
     }
 
-    /// The primary has registered the open that was begun, or one made by a create.
+    /// Records that the primary has registered an open of `gfid`, by an `Open` or as part of a
+    /// create.
     pub fn registered(&self, gfid: Gfid) {
         let mut state = self.lock();
         let held = state.entry(gfid, self.set);
@@ -191,7 +196,8 @@ impl Holdings {
         held.stage = Stage::Registered;
     }
 
-    /// A handle was closed that stands for one to come: nobody else's removal frees the object until then.
+    /// Closes a placeholder handle, but keeps the open registered until `until` because a real open
+    /// is expected. An unlink by another client cannot free the object in the meantime.
     pub fn close_awaiting_open(&self, gfid: Gfid, until: Instant) {
         if let Some(held) = self.lock().held.get_mut(&gfid) {
             held.awaited_until = Some(until);
@@ -199,7 +205,8 @@ impl Holdings {
         self.close(gfid);
     }
 
-    /// A handle was closed, or its open failed.
+    /// Decrements the handle count of `gfid` after a close or a failed open. A registered object
+    /// without handles becomes idle and is released later.
     pub fn close(&self, gfid: Gfid) {
         let mut state = self.lock();
         let Some(held) = state.held.get_mut(&gfid) else {
@@ -216,7 +223,8 @@ impl Holdings {
         }
     }
 
-    /// Takes up to `max` objects that have been closed for `age`, to be released.
+    /// Marks up to `max` objects that have had no handle for at least `age` as being released, and
+    /// returns them. The caller sends the releases.
     pub fn take_idle(&self, max: usize, age: Duration) -> Vec<Gfid> {
         let mut taken = Vec::new();
         let mut state = self.lock();
@@ -235,11 +243,12 @@ impl Holdings {
         taken
     }
 
-    /// Takes this object to be released if nobody has it open. Waits while it is being released:
-    /// what is removed in that moment would be kept as an orphan, and its room with it.
+    /// Marks `gfid` as being released if it is registered but has no handles, and returns whether
+    /// it did so. Blocks while another release of it is in flight, because a file unlinked during
+    /// that time would be kept as an orphan and keep its space.
     ///
     /// # Errors
-    /// Those of `go_on`.
+    /// Returns the error with which `go_on` cancels the wait.
     pub fn take_if_idle(&self, gfid: Gfid, go_on: GoOn<'_>) -> Result<bool, FsError> {
         let mut state = self.lock();
         loop {
@@ -258,7 +267,8 @@ impl Holdings {
         }
     }
 
-    /// What was taken has been released, or is given up.
+    /// Removes objects from the table after their release has completed or been abandoned, and
+    /// wakes waiting threads.
     pub fn released(&self, gfids: &[Gfid]) {
         let mut state = self.lock();
         for gfid in gfids {
@@ -274,8 +284,8 @@ impl Holdings {
         self.table.changed.notify_all();
     }
 
-    /// What was taken has not been released: it is as before. A session that began meanwhile has
-    /// not been told of it, though.
+    /// Marks objects as registered again after their release failed. If the session was fenced in
+    /// the meantime, removes them instead, because the new incarnation has not registered them.
     pub fn not_released(&self, gfids: &[Gfid]) {
         let mut state = self.lock();
         let lost = state.lost_of(self.set);
@@ -289,7 +299,8 @@ impl Holdings {
         self.table.changed.notify_all();
     }
 
-    /// Waits, at most `timeout`, until an object may have become idle; whether any is.
+    /// Waits up to `timeout` for an object of this replica set to become idle (no open handles),
+    /// and returns whether any is idle.
     pub fn wait_idle(&self, timeout: Duration) -> bool {
         let is_idle = |held: &Held| held.set == self.set && held.idle_since.is_some();
         let any = |state: &State| state.held.values().any(is_idle);
@@ -300,7 +311,7 @@ impl Holdings {
         any(&state)
     }
 
-    /// Whether the object has a handle in this mount.
+    /// Returns whether this mount has an open handle for `gfid`.
     pub fn is_open(&self, gfid: Gfid) -> bool {
         self.lock()
             .held
@@ -308,10 +319,10 @@ impl Holdings {
             .is_some_and(|held| held.handles > 0)
     }
 
-    /// Remembers that an owner was granted a lock in that life of the session.
+    /// Records a lock on `gfid` that was granted in the session incarnation `life`.
     ///
     /// # Errors
-    /// [`FsError::Io`] when that life has been fenced meanwhile: the lock is lost already.
+    /// [`FsError::Io`] if that incarnation has been fenced since, so that the lock is already lost.
     pub fn lock_granted(
         &self,
         gfid: Gfid,
@@ -334,33 +345,35 @@ impl Holdings {
         Ok(())
     }
 
-    /// Whether this owner holds a lock of this kind here.
+    /// Returns whether `owner` holds a lock of type `kind` on `gfid`.
     pub fn holds_lock(&self, gfid: Gfid, owner: u64, kind: LockKind) -> bool {
         let state = self.lock();
         let held = state.held.get(&gfid);
         held.is_some_and(|held| held.locks.iter().any(|lock| lock.is_of(owner, kind)))
     }
 
-    /// Takes out the locks of this kind of an owner.
+    /// Removes and returns the records of the locks of type `kind` that `owner` holds on `gfid`.
     pub fn take_locks_of(&self, gfid: Gfid, owner: u64, kind: LockKind) -> Vec<HeldLock> {
         self.take_locks(gfid, |lock| lock.is_of(owner, kind))
     }
 
-    /// Takes out the locks taken through a handle.
+    /// Removes and returns the records of the locks on `gfid` that were taken through `handle`.
     pub fn take_locks_through(&self, gfid: Gfid, handle: u64) -> Vec<HeldLock> {
         self.take_locks(gfid, |lock| lock.handle == handle)
     }
 
-    /// What was taken out in that life of the session was not given up after all.
+    /// Restores lock records that were removed for an unlock that then failed. If the session
+    /// incarnation `life` has been fenced since, marks the locks as lost instead.
     pub fn put_back(&self, gfid: Gfid, locks: Vec<HeldLock>, life: LifeNumber) {
         for lock in locks {
-            // Lost meanwhile: the handle is told by that.
+            // On failure the lock's `lost` flag is set, which notifies the handle.
             let _ = self.lock_granted(gfid, lock, life);
         }
     }
 
-    /// This life of the session was fenced: all locks are gone, and their handles are told. So are
-    /// those whose grants of this life come in later. Every lock of the mount becomes a [`Suspect`].
+    /// Marks all locks in this replica set as lost because the session incarnation `life` was
+    /// fenced, and returns a summary. Grants from that incarnation that arrive later are lost too.
+    /// Every lock of the mount, in any set, becomes a [`Suspect`].
     pub fn lose_locks(&self, life: LifeNumber) -> Lost {
         let mut state = self.lock();
         state.lost.insert(self.set, life);
@@ -384,7 +397,8 @@ impl Holdings {
         lost
     }
 
-    /// Requests that register again all that is open.
+    /// Returns batches of `Open` operations that re-register this replica set's open files in a new
+    /// session.
     pub fn reopen_in_pieces(&self) -> Vec<Vec<Op>> {
         let state = self.lock();
         let may_be_here = |gfid: &Gfid, held: &Held| {
@@ -421,12 +435,13 @@ impl Holdings {
 }
 
 impl Table {
-    /// Locks that are lost or may be lost.
+    /// Returns the holders of locks that are lost or may be lost.
     pub fn suspects(&self) -> &Suspects {
         &self.suspects
     }
 
-    /// The set to which a file that is held may have moved.
+    /// Returns the replica set to which an open file may have migrated, or `None` if no migration
+    /// is pending.
     pub fn moving_to(&self, gfid: Gfid) -> Option<SetIndex> {
         if !self.has_moving.load(Ordering::Acquire) {
             return None;
@@ -434,7 +449,8 @@ impl Table {
         self.lock().moving.get(&gfid).copied()
     }
 
-    /// The set of a file that has moved while it was held. What replies say of its home may be older.
+    /// Returns the current replica set of a file that migrated while it was open, or `None` for any
+    /// other file. The result takes precedence over the home set in replies, which may be stale.
     pub fn home(&self, gfid: Gfid) -> Option<SetIndex> {
         if !self.has_moving.load(Ordering::Acquire) {
             return None;
@@ -444,7 +460,8 @@ impl Table {
         held.has_moved.then_some(held.set)
     }
 
-    /// A file is not in this set any more, which did not say so before: nothing was held of it there.
+    /// Forgets the recorded location of a file that has left `set` unannounced, which means that
+    /// the mount held no open or lock on it there.
     pub fn has_gone_from(&self, gfid: Gfid, set: SetIndex) {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid).filter(|held| held.set == set) {
@@ -453,7 +470,8 @@ impl Table {
         }
     }
 
-    /// A file that was held has moved to this set, with all that is held of it.
+    /// Records that an open file has migrated to the replica set `to`, together with its opens and
+    /// locks.
     pub fn has_moved(&self, gfid: Gfid, to: SetIndex) {
         let mut state = self.lock();
         state.moving.remove(&gfid);

@@ -1,5 +1,6 @@
-//! Keeps the session alive: one thread a brick tells it every second that this client lives and
-//! whom it takes for primary. What the bricks answer is how a frozen primary's successor is found.
+//! Session keepalives. One thread per brick reports every second that this client is alive and
+//! which brick it considers primary. The replies let the client find the successor of a hung
+//! primary.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -14,16 +15,17 @@ use super::{Session, Waiting};
 use crate::connection::Connection;
 use crate::view::{BrickAddress, SetView};
 
-/// A session expires after about 8 s of silence; this leaves room for seven lost messages.
+/// Keepalive interval. A session expires after about 8 s of silence, so seven keepalives may be
+/// lost.
 const EVERY: Duration = Duration::from_secs(1);
-/// While no primary answers, the bricks are asked this often who it is.
+/// Keepalive interval while no primary replies, to discover the new one quickly.
 const EVERY_IN_TROUBLE: Duration = Duration::from_millis(200);
-/// How often a brick is told how long programs have waited.
+/// Interval at which the mount's latency histograms are reported to a brick.
 const TELL_EVERY: Duration = Duration::from_secs(5);
-/// A brick that does not answer a keep-alive within this is asked again later.
+/// Timeout for the reply to a keepalive.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Starts the threads; they end with the session.
+/// Spawns the keepalive threads of `session`. They exit when the session closes.
 pub fn start(session: &Arc<Session>) -> std::io::Result<()> {
     let weak = Arc::downgrade(session);
     std::thread::Builder::new()
@@ -32,7 +34,8 @@ pub fn start(session: &Arc<Session>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Has a thread for each brick of the view.
+/// Spawns a keepalive thread for each brick that appears in the replica set, until the session
+/// closes.
 fn follow_view(weak: &Weak<Session>) {
     let mut kept: Vec<BrickId> = Vec::new();
     while let Some(session) = alive(weak) {
@@ -46,7 +49,7 @@ fn follow_view(weak: &Weak<Session>) {
                 let thread = std::thread::Builder::new().name("keeper-brick".to_owned());
                 match thread.spawn(move || keep(&weak, brick)) {
                     Ok(_) => kept.push(brick),
-                    Err(error) => tracing::error!("cannot start a thread: {error}"),
+                    Err(error) => tracing::error!("cannot spawn a keepalive thread: {error}"),
                 }
             }
         } else {
@@ -56,7 +59,7 @@ fn follow_view(weak: &Weak<Session>) {
     }
 }
 
-/// Talks to one brick for as long as it belongs to the set.
+/// Sends periodic keepalives to `brick` until it leaves the replica set or the session closes.
 fn keep(weak: &Weak<Session>, brick: BrickId) {
     let mut connection: Option<(u64, Connection)> = None;
     let mut told: Option<Instant> = None;
@@ -69,7 +72,7 @@ fn keep(weak: &Weak<Session>, brick: BrickId) {
             return;
         };
         let began = Instant::now();
-        // The first set is enough: the times are those of the whole mount.
+        // The latencies cover the whole mount, so only the first replica set gets them.
         let tells = session.set == SetIndex::default()
             && told.is_none_or(|told| told.elapsed() >= TELL_EVERY);
         let times = match tells {
@@ -94,7 +97,8 @@ fn keep(weak: &Weak<Session>, brick: BrickId) {
     }
 }
 
-/// One keep-alive; returns the connection if it is still good.
+/// Sends one keepalive and handles the reply, renewing the session if it was fenced. Returns the
+/// session id and the connection for reuse, or `None` if the connection failed.
 fn talk(
     session: &Arc<Session>,
     set: &SetView,
@@ -146,12 +150,12 @@ fn talk(
             };
             let waiting = Waiting::until(Instant::now() + PATIENCE * 5);
             if let Err(error) = session.renew(&life, end, &waiting) {
-                tracing::debug!("no new session yet: {error}");
+                tracing::debug!("cannot renew the session yet: {error}");
             }
         }
         ReplyStatus::ReplyMalformed => {
             tracing::error!(
-                "{address} does not understand a keep-alive: {}",
+                "{address} rejected a keepalive as malformed: {}",
                 reply.reason
             );
         }

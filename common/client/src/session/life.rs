@@ -1,4 +1,5 @@
-//! One life of the session: an id and its slots. A fence ends it; the next life has a new id.
+//! One incarnation of a session: an id and its request slots. Fencing ends it, and the next
+//! incarnation has a new id.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,23 +8,24 @@ use std::time::{Duration, Instant};
 use mortar_common::{FsError, SessionId, Signal};
 use mortar_proto::SLOTS_PER_SESSION;
 
-/// A slot whose request was given up unanswered rests this long: the request may still arrive.
+/// Delay before reusing a slot whose request was abandoned without a reply. That request may still
+/// arrive.
 const REST: Duration = Duration::from_secs(60);
-/// A caller that waits for a slot is asked this often whether it still wants to.
+/// Interval at which a caller waiting for a slot is checked for cancellation.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Lives of one session are counted.
+/// The sequence number of an incarnation within its session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct LifeNumber(u64);
 
 impl LifeNumber {
-    /// Of the life after this one.
+    /// Returns the number of the session's next incarnation.
     pub fn next(self) -> LifeNumber {
         LifeNumber(self.0 + 1)
     }
 }
 
-/// An id and its numbered slots.
+/// One incarnation of a session: its wire id and its request slots.
 #[derive(Debug)]
 pub struct Life {
     id: SessionId,
@@ -34,15 +36,15 @@ pub struct Life {
 
 #[derive(Debug, Default)]
 struct Slots {
-    /// The last seq used in each slot.
+    /// The last sequence number used in each slot.
     seqs: Vec<u64>,
-    /// Lowest last, so that few slots are used.
+    /// Free slots, reused as a stack so that few slots are in use.
     free: Vec<u32>,
-    /// Given up unanswered, oldest first.
+    /// Slots whose request was abandoned without a reply, oldest first.
     resting: VecDeque<(Instant, u32)>,
 }
 
-/// A slot that is this request's until it is answered or given up.
+/// Reserves a slot for one request until the request gets a reply or is abandoned.
 #[derive(Debug)]
 pub struct SlotGuard {
     life: Arc<Life>,
@@ -52,7 +54,7 @@ pub struct SlotGuard {
 }
 
 impl Life {
-    /// A life with a random id.
+    /// Creates a session incarnation with a random id and no slots in use.
     pub fn new(number: LifeNumber) -> Self {
         Life {
             id: SessionId::random(),
@@ -62,17 +64,18 @@ impl Life {
         }
     }
 
-    /// The session's id on the wire.
+    /// Returns the session id used on the wire.
     pub fn id(&self) -> u64 {
         self.id.0
     }
 
-    /// The how manieth of its session it is.
+    /// Returns the sequence number of this incarnation within its session.
     pub fn number(&self) -> LifeNumber {
         self.number
     }
 
-    /// Takes a free slot with its next seq; waits for one as long as `may_wait` is content.
+    /// Reserves a free request slot and assigns its next sequence number. Blocks until a slot is
+    /// free or `may_wait` returns an error.
     pub fn take_slot(
         self: &Arc<Self>,
         may_wait: impl Fn() -> Result<(), FsError>,
@@ -117,12 +120,12 @@ impl Slots {
 }
 
 impl SlotGuard {
-    /// (slot, seq).
+    /// Returns the slot index and the request's sequence number in that slot.
     pub fn number(&self) -> (u32, u64) {
         (self.slot, self.seq)
     }
 
-    /// Frees the slot: its request was answered.
+    /// Frees the slot for immediate reuse because its request got a reply.
     pub fn answered(mut self) {
         self.answered = true;
     }

@@ -1,5 +1,5 @@
-//! Who is asked: the primary as the view, the bricks' hints and their answers tell it, and the
-//! order in which the others are tried when it is gone.
+//! Selects the brick that a request is sent to. Tracks the primary from the registry view,
+//! redirects and replies, and tries the other bricks in order when the primary fails.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -10,27 +10,29 @@ use mortar_proto::data::EpochRef;
 
 use crate::view::{BrickAddress, SetView};
 
-/// Pause after a round in which no brick served: begins here …
+/// Initial backoff after a round in which no brick served the request.
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
-/// … and grows by half up to this, so that a failover is noticed soon after it is done.
+/// The backoff grows by half up to this limit, which is low so that a completed failover is noticed
+/// quickly.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// A brick that is reached through another is tried straight again this often.
+/// Interval between attempts to connect directly to a brick that is reached through a relay.
 const STRAIGHT_EVERY: Duration = Duration::from_secs(5);
-/// No answer from a primary for this long is trouble.
+/// A primary that has not replied for this many ms is suspected to have failed.
 pub const TROUBLE_MS: u64 = 1_500;
-/// A brick that is not known to be primary has this long to answer.
+/// Reply timeout for a brick that is not known to be the primary.
 const TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is believed about the primary.
+/// A session's routing state: the presumed primary, when it last replied, and which bricks need a
+/// relay.
 #[derive(Debug)]
 pub struct Route {
     state: Mutex<State>,
     changed: Condvar,
     started: Instant,
-    /// When a primary last answered, in ms since `started`, plus one; 0 = never.
+    /// When a primary last replied, in ms since `started`, plus one; 0 = never.
     heard_ms: AtomicU64,
-    /// When a brick last said that this client may not mount the volume, counted alike.
+    /// When a brick last denied this client access, in the same unit as `heard_ms`.
     refused_ms: AtomicU64,
     version: AtomicU64,
 }
@@ -38,15 +40,15 @@ pub struct Route {
 #[derive(Debug, Default)]
 struct State {
     primary: Option<BrickId>,
-    /// The primary that the log names.
+    /// The primary that was last logged.
     told: Option<BrickId>,
     epoch: u64,
-    /// In which a brick has last done what this client asked.
+    /// The epoch of the last successful reply to an operation.
     served: Option<EpochRef>,
     detours: Vec<Detour>,
 }
 
-/// A brick that this client reaches through another only.
+/// A brick that this client can reach only through a relay.
 #[derive(Debug)]
 struct Detour {
     brick: BrickId,
@@ -54,7 +56,7 @@ struct Detour {
     tried_straight: Instant,
 }
 
-/// One request's search for a brick that serves.
+/// The state of one request's search for a serving brick.
 #[derive(Debug)]
 pub struct Hunt {
     failed: Vec<BrickId>,
@@ -73,7 +75,8 @@ impl Default for Hunt {
 }
 
 impl Hunt {
-    /// This brick does not serve now; it is passed over for the rest of the round.
+    /// Records that `brick` did not serve the request, so that it is skipped for the rest of this
+    /// round.
     pub fn failed(&mut self, brick: BrickId, problem: String) {
         self.problem = Some(problem);
         if !self.failed.contains(&brick) {
@@ -81,7 +84,7 @@ impl Hunt {
         }
     }
 
-    /// Why the last brick did not serve.
+    /// Returns the error message of the last brick that failed to serve the request.
     pub fn problem(&self) -> Option<&str> {
         self.problem.as_deref()
     }
@@ -101,7 +104,8 @@ impl Default for Route {
 }
 
 impl Route {
-    /// The brick to ask next; `None` = all have failed in this round: pause.
+    /// Returns the next brick to try, preferring the presumed primary. Returns `None` if all bricks
+    /// have failed in this round and the caller should back off.
     pub fn choose(&self, set: &SetView, hunt: &mut Hunt) -> Option<BrickAddress> {
         let (primary, epoch, told) = {
             let mut state = self.lock();
@@ -122,7 +126,8 @@ impl Route {
             .cloned()
     }
 
-    /// Waits a little, or until something is learned, and begins a new round.
+    /// Sleeps for the current backoff or until the routing state changes, then starts a new round
+    /// in which all bricks are tried again.
     pub fn pause(&self, hunt: &mut Hunt) {
         let state = self.lock();
         let _unlocked = self
@@ -133,7 +138,8 @@ impl Route {
         hunt.pause = (hunt.pause * 3 / 2).min(PAUSE_MAX);
     }
 
-    /// What the registry says. An epoch older than one known is passed over.
+    /// Updates the presumed primary from the registry view. The update is ignored unless `epoch` is
+    /// newer than the known epoch or no primary is known.
     pub fn learn(&self, primary: Option<BrickId>, epoch: &EpochRef) {
         let Some(primary) = primary else { return };
         let mut state = self.lock();
@@ -143,14 +149,16 @@ impl Route {
         }
     }
 
-    /// What a brick that is not the primary says; 0 = it does not know.
+    /// Updates the presumed primary from the redirect of a brick that is not serving. `primary` is
+    /// 0 if that brick does not know the primary.
     pub fn hint(&self, primary: u64, epoch: Option<&EpochRef>) {
         let epoch = epoch.copied().unwrap_or_default();
         self.learn((primary != 0).then_some(BrickId(primary)), &epoch);
     }
 
-    /// A brick has answered a keep-alive as primary. Two that went on alone both do so: as long as the
-    /// believed one answers, the client stays with it, and reads what it has read and written there.
+    /// Records that `brick` replied to a keepalive as primary, unless a different presumed primary
+    /// is still responsive. In a split-brain both replicas claim to be primary, and the client must
+    /// stay with the one that has served its reads and writes.
     pub fn claims(&self, brick: BrickId, epoch: Option<&EpochRef>) {
         let (believed, silent_ms) = self.heard();
         let other_answers = believed.is_some_and(|primary| primary != brick);
@@ -159,7 +167,8 @@ impl Route {
         }
     }
 
-    /// A brick has done what was asked of it, as primary.
+    /// Records a successful reply from `brick`, and makes it the presumed primary unless `epoch` is
+    /// older than the known epoch.
     pub fn confirm(&self, brick: BrickId, epoch: Option<&EpochRef>) {
         self.heard_ms.store(self.now_ms(), Ordering::Relaxed);
         let number = epoch.map_or(0, |epoch| epoch.number);
@@ -169,7 +178,7 @@ impl Route {
         }
     }
 
-    /// A brick has answered an operation, in this epoch.
+    /// Records the epoch in which a primary last executed an operation of this client.
     pub fn was_served(&self, epoch: Option<EpochRef>) {
         let mut state = self.lock();
         if state.served != epoch {
@@ -177,19 +186,22 @@ impl Route {
         }
     }
 
-    /// The epoch in which an operation was answered last: what this client did is known there.
+    /// Returns the epoch in which a primary last executed an operation of this client. That epoch
+    /// has all of the client's changes.
     pub fn served(&self) -> Option<EpochRef> {
         self.lock().served
     }
 
-    /// Grows when another brick is taken for primary.
+    /// Returns a counter that increases whenever the presumed primary changes or a brick starts
+    /// being relayed.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Whether an answer from this brick, asked at `sent_at` under `version`, is not to be waited
-    /// for any more: another has become primary, it is reached through another since, or it was
-    /// only tried and stays silent.
+    /// Returns whether to stop waiting for the reply to a request sent to `brick` at `sent_at`,
+    /// under routing version `version`. That is the case if another brick has become primary, if
+    /// `brick` has since been switched to a relay, or if it is not the presumed primary and has
+    /// timed out.
     pub fn left(&self, brick: BrickId, version: u64, sent_at: Instant) -> bool {
         if self.version() == version && sent_at.elapsed() < TRY_TIMEOUT {
             return false;
@@ -199,14 +211,14 @@ impl Route {
         state.primary != Some(brick) || state.detours.iter().any(is_detoured)
     }
 
-    /// Whether this brick is reached through another.
+    /// Returns whether `brick` is currently reached through a relay.
     pub fn is_detoured(&self, brick: BrickId) -> bool {
         let state = self.lock();
         state.detours.iter().any(|detour| detour.brick == brick)
     }
 
-    /// This brick is reached through another from now on: true the first time. Who waits for an
-    /// answer of its own connection stops waiting.
+    /// Marks `brick` as reachable only through a relay, and returns `false` if it already was.
+    /// Requests waiting on a direct connection to it stop waiting.
     pub fn detour(&self, brick: BrickId) -> bool {
         let mut state = self.lock();
         if state.detours.iter().any(|detour| detour.brick == brick) {
@@ -224,12 +236,13 @@ impl Route {
         true
     }
 
-    /// This brick is reached itself again, or not through another any more.
+    /// Stops using a relay for `brick`, so that the next connection is attempted directly.
     pub fn straight(&self, brick: BrickId) {
         self.lock().detours.retain(|detour| detour.brick != brick);
     }
 
-    /// Whether it is time to try a brick straight that is reached through another.
+    /// Returns whether `brick` is relayed and another direct connection attempt is due. Restarts
+    /// the retry interval if so.
     pub fn may_try_straight(&self, brick: BrickId) -> bool {
         let mut state = self.lock();
         let detour = state
@@ -245,18 +258,19 @@ impl Route {
         })
     }
 
-    /// The believed primary and how long ago one last answered, in ms.
+    /// Returns the presumed primary and the time in ms since any primary last replied.
     pub fn heard(&self) -> (Option<BrickId>, u64) {
         let heard_ms = self.heard_ms.load(Ordering::Relaxed);
         (self.lock().primary, self.now_ms().saturating_sub(heard_ms))
     }
 
-    /// A brick says that this client may not mount the volume.
+    /// Records the current time as the last time a brick denied this client access to the volume.
     pub fn refuses(&self) {
         self.refused_ms.store(self.now_ms(), Ordering::Relaxed);
     }
 
-    /// How long ago a primary answered, or a brick refused this client, in ms.
+    /// Returns the time in ms since a primary last replied or a brick last denied access, whichever
+    /// is more recent.
     pub fn silent_ms(&self) -> u64 {
         let refused_ms = self.refused_ms.load(Ordering::Relaxed);
         let since_refused_ms = self.now_ms().saturating_sub(refused_ms);
@@ -267,12 +281,12 @@ impl Route {
         self.started.elapsed().as_millis() as u64 + 1
     }
 
-    /// Wakes everybody who pauses.
+    /// Wakes all threads that are sleeping or backing off on this route.
     pub fn wake(&self) {
         self.changed.notify_all();
     }
 
-    /// Waits, at most `timeout`, for something to be learned.
+    /// Sleeps until the routing state changes or `timeout` elapses.
     pub fn sleep(&self, timeout: Duration) {
         let state = self.lock();
         let _unlocked = self
@@ -358,7 +372,7 @@ mod tests {
         };
         let other_way = |number| EpochRef { number, id: 77 };
         route.claims(BrickId(2), Some(&epoch(1)));
-        assert_eq!(route.heard().0, Some(BrickId(2)), "none was known");
+        assert_eq!(route.heard().0, Some(BrickId(2)), "no primary was known");
         route.confirm(BrickId(1), Some(&epoch(2)));
         for number in [2, 3] {
             route.claims(BrickId(2), Some(&other_way(number)));
@@ -366,7 +380,7 @@ mod tests {
         }
         route.heard_ms.store(1, Ordering::Relaxed);
         route.claims(BrickId(2), Some(&other_way(3)));
-        assert_eq!(route.heard().0, Some(BrickId(2)), "the other is silent");
+        assert_eq!(route.heard().0, Some(BrickId(2)), "the old primary timed out");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! How long a request goes on waiting, and when its caller does not want it any more.
+//! Timeouts and cancellation of blocked requests.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use mortar_common::FsError;
 use mortar_proto::data::Caller;
 
-/// How often a waiting caller is looked at, by reading `/proc`.
+/// Minimum interval between checks of the calling process in `/proc`.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const SIGKILL_BIT: u64 = 1 << (libc::SIGKILL - 1);
 
-/// The patience of one request.
+/// Decides how long one request may block: until a deadline, until its caller is killed, or until
+/// the replica set is down.
 #[derive(Debug)]
 pub struct Waiting {
     deadline: Option<Instant>,
@@ -20,7 +21,7 @@ pub struct Waiting {
     problem: Mutex<Option<String>>,
 }
 
-/// What was seen of the caller, and when. Who is dying goes on dying.
+/// The cached result of checking whether the caller is being killed. A positive result is final.
 #[derive(Debug)]
 struct Look {
     at: Instant,
@@ -28,7 +29,8 @@ struct Look {
 }
 
 impl Look {
-    /// Whether the caller is dying, as `look` says it from time to time.
+    /// Returns whether the calling process is being killed. Refreshes the cached result with `look`
+    /// at most once per [`LOOK_EVERY`].
     fn is_dying(&mut self, now: Instant, look: impl FnOnce() -> bool) -> bool {
         if !self.is_dying && now.duration_since(self.at) >= LOOK_EVERY {
             *self = Look {
@@ -41,7 +43,8 @@ impl Look {
 }
 
 impl Waiting {
-    /// For ever, or `timeout`, unless the caller is killed.
+    /// Creates a policy that waits until `timeout` elapses (forever if `None`) or the process
+    /// `caller` is killed.
     pub fn of(caller: &Caller, timeout: Option<Duration>) -> Self {
         let now = Instant::now();
         Waiting {
@@ -56,7 +59,7 @@ impl Waiting {
         }
     }
 
-    /// Until then.
+    /// Creates a policy that waits until `deadline` and watches no calling process.
     pub fn until(deadline: Instant) -> Self {
         Waiting {
             deadline: Some(deadline),
@@ -64,7 +67,7 @@ impl Waiting {
         }
     }
 
-    /// The same, but not for a set that is down.
+    /// Makes the wait also end when the replica set is down.
     #[must_use]
     pub fn while_it_is_up(self) -> Self {
         Waiting {
@@ -73,12 +76,13 @@ impl Waiting {
         }
     }
 
-    /// Whether a set that is down is not waited for.
+    /// Returns whether the wait ends when the replica set is down.
     pub(super) fn ends_when_down(&self) -> bool {
         self.ends_when_down
     }
 
-    /// Remembers why there is no answer yet.
+    /// Records why the request has no reply yet, for the error message after a timeout. Does
+    /// nothing if there is no deadline.
     pub fn note(&self, problem: Option<&str>) {
         if self.deadline.is_some() {
             let problem = problem.map(str::to_owned);
@@ -86,7 +90,7 @@ impl Waiting {
         }
     }
 
-    /// Why there was no answer, in words.
+    /// Returns the last recorded reason why the request got no reply.
     pub fn problem(&self) -> Option<String> {
         self.problem
             .lock()
@@ -94,10 +98,11 @@ impl Waiting {
             .clone()
     }
 
-    /// Whether to go on.
+    /// Checks whether the request may keep waiting.
     ///
     /// # Errors
-    /// [`FsError::TimedOut`] or [`FsError::Interrupted`].
+    /// [`FsError::TimedOut`] after the deadline; [`FsError::Interrupted`] if the caller is being
+    /// killed.
     pub fn check(&self) -> Result<(), FsError> {
         let now = Instant::now();
         if self.deadline.is_some_and(|deadline| now >= deadline) {
@@ -111,23 +116,23 @@ impl Waiting {
     }
 }
 
-/// Whether SIGKILL waits for this thread: nobody will see what it is answered.
+/// Returns whether SIGKILL is pending for thread `pid`, which will then never see the reply.
 ///
-/// The kernel tells once that a caller got a signal, and not which: the one that counts may come
-/// later.
+/// This must be polled: FUSE reports an interrupt only once and without the signal number, and the
+/// fatal signal may come later.
 pub fn caller_is_dying(pid: u32) -> bool {
     pending_signals(pid).is_some_and(|pending| pending.all & SIGKILL_BIT != 0)
 }
 
-/// Whether a signal that is not blocked waits for this thread.
+/// Returns whether an unblocked signal is pending for thread `pid`.
 pub fn signal_waits(pid: u32) -> bool {
     pending_signals(pid).is_some_and(|pending| pending.all & !pending.blocked != 0)
 }
 
-/// Programs that look at a mount point in order to unmount it.
+/// Programs that access a mount point only to unmount it.
 const UNMOUNTERS: [&str; 3] = ["umount", "fusermount", "fusermount3"];
 
-/// Whether this thread only looks at the mount in order to take it away.
+/// Returns whether thread `pid` belongs to `umount` or `fusermount`, judging by its command name.
 pub fn is_unmounting(pid: u32) -> bool {
     pid != 0
         && std::fs::read_to_string(format!("/proc/{pid}/comm"))
@@ -139,7 +144,8 @@ struct Pending {
     blocked: u64,
 }
 
-/// `None` when the thread is not in our view: of another pid namespace, or gone.
+/// Reads the pending and blocked signal masks of thread `pid` from `/proc`. Returns `None` if the
+/// thread has exited or is in another PID namespace.
 fn pending_signals(pid: u32) -> Option<Pending> {
     if pid == 0 {
         return None;
@@ -159,8 +165,8 @@ fn pending_signals(pid: u32) -> Option<Pending> {
 mod tests {
     use super::*;
 
-    /// The connection that is being made asks first, and the request that makes it asks next: both
-    /// must hear it, or the request goes on.
+    /// The connection attempt checks first and its request checks next. Both must see the kill, or
+    /// the request keeps waiting.
     #[test]
     fn everybody_who_asks_hears_that_the_caller_is_dying() {
         let start = Instant::now();
@@ -168,7 +174,7 @@ mod tests {
             at: start,
             is_dying: false,
         };
-        assert!(!caller.is_dying(start, || true), "looked at too early");
+        assert!(!caller.is_dying(start, || true), "checked before the interval elapsed");
         assert!(caller.is_dying(start + LOOK_EVERY, || true));
         assert!(caller.is_dying(start + LOOK_EVERY, || false));
     }

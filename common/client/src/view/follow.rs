@@ -1,4 +1,4 @@
-//! The asking side of the view: one host after the other, for as long as the mount lives.
+//! Streams the registry view from one peer at a time, for the lifetime of the mount.
 
 use std::time::Duration;
 
@@ -9,18 +9,19 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{Host, Shared};
 
-/// A host that does not take the connection within this is passed over.
+/// Timeout for connecting to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A host whose answers stay away this long is passed over: a ping goes out after half of it.
+/// A peer that does not respond for this long is skipped. A ping is sent after half this time.
 pub(super) const SILENCE: Duration = Duration::from_secs(4);
-/// Pause after a round in which no host answered: begins here …
+/// Initial backoff after a round in which no peer responded.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
-/// … and doubles up to this.
+/// The backoff doubles up to this limit.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Largest view taken: a pool of hundreds of volumes stays far below.
+/// Maximum size of a registry view. A pool with hundreds of volumes stays far below it.
 const VIEW_BYTES_MAX: usize = 64 << 20;
 
-/// Follows the view from one host after the other.
+/// Streams registry views into `shared` forever, moving to the next peer whenever a stream ends or
+/// fails.
 pub(super) async fn forever(shared: &Shared, bootstrap: &[Host]) {
     let mut pause = PAUSE_FIRST;
     loop {
@@ -29,7 +30,7 @@ pub(super) async fn forever(shared: &Shared, bootstrap: &[Host]) {
             match follow(shared, &host).await {
                 Ok(()) => heard = true,
                 Err(problem) => {
-                    tracing::debug!("no view from {host}: {problem}");
+                    tracing::debug!("cannot get the registry view from {host}: {problem}");
                     shared.failed(problem);
                 }
             }
@@ -42,7 +43,8 @@ pub(super) async fn forever(shared: &Shared, bootstrap: &[Host]) {
     }
 }
 
-/// Bootstrap hosts first, then every peer of the view.
+/// Returns the hosts to try for the registry view: the bootstrap hosts first, then all other known
+/// peers.
 fn candidates(shared: &Shared, bootstrap: &[Host]) -> Vec<Host> {
     let mut hosts = bootstrap.to_vec();
     for host in &shared.lock().hosts {
@@ -53,26 +55,27 @@ fn candidates(shared: &Shared, bootstrap: &[Host]) -> Vec<Host> {
     hosts
 }
 
-/// Takes in views from one host until its stream ends; an error when it gave none.
+/// Applies the registry views streamed by `host` until the stream ends. Fails if the host sent no
+/// view or belongs to another pool.
 async fn follow(shared: &Shared, host: &Host) -> Result<(), String> {
     let mut pool = connect(host).await?;
     let identity = match tokio::time::timeout(SILENCE, pool.identify(Empty {})).await {
         Ok(Ok(identity)) => identity.into_inner(),
         Ok(Err(status)) => {
             return Err(format!(
-                "{host} does not answer as brickd does: {}",
+                "{host} does not respond like a brickd server: {}",
                 status.message()
             ));
         }
-        Err(_) => return Err(format!("{host} takes connections but does not answer")),
+        Err(_) => return Err(format!("{host} accepts connections but does not respond")),
     };
     let us = ("this client", &Speaks::ours());
     wire::agree(us, (&host.to_string(), &identity.speaks()))?;
     let request = WatchViewRequest { after_index: 0 };
     let mut views = match tokio::time::timeout(SILENCE, pool.watch_view(request)).await {
         Ok(Ok(views)) => views.into_inner(),
-        Ok(Err(status)) => return Err(format!("{host} gives no view: {}", status.message())),
-        Err(_) => return Err(format!("{host} takes connections but gives no view")),
+        Ok(Err(status)) => return Err(format!("cannot get the registry view from {host}: {}", status.message())),
+        Err(_) => return Err(format!("{host} accepts connections but does not send the registry view")),
     };
     let mut heard = false;
     loop {
@@ -84,19 +87,19 @@ async fn follow(shared: &Shared, host: &Host) -> Result<(), String> {
                 heard = true;
             }
             Ok(None) if heard => return Ok(()),
-            Ok(None) => return Err(format!("{host} ended the view before it began")),
+            Ok(None) => return Err(format!("{host} closed the stream before sending a registry view")),
             Err(status) if heard => {
-                tracing::debug!("the view from {host} ended: {}", status.message());
+                tracing::debug!("the registry view stream from {host} ended: {}", status.message());
                 return Ok(());
             }
-            Err(status) => return Err(format!("{host} gives no view: {}", status.message())),
+            Err(status) => return Err(format!("cannot get the registry view from {host}: {}", status.message())),
         }
     }
 }
 
 pub(super) async fn connect(host: &Host) -> Result<PoolClient<Channel>, String> {
     let endpoint = Endpoint::from_shared(format!("http://{host}"))
-        .map_err(|_| format!("'{host}' is not the name of a host"))?
+        .map_err(|_| format!("'{host}' is not a valid host name"))?
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(SILENCE / 2)
@@ -105,11 +108,11 @@ pub(super) async fn connect(host: &Host) -> Result<PoolClient<Channel>, String> 
     match tokio::time::timeout(CONNECT_TIMEOUT * 2, endpoint.connect()).await {
         Ok(Ok(channel)) => Ok(PoolClient::new(channel).max_decoding_message_size(VIEW_BYTES_MAX)),
         Ok(Err(error)) => Err(format!("cannot reach {host}: {}", innermost(&error))),
-        Err(_) => Err(format!("cannot reach {host}: no answer")),
+        Err(_) => Err(format!("cannot reach {host}: connection timed out")),
     }
 }
 
-/// The words of the error that began it all; tonic's own say only "transport error".
+/// Returns the message of the root cause of `error`. tonic's own message is only "transport error".
 fn innermost(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {

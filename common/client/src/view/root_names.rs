@@ -1,4 +1,5 @@
-//! The names in the root of a volume of several replica sets, asked for while the set that holds them is down.
+//! Fetches the root directory's entries from the peers' caches while the replica set that holds the
+//! root of a multi-set volume is down.
 
 use std::time::Duration;
 
@@ -7,11 +8,12 @@ use mortar_proto::control::{RootNames, RootNamesRequest};
 use super::follow::connect;
 use super::{Host, ViewWatch, Volume};
 
-/// Hosts have so long to answer.
+/// Timeout for each peer's reply.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 impl ViewWatch {
-    /// The newest that any host of the pool has seen. Blocks for up to 2 s.
+    /// Queries all peers for their cached listing of the volume's root directory and returns the
+    /// newest, or `None` if no peer has one. Blocks for up to 2 s.
     pub fn root_names(&self) -> Option<RootNames> {
         let Volume::Present(volume) = self.current().0 else {
             return None;
@@ -22,7 +24,7 @@ impl ViewWatch {
             .enable_all()
             .build();
         let runtime = runtime
-            .inspect_err(|error| tracing::error!("the root's names cannot be asked for: {error}"))
+            .inspect_err(|error| tracing::error!("cannot query the peers for the root directory listing: {error}"))
             .ok()?;
         let asked = hosts.iter().map(|host| ask(host, volume.clone()));
         let told = runtime.block_on(async { futures::future::join_all(asked).await });
@@ -35,7 +37,7 @@ async fn ask(host: &Host, volume: Vec<u8>) -> Option<RootNames> {
         let mut pool = connect(host).await.ok()?;
         let names = pool.get_root_names(RootNamesRequest { volume }).await;
         names
-            .inspect_err(|status| tracing::debug!("{host} tells no names: {}", status.message()))
+            .inspect_err(|status| tracing::debug!("cannot get the root directory listing from {host}: {}", status.message()))
             .ok()
     };
     let names = tokio::time::timeout(PATIENCE, answer).await.ok()??;

@@ -1,5 +1,5 @@
-//! Whether root of this host is nobody on the mount: where the volume has `server.root-squash`, but for hosts of the
-//! pool.
+//! Decides whether root is mapped to `nobody` on this mount: `server.root-squash` applies to all
+//! hosts except the pool's peers.
 
 use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::atomic::Ordering;
@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use super::{Host, ViewWatch};
 
 impl ViewWatch {
-    /// As the volume's option says now. Waits at the first time for the names of the pool's hosts to be looked up.
+    /// Returns whether root squashing applies: `server.root-squash` is on and this host is not a
+    /// peer of the pool. The first call with the option on blocks to resolve the peers' host names.
     pub fn squashes_root(&self) -> bool {
         self.shared.root_squash.load(Ordering::Relaxed)
             && !*self.is_of_pool.get_or_init(|| {
@@ -24,7 +25,8 @@ fn is_this_host(host: &Host) -> bool {
     addresses.is_ok_and(|mut all| all.any(|it| is_own(it.ip())))
 }
 
-/// A successful bind(2) would prove nothing: with `ip_nonlocal_bind` every address can be bound.
+/// Returns the IP addresses of this host's interfaces. Probing with bind(2) would not work, because
+/// `ip_nonlocal_bind` allows binding any address.
 fn interface_addresses() -> Vec<IpAddr> {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     interfaces.iter().map(if_addrs::Interface::ip).collect()

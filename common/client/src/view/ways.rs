@@ -1,5 +1,5 @@
-//! By which address this client reaches a peer. Peers know each other by names or addresses that
-//! mean nothing on another network; the hosts that the mount was given are known to work.
+//! Finds a working address for each peer. The addresses that peers advertise may be unreachable
+//! from the client's network, whereas the bootstrap hosts given to the mount are known to work.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use tokio::net::TcpStream;
 use super::follow::{SILENCE, connect};
 use super::{Host, Shared};
 
-/// An advertised address that takes no connection within this cannot be reached.
+/// An advertised address is considered unreachable if connecting takes longer than this.
 const REACH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Until the first view is there it is looked for this often.
+/// Polling interval while waiting for the first registry view.
 const VIEW_TICK: Duration = Duration::from_millis(20);
-/// A host that did not answer is asked again after this long.
+/// Delay before retrying a bootstrap host that did not respond.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 
-/// Finds out for each host that the mount was given which peer it is, and whether the address that
-/// this peer advertises can be reached.
+/// Identifies the peer behind each bootstrap host. If that peer's advertised address is
+/// unreachable, overrides it with the bootstrap address.
 pub(super) async fn find(shared: &Shared, bootstrap: &[Host]) {
     while !shared.has_view() {
         tokio::time::sleep(VIEW_TICK).await;
@@ -33,7 +33,8 @@ async fn settle(shared: &Shared, host: &Host) {
                     && advertised != *host
                     && !is_reachable(&advertised).await
                 {
-                    tracing::info!("{advertised} cannot be reached from here: {host} is used");
+                    tracing::info!("the peer's advertised address {advertised} is unreachable from this \
+                         client; using {host} instead");
                     shared.reach_by(peer, advertised, host.clone());
                 }
                 return;
@@ -49,7 +50,8 @@ async fn peer_of(host: &Host) -> Option<u64> {
     Some(identity.ok()?.ok()?.into_inner().peer)
 }
 
-/// A refusal comes from the host itself, so it counts as reached.
+/// Returns whether `host` responds to a TCP connect. A refused connection counts as reachable,
+/// since the refusal comes from the host itself.
 async fn is_reachable(host: &Host) -> bool {
     let stream = TcpStream::connect((host.name.as_str(), host.port));
     match tokio::time::timeout(REACH_TIMEOUT, stream).await {

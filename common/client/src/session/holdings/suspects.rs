@@ -15,16 +15,17 @@ use super::HeldLock;
 pub struct Suspect {
     /// The handle through which the lock was taken.
     pub handle: u64,
-    /// See [`HeldLock::process`].
+    /// The process that took the lock. See [`HeldLock::process`].
     pub process: u32,
-    /// See [`HeldLock::requested_at`].
+    /// When the lock was requested. See [`HeldLock::requested_at`].
     pub requested_at: Duration,
     owner: u64,
     /// Distinguishes this entry from one that a later session loss adds for the same lock.
     serial: u64,
 }
 
-/// At most one entry per handle and lock owner. Empty until a session is lost.
+/// The holders of locks that are lost or may be lost, with at most one entry per handle and lock
+/// owner. Empty until a session is lost.
 #[derive(Debug, Default)]
 pub struct Suspects {
     state: Mutex<State>,
@@ -54,7 +55,7 @@ impl Suspects {
         });
     }
 
-    /// A snapshot of the entries.
+    /// Returns a snapshot of all holders of lost or possibly lost locks.
     pub fn all(&self) -> Vec<Suspect> {
         if self.is_empty() {
             return Vec::new();
@@ -62,7 +63,8 @@ impl Suspects {
         self.update(|state| state.by_handle_and_owner.values().copied().collect())
     }
 
-    /// Removes an entry, unless another session was lost since the snapshot.
+    /// Removes `suspect` from the table, unless another session loss has replaced its entry since
+    /// the snapshot was taken.
     pub fn clear(&self, suspect: Suspect) {
         let key = (suspect.handle, suspect.owner);
         self.update(|state| {
@@ -72,7 +74,8 @@ impl Suspects {
         });
     }
 
-    /// Removes the entry of a lock owner that has closed its descriptor.
+    /// Removes the suspect entry for `handle` and `owner` after that lock owner has closed its
+    /// descriptor.
     pub fn closed(&self, handle: u64, owner: u64) {
         if !self.is_empty() {
             self.update(|state| state.by_handle_and_owner.remove(&(handle, owner)));

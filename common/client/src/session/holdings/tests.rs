@@ -90,7 +90,7 @@ fn a_fence_takes_the_locks_and_tells_their_handles() {
     let taken = holdings.take_locks_of(FILE, 1, LockKind::LockPosix);
     assert!(taken.is_empty());
 
-    // A grant that comes in when its life is over already is none.
+    // A grant that arrives after its incarnation was fenced is lost.
     lost.store(false, Ordering::Release);
     let late = holdings.lock_granted(FILE, lock.clone(), first);
     assert_eq!(late, Err(FsError::Io));
@@ -99,8 +99,8 @@ fn a_fence_takes_the_locks_and_tells_their_handles() {
     assert_eq!(holdings.lock_granted(FILE, lock, first.next()), Ok(()));
 }
 
-/// A thread unlocked the whole file while another of the same owner was granted a lock: the
-/// grant was forgotten with what the first gave up, and the lock stayed for ever.
+/// One thread unlocks the whole file while another with the same owner is granted a lock. If the
+/// grant were dropped with the unlocked records, the lock would never be released.
 #[test]
 fn a_grant_while_others_are_given_up_is_remembered() {
     let holdings = Holdings::default();
@@ -119,7 +119,7 @@ fn a_grant_while_others_are_given_up_is_remembered() {
     assert!(!holdings.holds_lock(FILE, 1, LockKind::LockPosix));
     holdings.lock_granted(FILE, lock(8), life).unwrap();
     assert!(holdings.holds_lock(FILE, 1, LockKind::LockPosix));
-    // One that could not be given up is still held, unless its session is over.
+    // A lock whose release failed is still held, unless its session was fenced.
     holdings.put_back(FILE, taken.clone(), life);
     assert_eq!(holdings.lose_locks(life).locks, 2);
     holdings.put_back(FILE, taken.clone(), life);
@@ -169,7 +169,8 @@ fn a_file_that_moves_takes_its_opens_and_locks_along() {
     assert!(new.reopen_in_pieces().is_empty());
     assert_eq!((table.moving_to(FILE), table.home(FILE)), (None, None));
 
-    // It may be in either set: what one of them loses is lost, and both are told that it is open.
+    // The file may be in either set: losing either session loses the lock, and both re-register the
+    // open.
     assert!(old.may_move(FILE, SetIndex(1)));
     assert_eq!(table.moving_to(FILE), Some(SetIndex(1)));
     assert_eq!(new.reopen_in_pieces().len(), 1);
@@ -230,7 +231,7 @@ fn a_file_that_stays_is_in_one_set_again() {
     assert!(!old.may_move(FILE, SetIndex(0)));
     assert_eq!((table.moving_to(FILE), table.home(FILE)), (None, None));
     assert!(new.reopen_in_pieces().is_empty());
-    // Who asks next has the file.
+    // The primary that sends the next notice holds the file.
     assert!(new.may_move(FILE, SetIndex(2)));
     assert_eq!(table.home(FILE), Some(SetIndex(1)));
 }

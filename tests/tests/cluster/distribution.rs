@@ -2,6 +2,7 @@
 
 mod bricks;
 mod clocks;
+mod forwarding;
 mod habits;
 mod hidden_names;
 mod late_renames;

@@ -1,8 +1,6 @@
 //! What replica sets have of each other: every pointer has its object, and every remote object can be
 //! reached from the root.
 
-use std::collections::BTreeMap;
-
 use mortar_common::Gfid;
 use mortar_common::name::{AWAY_DIR, QUARANTINE_DIR};
 use mortar_common::placement::{Layout, SetIndex};
@@ -11,7 +9,7 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::Peer;
 
-use super::{AdminService, Findings, LOOK_EVERY, LOOK_OBJECTS, Refusal, Side};
+use super::{AdminService, Findings, LOOK_EVERY, Refusal, Side};
 use crate::check::{Name, Nested, Nesting, PointerSums, Unmatched, remote_above};
 
 /// How often names are matched one by one: what is alone each time and at the end is wrong.
@@ -181,48 +179,68 @@ impl<'a> BetweenSets<'a> {
         Ok(())
     }
 
-    /// Names that lead to nothing. They are still there, and as they were.
+    /// Reports dangling pointers. A pointer is read again after its target was not found, because a
+    /// migration may have updated it in between.
     async fn lost_objects(
         &self,
         unmatched: &Unmatched,
         report: &mut VolumeCheckReply,
     ) -> Result<(), Refusal> {
-        for member in &self.sets {
-            let ours = unmatched.pointers().filter(|it| it.1 == member.set);
-            let ours: BTreeMap<Gfid, &Name> = ours.map(|(name, _, id)| (id, name)).collect();
-            let ids: Vec<Gfid> = ours.keys().copied().collect();
-            for some in ids.chunks(LOOK_OBJECTS) {
-                let page = self.some(member, CheckAsk::CheckPointers, some).await?;
-                for told in page.pointers.iter().filter(|told| !told.is_unseen) {
-                    let id = told.pointer.unwrap_or_default();
-                    let name = Name::of_pointer(told, self.layout);
-                    if ours.get(&id) != Some(&&name) || self.has(&name).await? {
-                        continue;
-                    }
-                    report.add([CheckFinding {
-                        path: self.path(member, id).await?,
-                        gfid: name.object.to_string(),
-                        what: format!(
-                            "the name leads to replica set {}, which does not have the object",
-                            name.home.0
-                        ),
-                        brick: String::new(),
-                    }]);
-                }
+        for (name, set, id) in unmatched.pointers() {
+            let member = self.member(set)?;
+            let is_visible = async || {
+                let page = self.some(member, CheckAsk::CheckPointers, &[id]).await?;
+                let mut visible = page.pointers.iter().filter(|it| !it.is_unseen);
+                Ok::<_, Refusal>(visible.any(|it| Name::of_pointer(it, self.layout) == *name))
+            };
+            if !is_visible().await? || self.is_reachable(name).await? || !is_visible().await? {
+                continue;
             }
+            report.add([CheckFinding {
+                path: self.path(member, id).await?,
+                gfid: name.object.to_string(),
+                what: format!(
+                    "the name leads to replica set {}, which does not have the object",
+                    name.home.0
+                ),
+                brick: String::new(),
+            }]);
         }
         Ok(())
     }
 
-    /// Whether the object has come meanwhile.
-    async fn has(&self, name: &Name) -> Result<bool, Refusal> {
-        let Some(home) = self.sets.iter().find(|it| it.set == name.home) else {
+    /// Returns whether a pointer's target exists in the set that the pointer names, or in the set
+    /// to which that one forwards it. An object does not migrate again until its pointer is updated.
+    async fn is_reachable(&self, name: &Name) -> Result<bool, Refusal> {
+        let Ok(home) = self.member(name.home) else {
             return Ok(false);
         };
+        // In this order: the forwarding record is written before the object is unlinked.
+        if self.stores(home, name.object).await? {
+            return Ok(true);
+        }
         let page = self
-            .some(home, CheckAsk::CheckExplain, &[name.object])
+            .some(home, CheckAsk::CheckExplain, &[Gfid::GIVEN])
             .await?;
-        Ok(page.objects.iter().any(|told| told.object.is_some()))
+        let mut records = page.objects.into_iter().flat_map(|it| it.names);
+        let record = records.find(|it| it.name == name.object.to_string());
+        let Some(record) = record.and_then(|it| it.gfid) else {
+            return Ok(false);
+        };
+        let page = self.some(home, CheckAsk::CheckPointers, &[record]).await?;
+        let target = page
+            .pointers
+            .first()
+            .map(|it| Name::of_pointer(it, self.layout));
+        match target.map(|target| self.member(target.home)) {
+            Some(Ok(target)) => self.stores(target, name.object).await,
+            Some(Err(_)) | None => Ok(false),
+        }
+    }
+
+    async fn stores(&self, member: &Member, object: Gfid) -> Result<bool, Refusal> {
+        let page = self.some(member, CheckAsk::CheckExplain, &[object]).await?;
+        Ok(page.objects.iter().any(|it| it.object.is_some()))
     }
 
     /// Names in the top folders of the sets that do not have the volume's. A release could make some there, when a

@@ -4,13 +4,13 @@ use std::fs;
 use std::time::Duration;
 
 use mortar_common::ids::GfidMaker;
-use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::placement::{Layout, MISPLACED_MAX, SetIndex};
 use mortar_proto::layout::to_ranges;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{AddSets, Command, FenceLayout};
-use tests::cluster::{FAKETIME, VOLUME, run, wait_until};
+use tests::cluster::{Cluster, FAKETIME, VOLUME, run, wait_until};
 
-use super::two_sets::{HOSTS, SOURCE, cluster, contents, write_synced};
+use super::two_sets::{HOSTS, SOURCE, cluster, contents, directory_in, write_synced};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const FILES: usize = 60;
@@ -35,6 +35,29 @@ fn no_file_is_hidden_when_a_host_whose_clock_is_behind_adds_a_set() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
+/// Commits the layout change that 0.2.0 proposed on a host whose clock was an hour behind.
+fn cut_over_too_early(cluster: &Cluster) {
+    let swapped = Layout::of_slots(|slot| match slot.get() {
+        // The root stays where it is.
+        0 => SetIndex(0),
+        _ => SetIndex(1 - Layout::even(2).set_of(slot).0),
+    });
+    let what = Some(What::AddSets(AddSets {
+        volume: VOLUME.to_owned(),
+        expect_layout_version: cluster.volume(VOLUME).layout_version,
+        from_us: GfidMaker::clock_us() - 3_600_000_000,
+        layout: to_ranges(&swapped),
+        ..AddSets::default()
+    }));
+    let hosts = HOSTS.map(|host| cluster.host(host));
+    let outcome = cluster.host("gfs03").propose_at(hosts[0], Command { what });
+    assert_eq!(outcome.unwrap().refusal, "");
+    for host in hosts {
+        host.stop_brickd();
+        host.start_brickd();
+    }
+}
+
 #[test]
 fn files_that_an_early_cut_over_has_hidden_come_back() {
     for is_rebalanced in [false, true] {
@@ -53,26 +76,7 @@ fn files_that_an_early_cut_over_has_hidden_come_back() {
                     .ok();
             }
         }
-        // What 0.2.0 proposed on a host whose clock was an hour behind.
-        let swapped = Layout::of_slots(|slot| match slot.get() {
-            // The root stays where it is.
-            0 => SetIndex(0),
-            _ => SetIndex(1 - Layout::even(2).set_of(slot).0),
-        });
-        let what = Some(What::AddSets(AddSets {
-            volume: VOLUME.to_owned(),
-            expect_layout_version: cluster.volume(VOLUME).layout_version,
-            from_us: GfidMaker::clock_us() - 3_600_000_000,
-            layout: to_ranges(&swapped),
-            ..AddSets::default()
-        }));
-        let hosts = HOSTS.map(|host| cluster.host(host));
-        let outcome = cluster.host("gfs03").propose_at(hosts[0], Command { what });
-        assert_eq!(outcome.unwrap().refusal, "");
-        for host in hosts {
-            host.stop_brickd();
-            host.start_brickd();
-        }
+        cut_over_too_early(&cluster);
         // A mount keeps the listings that it has read before.
         wait_until(WITHIN, "all files are back", || {
             contents(cluster.mount("client", SOURCE, "").path()).len() == FILES
@@ -82,12 +86,47 @@ fn files_that_an_early_cut_over_has_hidden_come_back() {
         cluster.assert_check_finds_nothing(VOLUME);
         let script = "touch dir1/new; mv dir1 dir2; mv file1 dir3; rm -r *";
         run(
-            hosts[0].script(mount.path(), &format!("set -e; {script}")),
+            cluster
+                .host(HOSTS[0])
+                .script(mount.path(), &format!("set -e; {script}")),
             WITHIN,
         )
         .ok();
         cluster.assert_check_finds_nothing(VOLUME);
     }
+}
+
+#[test(busy, long)]
+fn misplaced_files_beyond_the_limit_are_recovered_as_the_log_says() {
+    let cluster = cluster();
+    let host = cluster.host(HOSTS[0]);
+    let mount = cluster.mount("client", SOURCE, "");
+    let directory = directory_in(&cluster, &mount, 0, "many");
+    let names: Vec<String> = (0..MISPLACED_MAX + 200).map(|it| it.to_string()).collect();
+    for name in &names {
+        fs::write(directory.join(name), name).unwrap();
+    }
+    mount.unmount();
+    cut_over_too_early(&cluster);
+    wait_until(WITHIN, "the log names the cure", || {
+        let log = fs::read_to_string(host.log()).unwrap();
+        log.contains("copy the files that the mount cannot open")
+    });
+    wait_until(WITHIN, "the registry is full", || {
+        cluster.volume(VOLUME).misplaced.len() == MISPLACED_MAX
+    });
+
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::create_dir(mount.join("recovered")).unwrap();
+    for name in &names {
+        let text = fs::read_to_string(mount.join("many").join(name)).unwrap_or_else(|_| {
+            let copy = mount.join("recovered").join(name);
+            fs::copy(host.brick("brick/many").join(name), &copy).unwrap();
+            fs::read_to_string(copy).unwrap()
+        });
+        assert_eq!(text, *name);
+    }
+    assert_ne!(contents(&mount.join("recovered")).len(), 0);
 }
 
 #[test]

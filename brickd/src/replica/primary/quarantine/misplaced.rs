@@ -36,7 +36,9 @@ impl Replica {
             if misplaced.len() > layout.room_for_misplaced() {
                 misplaced.pop();
                 warn!(
-                    "more objects are misplaced than can be recorded: 'mortar volume check' lists them; copy them from this brick"
+                    set = self.setting().set,
+                    "too many misplaced objects to record: copy the files that the mount cannot \
+                     open from a brick of this replica set into a new directory of the volume"
                 );
                 break;
             }

@@ -7,7 +7,7 @@ use tests::cluster::{VOLUME, wait_until};
 
 use super::{MERGED_WITHIN, SIDES, SPLIT_IS_LOGGED, Split, UNSYNCED_MAY_BE_LOST, read};
 
-/// A volume with files that both sides then change; gfs01 is the old primary, so it goes on.
+/// A volume with files that both sides then change. Either side can survive.
 /// Also returned: the file `a`, open at gfs01 all the while.
 fn conflict(option: &str) -> (Split, File) {
     let split = Split::new(|root| {
@@ -69,13 +69,23 @@ fn what_both_changed_gives_eio_until_it_is_decided() {
         .iter()
         .map(|(_, at)| read(at.clone()).unwrap())
         .collect();
-    assert_eq!(texts, ["a of two", "b of two", "c of two", "new of two"]);
+    let (fenced, surviving) = match texts[0] == "a of one" {
+        true => (
+            ["a of one", "b of one", "c of one, the longer", "new of one"],
+            "a of two",
+        ),
+        false => (
+            ["a of two", "b of two", "c of two", "new of two"],
+            "a of one",
+        ),
+    };
+    assert_eq!(texts, fenced);
     // The conflict is known at the base before the other brick is healed.
     for host in SIDES {
         let what = format!("{host} has the base's version");
         let file = split.cluster.brick(host).join("a");
         wait_until(MERGED_WITHIN, &what, || {
-            read(file.clone()).as_deref() == Some("a of one")
+            read(file.clone()).as_deref() == Some(surviving)
         });
     }
     split.merged();
@@ -179,7 +189,7 @@ fn the_closed_side_serves_when_the_other_is_lost_for_good() {
 fn a_volume_that_is_one_unit_waits_for_the_operator() {
     let (split, [closed, serving]) = unmerged();
     let [host, other] = [&closed, &serving].map(|side| split.cluster.host(side.host));
-    assert!(split.heal("info split-brain").contains("/of-two"));
+    assert!(split.heal("info split-brain").contains("/new"));
     assert!(!split.cluster.brick("gfs01").join("of-two").exists());
     for side in [&closed, &serving] {
         assert_eq!(

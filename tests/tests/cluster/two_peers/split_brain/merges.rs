@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
-use tests::cluster::{Allowed, VOLUME, wait_until};
+use tests::cluster::{Allowed, wait_until};
 
 use super::{
     ALONE_WITHIN, MERGED_WITHIN, SIDES, SPLIT_IS_LOGGED, Split, UNSYNCED_MAY_BE_LOST, read,
@@ -206,7 +206,7 @@ fn what_is_synced_after_a_restart_alone_is_not_lost() {
     let versions = split.versions();
     let names: Vec<&str> = versions.iter().map(|(path, _)| path.as_str()).collect();
     assert_eq!(names, ["/shared"]);
-    // Which side goes on is decided when they meet.
+    // Either side can survive.
     let kept = split.cluster.brick("gfs01").join("shared");
     let mut texts = [kept, versions[0].1.clone()].map(|path| read(path).unwrap());
     texts.sort();
@@ -303,40 +303,45 @@ fn programs_that_write_all_the_time_notice_nothing() {
 fn a_merge_goes_on_after_kills_while_others_write() {
     const FILES: usize = 400;
     const FEW: usize = 10;
-    let removed = |number: usize| format!("of-two/removed-{number}");
+    let file = |side: &str, number: usize| format!("{side}/{number}");
+    let removed = |side: &str, number: usize| format!("{side}/removed-{number}");
+    // Both sides do the same work, because either can survive.
     let split = Split::new(|root| {
-        fs::create_dir(root.join("of-two")).unwrap();
-        for number in 0..FILES {
-            fs::write(root.join(format!("of-two/{number}")), "before").unwrap();
-        }
-        for number in 0..FEW {
-            fs::write(root.join(removed(number)), "before").unwrap();
+        for side in SIDES {
+            fs::create_dir(root.join(side)).unwrap();
+            let names = (0..FILES).map(|number| file(side, number));
+            for name in names.chain((0..FEW).map(|number| removed(side, number))) {
+                fs::write(root.join(name), "before").unwrap();
+            }
         }
     });
     let cluster = &split.cluster;
-    assert_eq!(cluster.primary(VOLUME).name, "gfs01");
-    let text = |number: usize| format!("file {number} of two");
-    split.apart(
-        |root| fs::write(root.join("of-one"), "one").unwrap(),
-        |root| {
-            for number in 0..FILES {
-                fs::write(root.join(format!("of-two/{number}")), text(number)).unwrap();
-            }
-            for number in 0..FEW {
-                fs::remove_file(root.join(removed(number))).unwrap();
-            }
-        },
-    );
-    let brought = || {
-        let folder = cluster.brick("gfs01").join("of-two");
+    let text = |number: usize| format!("file {number}, changed");
+    let work = |side: &str, root: &Path| {
+        for number in 0..FILES {
+            fs::write(root.join(file(side, number)), text(number)).unwrap();
+        }
+        for number in 0..FEW {
+            fs::remove_file(root.join(removed(side, number))).unwrap();
+        }
+    };
+    split.apart(|root| work(SIDES[0], root), |root| work(SIDES[1], root));
+    let merged_into = |at: usize| {
+        let brick = cluster.brick(SIDES[at]);
         let is_there =
-            |number: &usize| read(folder.join(number.to_string())).as_ref() == Some(&text(*number));
+            |number: &usize| read(brick.join(file(SIDES[1 - at], *number))) == Some(text(*number));
         (0..FILES).filter(is_there).count()
     };
+    let mut survivor = 0;
+    wait_until(MERGED_WITHIN, "the merge has begun", || {
+        let found = (0..SIDES.len()).find(|&at| merged_into(at) > 0);
+        found.inspect(|&at| survivor = at).is_some()
+    });
+    let brought = || merged_into(survivor);
     let done = AtomicBool::new(false);
     let live = |number: usize| format!("live-{number}");
     let written = std::thread::scope(|scope| {
-        let root = split.mounts[0].path();
+        let root = split.mounts[survivor].path();
         let end = Sets(&done);
         let writer = scope.spawn(|| {
             let mut written = Vec::new();
@@ -355,7 +360,7 @@ fn a_merge_goes_on_after_kills_while_others_write() {
             written
         });
         let mut before = 0;
-        for host in ["gfs02", "gfs01"] {
+        for host in [SIDES[1 - survivor], SIDES[survivor]] {
             let what = format!("the merge is under way before {host} is killed");
             wait_until(MERGED_WITHIN, &what, || brought() >= before + FEW);
             cluster.host(host).kill_brickd();
@@ -369,17 +374,12 @@ fn a_merge_goes_on_after_kills_while_others_write() {
     });
     assert!(written.len() > FEW);
     split.both("everything is there", |root| {
-        let of_two = (0..FILES).all(|number| {
-            read(root.join(format!("of-two/{number}"))).is_some_and(|it| it == text(number))
-        });
-        let of_writer = written
-            .iter()
-            .all(|number| read(root.join(live(*number))) == Some(text(*number)));
-        let is_gone = |number: usize| !root.join(removed(number)).exists();
-        of_two
-            && of_writer
-            && (0..FEW).all(is_gone)
-            && read(root.join("of-one")).as_deref() == Some("one")
+        let has_work_of = |side: &&str| {
+            (0..FILES).all(|number| read(root.join(file(side, number))) == Some(text(number)))
+                && (0..FEW).all(|number| !root.join(removed(side, number)).exists())
+        };
+        let is_written = |number: &usize| read(root.join(live(*number))) == Some(text(*number));
+        SIDES.iter().all(has_work_of) && written.iter().all(is_written)
     });
     assert_eq!(split.versions(), Vec::new());
     split.end_with(&[SPLIT_IS_LOGGED, MERGER_IS_PUT_OUT]);

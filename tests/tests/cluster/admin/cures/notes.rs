@@ -216,6 +216,37 @@ fn two_recovered_pools_that_have_both_grown_are_joined() {
 }
 
 #[test]
+fn a_pool_of_an_older_generation_joins_the_newer_one() {
+    let names = ["gfs01", "gfs02", "gfs03", "gfs04", "client"];
+    let cluster = Cluster::new(&names);
+    cluster.found(&names[..2], 2);
+    let cluster = with_a_file(cluster);
+    let [older, newer, third, fourth, _] = names.map(|name| cluster.host(name));
+    older.drop_between(newer);
+    let recover_and_grow = |host: &Host, new: &Host| {
+        wait_until(WITHIN, "the lost quorum is noticed", || {
+            host.mortar("registry recover --force").status.success()
+        });
+        new.start_brickd();
+        probe(host, &new.name);
+    };
+    recover_and_grow(older, third);
+    recover_and_grow(newer, fourth);
+    fourth.kill_brickd();
+    recover_and_grow(newer, fourth);
+    [older, newer].into_iter().for_each(Host::drop_nothing);
+    wait_until(WITHIN, "the probe names the cure", || {
+        let refused = older.mortar("peer probe gfs02").refused();
+        commands(&refused) == ["peer probe"]
+    });
+    for host in ["gfs01", "gfs03"] {
+        probe(newer, host);
+    }
+    cluster.wait_healed(VOLUME);
+    assert_serves(&cluster, SOURCE);
+}
+
+#[test]
 fn the_cures_for_a_set_that_has_no_disk_to_move_to_work() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     let host = cluster.host("gfs01");

@@ -46,6 +46,13 @@ fn a_merge_waits_for_room_says_so_and_goes_on_by_itself() {
             .ok();
         said.contains("has no room in the volume")
     });
+    // Choosing a side now would discard the files that are not merged yet.
+    let choose = format!(
+        "volume heal {VOLUME} split-brain source-brick {}",
+        bricks[0]
+    );
+    let refused = cluster.mortar("gfs01", &choose).refused();
+    assert!(refused.contains("cluster.split-unit"), "{refused}");
     fs::write(mounts[0].join("meanwhile"), "work goes on").unwrap();
     let is_there = |folder: &Path, at: usize, number: usize| {
         let found = fs::read(folder.join(format!("{at}-{number}")));
@@ -63,6 +70,7 @@ fn a_merge_waits_for_room_says_so_and_goes_on_by_itself() {
         assert!((REMOVED..ALONE_MIB).all(|number| is_there(folder, base, number)));
         assert!((0..ALONE_MIB).all(|number| is_there(folder, 1 - base, number)));
     }
+    cluster.mortar("gfs01", &choose).ok();
     mounts.into_iter().for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[SPLIT_IS_LOGGED]);
 }

@@ -40,8 +40,9 @@ impl Replica {
             if misplaced.len() > layout.room_for_misplaced() {
                 misplaced.pop();
                 warn!(
-                    "too many misplaced objects to record in the registry: list them with \
-                     'mortar volume check' and copy them from this brick"
+                    set = self.setting().set,
+                    "too many misplaced objects to record: copy the files that the mount cannot \
+                     open from a brick of this replica set into a new directory of the volume"
                 );
                 break;
             }

@@ -1,7 +1,9 @@
-//! What Mortar adds: a lookup and a 4 KiB write over what bare FUSE takes, and a streamed GiB,
-//! beside a bare TCP ping-pong and stream between the same hosts in the same run.
+//! Mortar's overhead: lookup and 4 KiB write latency against a no-op FUSE file system, and 1 GiB
+//! streaming throughput. Raw TCP round trips and throughput between the same hosts are measured in
+//! the same run as a baseline.
 //!
-//! `cargo bench -p tests` prints one table; medians, because the machine has other work.
+//! `cargo bench -p tests` prints one table. Latencies are medians, because the machine has other
+//! load.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -25,7 +27,7 @@ const STREAM_BYTES: u64 = 1 << 30;
 const PING_PORT: u16 = 7777;
 const FILE: u64 = 2;
 
-/// A file system that does nothing: what is left is the kernel's round trip.
+/// A no-op file system, which isolates the cost of the FUSE round trip.
 struct Bare;
 
 impl Filesystem for Bare {
@@ -83,10 +85,10 @@ fn attributes(ino: u64) -> FileAttr {
 }
 
 fn mount_bare(at: &Path) -> BackgroundSession {
-    fuser::spawn_mount(Bare, at, &Config::default()).expect("a bare FUSE mount")
+    fuser::spawn_mount(Bare, at, &Config::default()).expect("mount the no-op FUSE file system")
 }
 
-/// The median time of one call, in µs.
+/// Returns the median latency of `call` over `rounds` iterations, in µs.
 fn median_us(rounds: usize, mut call: impl FnMut(usize)) -> f64 {
     let mut took: Vec<Duration> = (0..rounds)
         .map(|round| {
@@ -110,13 +112,13 @@ fn write_us(file: &Path, rounds: usize, sync: Sync) -> f64 {
     let file = File::options()
         .write(true)
         .open(file)
-        .expect("the file to write");
+        .expect("open the file for writing");
     let block = [7u8; BLOCK];
     median_us(rounds, |round| {
         file.write_all_at(&block, (round % 64 * BLOCK) as u64)
-            .expect("a write");
+            .expect("write");
         if matches!(sync, Sync::Each) {
-            file.sync_data().expect("an fsync");
+            file.sync_data().expect("fdatasync");
         }
     })
 }
@@ -127,22 +129,23 @@ enum Sync {
     Each,
 }
 
-/// MiB/s of a GiB written, synced, and read back through a mount that has cached nothing of it.
+/// Returns the (write, read) throughput in MiB/s of 1 GiB that is written and fsynced, then read
+/// through a fresh mount with a cold cache.
 fn stream(cluster: &Cluster) -> (f64, f64) {
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let piece = vec![7u8; PIECE];
     let start = Instant::now();
-    let mut file = File::create(mount.join("stream")).expect("a file");
+    let mut file = File::create(mount.join("stream")).expect("create the file");
     for _ in 0..STREAM_BYTES / PIECE as u64 {
-        file.write_all(&piece).expect("a write");
+        file.write_all(&piece).expect("write");
     }
-    file.sync_all().expect("an fsync");
+    file.sync_all().expect("fsync");
     let written = rate(STREAM_BYTES, start);
     drop(file);
     mount.unmount();
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let start = Instant::now();
-    let mut file = File::open(mount.join("stream")).expect("the file");
+    let mut file = File::open(mount.join("stream")).expect("open the file");
     let read = read_all(&mut file);
     assert_eq!(read, STREAM_BYTES);
     (written, rate(read, start))
@@ -152,7 +155,7 @@ fn read_all(from: &mut impl Read) -> u64 {
     let mut piece = vec![0u8; PIECE];
     let mut bytes = 0;
     loop {
-        match from.read(&mut piece).expect("a read") {
+        match from.read(&mut piece).expect("read") {
             0 => return bytes,
             read => bytes += read as u64,
         }
@@ -163,47 +166,47 @@ fn rate(bytes: u64, since: Instant) -> f64 {
     bytes as f64 / (1 << 20) as f64 / since.elapsed().as_secs_f64()
 }
 
-/// µs of a small and of a 4 KiB question with a small answer, and MiB/s of a GiB, over plain TCP
-/// from the client to gfs01.
+/// Measures raw TCP from the client to gfs01. Returns the round-trip times in µs of a 64 B and of a
+/// 4 KiB request, each with a 64 B reply, and the throughput in MiB/s of a 1 GiB stream.
 fn bare_tcp(cluster: &Cluster) -> (f64, f64, f64) {
     let (client, server) = (cluster.host("client"), cluster.host("gfs01"));
     let address = SocketAddr::from((server.address, PING_PORT));
     let listener = server
         .in_network(|| TcpListener::bind(address))
-        .expect("a port");
+        .expect("bind the port");
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for size in [64, BLOCK] {
-                let (mut stream, _) = listener.accept().expect("the ping");
-                stream.set_nodelay(true).expect("no delay");
+                let (mut stream, _) = listener.accept().expect("accept the ping connection");
+                stream.set_nodelay(true).expect("set TCP_NODELAY");
                 let mut question = vec![0; size];
                 while stream.read_exact(&mut question).is_ok() {
-                    stream.write_all(&question[..64]).expect("a pong");
+                    stream.write_all(&question[..64]).expect("send the reply");
                 }
             }
-            let (mut stream, _) = listener.accept().expect("the stream");
+            let (mut stream, _) = listener.accept().expect("accept the stream connection");
             read_all(&mut stream);
         });
         let connect = || {
             let stream = client
                 .in_network(|| TcpStream::connect(address))
-                .expect("a connection");
-            stream.set_nodelay(true).expect("no delay");
+                .expect("connect");
+            stream.set_nodelay(true).expect("set TCP_NODELAY");
             stream
         };
         let ping = |size: usize| {
             let (mut stream, question) = (connect(), vec![7; size]);
             let mut answer = [0; 64];
             median_us(ROUNDS, |_| {
-                stream.write_all(&question).expect("a ping");
-                stream.read_exact(&mut answer).expect("a pong");
+                stream.write_all(&question).expect("send the request");
+                stream.read_exact(&mut answer).expect("receive the reply");
             })
         };
         let (small, block) = (ping(64), ping(BLOCK));
         let (mut stream, piece) = (connect(), vec![7u8; PIECE]);
         let start = Instant::now();
         for _ in 0..STREAM_BYTES / PIECE as u64 {
-            stream.write_all(&piece).expect("a write");
+            stream.write_all(&piece).expect("write");
         }
         (small, block, rate(STREAM_BYTES, start))
     })
@@ -218,16 +221,16 @@ fn main() {
         lookup_us(&at),
         write_us(&at.join("file"), ROUNDS, Sync::Never),
     );
-    bare.umount_and_join().expect("unmounting bare FUSE");
+    bare.umount_and_join().expect("unmount the no-op FUSE file system");
 
     let mount = cluster.mount("client", "gfs01:/v01", "");
-    File::create(mount.join("file")).expect("a file");
+    File::create(mount.join("file")).expect("create the file");
     let lookup = lookup_us(mount.path());
     let write = write_us(&mount.join("file"), ROUNDS, Sync::Never);
     let synced = write_us(&mount.join("file"), SYNCED_ROUNDS, Sync::Each);
     mount.unmount();
     let local = cluster.folder("local").join("file");
-    File::create(&local).expect("a file");
+    File::create(&local).expect("create the file");
     let disk_synced = write_us(&local, SYNCED_ROUNDS, Sync::Each);
     let (written, read) = stream(&cluster);
 
@@ -236,19 +239,19 @@ fn main() {
     println!("lookup of a missing name: bare FUSE       {bare_lookup:8.1} us");
     println!("lookup of a missing name: Mortar          {lookup:8.1} us");
     let added = lookup - bare_lookup;
-    println!("  added {added:.1} us = {:.2} ping-pongs", added / ping);
+    println!("  overhead {added:.1} us = {:.2} round trips", added / ping);
     println!("write of 4 KiB: bare FUSE                 {bare_write:8.1} us");
-    println!("write of 4 KiB on two copies: Mortar      {write:8.1} us");
+    println!("write of 4 KiB, two replicas: Mortar      {write:8.1} us");
     let added = write - bare_write;
     println!(
-        "  added {added:.1} us = {:.2} ping-pongs (two are the floor)",
+        "  overhead {added:.1} us = {:.2} round trips (minimum: two)",
         added / ping_block
     );
     println!("write of 4 KiB and fsync: the bare disk   {disk_synced:8.1} us");
     println!("write of 4 KiB and fsync: Mortar          {synced:8.1} us");
     println!("  {:.2} times the bare disk", synced / disk_synced);
     println!(
-        "a GiB: bare TCP {tcp_rate:.0} MiB/s; written on two copies {written:.0}; read {read:.0}"
+        "1 GiB: bare TCP {tcp_rate:.0} MiB/s; write to two replicas {written:.0}; read {read:.0}"
     );
     println!(
         "  {:.2} and {:.2} of bare TCP",

@@ -1,9 +1,9 @@
-//! POSIX ACLs as the kernel takes them (`linux/posix_acl_xattr.h`).
+//! POSIX ACLs in the kernel's xattr format (`linux/posix_acl_xattr.h`).
 
-/// Stands for the id of an entry that is of no user and no group by name.
+/// The id of an ACL entry that names no specific user or group.
 pub const NOBODY: u32 = u32::MAX;
 
-/// The xattr's value for these entries: (tag, permissions, id).
+/// Encodes `(tag, permissions, id)` entries as an ACL xattr value.
 pub fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
     let mut value = 2u32.to_le_bytes().to_vec();
     for (tag, permissions, id) in entries {

@@ -1,7 +1,8 @@
-//! A cluster of hosts on one machine: each host a network namespace with an address of its own,
-//! brickd on the same port, data and bricks under one temporary folder. Clusters know nothing of
-//! each other, so tests run beside each other. Dropping a cluster removes all of it, also after a
-//! panic; what a killed test run left is removed by the next one.
+//! A multi-host cluster on one machine. Each host is a network namespace with its own address; all
+//! brickd instances use the same port, and all data directories and bricks are under one temporary
+//! directory. Clusters are isolated from each other, so tests can run concurrently. Dropping a
+//! cluster removes everything, also after a panic. Leftovers of a killed test run are removed by
+//! the next run.
 //!
 //! Needs root, util-linux, iproute2 and e2fsprogs.
 
@@ -40,40 +41,40 @@ pub use process::{Process, Ran, Running, program, run, signal_process, wait_unti
 use churn::Churn;
 use net::{Switch, processes_in};
 
-/// A cluster that lives longer hangs: its processes are killed, so that a test that waits inside
-/// the kernel for a file system that does not answer fails instead of standing still.
+/// A cluster that exceeds this lifetime is considered hung. Its processes are killed, so that a
+/// test blocked in the kernel on an unresponsive file system fails instead of hanging.
 const LIFE_MAX: Duration = Duration::from_secs(10 * 60);
 const LIFE_MAX_FULL: Duration = Duration::from_secs(60 * 60);
 
-/// Hosts on a switch of their own.
+/// A set of hosts connected by a private virtual switch.
 pub struct Cluster {
-    /// Ends before the hosts do.
+    /// Declared first so that it stops before the hosts are dropped.
     churn: OnceLock<Churn>,
     hosts: Vec<Host>,
     switch: Switch,
     base: PathBuf,
-    /// A word renews the watchdog's patience, dropping it ends it.
+    /// Sending a message resets the watchdog; dropping the sender stops it.
     watchdog: Sender<()>,
-    /// The last field: what dropping the others leaves is removed by it.
+    /// Must be the last field: removes whatever is left after the other fields are dropped.
     _remains: Remains,
 }
 
 impl Cluster {
-    /// Makes hosts of these names, which all of them resolve; nothing runs on them yet.
+    /// Creates idle hosts with the given names. Every host can resolve all of the names.
     ///
     /// # Panics
-    /// When this process may not make network namespaces.
+    /// If this process may not create network namespaces.
     pub fn new(names: &[&str]) -> Self {
         static CLUSTERS: AtomicU32 = AtomicU32::new(0);
         let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
         let id = remains::id_of(std::process::id(), number);
-        // Serialised: `ip netns` prepares its folder unguarded, and a sweep must not meet a
-        // cluster half made.
+        // Serialized: `ip netns` sets up its directory without locking, and a sweep must not see a
+        // partially created cluster.
         let _only_one = remains::lock();
         remains::sweep();
         let base = remains::base_of(&id);
         fs::create_dir(&base).unwrap_or_else(|error| panic!("{}: {error}", base.display()));
-        // From here on what exists is removed, also when the next step panics.
+        // The guard cleans up from here on, even if a later step panics.
         let _remains = Remains(id.clone());
         share(&base);
         let switch = Switch::new(&id);
@@ -85,7 +86,7 @@ impl Cluster {
             .iter()
             .map(|host| format!("{} {}\n", host.address, host.name));
         let text = std::iter::once("127.0.0.1 localhost\n".to_owned()).chain(lines);
-        fs::write(base.join("hosts"), text.collect::<String>()).expect("the hosts file");
+        fs::write(base.join("hosts"), text.collect::<String>()).expect("write the hosts file");
         let watchdog = start_watchdog(&id, names);
         Cluster {
             churn: OnceLock::new(),
@@ -97,53 +98,54 @@ impl Cluster {
         }
     }
 
-    /// The host of that name.
+    /// Returns the host called `name`.
     ///
     /// # Panics
-    /// When there is none.
+    /// If there is no such host.
     #[track_caller]
     pub fn host(&self, name: &str) -> &Host {
         let found = self.hosts.iter().find(|host| host.name == name);
         found.unwrap_or_else(|| panic!("the cluster has no host {name}"))
     }
 
-    /// All hosts, in the order given.
+    /// Returns all hosts in creation order.
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
     }
 
-    /// Says that the test comes on: from now on the cluster may live for its whole time again.
+    /// Resets the hang watchdog to its full timeout, to signal that the test is making progress.
     pub fn lives_on(&self) {
-        // A watchdog that has ended has killed everything already.
+        // If the watchdog has exited, it has already killed all processes.
         let _ = self.watchdog.send(());
     }
 
-    /// A folder for the test's own files, removed with the cluster.
+    /// Creates and returns a scratch directory, which is removed with the cluster.
     pub fn folder(&self, name: &str) -> PathBuf {
         let folder = self.base.join("test").join(name);
-        fs::create_dir_all(&folder).expect("a folder of the test's");
+        fs::create_dir_all(&folder).expect("create the scratch directory");
         folder
     }
 
-    /// Puts another network, such as a container's, on the switch.
+    /// Connects another network namespace, such as a container's, to the cluster's switch.
     pub fn plug(&self, place: &Place) -> Cable {
         self.switch.plug(place)
     }
 
-    /// `mortar ARGS` in script mode on that host, words split at blanks.
+    /// Runs `mortar` in script mode on `host`, with `words` split at whitespace as its arguments.
     #[track_caller]
     pub fn mortar(&self, host: &str, words: &str) -> Ran {
         self.host(host).mortar(words)
     }
 
-    /// Mounts on that host; the options are appended to the harness's own.
+    /// Mounts the volume `source` on `host`. `options` are appended to the harness's default mount
+    /// options.
     #[track_caller]
     pub fn mount(&self, host: &str, source: &str, options: &str) -> Mount {
         self.host(host).mount(source, options)
     }
 
-    /// Asserts that nothing a human must look at was logged, but for what is `allowed`, each with
-    /// its reason.
+    /// Asserts that the logs contain no WARN or ERROR line and no panic, except for lines matching
+    /// `allowed`.
     #[track_caller]
     pub fn assert_logs_clean(&self, allowed: &[Allowed<'_>]) {
         check::assert_logs_clean(&self.hosts, allowed);
@@ -165,7 +167,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Removes all of a cluster, whole or half made, when dropped.
+/// Removes a fully or partially created cluster when dropped.
 struct Remains(String);
 
 impl Drop for Remains {
@@ -174,13 +176,13 @@ impl Drop for Remains {
     }
 }
 
-/// Makes `base` a mount of its own whose mounts are shared with the hosts' mount namespaces, and
-/// with nothing else.
+/// Turns `base` into a mount point whose submounts propagate to and from the hosts' mount
+/// namespaces, and nowhere else.
 fn share(base: &Path) {
     let bound = mount_bind(base, base)
         .and_then(|()| mount_change(base, MountPropagationFlags::PRIVATE))
         .and_then(|()| mount_change(base, MountPropagationFlags::SHARED));
-    bound.unwrap_or_else(|error| panic!("{} as a mount (are you root?): {error}", base.display()));
+    bound.unwrap_or_else(|error| panic!("cannot make {} a shared mount (are you root?): {error}", base.display()));
 }
 
 fn start_watchdog(id: &str, hosts: &[&str]) -> Sender<()> {
@@ -193,7 +195,7 @@ fn start_watchdog(id: &str, hosts: &[&str]) -> Sender<()> {
             heard = ended.recv_timeout(life_max);
         }
         if heard == Err(RecvTimeoutError::Timeout) {
-            eprintln!("a cluster lives for {life_max:?}: it hangs, its processes are killed");
+            eprintln!("cluster watchdog expired after {life_max:?}: killing the cluster's processes");
             for pid in processes_in(&namespaces) {
                 signal_process(pid, rustix::process::Signal::KILL);
             }

@@ -1,4 +1,5 @@
-//! The same done on a bare disk and through a mount, and what came out compared.
+//! Differential testing: runs the same operations on the local file system and on a Mortar mount,
+//! and compares the results.
 
 use std::fmt::Debug;
 use std::fs::{self, Permissions};
@@ -7,11 +8,12 @@ use std::path::{Path, PathBuf};
 
 use crate::cluster::{Cluster, Mount, VOLUME};
 
-/// A volume's mount and a folder of the disk below it.
+/// A mounted volume, paired with a reference directory on the local file system that holds its
+/// bricks.
 pub struct Both {
-    /// gfs01 and gfs02 with a brick each.
+    /// The cluster: gfs01 and gfs02 with one brick each.
     pub cluster: Cluster,
-    /// The volume, on the host `client`.
+    /// The volume, mounted on the host `client`.
     pub mount: Mount,
     disk: PathBuf,
     cases: u32,
@@ -19,7 +21,7 @@ pub struct Both {
     differences: Vec<String>,
 }
 
-/// What can be looked at again, in the folder of its case.
+/// An observation that can be repeated in the directory of its test case.
 struct Look {
     what: String,
     case: String,
@@ -33,7 +35,7 @@ impl Default for Both {
 }
 
 impl Both {
-    /// A volume of two copies, founded and mounted.
+    /// Creates and mounts a replica-2 volume.
     #[track_caller]
     pub fn new() -> Self {
         let cluster = Cluster::two_hosts();
@@ -49,13 +51,13 @@ impl Both {
         }
     }
 
-    /// Does one case in a folder of its own that everybody may write to, on the disk and in the
-    /// mount, and notes where the outcomes differ.
+    /// Runs `act` in a new world-writable directory, once on the local file system and once on the
+    /// mount, and records any difference between the results under the label `what`.
     pub fn case<T: PartialEq + Debug>(&mut self, what: &str, act: impl Fn(&Path) -> T) {
         self.case_seen(what, act);
     }
 
-    /// [`Both::case`], with what came out in the mount.
+    /// Like [`Both::case`], but also returns the result from the mount.
     pub fn case_seen<T: PartialEq + Debug>(&mut self, what: &str, act: impl Fn(&Path) -> T) -> T {
         self.cases += 1;
         let name = self.case_name();
@@ -69,8 +71,8 @@ impl Both {
         on_mount
     }
 
-    /// [`Both::case`], whose outcome is what `look` sees afterwards; [`Both::look_again`] looks
-    /// once more.
+    /// Runs `make` and then `look` on both file systems, and compares the results of `look`.
+    /// [`Both::look_again`] repeats that comparison later.
     pub fn kept<T: PartialEq + Debug>(
         &mut self,
         what: &str,
@@ -88,7 +90,7 @@ impl Both {
         });
     }
 
-    /// Looks at every [`Both::kept`] case again.
+    /// Repeats the comparison of every [`Both::kept`] case. `when` labels any difference.
     pub fn look_again(&mut self, when: &str) {
         for Look { what, case, look } in std::mem::take(&mut self.looks) {
             let [on_disk, on_mount] =
@@ -98,8 +100,8 @@ impl Both {
         }
     }
 
-    /// Does `cases` while the backup is away, and looks at them again through the copy that was
-    /// healed, when it is the only one.
+    /// Runs `cases` while the backup is offline and heals it. Then kills the primary and rechecks
+    /// the persistent cases against the healed replica alone.
     #[track_caller]
     pub fn through_a_heal(&mut self, cases: impl FnOnce(&mut Self)) {
         let away = self.cluster.backup(VOLUME).name.clone();
@@ -109,18 +111,19 @@ impl Both {
         self.cluster.host(&away).start_brickd();
         self.cluster.wait_healed(VOLUME);
         self.cluster.host(&there).kill_brickd();
-        self.look_again("after the heal, from the copy that was healed");
+        self.look_again("after the heal, read from the healed replica");
         self.cluster.host(&there).start_brickd();
         self.cluster.wait_healed(VOLUME);
     }
 
-    /// Asserts that nothing differed, and that both bricks hold the same.
+    /// Asserts that no case differed, that the bricks are identical and that the logs are clean.
+    /// Unmounts the volume.
     #[track_caller]
     pub fn end(self) {
         let count = self.differences.len();
         assert!(
             count == 0,
-            "{count} of {} cases are not as on the disk:\n{}",
+            "{count} of {} cases differ from the local file system:\n{}",
             self.cases,
             self.differences.join("\n")
         );

@@ -1,4 +1,5 @@
-//! A mounted volume of which it is known what each operation costs: requests, and ordered changes.
+//! A mounted volume instrumented to count the requests and ordered changes that each operation
+//! causes.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,38 +11,39 @@ use mortar_proto::control::{CheckAsk, CheckRequest};
 use crate::cluster::{Cluster, Host, Mount, Process, VOLUME, program, wait_until};
 use crate::requests::{Counter, PORT_BEHIND};
 
-/// Timeouts that end no cached name or attribute during a test: what is counted is what an
-/// operation itself costs.
+/// Cache TTLs long enough that no dentry or attribute expires during a test, so that only the
+/// operation's own cost is counted.
 const OPTIONS: &str = "attribute-timeout=600,entry-timeout=600";
-/// Files that were closed are released within this.
+/// Idle period within which closed files are released.
 const REST: Duration = Duration::from_millis(1_500);
 const REST_WITHIN: Duration = Duration::from_secs(30);
 const CREATE_WITHIN: Duration = Duration::from_secs(30);
 
-/// What some work costs.
+/// The requests and ordered changes caused by a workload.
 ///
-/// A file that was closed a moment ago is still registered as open. Opened again it costs a `Getattr` in place of
-/// an `Open`, and one change and one `Release` less. So both count as `Getattr`, and neither registrations nor
-/// releases count as changes.
+/// A recently closed file is still registered as open. Reopening it costs a `Getattr` instead of an
+/// `Open`, and saves one change and one `Release`. To keep the counts stable, `Open` counts as
+/// `Getattr`, and neither open registrations nor releases count as changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Tally {
-    /// Requests, without those for first pages.
+    /// Number of requests, excluding those for the first page of a directory listing.
     pub requests: u64,
-    /// First pages of listings. One comes again when the listing begins too long after its open.
+    /// Number of requests for the first page of a listing. The page is fetched again if the listing
+    /// starts too long after the directory was opened.
     pub first_pages: u64,
-    /// How often each operation was asked for; what one replica set asks another begins with `set:`.
+    /// Count per operation name. Operations between replica sets have the prefix `set:`.
     pub ops: BTreeMap<String, u64>,
-    /// Ordered changes.
+    /// Number of ordered changes.
     pub changes: u64,
 }
 
 impl Tally {
-    /// How often an operation was asked for.
+    /// Returns how often the operation `op` was requested.
     pub fn of(&self, op: &str) -> u64 {
         self.ops.get(op).copied().unwrap_or(0)
     }
 
-    /// It was asked for so many times more.
+    /// Adds `times` to the count of the operation `op`.
     pub fn add(&mut self, op: &str, times: u64) {
         if times > 0 {
             *self.ops.entry(op.to_owned()).or_default() += times;
@@ -49,13 +51,13 @@ impl Tally {
     }
 }
 
-/// A volume of one host behind a proxy that counts, mounted. Fields are dropped in this order.
+/// A mounted single-host volume behind a counting proxy. The field order is the drop order.
 pub struct Counted {
-    /// The mount.
+    /// The volume, mounted on the host `client`.
     pub mount: Mount,
-    /// The proxy.
+    /// The proxy that records requests to brickd.
     pub counter: Counter,
-    /// How many changes were ordered when it last came to rest.
+    /// Number of ordered changes when the volume was last idle.
     last_rest: Cell<u64>,
     sets: usize,
     _brickd: Process,
@@ -63,10 +65,10 @@ pub struct Counted {
 }
 
 impl Counted {
-    /// So many bricks of one host, each a replica set.
+    /// Creates and mounts a volume of `sets` single-brick replica sets on one host.
     ///
     /// # Panics
-    /// When the volume is not served.
+    /// If the volume cannot be started or mounted.
     pub fn new(sets: usize) -> Self {
         let cluster = Cluster::new(&["gfs01", "client"]);
         let host = cluster.host("gfs01");
@@ -76,7 +78,7 @@ impl Counted {
             .args(["--listen", &format!("{}:{PORT_BEHIND}", host.address)])
             .args(["--advertise", "gfs01:24017"]);
         let brickd = Process::start(command, &host.log());
-        wait_until(CREATE_WITHIN, "brickd's admin socket", || {
+        wait_until(CREATE_WITHIN, "brickd listens on its admin socket", || {
             std::os::unix::net::UnixStream::connect(host.socket()).is_ok()
         });
         let bricks = (0..sets).map(|set| host.brick_spec(&brick(set)));
@@ -95,7 +97,7 @@ impl Counted {
         }
     }
 
-    /// The same volume on a mount whose kernel knows nothing.
+    /// Remounts the volume, so that the kernel's caches are cold.
     #[must_use]
     pub fn again(self) -> Self {
         self.mount.unmount();
@@ -103,14 +105,15 @@ impl Counted {
         Counted { mount, ..self }
     }
 
-    /// Checks which requests some work takes.
+    /// Asserts that `work` causes exactly the requests `expected`. `what` labels a failure.
     #[track_caller]
     pub fn costs(&self, what: &str, expected: &[&str], work: impl FnOnce()) {
         let asked = self.counter.during(work);
-        assert_eq!(asked, expected, "requests of: {what}");
+        assert_eq!(asked, expected, "requests for: {what}");
     }
 
-    /// The requests and the ordered changes that some work takes, the release of its files included.
+    /// Returns the requests and the number of ordered changes that `work` causes. The changes
+    /// include the release of its files.
     pub fn cost(&self, work: impl FnOnce()) -> (Vec<String>, u64) {
         let last = self.last_rest.get();
         let before = match last == self.ordered() {
@@ -121,7 +124,8 @@ impl Counted {
         (asked, self.ordered_at_rest() - before)
     }
 
-    /// The same for the work of programs, which nobody does twice in one order.
+    /// Returns aggregate request and change counts for `work`. Use this for applications, whose
+    /// request order is not deterministic.
     pub fn tally(&self, work: impl FnOnce()) -> Tally {
         let before = self.ordered_at_rest();
         self.counter.take();
@@ -152,35 +156,36 @@ impl Counted {
         tally
     }
 
-    /// The host that has the mount.
+    /// Returns the client host.
     pub fn client(&self) -> &Host {
         self.cluster.host("client")
     }
 
-    /// The host that has the bricks.
+    /// Returns the host of the bricks.
     pub fn server(&self) -> &Host {
         self.cluster.host("gfs01")
     }
 
-    /// Makes a folder in the root, in another replica set than the root where there are several.
+    /// Creates a top-level directory and returns its path. If the volume has several replica sets,
+    /// the directory is in a different set than the root.
     ///
     /// # Panics
-    /// When it cannot be made.
+    /// If the directory cannot be created.
     pub fn folder(&self) -> PathBuf {
         let with_root = self.cluster.host("gfs01").brick(&brick(0));
         let is_apart = |name: &String| {
-            std::fs::create_dir(self.mount.join(name)).expect("a new folder");
+            std::fs::create_dir(self.mount.join(name)).expect("create the directory");
             self.sets == 1 || !with_root.join(name).exists()
         };
         let mut names = (0..).map(|number| format!("folder{number}"));
-        let name = names.find(is_apart).expect("names without end");
+        let name = names.find(is_apart).expect("the name sequence is infinite");
         self.mount.join(name)
     }
 
-    /// How many changes were ordered when none has come for a while.
+    /// Waits until the volume is idle, and returns the total number of ordered changes.
     fn ordered_at_rest(&self) -> u64 {
         let (mut ordered, mut since) = (self.ordered(), Instant::now());
-        wait_until(REST_WITHIN, "nothing is changed any more", || {
+        wait_until(REST_WITHIN, "the volume is idle", || {
             let now = self.ordered();
             if now != ordered {
                 (ordered, since) = (now, Instant::now());
@@ -191,10 +196,10 @@ impl Counted {
         ordered
     }
 
-    /// How many changes all bricks have ordered.
+    /// Returns the total number of changes ordered by all bricks.
     fn ordered(&self) -> u64 {
         let host = self.cluster.host("gfs01");
-        let view = host.view().expect("a view of the registry");
+        let view = host.view().expect("read the registry view");
         let bricks = &view.volumes[VOLUME].bricks;
         let ask = |brick| CheckRequest {
             volume: VOLUME.to_owned(),
@@ -207,7 +212,7 @@ impl Counted {
     }
 }
 
-/// The folder of a set's brick below its host's.
+/// Returns the brick path of replica set `set`, relative to the host's directory.
 fn brick(set: usize) -> String {
     format!("brick{set}")
 }

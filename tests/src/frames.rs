@@ -1,4 +1,4 @@
-//! A client that says what no client would: raw frames to a brick.
+//! A raw data-protocol client, for sending a brick requests that the real client never would.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::cluster::Host;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
-/// A connection to a brick with a session of its own.
+/// A data connection to a brick, with its own session.
 pub struct RawClient {
     stream: TcpStream,
     session: u64,
@@ -23,10 +23,11 @@ pub struct RawClient {
 }
 
 impl RawClient {
-    /// Connects from `host` to its own brick of `volume` and opens a session.
+    /// Connects to the brickd on `host`, which must be the primary of `volume`, and opens a
+    /// session.
     ///
     /// # Panics
-    /// When the brick refuses.
+    /// If the brick rejects the connection or the session.
     #[track_caller]
     pub fn open(host: &Host, volume: &Volume) -> Self {
         let session = rand::random::<u64>().max(1);
@@ -38,7 +39,7 @@ impl RawClient {
         };
         let reply = client
             .request(op::Op::SessionOpen(open))
-            .expect("a session");
+            .expect("open a session");
         assert_eq!(
             reply.results.first().map(|result| result.errno),
             Some(0),
@@ -47,10 +48,10 @@ impl RawClient {
         client
     }
 
-    /// Another connection of the same session, to `brick` on `host`.
+    /// Opens another connection for the same session, to `brick` on `host`.
     ///
     /// # Panics
-    /// When the brick refuses.
+    /// If the brick rejects the connection.
     #[track_caller]
     pub fn beside(&self, host: &Host, volume: &Volume, brick: u64) -> Self {
         RawClient::connect(host, volume, brick, self.session)
@@ -58,10 +59,10 @@ impl RawClient {
 
     #[track_caller]
     fn connect(host: &Host, volume: &Volume, brick: u64, session: u64) -> Self {
-        let stream = host.connect(ANSWER_WITHIN).expect("a connection to brickd");
+        let stream = host.connect(ANSWER_WITHIN).expect("connect to brickd");
         let answer = hello(&stream, &client_hello(volume, brick, session));
-        let answer = answer.expect("an answer to the hello");
-        assert_eq!(answer.refusal, "", "the brick refuses");
+        let answer = answer.expect("receive the Hello reply");
+        assert_eq!(answer.refusal, "", "the brick rejected the Hello");
         RawClient {
             stream,
             session,
@@ -70,24 +71,24 @@ impl RawClient {
         }
     }
 
-    /// What it sends from now on was sent before, it says.
+    /// Flags all further requests as retransmissions.
     pub fn say_again(&mut self) {
         self.again = true;
     }
 
-    /// One operation and its answer.
+    /// Sends `op` with the next sequence number and returns the reply.
     ///
     /// # Errors
-    /// When the brick closes the connection instead of answering.
+    /// If the brick closes the connection instead of replying.
     pub fn request(&mut self, op: op::Op) -> Result<Reply, FrameError> {
         self.seq += 1;
         self.request_as((0, self.seq), op)
     }
 
-    /// One operation under this (slot, seq) and its answer.
+    /// Sends `op` with the given session slot and sequence number, and returns the reply.
     ///
     /// # Errors
-    /// When the brick closes the connection instead of answering.
+    /// If the brick closes the connection instead of replying.
     pub fn request_as(&mut self, (slot, seq): (u32, u64), op: op::Op) -> Result<Reply, FrameError> {
         let request = Request {
             session: self.session,
@@ -103,14 +104,14 @@ impl RawClient {
         frame::receive(&mut self.stream)?.decode()
     }
 
-    /// Asks for a regular file of that name in the root; the errno, 0 when it was made, or
-    /// [`None`] when the request was called malformed or the connection was closed.
+    /// Creates the regular file `name` in the root directory. Returns the errno (0 on success), or
+    /// [`None`] if the request was rejected as malformed or the connection was closed.
     pub fn create(&mut self, name: &[u8]) -> Option<i32> {
         self.seq += 1;
         self.create_as((0, self.seq), name)
     }
 
-    /// [`RawClient::create`] under this (slot, seq).
+    /// Like [`RawClient::create`], but with an explicit (session slot, sequence number).
     pub fn create_as(&mut self, number: (u32, u64), name: &[u8]) -> Option<i32> {
         let (slot, seq) = (u64::from(number.0), number.1);
         let create = Create {
@@ -129,7 +130,8 @@ impl RawClient {
         reply.results.first().map(|result| result.errno)
     }
 
-    /// Removes a name from the root under this (slot, seq); the errno, 0 when it is gone.
+    /// Unlinks `name` from the root directory with an explicit (session slot, sequence number).
+    /// Returns the errno (0 on success), or `None` if the lookup fails or no result arrives.
     pub fn unlink_as(&mut self, number: (u32, u64), name: &[u8]) -> Option<i32> {
         let lookup = Lookup {
             parent: Some(Gfid::ROOT),
@@ -145,14 +147,14 @@ impl RawClient {
         reply.results.first().map(|result| result.errno)
     }
 
-    /// Whether the brick still answers this session.
+    /// Returns whether the brick still replies to a keepalive on this session.
     pub fn is_served(&mut self) -> bool {
         self.request(op::Op::Keepalive(KeepAlive::default()))
             .is_ok()
     }
 }
 
-/// The greeting of a client of this version.
+/// Returns the `Hello` that a client of this release sends to `brick` for `session`.
 pub fn client_hello(volume: &Volume, brick: u64, session: u64) -> Hello {
     Hello {
         volume: volume.id.clone().into(),
@@ -162,32 +164,32 @@ pub fn client_hello(volume: &Volume, brick: u64, session: u64) -> Hello {
     }
 }
 
-/// The primary brick's id.
+/// Returns the brick id of the primary of the volume's first replica set.
 ///
 /// # Panics
-/// When the volume has none.
+/// If the set has no epoch.
 #[track_caller]
 pub fn primary_of(volume: &Volume) -> u64 {
-    volume.sets[0].epoch.as_ref().expect("an epoch").primary
+    volume.sets[0].epoch.as_ref().expect("no epoch").primary
 }
 
-/// An in-sync brick's id that is not the primary's.
+/// Returns the brick id of an in-sync backup in the volume's first replica set.
 ///
 /// # Panics
-/// When there is none.
+/// If there is none.
 #[track_caller]
 pub fn backup_of(volume: &Volume) -> u64 {
-    let epoch = volume.sets[0].epoch.as_ref().expect("an epoch");
+    let epoch = volume.sets[0].epoch.as_ref().expect("no epoch");
     let mut copies = epoch.in_sync.iter().map(|copy| copy.brick);
     copies
         .find(|brick| *brick != epoch.primary)
-        .expect("a backup")
+        .expect("no backup is in sync")
 }
 
-/// Sends a greeting and reads the answer.
+/// Sends `hello` and returns the peer's `Hello`.
 ///
 /// # Errors
-/// When the other side closes instead, or does not answer in time.
+/// If the peer closes the connection or does not reply in time.
 pub fn hello(mut stream: &TcpStream, hello: &Hello) -> Result<Hello, FrameError> {
     stream.set_read_timeout(Some(ANSWER_WITHIN))?;
     frame::send(&mut stream, Kind::Hello, hello, &[])?;

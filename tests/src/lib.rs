@@ -1,5 +1,5 @@
-//! Tests of the whole of Mortar: real processes on hosts that are network namespaces, what the
-//! tests of one subject share, and the simulator of the replication logic.
+//! Support for whole-system tests: a cluster harness that runs real processes in network
+//! namespaces, shared test helpers, and the simulator of the replication logic.
 
 pub mod acl;
 pub mod cluster;

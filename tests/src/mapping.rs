@@ -1,4 +1,4 @@
-//! A file mapped into memory: shared, for reading and, where the file allows it, for writing.
+//! Shared memory mappings of files, read-only or read-write.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -6,16 +6,16 @@ use std::ptr::NonNull;
 
 use rustix::io::{Errno, Result};
 
-/// Whether a mapping may be stored to.
+/// The protection of a mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Loads only.
+    /// Read-only.
     Read,
-    /// Loads and stores.
+    /// Read-write.
     Write,
 }
 
-/// The first bytes of a file, mapped with `MAP_SHARED`; unmapped when dropped.
+/// A `MAP_SHARED` mapping of the start of a file. Unmapped when dropped.
 #[derive(Debug)]
 pub struct Mapping {
     base: NonNull<u8>,
@@ -23,21 +23,21 @@ pub struct Mapping {
     access: Access,
 }
 
-// SAFETY: a mapping belongs to the process, not to the thread that made it.
+// SAFETY: a mapping belongs to the process, not to the thread that created it.
 unsafe impl Send for Mapping {}
 
 impl Mapping {
-    /// Maps `len` bytes from the file's begin. Loads and stores behind the file's last page end
-    /// the process with SIGBUS, as in any program: map no more than there is.
+    /// Maps the first `len` bytes of `file`. An access beyond the file's last page raises SIGBUS,
+    /// so do not map more than the file holds.
     ///
     /// # Errors
-    /// What mmap(2) says.
+    /// The errno of mmap(2).
     pub fn new(file: &File, len: usize, access: Access) -> Result<Mapping> {
         let protection = match access {
             Access::Read => libc::PROT_READ,
             Access::Write => libc::PROT_READ | libc::PROT_WRITE,
         };
-        // SAFETY: the kernel picks the place, so no memory of this process is replaced.
+        // SAFETY: the kernel chooses the address, so no existing mapping is replaced.
         let base = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -55,35 +55,35 @@ impl Mapping {
         Ok(Mapping { base, len, access })
     }
 
-    /// Loads bytes.
+    /// Reads `len` bytes at offset `at` of the mapping.
     ///
     /// # Panics
-    /// When they are not in the mapping.
+    /// If the range is out of bounds.
     pub fn load(&self, at: usize, len: usize) -> Vec<u8> {
         assert!(at + len <= self.len);
         let mut bytes = vec![0u8; len];
-        // SAFETY: the range is in the mapping. Others may store to it meanwhile: what is then
-        // loaded is one byte or the other, and nothing here relies on it.
+        // SAFETY: the range is within the mapping. With concurrent stores each byte is either the
+        // old or the new value, and nothing here depends on which.
         unsafe { std::ptr::copy(self.base.as_ptr().add(at), bytes.as_mut_ptr(), len) };
         bytes
     }
 
-    /// Stores bytes.
+    /// Writes `bytes` at offset `at` of the mapping.
     ///
     /// # Panics
-    /// When they do not fit in the mapping, or it is for reading only.
+    /// If the range is out of bounds or the mapping is read-only.
     pub fn store(&self, at: usize, bytes: &[u8]) {
         assert!(at + bytes.len() <= self.len && self.access == Access::Write);
-        // SAFETY: the range is in the mapping, which is mapped for writing.
+        // SAFETY: the range is within the mapping, which is writable.
         unsafe { std::ptr::copy(bytes.as_ptr(), self.base.as_ptr().add(at), bytes.len()) };
     }
 
-    /// Writes what was stored to the file: msync(2) with `MS_SYNC`.
+    /// Flushes modified pages to the file with msync(2) and `MS_SYNC`.
     ///
     /// # Errors
-    /// What msync(2) says.
+    /// The errno of msync(2).
     pub fn sync(&self) -> Result<()> {
-        // SAFETY: the range is this mapping.
+        // SAFETY: the range is exactly this mapping.
         let done = unsafe { libc::msync(self.base.as_ptr().cast(), self.len, libc::MS_SYNC) };
         if done == 0 { Ok(()) } else { Err(last_error()) }
     }
@@ -91,7 +91,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range is this mapping, which nobody uses after its drop.
+        // SAFETY: the range is exactly this mapping, which is not used after the drop.
         unsafe { libc::munmap(self.base.as_ptr().cast(), self.len) };
     }
 }

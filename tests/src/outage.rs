@@ -1,4 +1,5 @@
-//! Real work through the loss of a brick: killed in the middle, started again, both copies equal.
+//! Runs real workloads through a brick outage: kills a brickd midway, restarts it, and checks that
+//! both replicas end up identical.
 
 use std::fs;
 use std::path::Path;
@@ -9,18 +10,18 @@ use std::time::Duration;
 use crate::cluster::{Cluster, Mount, Ran, Running, wait_until};
 use crate::scale;
 
-/// How long the brick stays away.
+/// How long the brick stays offline.
 const AWAY: Duration = Duration::from_secs(2);
 const MIDDLE_WITHIN: Duration = Duration::from_secs(300);
 const WITHIN: Duration = Duration::from_secs(240);
 const WITHIN_FULL: Duration = Duration::from_secs(40 * 60);
 
-/// How long one program may take.
+/// Returns the timeout for one workload at the current test scale.
 pub fn within() -> Duration {
     scale::pick(WITHIN, WITHIN_FULL)
 }
 
-/// A started volume of two copies, mounted.
+/// Creates a cluster with a started replica-2 volume, and mounts the volume.
 #[track_caller]
 pub fn mounted() -> (Cluster, Mount) {
     let cluster = Cluster::two_hosts();
@@ -28,7 +29,8 @@ pub fn mounted() -> (Cluster, Mount) {
     (cluster, mount)
 }
 
-/// Everything is healed, both bricks are equal, nothing is left in the logs.
+/// Waits for the heal, asserts that the bricks are identical, unmounts, and asserts that the logs
+/// are clean.
 #[track_caller]
 pub fn end(cluster: &Cluster, mount: Mount) {
     cluster.assert_healed_and_equal();
@@ -36,12 +38,11 @@ pub fn end(cluster: &Cluster, mount: Mount) {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Runs `command`; when `middle` holds, kills brickd on `victim`, starts it again two seconds
-/// later, and waits for the command's end.
+/// Runs `command`. Once `middle` returns true, kills brickd on the host `victim` and restarts it
+/// two seconds later. Returns the command's output.
 ///
 /// # Panics
-/// When the command ends before its middle (then nothing would be tested), does not end `within`
-/// the time, or fails.
+/// If the command fails, times out, or exits before the outage, in which case nothing was tested.
 #[track_caller]
 pub fn through_an_outage(
     cluster: &Cluster,
@@ -51,12 +52,12 @@ pub fn through_an_outage(
     mut middle: impl FnMut() -> bool,
 ) -> Ran {
     let mut work = Running::start(command);
-    wait_until(MIDDLE_WITHIN, "the work is half done", || {
+    wait_until(MIDDLE_WITHIN, "the workload is half done", || {
         middle() || !work.is_running()
     });
     if !work.is_running() {
         panic!(
-            "the work ended before the brick was killed: {}",
+            "the workload finished before the brick was killed: {}",
             work.finish(within)
         );
     }
@@ -67,12 +68,13 @@ pub fn through_an_outage(
     let ran = work.finish(within);
     assert!(
         ran.status.success(),
-        "with {victim} away for {AWAY:?}: {ran}"
+        "workload failed with {victim} offline for {AWAY:?}: {ran}"
     );
     ran
 }
 
-/// How many files lie below a folder of a brick, `.mortar` left out; 0 when it is not there.
+/// Counts the non-directory entries under the brick directory `folder` recursively, excluding
+/// `.mortar`. Returns 0 if the directory does not exist.
 pub fn files_below(folder: &Path) -> usize {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries
@@ -85,12 +87,12 @@ pub fn files_below(folder: &Path) -> usize {
         .sum()
 }
 
-/// Bytes of a file, 0 when it is not there.
+/// Returns the size of `file` in bytes, or 0 if it does not exist.
 pub fn size_of(file: &Path) -> u64 {
     fs::metadata(file).map_or(0, |meta| meta.len())
 }
 
-/// Ends programs that look at it, also when the test fails.
+/// Sets a stop flag when dropped, so that workers polling the flag stop even if the test panics.
 pub struct StopWhenDropped<'a>(pub &'a AtomicBool);
 
 impl Drop for StopWhenDropped<'_> {

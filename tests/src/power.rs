@@ -1,5 +1,5 @@
-//! Work that is interrupted by a power cut, and knows afterwards what must be there: whatever an
-//! fsync acknowledged, and nothing that was never written.
+//! Workloads for power-cut tests. Each verifies afterwards that all data acknowledged by an fsync
+//! survived, and that nothing appeared that was never written.
 
 mod blocks;
 mod database;
@@ -20,34 +20,35 @@ use crate::simulator::Random;
 
 pub use loose::files_left;
 
-/// Between two steps of works that were slowed down.
+/// Pause between steps after a slow-down.
 const SLOW: Duration = Duration::from_millis(50);
-/// Steps go on within this time, or the file system hangs.
+/// A workload that makes no progress within this time means that the file system is hung.
 const STEP_WITHIN: Duration = Duration::from_secs(60);
 
-/// One kind of work in a folder of its own. A step that returns is acknowledged: unless the work
-/// is [`loose`], everything in it is fsynced.
+/// A workload that runs in its own directory. A step counts as acknowledged once it returns. Every
+/// workload except [`loose`] fsyncs within each step.
 trait Work: Send {
-    /// Its name, and that of its folder.
+    /// Returns the workload's name, which is also the name of its directory.
     fn name(&self) -> &'static str;
-    /// Prepares its folder, durably.
+    /// Creates the workload's initial state in `folder`, durably.
     fn begin(&mut self, folder: &Path) -> io::Result<()>;
-    /// Does one step. What it tries counts as tried before the first system call.
+    /// Runs one step. The step is recorded as attempted before its first system call.
     fn step(&mut self) -> io::Result<()>;
-    /// Compares the folder, found again at this place, with what was acknowledged and tried.
+    /// Verifies the workload's directory, now at `folder`, against the acknowledged and attempted
+    /// steps.
     fn check(&mut self, folder: &Path, expect: Expect) -> Result<(), String>;
 }
 
-/// What must be found.
+/// Which data must have survived a power cut.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expect {
-    /// All that was done, fsynced or not: no more than one host at a time was lost.
+    /// All completed steps, fsynced or not. Applies if at most one host lost power at a time.
     Everything,
-    /// What was fsynced.
+    /// Only fsynced data.
     Fsynced,
 }
 
-/// All kinds of work at once, each in a thread, below one folder.
+/// All workloads running concurrently, one thread each, under one directory.
 pub struct Works {
     workers: Vec<Worker>,
     stop: Arc<AtomicBool>,
@@ -60,23 +61,23 @@ struct Worker {
     thread: JoinHandle<(Box<dyn Work>, io::Result<()>)>,
 }
 
-/// Works that have ended.
+/// Stopped workloads, ready for verification.
 pub struct Done {
     works: Vec<Box<dyn Work>>,
-    /// Steps of each.
+    /// The name and the number of completed steps of each workload.
     pub steps: Vec<(&'static str, u64)>,
-    /// The errors they saw.
+    /// The I/O errors that the workloads encountered.
     pub errors: Vec<String>,
 }
 
 impl Works {
-    /// Starts them below `folder`, which is made.
+    /// Creates the directory `folder` and starts all workloads under it.
     ///
     /// # Panics
-    /// When the folder cannot be made.
+    /// If the directory cannot be created.
     #[track_caller]
     pub fn start(folder: &Path, random: &mut Random) -> Self {
-        std::fs::create_dir(folder).expect("the works' folder");
+        std::fs::create_dir(folder).expect("create the workload directory");
         let stop = Arc::new(AtomicBool::new(false));
         let slow = Arc::new(AtomicBool::new(false));
         let mut works: Vec<Box<dyn Work>> = vec![
@@ -117,30 +118,31 @@ impl Works {
         }
     }
 
-    /// From here on each pauses between its steps: a heal on a loaded machine has work to do beside
-    /// them, and time to come to its end.
+    /// Makes every workload pause between steps, so that a concurrent heal still has changes to
+    /// catch up on but can finish on a loaded machine.
     pub fn slow_down(&self) {
         self.slow.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until each has done so many steps more.
+    /// Waits until every workload has completed `count` more steps or has exited.
     ///
     /// # Panics
-    /// When one does not go on.
+    /// If a workload does not get there in time.
     #[track_caller]
     pub fn wait_for_steps(&self, count: u64) {
         let before: Vec<u64> = self.workers.iter().map(Worker::steps).collect();
         for (worker, before) in self.workers.iter().zip(before) {
-            wait_until(STEP_WITHIN, &format!("{} goes on", worker.name), || {
+            wait_until(STEP_WITHIN, &format!("workload {} makes progress", worker.name), || {
                 worker.steps() >= before + count || worker.thread.is_finished()
             });
         }
     }
 
-    /// Ends them. The file system below may be gone already: then their errors are no news.
+    /// Stops the workloads and collects their results. Errors are expected if the file system is
+    /// already gone.
     ///
     /// # Panics
-    /// When a thread panicked.
+    /// If a workload thread panicked.
     pub fn stop(self) -> Done {
         self.stop.store(true, Ordering::Relaxed);
         let mut done = Done {
@@ -150,7 +152,7 @@ impl Works {
         };
         for worker in self.workers {
             let steps = worker.steps();
-            let (work, result) = worker.thread.join().expect("a work that does not panic");
+            let (work, result) = worker.thread.join().expect("a workload panicked");
             done.steps.push((worker.name, steps));
             if let Err(error) = result {
                 done.errors.push(format!("{}: {error}", worker.name));
@@ -168,7 +170,8 @@ impl Worker {
 }
 
 impl Done {
-    /// Everything that is wrong below `folder`.
+    /// Verifies every workload's data under `folder`, and returns one message per workload that
+    /// fails.
     pub fn check(&mut self, folder: &Path, expect: Expect) -> Vec<String> {
         let checked = self.works.iter_mut().map(|work| {
             let name = work.name();

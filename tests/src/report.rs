@@ -1,12 +1,13 @@
-//! Measured numbers, shown also when the test that took them passes.
+//! Reports measurements, which are shown even if the test passes.
 
 use std::io::Write;
 
-/// The runner shows lines that start with this.
+/// The runner always shows output lines with this prefix.
 pub(crate) const PREFIX: &str = "measured: ";
 
-/// Writes one line to standard error past the test harness, which would show it on failure only.
+/// Writes a measurement directly to stderr, bypassing the test harness's output capture, which
+/// would show it only on failure.
 pub fn say(line: &str) {
-    // A number that cannot be shown fails nothing.
+    // Failing to print a measurement must not fail the test.
     let _ = writeln!(std::io::stderr().lock(), "{PREFIX}{line}");
 }

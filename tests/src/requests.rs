@@ -1,5 +1,5 @@
-//! Counts what a client asks of a brick: a proxy between them that reads the frames it passes on. It can also lose
-//! answers, as a network does that breaks in that moment.
+//! A proxy between client and brickd that decodes and records requests. It can also drop replies,
+//! to simulate a connection failure after a request was executed.
 
 use std::collections::HashSet;
 use std::io::{self, Read, Write};
@@ -17,43 +17,43 @@ use mortar_proto::frame::{Frame, Kind, MAGIC, PREAMBLE_BYTES};
 
 use crate::cluster::{Host, PORT};
 
-/// Where brickd listens when the proxy stands before it.
+/// The port that brickd listens on behind the proxy.
 pub const PORT_BEHIND: u16 = PORT + 1;
 const ACCEPT_POLL: Duration = Duration::from_millis(5);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
-/// The proxy: it has [`PORT`] of a host, whose brickd listens on [`PORT_BEHIND`].
+/// A proxy that listens on a host's [`PORT`] and forwards to its brickd on [`PORT_BEHIND`].
 pub struct Counter {
     seen: Arc<Seen>,
     stopped: Arc<AtomicBool>,
     acceptor: Option<std::thread::JoinHandle<()>>,
 }
 
-/// What the threads of a proxy share.
+/// State shared by the proxy's threads.
 #[derive(Default)]
 struct Seen {
     asked: Mutex<Vec<String>>,
     loses_answers: AtomicBool,
-    /// Session, slot and number of the changes whose answer was lost.
+    /// (session, slot, sequence number) of each change whose reply was dropped.
     lost: Mutex<HashSet<(u64, u32, u64)>>,
 }
 
 impl Counter {
-    /// Starts it.
+    /// Starts the proxy on `host`.
     ///
     /// # Panics
-    /// When the port is taken.
+    /// If the port is in use.
     pub fn start(host: &Host) -> Self {
         let (front, behind) = (
             SocketAddr::from((host.address, PORT)),
             SocketAddr::from((host.address, PORT_BEHIND)),
         );
-        let listener = host.in_network(|| TcpListener::bind(front).expect("the port of a host"));
-        listener.set_nonblocking(true).expect("a listener to poll");
+        let listener = host.in_network(|| TcpListener::bind(front).expect("bind the proxy port"));
+        listener.set_nonblocking(true).expect("make the listener non-blocking");
         let seen: Arc<Seen> = Arc::default();
         let stopped: Arc<AtomicBool> = Arc::default();
         let (for_client, until) = (seen.clone(), stopped.clone());
-        // Threads inherit the network of the one that starts them.
+        // A thread inherits the network namespace of its parent thread.
         let acceptor = host.in_network(|| {
             std::thread::spawn(move || {
                 while !until.load(Ordering::Relaxed) {
@@ -71,9 +71,9 @@ impl Counter {
         }
     }
 
-    /// What was asked for during `work`, a line a request, its operations joined by `+`; what one replica
-    /// set asks another begins with `set:`. Without what goes on by itself: keep-alives, the release of files
-    /// closed a while ago, and the hosts' looks at the root.
+    /// Returns the requests sent while `work` runs, each as its operation names joined by `+`.
+    /// Requests between replica sets have the prefix `set:`. Background traffic is omitted:
+    /// keepalives, delayed releases of closed files, and the hosts' polling of the root directory.
     pub fn during(&self, work: impl FnOnce()) -> Vec<String> {
         self.take();
         work();
@@ -82,28 +82,30 @@ impl Counter {
         asked
     }
 
-    /// What was asked for since this was called last, releases included.
+    /// Returns and clears the recorded requests, including releases.
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut *lock(&self.seen.asked))
     }
 
-    /// The first answer to every change that a client asks for is lost from now on, with its connection.
+    /// From now on, drops the first reply to every mutating client request and closes its
+    /// connection.
     pub fn lose_answers(&self) {
         self.seen.loses_answers.store(true, Ordering::Relaxed);
     }
 
-    /// How many answers were lost.
+    /// Returns the number of dropped replies.
     pub fn lost(&self) -> usize {
         lock(&self.seen.lost).len()
     }
 }
 
 impl Seen {
-    /// Whether the answer to this request is to be lost.
+    /// Returns whether to drop the reply to `request`, and records the drop so that a retry
+    /// succeeds.
     fn loses_answer(&self, request: &Request) -> bool {
         let number = (request.session, request.slot, request.seq);
-        // Reads have no numbers. Who begins a session anew, and a replica set that asks another one anew, give their
-        // request a new one.
+        // Reads have no sequence number. Retried session opens and retried requests between replica
+        // sets get a new one.
         let begins = |op: &data::Op| matches!(op.op, Some(Op::SessionOpen(_)));
         let is_new = request.for_set || request.ops.iter().any(begins);
         let is_change = request.seq != 0 && !is_new && !goes_on(request);
@@ -120,7 +122,8 @@ impl Drop for Counter {
     }
 }
 
-/// Joins a connection to brickd by two threads, which end with it.
+/// Connects `client` to brickd and forwards both directions on two threads, which exit with the
+/// connection.
 fn pass_on(client: TcpStream, behind: SocketAddr, seen: &Arc<Seen>) {
     let joined = || -> io::Result<[TcpStream; 4]> {
         client.set_nonblocking(false)?;
@@ -130,7 +133,7 @@ fn pass_on(client: TcpStream, behind: SocketAddr, seen: &Arc<Seen>) {
         let (other_client, other_brickd) = (client.try_clone()?, brickd.try_clone()?);
         Ok([client, brickd, other_client, other_brickd])
     };
-    // brickd is not there: to the client the connection ends.
+    // If brickd is unreachable, the client sees its connection close.
     let Ok([mut client, mut brickd, mut other_client, mut other_brickd]) = joined() else {
         return;
     };
@@ -148,7 +151,7 @@ fn pass_on(client: TcpStream, behind: SocketAddr, seen: &Arc<Seen>) {
     });
 }
 
-/// Ends when an answer is to be lost.
+/// Forwards replies until EOF, or until a reply arrives while `is_lost` is set.
 fn pass_answers(from: &mut TcpStream, to: &mut TcpStream, is_lost: &AtomicBool) -> io::Result<()> {
     let mut bytes = vec![0; 1 << 16];
     loop {
@@ -171,7 +174,7 @@ fn pass_requests(
         frame.resize(PREAMBLE_BYTES, 0);
         from.read_exact(&mut frame[..MAGIC.len()])?;
         if frame[..MAGIC.len()] != MAGIC {
-            // gRPC, which is not counted.
+            // gRPC is forwarded without being counted.
             to.write_all(&frame[..MAGIC.len()])?;
             io::copy(from, to)?;
             return Ok(());
@@ -208,12 +211,13 @@ fn request_of(header: &[u8]) -> Request {
         header: Bytes::copy_from_slice(header),
         payload: Bytes::new(),
     };
-    frame.decode().expect("a client's request")
+    frame.decode().expect("decode the request")
 }
 
-/// Whether a request comes by itself again and again: a keep-alive, a host's look at the root, or a replica
-/// set's at its quarantine and at the pointers to what has its name elsewhere. A set whose disk is nearly full
-/// also asks the others for their room, so what the tests count would depend on the machine's disk.
+/// Returns whether `request` is periodic background traffic: a keepalive, a host polling the root
+/// directory, or a replica set checking its quarantine or the remote pointers to its objects.
+/// Statfs between sets is included: a nearly full set queries the others' free space, which would
+/// make the counts depend on the machine's disk.
 fn goes_on(request: &Request) -> bool {
     let is_looked_at = |gfid: Gfid| gfid == Gfid::ROOT || gfid.is_pointer();
     let does = |op: &data::Op| match &op.op {
@@ -227,7 +231,8 @@ fn goes_on(request: &Request) -> bool {
     request.ops.iter().all(does)
 }
 
-/// The names of a request's operations, joined by `+`.
+/// Returns the names of the request's operations joined by `+`, prefixed with `set:` for a request
+/// between replica sets.
 fn operations(request: &Request) -> String {
     let names = request.ops.iter().map(|op| {
         let text = op

@@ -1,7 +1,7 @@
-//! The runner of the `cluster` test program. It takes libtest's arguments.
+//! The runner of the `cluster` test binary. It accepts libtest's arguments.
 //!
-//! Each test runs in a process and a sandbox of its own (`tests/sandbox.sh`). A test that cannot
-//! run on this machine is reported as ignored, with the reason. With `CI=true` it fails instead.
+//! Each test runs in its own process and sandbox (`tests/sandbox.sh`). A test that cannot run on
+//! this machine is reported as ignored, with the reason. With `CI=true` it fails instead.
 
 mod prerequisites;
 mod schedule;
@@ -26,12 +26,12 @@ use test::Case;
 pub use test::Test;
 pub use variant::Variant;
 
-/// Makes this program run the one test that is named next, inside its sandbox.
+/// Internal flag that runs the single test named by the next argument, inside its sandbox.
 const RUN_ONE: &str = "--run-in-sandbox";
-/// How many tests the summary lists.
+/// Number of slowest tests in the summary.
 const SLOWEST_LISTED: usize = 10;
 
-/// Runs the registered tests that the arguments select.
+/// Runs the registered tests selected by the command line.
 pub fn main() -> ExitCode {
     let mut cases = test::cases();
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
         && flag == RUN_ONE
     {
         let case = cases.iter().find(|case| case.name == *name);
-        case.expect("a registered test").run();
+        case.expect("no such test").run();
         return ExitCode::SUCCESS;
     }
 
@@ -54,7 +54,8 @@ pub fn main() -> ExitCode {
         times: Mutex::default(),
     });
     let trial = |case: Case| {
-        // libtest-mimic prints no reason for the flag, so only `--ignored` and `--list` get it.
+        // libtest-mimic prints no reason for the ignored flag, so set it only for `--ignored` and
+        // `--list`.
         let flagged = case.is_external() && (arguments.ignored || arguments.list);
         let runner = Arc::clone(&runner);
         Trial::ignorable_test(case.name.clone(), move || runner.trial(&case))
@@ -76,7 +77,7 @@ struct Runner {
     times: Mutex<Vec<Time>>,
 }
 
-/// What one test cost.
+/// The wall-clock and CPU time of one test.
 struct Time {
     name: String,
     elapsed: Duration,
@@ -110,7 +111,7 @@ impl Runner {
 
         let output = String::from_utf8_lossy(&output);
         if !passed {
-            return Err(format!("{output}\nto repeat: {}", case.command_line()).into());
+            return Err(format!("{output}\nto reproduce: {}", case.command_line()).into());
         }
         let shown = |line: &&str| self.shows_output || line.starts_with(report::PREFIX);
         for line in output.lines().filter(shown) {
@@ -119,7 +120,8 @@ impl Runner {
         Ok(Completion::Completed)
     }
 
-    /// Writes the time of every test to a file beside the programs, and prints the slowest.
+    /// Writes the duration of every test to `file` in the binary directory, and prints the slowest
+    /// tests.
     fn report_times(&self, file: &str) {
         let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
         if times.is_empty() {
@@ -140,9 +142,9 @@ impl Runner {
     }
 }
 
-/// The command that runs one test in its sandbox.
+/// Returns the command that runs `case` in its sandbox.
 fn sandboxed(case: &Case) -> std::io::Result<Command> {
-    // This builds Mortar's programs once, instead of once per test.
+    // This builds Mortar's binaries once, instead of once per test.
     let programs: PathBuf = program("");
     let mut command = Command::new(sandbox_script());
     if case.needs_host_network() {

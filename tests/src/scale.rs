@@ -1,33 +1,34 @@
-//! How much the tests do: the sizes that CI has time for, or the full ones.
+//! Test scale: small workloads that fit in CI, or full-size ones.
 
 use std::time::Duration;
 
 const CI_SEED: u64 = 1;
 const PACE: Duration = Duration::from_millis(20);
 
-/// The full sizes when `MORTAR_TEST_SCALE=full`, else those of CI.
+/// Returns `full` if `MORTAR_TEST_SCALE=full`, otherwise `ci`.
 pub fn pick<T>(ci: T, full: T) -> T {
     if is_full() { full } else { ci }
 }
 
-/// Pauses a background workload between two steps, except at full scale. Unpaced, it would slow
-/// down what the test waits for, and leave more to verify the slower the machine is.
+/// Pauses a background workload between two steps, except at full scale. An unthrottled workload
+/// would slow down the event that the test waits for, and the slower the machine, the more data it
+/// would leave to verify.
 pub fn pace() {
     if !is_full() {
         std::thread::sleep(PACE);
     }
 }
 
-/// Whether `MORTAR_TEST_SCALE=full`.
+/// Returns whether `MORTAR_TEST_SCALE=full`.
 pub fn is_full() -> bool {
     std::env::var_os("MORTAR_TEST_SCALE").is_some_and(|scale| scale == "full")
 }
 
-/// The seed of a test: what `variable` says, else of the full sizes a new one. The sizes of CI do
-/// the same in every run, so that a change is judged by what it did itself.
+/// Returns a test's seed from the environment variable `variable`. The default is random at full
+/// scale and fixed at CI scale, so that a CI result depends only on the change under test.
 ///
 /// # Panics
-/// When `variable` is not a number.
+/// If the variable is not a number.
 pub fn seed(variable: &str) -> u64 {
     match std::env::var(variable) {
         Ok(seed) => seed
@@ -38,8 +39,8 @@ pub fn seed(variable: &str) -> u64 {
     }
 }
 
-/// A limit on throughput work, stated for a release build: three times as long in a debug
-/// build. Limits on stalls are not stretched: they are timeouts, not speed.
+/// Scales a throughput-bound time limit, given for a release build, by three in a debug build. Do
+/// not use this for stall limits, which depend on timeouts rather than speed.
 pub fn build_time(limit: Duration) -> Duration {
     if cfg!(debug_assertions) {
         limit * 3

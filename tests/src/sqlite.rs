@@ -1,4 +1,4 @@
-//! The program `sqlite3`, asked line by line.
+//! Drives an interactive `sqlite3` process line by line.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -7,33 +7,33 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-/// Printed after each answer.
+/// Sentinel line printed after each response.
 const END: &str = "(that is all)";
-/// What it says of a database that is damaged, and of a read that answers EIO
+/// The error that `sqlite3` reports both for a corrupt database and for a read that fails with EIO
 /// (`SQLITE_IOERR_CORRUPTFS` becomes `SQLITE_CORRUPT`).
 const MALFORMED: &str = "database disk image is malformed";
 
-/// A running `sqlite3`; it ends when this is dropped.
+/// A running `sqlite3` process. It is killed when dropped.
 pub struct Sqlite {
     child: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
     errors: File,
-    /// What was said before the last question.
+    /// Length of the stderr file before the last query.
     said_before: u64,
     database: PathBuf,
 }
 
 impl Sqlite {
-    /// Starts it on a database.
+    /// Starts `sqlite3` on `database`.
     ///
     /// # Errors
-    /// In words, when it cannot be started.
+    /// A message if the process cannot be started.
     pub fn start(database: &Path) -> Result<Self, String> {
         let errors = tempfile::tempfile().map_err(|error| error.to_string())?;
         let to_errors = errors.try_clone().map_err(|error| error.to_string())?;
         let mut child = Command::new("sqlite3")
-            // What the system said of a file it cannot open is in its log only.
+            // The OS error for a file that cannot be opened appears only in SQLite's log.
             .args(["-cmd", ".log stderr"])
             .arg(database)
             .stdin(Stdio::piped())
@@ -54,20 +54,21 @@ impl Sqlite {
         }
     }
 
-    /// Sends SQL that prints one line, and returns it. After an error it is to be asked no more.
+    /// Executes `sql`, which must print exactly one line, and returns that line. Do not send
+    /// further queries after an error.
     ///
     /// # Errors
-    /// What it said instead.
+    /// The error output of `sqlite3`.
     pub fn ask(&mut self, sql: &str) -> Result<String, String> {
         let [line] = self.ask_for(sql)?;
         Ok(line)
     }
 
-    /// Sends SQL that prints so many lines: fewer are printed when a statement fails, because those
-    /// after it are not run.
+    /// Executes `sql`, which must print exactly `LINES` lines, and returns them. A failed statement
+    /// is detected by missing lines, because the statements after it do not run.
     ///
     /// # Errors
-    /// What it said instead.
+    /// The error output of `sqlite3`.
     pub fn ask_for<const LINES: usize>(&mut self, sql: &str) -> Result<[String; LINES], String> {
         self.said_before = self.errors.metadata().map_or(0, |errors| errors.len());
         match writeln!(self.input, "{sql}\n.print {END}").and_then(|()| self.lines()) {
@@ -76,7 +77,7 @@ impl Sqlite {
         }
     }
 
-    /// All that it prints up to the mark, or to its end.
+    /// Reads output lines up to the sentinel or EOF.
     fn lines(&mut self) -> io::Result<Vec<String>> {
         let mut lines = Vec::new();
         loop {
@@ -106,8 +107,8 @@ impl Sqlite {
         }
     }
 
-    /// What fsync answers through its own descriptor of the database: of a descriptor that is not to
-    /// be used any more that is an error.
+    /// Calls fsync on a duplicate of the child's database descriptor, and returns the error if
+    /// there is one. An error shows that the descriptor is no longer usable.
     fn trouble_of_its_file(&self) -> Option<io::Error> {
         let own = format!("/proc/{}/fd", self.child.id());
         let entries = fs::read_dir(own).ok()?.flatten();

@@ -1,4 +1,4 @@
-//! How long I/O stands still: a thread that works on a mount in a loop and takes the time.
+//! Measures I/O stalls with a thread that times file operations on a mount in a loop.
 
 use std::fs;
 use std::io::Write;
@@ -11,42 +11,44 @@ use std::time::{Duration, Instant};
 use crate::cluster::wait_until;
 use crate::report;
 
-/// Files the loop goes round over: each round rewrites one, so nothing grows.
+/// Number of file names that the loop cycles through, so that the directory does not grow.
 const FILES: u64 = 16;
-/// Errors kept; one is enough to fail.
+/// Maximum number of recorded errors. One is enough to fail the test.
 const ERRORS_MAX: usize = 5;
-/// A stall longer than any promise; then the meter's owner gives up waiting.
+/// Timeout for progress, longer than any guaranteed stall limit.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A running measurement. Each step makes a file, writes and reads it back, renames and removes.
+/// A running stall measurement. Each round creates and writes a file, reads it back, renames it and
+/// unlinks it.
 pub struct StallMeter {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
     thread: JoinHandle<Stalls>,
 }
 
-/// What was seen.
+/// The result of a stall measurement.
 #[derive(Debug)]
 pub struct Stalls {
-    /// The longest time one operation took.
+    /// The highest latency of any operation.
     pub longest: Duration,
-    /// What that operation was.
+    /// The name of the slowest operation.
     pub longest_what: &'static str,
-    /// Operations done.
+    /// Number of completed operations.
     pub operations: u64,
-    /// Errors that reached the application, and reads that lied.
+    /// Errors returned to the application, and reads that returned wrong data.
     pub errors: Vec<String>,
 }
 
 impl StallMeter {
-    /// Starts it in a folder of its own below `mount`.
+    /// Starts measuring in a new directory under `mount`, and waits for the first operations to
+    /// complete.
     ///
     /// # Panics
-    /// When the folder cannot be made.
+    /// If the directory cannot be created.
     #[track_caller]
     pub fn start(mount: &Path) -> Self {
         let folder = mount.join("stall-meter");
-        fs::create_dir(&folder).expect("the meter's folder");
+        fs::create_dir(&folder).expect("create the stall meter's directory");
         let (stop, done) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
@@ -68,22 +70,23 @@ impl StallMeter {
         meter
     }
 
-    /// Waits until I/O goes on: some operations that began after this call have ended.
+    /// Waits until several operations that started after this call have completed, or the I/O loop
+    /// has exited.
     ///
     /// # Panics
-    /// When nothing has gone on within a minute.
+    /// If there is no progress within a minute.
     #[track_caller]
     pub fn wait_for_progress(&self) {
         let before = self.done.load(Ordering::Relaxed);
-        wait_until(WAIT_MAX, "I/O goes on", || {
+        wait_until(WAIT_MAX, "I/O makes progress", || {
             self.done.load(Ordering::Relaxed) > before + 2 * FILES || self.thread.is_finished()
         });
     }
 
-    /// Ends it.
+    /// Stops the measurement and returns its result.
     ///
     /// # Panics
-    /// When the loop itself has panicked.
+    /// If the I/O thread panicked.
     pub fn stop(self) -> Stalls {
         self.stop.store(true, Ordering::Relaxed);
         self.thread
@@ -93,11 +96,12 @@ impl StallMeter {
 }
 
 impl Stalls {
-    /// Prints what was measured and asserts that it was below `limit`, without any error.
+    /// Reports the measurement under the label `what`, and asserts that no operation failed and
+    /// that the longest stall was below `limit`.
     #[track_caller]
     pub fn assert_below(&self, limit: Duration, what: &str) {
         report::say(&format!(
-            "{what}: longest pause {} ms (a {}), limit {} ms, {} operations",
+            "{what}: longest pause {} ms ({}), limit {} ms, {} operations",
             self.longest.as_millis(),
             self.longest_what,
             limit.as_millis(),
@@ -105,12 +109,12 @@ impl Stalls {
         ));
         assert!(
             self.errors.is_empty(),
-            "{what}: an application saw {:#?}",
+            "{what}: the application got errors: {:#?}",
             self.errors
         );
         assert!(
             self.longest < limit,
-            "{what}: I/O stood still for {:?}",
+            "{what}: I/O stalled for {:?}",
             self.longest
         );
     }
@@ -146,7 +150,7 @@ impl Work {
         let read = self.timed("read", || fs::read_to_string(&file));
         if read.is_some_and(|read| read != text) {
             self.seen.errors.push(format!(
-                "round {round}: read something else than was written"
+                "round {round}: the data read differs from the data written"
             ));
         }
         self.timed("fsync", || fs::File::open(&file)?.sync_all());
@@ -188,7 +192,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let meter = StallMeter::start(folder.path());
         meter.wait_for_progress();
-        meter.stop().assert_below(WAIT_MAX, "a local folder");
+        meter.stop().assert_below(WAIT_MAX, "a local directory");
 
         let folder = tempfile::tempdir().unwrap();
         let (here, gone) = (folder.path().join("here"), folder.path().join("gone"));
@@ -196,6 +200,6 @@ mod tests {
         let meter = StallMeter::start(&here);
         fs::rename(here, gone).unwrap();
         meter.wait_for_progress();
-        assert!(!meter.stop().errors.is_empty(), "errors are not seen");
+        assert!(!meter.stop().errors.is_empty(), "the meter recorded no errors");
     }
 }

@@ -1,12 +1,13 @@
-//! Small volumes as releases of Mortar stored them, in `tests/stored`: every later release opens them
-//! whole. At each release one is added, by that release's own programs:
+//! On-disk compatibility fixtures: small volumes written by past releases, archived in
+//! `tests/stored`. Every later release must open them intact. Each release adds one, using its own
+//! binaries:
 //!
 //! ```sh
 //! cargo run -p tests --bin store-volume -- 0.2.0
 //! ```
 //!
-//! `NAME.tar.gz` holds two hosts with their bricks and data directories, stopped in order, one after the
-//! other with changes in between; `NAME.manifest` what a mount showed then.
+//! `NAME.tar.gz` holds the bricks and data directories of two hosts that were stopped cleanly one
+//! after the other, with changes in between. `NAME.manifest` lists what a mount showed at the end.
 
 use std::fmt::Write;
 use std::fs::{self, File, FileTimes};
@@ -23,30 +24,30 @@ use crate::cluster::{CLI_WITHIN, Cluster, run};
 use crate::model::look::{Look, Object};
 use crate::trees::repository;
 
-/// A registry holds the whole paths of its bricks, so a stored volume can be opened here alone.
+/// The registry stores absolute brick paths, so an archived volume can be opened only at this path.
 const PLACE: &str = "/var/tmp/mortar-tests-stored";
-/// The peers of a stored volume.
+/// The peers of an archived volume.
 pub const PEERS: [&str; 2] = ["gfs01", "gfs02"];
-/// What all files in `tests/stored` may have together.
+/// Limit on the total size of the files in `tests/stored`.
 pub const STORED_BYTES_MAX: u64 = 300 << 10;
 
-/// A volume in the repository.
+/// A volume archived in the repository.
 pub struct Stored {
-    /// The release that stored it.
+    /// The release that wrote the volume.
     pub release: String,
-    /// What a mount showed.
+    /// The listing of the mounted volume when it was archived.
     pub manifest: String,
     archive: PathBuf,
 }
 
-/// All of them, oldest name first.
+/// Returns all archived volumes, sorted by release name.
 ///
 /// # Panics
-/// When one has no manifest.
+/// If an archive has no manifest.
 #[track_caller]
 pub fn all() -> Vec<Stored> {
-    let entries = fs::read_dir(folder()).expect("the stored volumes");
-    let files = entries.map(|entry| entry.expect("a file").path());
+    let entries = fs::read_dir(folder()).expect("list tests/stored");
+    let files = entries.map(|entry| entry.expect("directory entry").path());
     let mut volumes: Vec<Stored> = files.filter_map(stored_at).collect();
     volumes.sort_by(|a, b| a.release.cmp(&b.release));
     volumes
@@ -57,7 +58,7 @@ fn stored_at(archive: PathBuf) -> Option<Stored> {
     let manifest = fs::read_to_string(folder().join(format!("{release}.manifest")));
     Some(Stored {
         release: release.to_owned(),
-        manifest: manifest.expect("its manifest"),
+        manifest: manifest.expect("read the manifest"),
         archive,
     })
 }
@@ -66,23 +67,23 @@ fn folder() -> PathBuf {
     repository().join("tests/stored")
 }
 
-/// Hosts whose bricks and data directories lie where stored ones can be opened.
+/// A cluster whose bricks and data directories are at the fixed path that archived volumes require.
 pub struct Opened {
-    /// gfs01, gfs02 and a host `client`.
+    /// The hosts gfs01, gfs02 and `client`.
     pub cluster: Cluster,
     _place: Place,
 }
 
 impl Opened {
-    /// With nothing in their folders.
+    /// Creates the hosts with empty data directories.
     #[track_caller]
     fn empty() -> Self {
         let place = Place::take();
         let cluster = Cluster::new(&[PEERS[0], PEERS[1], "client"]);
         for peer in PEERS {
             let data = Path::new(PLACE).join(peer).join("data");
-            fs::create_dir_all(&data).expect("a data directory");
-            symlink(data, cluster.host(peer).data_dir()).expect("the way to it");
+            fs::create_dir_all(&data).expect("create the data directory");
+            symlink(data, cluster.host(peer).data_dir()).expect("symlink the data directory");
         }
         Opened {
             cluster,
@@ -90,7 +91,7 @@ impl Opened {
         }
     }
 
-    /// With what `stored` has; nothing runs yet.
+    /// Creates the hosts and extracts `stored` into their directories. Does not start brickd.
     #[track_caller]
     pub fn with(stored: &Stored) -> Self {
         let opened = Opened::empty();
@@ -98,24 +99,24 @@ impl Opened {
         opened
     }
 
-    /// The folder of a peer's brick.
+    /// Returns the path of `peer`'s brick.
     pub fn brick(&self, peer: &str) -> PathBuf {
         Path::new(PLACE).join(peer).join("brick")
     }
 }
 
-/// The one place, taken by one test of the machine at a time and empty when it is.
+/// A machine-wide lock on the restore directory, which is emptied when the lock is taken.
 struct Place(#[allow(dead_code)] File);
 
 impl Place {
     #[track_caller]
     fn take() -> Self {
-        let lock = File::create(format!("{PLACE}.lock")).expect("a lock");
-        rustix::fs::flock(&lock, FlockOperation::LockExclusive).expect("the lock");
-        // What a killed test left.
+        let lock = File::create(format!("{PLACE}.lock")).expect("create the lock file");
+        rustix::fs::flock(&lock, FlockOperation::LockExclusive).expect("take the lock");
+        // Clear the leftovers of a killed test.
         let place = Place(lock);
         place.clear();
-        fs::create_dir(PLACE).expect("an empty place");
+        fs::create_dir(PLACE).expect("create the restore directory");
         place
     }
 
@@ -149,10 +150,11 @@ fn tar(how: &[&str], archive: &Path, what: &[&str]) {
     run(command, CLI_WITHIN).ok();
 }
 
-/// Stores a volume with the programs there are, as `release`; returns the archive.
+/// Creates a volume with the current binaries and archives it under the name `release`. Returns the
+/// archive's path.
 ///
 /// # Panics
-/// When anything fails.
+/// If any step fails.
 #[track_caller]
 pub fn store(release: &str) -> PathBuf {
     let opened = Opened::empty();
@@ -166,14 +168,14 @@ pub fn store(release: &str) -> PathBuf {
     let manifest = manifest_of(mount.path());
     mount.unmount();
     cluster.host(PEERS[0]).stop_brickd();
-    fs::create_dir_all(folder()).expect("the folder of stored volumes");
+    fs::create_dir_all(folder()).expect("create tests/stored");
     let archive = folder().join(format!("{release}.tar.gz"));
     tar(&["--create", "--gzip", "--file"], &archive, &PEERS);
-    fs::write(folder().join(format!("{release}.manifest")), manifest).expect("the manifest");
+    fs::write(folder().join(format!("{release}.manifest")), manifest).expect("write the manifest");
     archive
 }
 
-/// One object at least of every kind, and of everything that is kept of one.
+/// Creates at least one object of every file type, and uses every kind of stored metadata.
 fn fill(root: &Path) {
     let at = |name: &str| root.join(name);
     fs::create_dir_all(at("folder/below/deep")).unwrap();
@@ -185,7 +187,7 @@ fn fill(root: &Path) {
     symlink("../folder/one", at("folder/link")).unwrap();
     let sparse = File::create(at("sparse")).unwrap();
     sparse.write_all_at(b"behind a hole\n", 5 << 20).unwrap();
-    // Of many pages, and small in the archive.
+    // Spans many pages but compresses well.
     let text: String = (0..20_000)
         .map(|line| format!("{}\n", line % 100))
         .collect();
@@ -227,7 +229,7 @@ fn fill(root: &Path) {
     }
 }
 
-/// What the second host misses.
+/// Makes the changes that the stopped second host misses.
 fn change(root: &Path) {
     let at = |name: &str| root.join(name);
     fs::write(at("capital"), "CHANGED\n").unwrap();
@@ -240,23 +242,24 @@ fn change(root: &Path) {
     long.sync_all().unwrap();
 }
 
-/// Everything that can be seen below `root`, a line an object.
+/// Returns a manifest of the tree under `root`, with one line per object.
 ///
 /// # Panics
-/// When something cannot be read.
+/// If an object cannot be read.
 #[track_caller]
 pub fn manifest_of(root: &Path) -> String {
     let look = Look::at(root).unwrap_or_else(|problem| panic!("{problem}"));
     let lines = look.objects.iter().map(|(path, object)| {
-        let meta = fs::symlink_metadata(root.join(path)).expect("it was there just now");
+        let meta = fs::symlink_metadata(root.join(path)).expect("stat a listed object");
         line_of(path, object, (meta.mtime(), meta.mtime_nsec()))
     });
     lines.collect()
 }
 
-/// Manifests outlive the code that looks: this is their form, whatever an `Object` becomes.
+/// Formats one manifest line. Manifests are persistent, so this format must stay stable even if
+/// `Object` changes.
 fn line_of(path: &Path, object: &Object, mtime: (i64, i64)) -> String {
-    // How many links a directory has is the disk's own business.
+    // A directory's link count depends on the local file system.
     let is_directory = object.mode & 0o170_000 == 0o040_000;
     let links = if is_directory { 0 } else { object.nlink };
     let mut line = format!(

@@ -1,6 +1,6 @@
-//! A workload that tells at once whether two sides of a partition both acknowledge: clients take
-//! numbered tickets, each by making a file that must not exist. Whoever goes on alone takes the
-//! next number, and so does the other side, if there is one.
+//! A workload that detects split-brain immediately. Clients take numbered tickets by creating files
+//! exclusively. If both sides of a network partition acknowledge writes, both issue the same
+//! ticket.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,22 +12,22 @@ use std::time::Duration;
 
 use crate::cluster::wait_until;
 
-/// Between two tickets of one client.
+/// Pause after a client has taken a ticket.
 const PACE: Duration = Duration::from_millis(50);
 const GOES_ON_WITHIN: Duration = Duration::from_secs(60);
 
-/// The tickets of one round, in a folder of its own.
+/// The state of one run of the ticket workload, which has its own directory.
 pub struct Tickets {
     folder: PathBuf,
-    /// Who holds a ticket, and whether its text was synced.
+    /// The issued tickets by number.
     taken: Mutex<BTreeMap<u64, Ticket>>,
     violations: Mutex<Vec<String>>,
     stop: AtomicBool,
-    /// Attempts of each client that were answered.
+    /// Number of completed attempts per client.
     done: Vec<AtomicU64>,
 }
 
-/// A ticket that was given out.
+/// An issued ticket: its holder, and whether its content was fsynced.
 #[derive(Clone, Copy, Debug)]
 struct Ticket {
     client: usize,
@@ -35,7 +35,7 @@ struct Ticket {
 }
 
 impl Tickets {
-    /// For so many clients, in the folder `name` of a volume's root, which exists already.
+    /// Prepares a run for `clients` clients in the existing top-level directory `name` of a volume.
     pub fn new(name: &str, clients: usize) -> Self {
         Tickets {
             folder: name.into(),
@@ -46,7 +46,7 @@ impl Tickets {
         }
     }
 
-    /// Takes tickets as client number `client` over `mount` until told to stop.
+    /// Takes tickets through `mount` as client number `client`, until the workload is stopped.
     pub fn work(&self, client: usize, mount: &Path) {
         for number in 0.. {
             if self.stop.load(Ordering::Relaxed) {
@@ -73,7 +73,7 @@ impl Tickets {
         };
         if let Some(other) = lock(&self.taken).insert(number, ticket) {
             self.violated(format!(
-                "ticket {number} was given to client {} and to client {client}",
+                "ticket {number} was issued to both client {} and client {client}",
                 other.client
             ));
         }
@@ -89,19 +89,19 @@ impl Tickets {
                     ticket.synced = true;
                 }
             }
-            Err(error) => self.violated(format!("client {client}, text of {number}: {error}")),
+            Err(error) => self.violated(format!("client {client}, writing ticket {number}: {error}")),
         }
     }
 
-    /// How many were given out until now.
+    /// Returns the number of tickets issued so far.
     pub fn given(&self) -> u64 {
         lock(&self.taken).len() as u64
     }
 
-    /// Waits until every client was answered again.
+    /// Waits until every client has completed a few more attempts.
     ///
     /// # Panics
-    /// When one is not within a minute.
+    /// If a client has not done so within a minute.
     #[track_caller]
     pub fn wait_for_all(&self) {
         let answered = || -> Vec<u64> {
@@ -111,7 +111,7 @@ impl Tickets {
                 .collect()
         };
         let before = answered();
-        wait_until(GOES_ON_WITHIN, "every client is answered", || {
+        wait_until(GOES_ON_WITHIN, "every client makes progress", || {
             answered()
                 .iter()
                 .zip(&before)
@@ -119,21 +119,22 @@ impl Tickets {
         });
     }
 
-    /// Lets the clients end after the attempt they are at.
+    /// Signals the clients to stop after their current attempt.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// What must not be, so far; then, over `mount`, that nothing given out is missing or another's.
+    /// Returns the violations recorded so far, plus one for each issued ticket that is missing on
+    /// `mount` or does not have its fsynced content.
     pub fn violations(&self, mount: &Path) -> Vec<String> {
         let mut found = lock(&self.violations).clone();
         for (number, ticket) in lock(&self.taken).iter() {
             let path = mount.join(&self.folder).join(number.to_string());
             let wanted = text(*number, ticket.client);
-            // Also at once, through another mount than the one that wrote it.
+            // This must hold immediately, even on a mount other than the writer's.
             match fs::read_to_string(&path) {
                 Ok(read) if !ticket.synced || read == wanted => {}
-                other => found.push(format!("{number} of {ticket:?} is {other:?}")),
+                other => found.push(format!("ticket {number} ({ticket:?}) reads as {other:?}")),
             }
         }
         found
@@ -182,6 +183,6 @@ mod tests {
         assert_eq!(tickets.violations(one.path()).len(), 1);
 
         let split = run([one.path(), other.path()]).violations(other.path());
-        assert!(!split.is_empty(), "two histories were not noticed");
+        assert!(!split.is_empty(), "the split-brain was not detected");
     }
 }

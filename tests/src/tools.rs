@@ -7,7 +7,7 @@ use crate::cluster::run;
 
 const VERSION_WITHIN: Duration = Duration::from_secs(30);
 
-/// Asserts that a program has exactly the version whose behaviour the tests expect.
+/// Asserts that the program `name` has exactly the `version` that the tests expect.
 #[track_caller]
 pub fn assert_version(name: &str, version: &str) {
     let mut command = Command::new(name);

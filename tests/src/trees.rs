@@ -1,31 +1,31 @@
-//! Real source files to work with: the sources of the crates this workspace is built from.
+//! Realistic test data: the source trees of this workspace's dependencies.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The root of this repository.
+/// Returns the root directory of this repository.
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("the workspace")
+        .expect("workspace root")
         .to_owned()
 }
 
-/// Cargo's own directory.
+/// Returns Cargo's home directory.
 ///
 /// # Panics
-/// When neither `CARGO_HOME` nor `HOME` is set.
+/// If neither `CARGO_HOME` nor `HOME` is set.
 pub fn cargo_home() -> PathBuf {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
-    home.expect("CARGO_HOME or HOME")
+    home.expect("neither CARGO_HOME nor HOME is set")
 }
 
-/// Copies `files` real source files below `into`, in their folders. When the machine has fewer,
-/// it takes them again in another folder.
+/// Copies `files` source files from Cargo's registry cache to `into`, keeping the directory
+/// structure. If the cache has fewer files, they are copied again into further subdirectories.
 ///
 /// # Panics
-/// When cargo has no sources.
+/// If the cache has no source files.
 #[track_caller]
 pub fn copy_sources(into: &Path, files: usize) {
     let sources = cargo_home().join("registry/src");
@@ -43,7 +43,7 @@ pub fn copy_sources(into: &Path, files: usize) {
 fn copy_some(from: &Path, to: &Path, left: &mut usize) {
     let mut entries: Vec<_> = fs::read_dir(from).into_iter().flatten().flatten().collect();
     entries.sort_by_key(fs::DirEntry::file_name);
-    fs::create_dir_all(to).expect("a folder of sources");
+    fs::create_dir_all(to).expect("create the directory");
     for entry in entries {
         if *left == 0 {
             return;
@@ -52,7 +52,7 @@ fn copy_some(from: &Path, to: &Path, left: &mut usize) {
         match entry.file_type() {
             Ok(kind) if kind.is_dir() => copy_some(&entry.path(), &to, left),
             Ok(kind) if kind.is_file() => {
-                fs::copy(entry.path(), &to).expect("a copy of a source file");
+                fs::copy(entry.path(), &to).expect("copy a source file");
                 *left -= 1;
             }
             Ok(_) | Err(_) => {}

@@ -1,4 +1,4 @@
-//! Other users than root, in the test's own process.
+//! Runs test code as a non-root user within the test process.
 
 use rustix::fs::Mode;
 use rustix::process::{Gid, Uid, umask};
@@ -6,7 +6,7 @@ use rustix::thread::{
     UnshareFlags, set_thread_groups, set_thread_res_gid, set_thread_res_uid, unshare_unsafe,
 };
 
-/// Who does something, and with which umask.
+/// The credentials and umask to run with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct User {
     /// User id.
@@ -15,12 +15,12 @@ pub struct User {
     pub gid: u32,
     /// Supplementary groups.
     pub groups: &'static [u32],
-    /// umask(2).
+    /// File mode creation mask.
     pub umask: u32,
 }
 
 impl User {
-    /// Root, whose umask takes nothing away.
+    /// Root, with umask 0.
     pub const ROOT: User = User {
         uid: 0,
         gid: 0,
@@ -28,7 +28,7 @@ impl User {
         umask: 0,
     };
 
-    /// A user that is in one group only and whose umask takes nothing away.
+    /// Returns a user with no supplementary groups and umask 0.
     pub const fn ordinary(uid: u32, gid: u32) -> User {
         User {
             uid,
@@ -38,16 +38,16 @@ impl User {
         }
     }
 
-    /// Runs `work` as this user, on a thread of its own; without any capability unless this is
-    /// root.
+    /// Runs `work` on a new thread with this user's credentials and umask. The thread has no
+    /// capabilities unless the user is root.
     ///
     /// # Panics
-    /// When this process may not become another user.
+    /// If this process may not switch users.
     pub fn does<T: Send>(self, work: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let thread = scope.spawn(move || {
                 self.become_it()
-                    .unwrap_or_else(|error| panic!("becoming {self:?}: {error}"));
+                    .unwrap_or_else(|error| panic!("cannot switch to {self:?}: {error}"));
                 work()
             });
             thread
@@ -57,8 +57,8 @@ impl User {
     }
 
     fn become_it(self) -> rustix::io::Result<()> {
-        // SAFETY: only the umask and the working folder stop being shared with other threads; no
-        // descriptor does.
+        // SAFETY: this unshares only the umask and the working directory from other threads, not
+        // the descriptor table.
         unsafe { unshare_unsafe(UnshareFlags::FS) }?;
         umask(Mode::from_raw_mode(self.umask));
         let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));

@@ -1,9 +1,9 @@
-//! The tables "may not know" of ARCHITECTURE.md, as far as imports show it.
+//! Enforces the layering rules in the tables of ARCHITECTURE.md, as far as imports reveal them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Files and folders below the repository, and what their code may not name.
+/// Repository paths, and the names that their code must not reference.
 struct Rule {
     of: &'static [&'static str],
     may_not_name: &'static [&'static str],
@@ -161,15 +161,15 @@ fn a_module_names_nothing_that_it_may_not_know() {
             let files = files_of(&root.join(of));
             assert!(
                 !files.is_empty(),
-                "{of} is no longer there: correct its rule"
+                "{of} no longer exists: update its rule"
             );
             for file in files {
-                let text = fs::read_to_string(&file).expect("a source file");
+                let text = fs::read_to_string(&file).expect("read the source file");
                 let code = code_of(&text);
                 for (at, line) in code.iter().enumerate() {
                     for name in rule.may_not_name.iter().filter(|name| line.contains(*name)) {
-                        let file = file.strip_prefix(&root).expect("below the root").display();
-                        wrong.push(format!("{file}:{}: {of} may not know {name}", at + 1));
+                        let file = file.strip_prefix(&root).expect("path is under the root").display();
+                        wrong.push(format!("{file}:{}: {of} must not depend on {name}", at + 1));
                     }
                 }
             }
@@ -178,7 +178,7 @@ fn a_module_names_nothing_that_it_may_not_know() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// The sources at or below `path`, without those of tests.
+/// Returns the source files at or below `path`, excluding test code.
 fn files_of(path: &Path) -> Vec<PathBuf> {
     const OF_TESTS: [&str; 5] = [
         "tests",
@@ -191,9 +191,9 @@ fn files_of(path: &Path) -> Vec<PathBuf> {
         return Vec::new();
     }
     if path.is_dir() {
-        let entries = fs::read_dir(path).expect("a folder of sources");
+        let entries = fs::read_dir(path).expect("list the source directory");
         return entries
-            .flat_map(|entry| files_of(&entry.expect("an entry").path()))
+            .flat_map(|entry| files_of(&entry.expect("directory entry").path()))
             .collect();
     }
     let is_source = path.is_file()
@@ -203,7 +203,7 @@ fn files_of(path: &Path) -> Vec<PathBuf> {
     is_source.then(|| path.to_owned()).into_iter().collect()
 }
 
-/// The lines in front of the tests, without comments.
+/// Returns the lines before the first `#[cfg(test)]`, with comments stripped.
 fn code_of(text: &str) -> Vec<&str> {
     let lines = text.lines().take_while(|line| *line != "#[cfg(test)]");
     lines

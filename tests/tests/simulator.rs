@@ -1,4 +1,4 @@
-//! The whole cluster, simulated from seeds.
+//! Runs the deterministic whole-cluster simulator over ranges of seeds.
 
 use std::thread;
 use std::time::Instant;
@@ -6,15 +6,15 @@ use std::time::Instant;
 use tests::scale::pick;
 use tests::simulator::{Bug, MOVES, Summary, TWO_VOTERS, run};
 
-/// Seeds of the test that runs with every build.
+/// Number of seeds at CI scale.
 const SEEDS: u64 = 600;
-/// The same with the long tests.
+/// Number of seeds at full scale.
 const SEEDS_FULL: u64 = 500_000;
-/// For each so many seeds there is one more of a pool of two voters.
+/// One extra two-voter seed runs per this many regular seeds.
 const TWO_VOTERS_SHARE: u64 = 4;
-/// One of so many is of a set that moves.
+/// One replica set migration seed runs per this many regular seeds.
 const MOVES_SHARE: u64 = 4;
-/// A planted fault must show within this many seeds: less than a minute of one core.
+/// An injected bug must be detected within this many seeds, which take under a minute on one core.
 const BUG_SEEDS: u64 = 6_000;
 
 #[test]
@@ -48,33 +48,35 @@ fn every_promise_is_kept_under_faults() {
     let seconds = began.elapsed().as_secs_f64();
     let count = |what: fn(&Summary) -> bool| summaries.iter().filter(|run| what(run)).count();
     println!(
-        "{} clusters, {total}; {} went on after a rollback, {} were split; {seconds:.1} s, {:.0} \
-         clusters and {:.0} steps a second",
+        "{} clusters, {total}; {} continued after a rollback, {} had a split-brain; {seconds:.1} \
+         s, {:.0} clusters and {:.0} steps per second",
         summaries.len(),
         count(|run| run.rolled_back),
         count(|run| run.split),
         summaries.len() as f64 / seconds,
         total.steps as f64 / seconds
     );
-    // The runs must have gone through what they are for.
+    // The runs must cover the scenarios that they are meant to test.
     assert_eq!(total.missed_kinds(), Vec::<&str>::new());
-    // Closed though only one side went alone: a late decision of the registry, and rare.
+    // Fenced although only one side continued standalone. This takes a late registry decision, and
+    // must be rare.
     let closed = count(|run| run.operator && !run.split);
     assert!(
         closed * 500 <= summaries.len(),
-        "{closed} sets were closed for no split"
+        "{closed} replica sets were fenced without a split-brain"
     );
     assert!(total.operations > 100 * summaries.len());
     assert!(count(|run| run.joins > 0) > summaries.len() / 2);
     assert!(count(|run| run.epochs > 4) > summaries.len() / 4);
     assert!(count(|run| run.split) > 0 && count(|run| run.rolled_back) > 0);
     let merged = count(|run| run.merges > 0);
-    assert!(merged * 100 > summaries.len(), "{merged} sets merged");
-    // What a copy lacks is known, as a rule, even under so many faults.
-    assert!(total.whole * 3 < total.heals, "too many full comparisons");
+    assert!(merged * 100 > summaries.len(), "only {merged} replica sets merged");
+    // Even under this many faults, most heals must be able to use the heal log.
+    assert!(total.whole * 3 < total.heals, "too many full heals");
 }
 
-/// A set moves to other disks while all that happens to hosts happens: nothing is lost, and it arrives.
+/// A replica set migrates to other disks under host faults. The migration completes without data
+/// loss.
 #[test]
 fn a_set_moves_under_faults() {
     let seeds = pick(SEEDS, SEEDS_FULL) / MOVES_SHARE;
@@ -83,18 +85,18 @@ fn a_set_moves_under_faults() {
         let summary = run(seed, Bug::None).unwrap_or_else(|failure| panic!("{failure}"));
         total.add(&summary);
     }
-    println!("{seeds} sets moved, {total}");
+    println!("{seeds} replica sets migrated, {total}");
     assert_eq!(total.moves as u64, seeds);
 }
 
-/// Every fault that was planted is found, by the checks that the product is held
-/// to.
+/// The checks that apply to the real code detect every injected bug.
 #[test]
 fn every_planted_fault_is_found() {
     for bug in Bug::ALL {
         let began = Instant::now();
         let first = match bug {
-            // These take a rare order of events, which a seed soon after these has.
+            // These bugs need a rare event order, which occurs in a seed shortly after these
+            // starting points.
             Bug::ForgetAlone => TWO_VOTERS + 800,
             Bug::ForgetLives => TWO_VOTERS + 3_400,
             Bug::ApplyEarly => 500,
@@ -102,7 +104,7 @@ fn every_planted_fault_is_found() {
         };
         let failure = (first..first + BUG_SEEDS)
             .find_map(|seed| run(seed, bug).err())
-            .unwrap_or_else(|| panic!("{bug:?} was not found in {BUG_SEEDS} seeds"));
+            .unwrap_or_else(|| panic!("{bug:?} was not detected in {BUG_SEEDS} seeds"));
         println!(
             "{bug:?}: {:.2} s, seed {}: {}",
             began.elapsed().as_secs_f64(),
@@ -112,13 +114,13 @@ fn every_planted_fault_is_found() {
     }
 }
 
-/// What a failure prints is enough to see it again.
+/// A failure report is sufficient to reproduce the failure.
 #[test]
 fn a_failure_names_its_seed_and_shows_it_again() {
     let failure = (1..1_000)
         .find_map(|seed| run(seed, Bug::NoLease).err())
-        .expect("a failure");
-    let again = run(failure.seed, Bug::NoLease).expect_err("the same failure");
+        .expect("no seed failed");
+    let again = run(failure.seed, Bug::NoLease).expect_err("the failure should reproduce");
     assert_eq!((&again.what, &again.trace), (&failure.what, &failure.trace));
     assert!(!failure.trace.is_empty());
     let words = failure.to_string();

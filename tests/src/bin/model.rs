@@ -1,5 +1,5 @@
-//! Random sequences of operations against the disk and a tree in memory: `model --cases 1000`, or
-//! one that failed: `model --cases 1 --seed SEED`.
+//! Checks random operation sequences against the local disk and an in-memory model: `model --cases
+//! 1000`. To reproduce a failure: `model --cases 1 --seed SEED`.
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -7,16 +7,16 @@ use std::time::Instant;
 use clap::Parser;
 use tests::model::{Bricks, Run, run};
 
-/// Runs sequences until all are done or one fails. Needs root.
+/// Runs random operation sequences until all pass or one fails. Needs root.
 #[derive(Parser)]
 struct Arguments {
-    /// How many sequences.
+    /// Number of sequences to run.
     #[arg(long, default_value_t = 100)]
     cases: u32,
-    /// The seed of the first; the next has the next. By default a random one.
+    /// Seed of the first sequence, incremented for each further one. Default: random.
     #[arg(long)]
     seed: Option<u64>,
-    /// Kill bricks in the middle and let them return.
+    /// Kill and restart bricks during the sequences.
     #[arg(long)]
     outages: bool,
 }

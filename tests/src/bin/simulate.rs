@@ -1,4 +1,4 @@
-//! Runs the whole-cluster simulator: `simulate --seconds 60`, or one seed with its trace.
+//! Runs the whole-cluster simulator: `simulate --seconds 60`, or a single seed with its trace.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use tests::simulator::{Bug, Summary, run};
 
-/// Runs seeds until the time is over or a promise is broken.
+/// Simulates consecutive seeds until the time limit expires or an invariant is violated.
 #[derive(Parser)]
 struct Arguments {
-    /// For how long to run.
+    /// Time limit in seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Run this seed alone, and print its trace if it fails.
+    /// Run only this seed, and print its trace if it fails.
     #[arg(long)]
     seed: Option<u64>,
-    /// Go on after a failure, and only count it.
+    /// Count failures and continue instead of stopping at the first.
     #[arg(long)]
     keep_going: bool,
-    /// The first of the seeds.
+    /// First seed to run.
     #[arg(long, default_value_t = 1)]
     from: u64,
 }
@@ -52,16 +52,16 @@ fn main() -> ExitCode {
     }
     let seconds = began.elapsed().as_secs_f64();
     println!(
-        "{runs} clusters from seed {first}, {total}; {seconds:.1} s, {:.0} clusters and {:.0} steps \
-         a second",
+        "{runs} clusters from seed {first}, {total}; {seconds:.1} s, {:.0} clusters and {:.0} \
+         steps per second",
         runs as f64 / seconds,
         total.steps as f64 / seconds
     );
     if failures == 0 {
-        println!("every promise kept");
+        println!("no invariant violated");
         ExitCode::SUCCESS
     } else {
-        println!("{failures} broke a promise");
+        println!("{failures} runs violated an invariant");
         ExitCode::FAILURE
     }
 }

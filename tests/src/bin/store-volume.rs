@@ -1,13 +1,13 @@
-//! Stores a small volume in `tests/stored` with the programs of this release, for all later ones to
-//! open: `store-volume 0.2.0`. `MORTAR_TEST_BIN_DIR` names the folder of another release's programs.
+//! Archives a small volume written by this release in `tests/stored`, for later releases to open:
+//! `store-volume 0.2.0`. Set `MORTAR_TEST_BIN_DIR` to use the binaries of another release.
 
 use clap::Parser;
 use tests::stored;
 
-/// Makes NAME.tar.gz and NAME.manifest. Needs root.
+/// Creates NAME.tar.gz and NAME.manifest in tests/stored. Needs root.
 #[derive(Parser)]
 struct Arguments {
-    /// The release.
+    /// Release version, such as 0.2.0.
     #[arg(value_name = "NAME")]
     release: String,
 }

@@ -1,5 +1,5 @@
-//! A host's disk goes bad while its brick runs: it does not read, does not write, is read-only, or
-//! gives back another bit than it was given.
+//! Disk fault injection under a running brick: read errors, write errors, a read-only remount and
+//! bit rot.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -12,53 +12,54 @@ use super::host::{CLI_WITHIN, Host};
 use super::process::run;
 
 impl Host {
-    /// From now on the host's disk (a [`Host::brick_disk`]) has this trouble.
+    /// Sets the fault mode of the host's [`Host::brick_disk`].
     #[track_caller]
     pub fn trouble_disk(&self, trouble: DiskTrouble) {
         self.with_power(|power| power.shelf.trouble(trouble));
     }
 
-    /// How many reads, writes and flushes of the host's disk have failed.
+    /// Returns the number of failed reads, writes and flushes on the host's disk.
     #[track_caller]
     pub fn disk_failures(&self) -> u64 {
         self.with_power(|power| power.shelf.failures())
     }
 
-    /// The next read of this file of a brick comes from the disk, not from a cache.
+    /// Syncs and drops the cached pages of the brick file `file`, so that the next read reaches the
+    /// disk.
     #[track_caller]
     pub fn drop_caches_of(&self, file: &Path) {
-        let opened = File::open(file).expect("a file of the brick");
-        syncfs(&opened).expect("what was written is on the disk");
-        fadvise(&opened, 0, None, Advice::DontNeed).expect("its pages are dropped");
+        let opened = File::open(file).expect("open the brick file");
+        syncfs(&opened).expect("syncfs");
+        fadvise(&opened, 0, None, Advice::DontNeed).expect("drop the file's cached pages");
         let disk = self.with_power(|power| power.shelf.newest_path());
-        let disk = File::open(disk).expect("the disk");
-        fadvise(&disk, 0, None, Advice::DontNeed).expect("the disk's pages are dropped");
+        let disk = File::open(disk).expect("open the disk");
+        fadvise(&disk, 0, None, Advice::DontNeed).expect("drop the disk's cached pages");
     }
 
-    /// Flips one bit of this file's content on the disk, below the file system, behind `mark`, with
-    /// which the file begins and no other.
+    /// Simulates bit rot in `file`: flips the bit that follows `mark` directly on the disk, below
+    /// the file system. `file` must be the only file that starts with `mark`.
     #[track_caller]
     pub fn flip_bit(&self, file: &Path, mark: &[u8]) {
         self.drop_caches_of(file);
         let flipped = self.with_power(|power| power.shelf.flip_bit(mark));
-        assert_eq!(flipped, 1, "blocks that begin with the mark");
+        assert_eq!(flipped, 1, "number of blocks that start with the marker");
         self.drop_caches_of(file);
-        let there = fs::read(file).expect("the file");
-        assert!(there.starts_with(mark), "the file begins with its mark");
+        let there = fs::read(file).expect("read the file");
+        assert!(there.starts_with(mark), "the file does not start with the marker");
     }
 
-    /// Makes the block of this file unreadable that begins with `mark`, until it is rewritten.
+    /// Makes the block of `file` that starts with `mark` unreadable until it is rewritten.
     #[track_caller]
     pub fn spoil_block(&self, file: &Path, mark: &[u8]) {
         self.drop_caches_of(file);
         let spoiled = self.with_power(|power| power.shelf.spoil_block(mark));
-        assert_eq!(spoiled, 1, "blocks that begin with the mark");
+        assert_eq!(spoiled, 1, "number of blocks that start with the marker");
         self.drop_caches_of(file);
-        assert!(fs::read(file).is_err(), "the file can still be read");
+        assert!(fs::read(file).is_err(), "the file is still readable");
     }
 
-    /// The kernel finds the host's ext4 damaged, and makes it read-only, as it is mounted with
-    /// `errors=remount-ro` for.
+    /// Triggers an ext4 error on the host's disk, so that the kernel remounts it read-only
+    /// (`errors=remount-ro`).
     #[track_caller]
     pub fn make_disk_read_only(&self) {
         let point = self.dir.join("disk");
@@ -67,21 +68,22 @@ impl Host {
             CLI_WITHIN,
         )
         .ok();
-        let device = fs::metadata(&point).expect("the disk's folder").dev();
+        let device = fs::metadata(&point).expect("stat the mount point").dev();
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         let block = fs::read_link(format!("/sys/dev/block/{major}:{minor}"));
-        let name = block.expect("the disk's device");
+        let name = block.expect("resolve the block device");
         let name = name
             .file_name()
-            .expect("its name")
+            .expect("device name")
             .to_string_lossy()
             .into_owned();
-        fs::write(format!("/sys/fs/ext4/{name}/trigger_fs_error"), "1").expect("an error of ext4");
-        let refused = fs::write(point.join("probe"), "x").expect_err("the disk is read-only");
+        fs::write(format!("/sys/fs/ext4/{name}/trigger_fs_error"), "1").expect("trigger an ext4 error");
+        let refused = fs::write(point.join("probe"), "x").expect_err("the disk should be read-only");
         assert_eq!(refused.raw_os_error(), Some(libc::EROFS), "{refused}");
     }
 
-    /// Unmounts the host's ext4, which no brick uses, has it checked, and mounts it again.
+    /// Unmounts the host's ext4 disk, runs `e2fsck` and remounts it. No brick may be using the
+    /// disk.
     #[track_caller]
     pub fn repair_disk(&self) {
         self.take_out();
@@ -94,7 +96,7 @@ impl Host {
         self.put_back();
     }
 
-    /// A new, empty disk takes the place of the host's, which no brick uses.
+    /// Replaces the host's disk with an empty one. No brick may be using the disk.
     #[track_caller]
     pub fn change_disk(&self) {
         self.take_out();

@@ -1,4 +1,5 @@
-//! What must hold after a test: both copies equal, nothing in the logs that a human must look at.
+//! Post-test checks: the replicas are identical, and the logs contain no unexpected warning or
+//! error.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -13,19 +14,20 @@ use rustix::fs::{lgetxattr, llistxattr};
 
 use super::Host;
 
-/// A copy writes times back after a second of rest, so equality is waited for.
+/// How long to wait for the bricks to converge: a replica writes back timestamps after one idle
+/// second.
 const EQUAL_WITHIN: Duration = Duration::from_secs(15);
-/// Differences listed in a message.
+/// Maximum number of differences or log lines in a failure message.
 const LISTED_MAX: usize = 20;
-/// The brick's own xattr: format version, then the gfid; only the gfid is the same on all copies.
+/// Mortar's internal xattr: format version, then the gfid. Only the gfid is equal on all replicas.
 const OWN_XATTR: &str = "trusted.mortar";
 const OWN_FOLDER: &str = ".mortar";
 
-/// Asserts that two bricks hold the same, byte for byte, but for their `.mortar`: names, types,
-/// content, symlink texts, mode, owner, size, mtime, hard links, xattrs with ACLs, gfids.
+/// Asserts that two bricks become identical outside `.mortar`: names, types, content, symlink
+/// targets, mode, owner, size, mtime, hard links, xattrs (including ACLs) and gfids.
 ///
 /// # Panics
-/// With what differs.
+/// If the bricks still differ after a timeout; the message lists the differences.
 #[track_caller]
 pub fn assert_bricks_equal(a: &Path, b: &Path) {
     let start = Instant::now();
@@ -45,7 +47,7 @@ pub fn assert_bricks_equal(a: &Path, b: &Path) {
     );
 }
 
-/// What differs between two bricks, one line each; empty when they are equal.
+/// Returns one line per difference between two bricks, or nothing if they are identical.
 pub fn brick_differences(a: &Path, b: &Path) -> Vec<String> {
     let (of_a, of_b) = (entries_of(a), entries_of(b));
     let mut differences = Vec::new();
@@ -78,7 +80,7 @@ enum Kind {
     BlockDevice,
 }
 
-/// One object under one of its names.
+/// The compared metadata of one directory entry.
 #[derive(Debug)]
 struct Entry {
     kind: Kind,
@@ -87,7 +89,7 @@ struct Entry {
     size: u64,
     mtime: (i64, i64),
     device: u64,
-    /// The first name of the object, and how many links it has: equal for equal link groups.
+    /// The inode's first path and its link count, which together identify its hard link group.
     links: (PathBuf, u64),
     target: PathBuf,
     gfid: Option<Vec<u8>>,
@@ -99,7 +101,7 @@ fn difference(a: &Entry, b: &Entry) -> Option<String> {
         (a != b).then(|| format!("{what} {a:?} and {b:?}"))
     }
     if a.gfid.is_none() {
-        return Some("it has no gfid".to_owned());
+        return Some("missing gfid".to_owned());
     }
     differ("types", &a.kind, &b.kind)
         .or_else(|| differ("gfids", &a.gfid, &b.gfid))
@@ -113,7 +115,8 @@ fn difference(a: &Entry, b: &Entry) -> Option<String> {
         .or_else(|| differ("xattrs", &a.xattrs, &b.xattrs))
 }
 
-/// Everything under a brick but its `.mortar`, by path; the root itself is the empty path.
+/// Returns all entries of a brick outside `.mortar`, keyed by relative path. The root has the empty
+/// path.
 fn entries_of(brick: &Path) -> BTreeMap<PathBuf, Entry> {
     let mut entries = BTreeMap::new();
     let mut first_names: HashMap<u64, PathBuf> = HashMap::new();
@@ -127,7 +130,7 @@ fn entries_of(brick: &Path) -> BTreeMap<PathBuf, Entry> {
                 continue;
             }
             let path = folder.join(&name);
-            // An entry may go while a heal is under way: then the comparison is made again.
+            // An entry may vanish during a heal; the caller then repeats the comparison.
             if let Some(entry) = entry_at(brick, &path, &mut first_names) {
                 if entry.kind == Kind::Directory {
                     folders.push(path.clone());
@@ -136,7 +139,7 @@ fn entries_of(brick: &Path) -> BTreeMap<PathBuf, Entry> {
             }
         }
     }
-    // A root in which nothing was ever made has the time at which its brick was made.
+    // A root directory that was never modified has its own brick's creation time as mtime.
     if let (1, Some(root)) = (entries.len(), entries.get_mut(Path::new(""))) {
         root.mtime = (0, 0);
     }
@@ -157,7 +160,7 @@ fn entry_at(brick: &Path, path: &Path, first_names: &mut HashMap<u64, PathBuf>) 
     let meta = fs::symlink_metadata(&full).ok()?;
     let kind = kind_of(&meta);
     let (size, links) = if kind == Kind::Directory {
-        // What a directory's size and count of links are is the disk's own business.
+        // A directory's size and link count depend on the local file system.
         (0, (PathBuf::new(), 0))
     } else {
         let first = first_names
@@ -232,25 +235,26 @@ fn same_content(a: &Path, b: &Path) -> bool {
     }
 }
 
-/// A WARN or ERROR line that a test expects.
+/// A WARN or ERROR log line that a test expects.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowed<'a> {
-    /// A part of the line.
+    /// Substring of the expected line.
     pub text: &'a str,
-    /// Why it is right that it is there.
+    /// Why the line is legitimate. Must not be empty.
     pub why: &'a str,
 }
 
-/// Asserts that no log of these hosts has a WARN or ERROR line, or a panic, that is not allowed.
+/// Asserts that the logs of `hosts` contain no WARN or ERROR line and no panic, except for lines
+/// matching `allowed`.
 #[track_caller]
 pub(super) fn assert_logs_clean(hosts: &[Host], allowed: &[Allowed<'_>]) {
     assert!(
         allowed.iter().all(|one| !one.why.is_empty()),
-        "each allowed line needs its reason"
+        "every allowed log line needs a reason"
     );
     let mut unexpected = Vec::new();
     for log in hosts.iter().flat_map(Host::logs) {
-        let text = String::from_utf8_lossy(&fs::read(&log).expect("a log")).into_owned();
+        let text = String::from_utf8_lossy(&fs::read(&log).expect("read the log")).into_owned();
         for line in text.lines().filter(|line| needs_a_human(line)) {
             if !allowed.iter().any(|one| line.contains(one.text)) {
                 unexpected.push(format!("{}: {line}", log.display()));
@@ -266,8 +270,8 @@ pub(super) fn assert_logs_clean(hosts: &[Host], allowed: &[Allowed<'_>]) {
     );
 }
 
-/// Whether a log line's level is WARN or ERROR (the second word, after the time), or it tells of
-/// a panic.
+/// Returns whether a log line has level WARN or ERROR (the field after the timestamp) or reports a
+/// panic.
 fn needs_a_human(line: &str) -> bool {
     let level = line.split_whitespace().nth(1);
     matches!(level, Some("WARN" | "ERROR")) || line.contains("panicked at")

@@ -1,8 +1,8 @@
-//! A volume of several replica sets whose files move to and fro for as long as the cluster lives, whatever a test does
-//! with it: `MORTAR_TEST_SETS=2 MORTAR_TEST_REBALANCE=1`.
+//! Continuous rebalance in the background of any test: files migrate between the volume's replica
+//! sets for the lifetime of the cluster. Enabled by `MORTAR_TEST_SETS=2 MORTAR_TEST_REBALANCE=1`.
 //!
-//! Each set has disks of its own. Beside its bricks another program seems to fill them, once those of one set and then
-//! those of another, so that the rebalance always has something to even out.
+//! Each replica set has its own disks. A thread allocates ballast files next to the bricks of each
+//! set in turn, so that disk usage is always unbalanced.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -17,27 +17,28 @@ use serde_json::Value;
 use super::{Cluster, VOLUME};
 use crate::runner::Variant;
 
-/// Of each disk: sparse, and more than any test writes.
+/// Size of each disk image: sparse, and larger than any test writes.
 const DISK_MIB: u32 = 8 << 10;
-/// What the other program takes of one.
+/// Size of the ballast file on one disk.
 const BALLAST_BYTES: u64 = 3 << 30;
-/// How long it leaves the disks of a set full.
+/// How long the ballast stays on one replica set.
 const FULL_FOR: Duration = Duration::from_secs(6);
 const LOOK: Duration = Duration::from_millis(50);
 
-/// The other program. It ends when this is dropped.
+/// Handle of the thread that rotates the ballast. Dropping it stops the thread.
 pub struct Churn {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Whether this run of tests has all files move.
+/// Returns whether this test run uses continuous rebalance.
 pub fn is_wanted() -> bool {
     Variant::Rebalance.is_active()
 }
 
 impl Cluster {
-    /// gfs01 and gfs02 with a volume of two replica sets whose files move, and hosts of these names for clients.
+    /// Creates gfs01 and gfs02 with a volume of two replica sets under continuous rebalance, plus
+    /// the client hosts `clients`.
     #[track_caller]
     pub fn with_files_that_move(clients: &[&str]) -> Self {
         let peers = ["gfs01", "gfs02"];
@@ -49,7 +50,8 @@ impl Cluster {
         cluster
     }
 
-    /// Bricks for so many sets over these hosts, each on a disk of its own.
+    /// Creates one disk per replica set on each of `peers`, and returns the `HOST:/PATH` of a brick
+    /// on each disk, ordered by set.
     pub(super) fn bricks_with_disks(&self, peers: &[&str], sets: usize) -> Vec<String> {
         let of_set = |set| {
             let hosts = peers.iter().map(|peer| self.host(peer));
@@ -58,12 +60,14 @@ impl Cluster {
         (0..sets).flat_map(of_set).collect()
     }
 
-    /// Whether files may lie in any brick at any time.
+    /// Returns whether continuous rebalance was started, in which case a file may be in any replica
+    /// set at any time.
     pub fn files_move(&self) -> bool {
         self.churn.get().is_some()
     }
 
-    /// Has the files of the volume move, all that there are, to and fro.
+    /// Starts a continuous rebalance that migrates files of every size between the replica sets.
+    /// `copies` is the number of bricks per set.
     pub(super) fn have_files_move(&self, bricks: &[String], copies: usize) {
         let host = &self.hosts()[0];
         for words in [
@@ -89,29 +93,29 @@ impl Cluster {
             stop,
             thread: Some(thread),
         };
-        assert!(self.churn.set(churn).is_ok(), "a cluster has one volume");
+        assert!(self.churn.set(churn).is_ok(), "continuous rebalance was already started");
     }
 
-    /// Files stay where they are from now on.
+    /// Stops the continuous rebalance, if there is one.
     pub fn end_moves(&self) {
         if let Some(churn) = self.churn.get() {
             churn.stop.store(true, Ordering::Relaxed);
             let stop = format!("volume rebalance {VOLUME} stop");
-            // It may have been stopped before.
+            // The command fails if the rebalance is already stopped.
             println!("{}", self.hosts()[0].mortar(&stop));
         }
     }
 
-    /// How many files the current primaries have migrated to other sets.
+    /// Returns the number of files that the current primaries have migrated to other replica sets.
     #[track_caller]
     pub fn files_migrated(&self) -> u64 {
         let words = format!("--json volume rebalance {VOLUME} status");
         let status: Value = serde_json::from_str(&self.hosts()[0].mortar(&words).ok()).unwrap();
-        let sets = status["sets"].as_array().expect("a list of sets");
+        let sets = status["sets"].as_array().expect("`sets` is not an array");
         sets.iter().map(|set| set["files"].as_u64().unwrap()).sum()
     }
 
-    /// What has moved, for the log of a test.
+    /// Prints the rebalance status to the test output if continuous rebalance was started.
     pub(super) fn say_what_moved(&self) {
         if self.churn.get().is_some() {
             let words = format!("volume rebalance {VOLUME} status");
@@ -123,7 +127,7 @@ impl Cluster {
 fn fill_in_turn(sets: &[Vec<PathBuf>], ended: &AtomicBool) {
     for full in sets.iter().cycle() {
         for path in sets.iter().flatten() {
-            // The disks may be on their way out.
+            // The disks may already be in teardown.
             let Ok(file) = File::create(path) else { return };
             if full.contains(path) {
                 let _ = fallocate(&file, FallocateFlags::empty(), 0, BALLAST_BYTES);

@@ -1,11 +1,11 @@
-//! A disk that can lose power, or go bad: a file served from this process's memory, under a loop
-//! device, with a write cache that forgets.
+//! A simulated disk for power-loss and fault injection: a FUSE file served from this process's
+//! memory and used as a loop device, with a volatile write cache.
 //!
-//! What a cut leaves is what a real disk would hold: at one instant, between two of the disk's own
-//! writes, everything that was written before the last flush, and of what was written since a
-//! random part, block by block. Page caches above the loop device are lost with their host. The
-//! kernel's own ways to an image at an instant do not do: freezing a file system flushes it first,
-//! and a copy of a backing file takes time, in which the kernel goes on writing.
+//! A power cut happens atomically between two disk writes and leaves what a real disk would: all
+//! data written before the last flush, plus a random subset of the blocks written since. Page
+//! caches above the loop device are lost with their host. The kernel offers no suitable
+//! point-in-time image: freezing a file system flushes it first, and the kernel keeps writing while
+//! a backing file is being copied.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -21,32 +21,32 @@ use fuser::{
 
 use crate::simulator::Random;
 
-/// What a disk writes whole or not at all.
+/// The disk's atomic write unit.
 const BLOCK_BYTES: usize = 4096;
-/// Attributes of a disk never change.
+/// Attribute TTL; a disk's attributes never change.
 const ATTRIBUTES_FOR: Duration = Duration::from_secs(3600);
-/// The number of the first disk on a shelf; below it are the file system's own.
+/// Inode number of the first disk; lower numbers belong to the FUSE file system itself.
 const FIRST_DISK: u64 = 2;
 
 type Block = Arc<[u8; BLOCK_BYTES]>;
 
-/// What a disk holds without power.
+/// The persistent content of a disk, by block number.
 #[derive(Clone, Default)]
 pub(super) struct Image(HashMap<u64, Block>);
 
-/// What is wrong with a disk.
+/// The fault mode of a simulated disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum DiskTrouble {
-    /// Nothing.
+    /// The disk works normally.
     #[default]
     Nothing,
-    /// What is not in a cache above it cannot be read: EIO.
+    /// Reads that miss the caches above the disk fail with EIO.
     ReadsFail,
-    /// Nothing is written or flushed any more: EIO.
+    /// Writes and flushes fail with EIO.
     WritesFail,
 }
 
-/// A disk with power.
+/// A powered-on disk.
 struct Disk {
     bytes: u64,
     state: Mutex<State>,
@@ -56,14 +56,14 @@ struct Disk {
 #[derive(Default)]
 struct State {
     written: HashMap<u64, Block>,
-    /// Blocks written since the last flush, with what the flush left there.
+    /// Blocks written since the last flush, each with its content at that flush.
     unflushed: HashMap<u64, Option<Block>>,
     frozen: bool,
     flushes: u64,
     trouble: DiskTrouble,
-    /// Blocks that cannot be read until they are rewritten, like a disk's pending sectors.
+    /// Blocks that are unreadable until rewritten, like a disk's pending sectors.
     bad: HashSet<u64>,
-    /// Reads, writes and flushes that failed.
+    /// Number of failed reads, writes and flushes.
     failures: u64,
 }
 
@@ -82,7 +82,7 @@ impl Disk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits while the disk is frozen.
+    /// Locks the disk's state, blocking while the disk is frozen.
     fn ready(&self) -> MutexGuard<'_, State> {
         let state = self.lock();
         let thawed = self.thawed.wait_while(state, |state| state.frozen);
@@ -129,7 +129,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Flips one bit of each block that begins with `mark`; returns how many these are.
+    /// Flips the bit after `mark` in each block that starts with `mark`. Returns the number of such
+    /// blocks.
     fn flip_bit(&self, mark: &[u8]) -> usize {
         let mut flipped = 0;
         for block in self.lock().written.values_mut() {
@@ -143,7 +144,8 @@ impl Disk {
         flipped
     }
 
-    /// Nothing is written from here on until [`Disk::thaw`]; what would be left without power.
+    /// Blocks all writes until [`Disk::thaw`], and returns the image that a power cut would leave
+    /// now.
     fn freeze(&self, random: &mut Random) -> Image {
         let mut state = self.lock();
         state.frozen = true;
@@ -165,7 +167,8 @@ impl Disk {
     }
 }
 
-/// The blocks of a range: each with the place in the block and the place in the range.
+/// Splits a byte range at block boundaries. Yields the block number, the offset within that block,
+/// and the matching subrange relative to `offset`.
 fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -180,7 +183,7 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops
     })
 }
 
-/// A host's disks, each a file: at most one of them has a host that uses it.
+/// A host's simulated disks, each exposed as a file. At most one is in use by the host.
 pub(super) struct Shelf {
     folder: PathBuf,
     disks: Arc<Mutex<Vec<Arc<Disk>>>>,
@@ -188,10 +191,10 @@ pub(super) struct Shelf {
 }
 
 impl Shelf {
-    /// Files appear in `folder`, which must exist.
+    /// Mounts an empty disk store at `folder`, which must exist.
     ///
     /// # Panics
-    /// When it cannot be mounted.
+    /// If the FUSE mount fails.
     pub fn new(folder: &Path) -> Self {
         let disks = Arc::default();
         let served = Served(Arc::clone(&disks));
@@ -199,11 +202,11 @@ impl Shelf {
         Shelf {
             folder: folder.to_owned(),
             disks,
-            _session: session.expect("a shelf of disks as a FUSE mount"),
+            _session: session.expect("mount the disk store"),
         }
     }
 
-    /// Puts a disk with this content on the shelf; returns its path.
+    /// Adds a disk of `mib` MiB with the content `image`, and returns its path.
     pub fn put(&self, image: Image, mib: u32) -> PathBuf {
         let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
         disks.push(Arc::new(Disk {
@@ -217,38 +220,40 @@ impl Shelf {
         self.folder.join(disks.len().to_string())
     }
 
-    /// Freezes the newest disk; what it would hold without power.
+    /// Blocks writes to the newest disk, and returns the image that a power cut would leave now.
     pub fn freeze(&self, random: &mut Random) -> Image {
         self.newest().freeze(random)
     }
 
-    /// The newest disk works again, for whoever still writes to it: nobody will read it.
+    /// Unblocks writes to the newest disk so that pending writers can finish. Their data is never
+    /// read.
     pub fn thaw(&self) {
         self.newest().thaw();
     }
 
-    /// How often the newest disk was flushed.
+    /// Returns the number of flushes of the newest disk.
     pub fn flushes(&self) -> u64 {
         self.newest().lock().flushes
     }
 
-    /// From now on the newest disk has this trouble.
+    /// Sets the fault mode of the newest disk.
     pub fn trouble(&self, trouble: DiskTrouble) {
         self.newest().lock().trouble = trouble;
     }
 
-    /// How many reads, writes and flushes of the newest disk failed.
+    /// Returns the number of failed reads, writes and flushes on the newest disk.
     pub fn failures(&self) -> u64 {
         self.newest().lock().failures
     }
 
-    /// Flips one bit behind `mark` in each block of the newest disk that begins with it; returns how
-    /// many these are.
+    /// Flips the bit after `mark` in each block of the newest disk that starts with `mark`. Returns
+    /// the number of such blocks.
     pub fn flip_bit(&self, mark: &[u8]) -> usize {
         self.newest().flip_bit(mark)
     }
 
-    /// Makes each block that begins with `mark` unreadable; returns how many these are.
+    /// Makes each block of the newest disk that starts with `mark` unreadable. Returns the number
+    /// of newly unreadable blocks.
     pub fn spoil_block(&self, mark: &[u8]) -> usize {
         let disk = self.newest();
         let state = &mut *disk.lock();
@@ -261,7 +266,7 @@ impl Shelf {
             .count()
     }
 
-    /// The newest disk's path.
+    /// Returns the path of the newest disk.
     pub fn newest_path(&self) -> PathBuf {
         let disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
         self.folder.join(disks.len().to_string())
@@ -277,11 +282,11 @@ impl Shelf {
 
     fn newest(&self) -> Arc<Disk> {
         let disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(disks.last().expect("a disk was put on the shelf"))
+        Arc::clone(disks.last().expect("the disk store is empty"))
     }
 }
 
-/// The shelf as a FUSE file system: a folder of files named by their number.
+/// The FUSE file system behind the disk store: one directory with a numbered file per disk.
 struct Served(Arc<Mutex<Vec<Arc<Disk>>>>);
 
 impl Served {
@@ -425,7 +430,7 @@ mod tests {
         assert_eq!(left.len(), 64);
         assert!(
             (10..54).contains(&new),
-            "{new} of 64 unflushed blocks are left"
+            "{new} of 64 unflushed blocks survived"
         );
     }
 

@@ -1,6 +1,6 @@
-//! Containers of a real Docker: a dockerd of the test's own, whose folders lie in the cluster's,
-//! so that neither meets the machine's containers; images made from the machine's own files, so
-//! that no registry is asked; networks plugged into the cluster's switch by hand.
+//! Real Docker containers for tests. A private dockerd keeps its directories inside the cluster's,
+//! isolated from the machine's containers. The image is built from local files, so no registry is
+//! contacted. Container networks are attached directly to the cluster's switch.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,25 +17,26 @@ use super::{Cable, Cluster};
 const DAEMON_WITHIN: Duration = Duration::from_secs(60);
 const COMMAND_WITHIN: Duration = Duration::from_secs(60);
 const IMAGE: &str = "mortar-test:latest";
-/// What a container of these tests has besides `mortar` and `mount.mortar`.
+/// Programs in the test image besides `mortar` and `mount.mortar`.
 const TOOLS: [&str; 12] = [
     "sh", "cat", "ls", "ln", "mkdir", "mknod", "mount", "sleep", "stat", "touch", "umount", "wc",
 ];
 
-/// A dockerd of the test's own, ended with its containers when dropped.
+/// A private dockerd. Dropping it stops the daemon and its containers.
 pub struct Docker {
     folder: PathBuf,
     daemon: Process,
 }
 
-/// How a container is run.
+/// Options for starting a container.
 #[derive(Clone, Debug, Default)]
 pub struct RunOptions {
-    /// May mount: CAP_SYS_ADMIN and the device number of `/dev/fuse`, which itself is missing.
+    /// Allows FUSE mounts: grants `CAP_SYS_ADMIN` and access to the device number of `/dev/fuse`,
+    /// but does not create the device node.
     pub may_mount: bool,
-    /// Its host name; else docker makes one up.
+    /// The container's host name; Docker generates one if `None`.
     pub name: Option<String>,
-    /// Folders of the machine and where they are seen, as `docker run -v` takes them.
+    /// Bind mounts as (host directory, container path), in the syntax of `docker run -v`.
     pub binds: Vec<(PathBuf, String)>,
 }
 
@@ -43,16 +44,16 @@ pub struct RunOptions {
 pub struct Container<'a> {
     docker: &'a Docker,
     id: String,
-    /// Its cable to the cluster's switch.
+    /// The container's link to the cluster's switch.
     pub cable: Cable,
 }
 
 impl Docker {
-    /// Starts dockerd and makes the image.
+    /// Starts dockerd and builds the test image.
     ///
     /// # Panics
-    /// With dockerd's own words when this machine cannot run it: the test fails, for what it has
-    /// to show was not shown.
+    /// With dockerd's log if it cannot run on this machine. The test must fail, because it has
+    /// verified nothing.
     #[track_caller]
     pub fn start(cluster: &Cluster) -> Self {
         let folder = cluster.folder("docker");
@@ -77,7 +78,7 @@ impl Docker {
             &format!("{namespace}-plugins"),
         ]);
         let mut daemon = Process::start(command, &folder.join("log"));
-        wait_until(DAEMON_WITHIN, "dockerd answers", || {
+        wait_until(DAEMON_WITHIN, "dockerd responds", || {
             assert!(
                 daemon.is_running(),
                 "dockerd cannot run here:\n{}",
@@ -92,7 +93,7 @@ impl Docker {
         docker
     }
 
-    /// Runs a container whose first process only waits, on the cluster's network.
+    /// Starts a container on the cluster's network. Its init process only sleeps.
     #[track_caller]
     pub fn run(&self, cluster: &Cluster, options: &RunOptions) -> Container<'_> {
         let mut command = self.command();
@@ -103,8 +104,7 @@ impl Docker {
                 .arg(format!("{}:{}", host.name, host.address));
         }
         if options.may_mount {
-            // Docker's AppArmor profile, where there is one, forbids mount(2) whatever the
-            // capabilities.
+            // Docker's AppArmor profile, if present, denies mount(2) regardless of capabilities.
             command.args([
                 "--cap-add",
                 "SYS_ADMIN",
@@ -129,7 +129,7 @@ impl Docker {
             .ok()
             .trim()
             .parse()
-            .expect("a process id");
+            .expect("parse the container's pid");
         let cable = cluster.plug(&Place::Process(pid));
         Container {
             docker: self,
@@ -144,14 +144,14 @@ impl Docker {
         command
     }
 
-    /// Makes the image: the tools and `mount.mortar` with the libraries they are linked with.
+    /// Builds the test image from the tools, `mortar`, `mount.mortar` and their shared libraries.
     #[track_caller]
     fn import(&self) {
         let root = self.folder.join("root");
         for folder in [
             "bin", "sbin", "dev", "etc", "mnt", "proc", "root", "sys", "tmp",
         ] {
-            fs::create_dir_all(root.join(folder)).expect("a folder of the image");
+            fs::create_dir_all(root.join(folder)).expect("create an image directory");
         }
         let mut libraries = BTreeSet::new();
         for tool in TOOLS {
@@ -168,8 +168,8 @@ impl Docker {
             copy(&ours, &root.join(to));
         }
         for library in libraries {
-            let to = root.join(library.strip_prefix("/").expect("ldd names whole paths"));
-            fs::create_dir_all(to.parent().expect("a library's folder")).expect("a folder");
+            let to = root.join(library.strip_prefix("/").expect("ldd prints absolute paths"));
+            fs::create_dir_all(to.parent().expect("library directory")).expect("create the directory");
             copy(&library, &to);
         }
         let archive = self.folder.join("image.tar");
@@ -184,7 +184,8 @@ impl Docker {
 
 impl Drop for Docker {
     fn drop(&mut self) {
-        // Ends its containers and its containerd; what stays is removed with the cluster.
+        // On SIGTERM dockerd stops its containers and its containerd. Cluster cleanup removes the
+        // rest.
         self.daemon.signal(Signal::TERM);
         let start = std::time::Instant::now();
         while self.daemon.is_running() && start.elapsed() < COMMAND_WITHIN {
@@ -194,13 +195,13 @@ impl Drop for Docker {
 }
 
 impl Container<'_> {
-    /// Runs words in it, given to its shell.
+    /// Runs a shell script in the container and waits for it to exit.
     #[track_caller]
     pub fn sh(&self, script: &str) -> Ran {
         run(self.sh_command(script), COMMAND_WITHIN)
     }
 
-    /// Kills all that runs in it.
+    /// Kills all processes in the container.
     #[track_caller]
     pub fn kill(&self) {
         let mut kill = self.docker.command();
@@ -208,7 +209,7 @@ impl Container<'_> {
         run(kill, COMMAND_WITHIN).ok();
     }
 
-    /// The command that does so, to be run beside others.
+    /// Returns a command that runs a shell script in the container, for running it concurrently.
     pub fn sh_command(&self, script: &str) -> Command {
         let mut command = self.docker.command();
         command.args(["exec", &self.id, "/bin/sh", "-c", script]);
@@ -239,7 +240,7 @@ fn path_of(tool: &str) -> PathBuf {
         .iter()
         .map(|folder| Path::new(folder).join(tool))
         .find(|path| path.exists());
-    found.unwrap_or_else(|| panic!("this machine has no {tool}"))
+    found.unwrap_or_else(|| panic!("{tool} is not installed"))
 }
 
 #[track_caller]
@@ -256,5 +257,5 @@ fn libraries_of(file: &Path) -> Vec<PathBuf> {
 
 #[track_caller]
 fn copy(from: &Path, to: &Path) {
-    fs::copy(from, to).unwrap_or_else(|error| panic!("{} to the image: {error}", from.display()));
+    fs::copy(from, to).unwrap_or_else(|error| panic!("cannot copy {} into the image: {error}", from.display()));
 }

@@ -1,11 +1,11 @@
-//! One host of a cluster: a network of its own, a view of `/etc/hosts` of its own, folders of its
-//! own, and at most one brickd.
+//! One host of a cluster: its own network namespace, `/etc/hosts` and directories, and at most one
+//! brickd.
 //!
-//! A program enters a host's network, and a mount namespace of its own in which
-//! only `/etc/hosts` is another file, and once the host's power was cut the kernel's id of its
-//! boot. The mounts under the cluster's folder stay *shared* with the test's own mount namespace,
-//! so a volume mounted on a host is seen by the test at the same path. (`ip netns exec` would make
-//! all mounts of the host invisible to the test.)
+//! A process started on a host enters the host's network namespace and a new mount namespace. That
+//! namespace overrides only `/etc/hosts` and, after a power cut, the kernel's boot id. Mounts under
+//! the cluster's directory stay *shared* with the test's mount namespace, so the test sees a volume
+//! mounted on a host at the same path. (`ip netns exec` would hide all of the host's mounts from
+//! the test.)
 
 use std::ffi::{CString, OsStr};
 use std::fs;
@@ -28,25 +28,25 @@ use super::net::{
 use super::power::PowerDisk;
 use super::process::{Process, Ran, program, run, signal_process, wait_until};
 
-/// The port of every brickd.
+/// The port that every brickd listens on.
 pub const PORT: u16 = 24017;
-/// Gives a process another time of day.
+/// Path of libfaketime, which is preloaded to skew a process's wall clock.
 pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
-/// Where the kernel names its boot.
+/// The file that holds the kernel's boot id.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// A command of the CLI ends within this time or is a failure.
+/// Timeout for one CLI command.
 pub const CLI_WITHIN: Duration = Duration::from_secs(60);
 const START_WITHIN: Duration = Duration::from_secs(30);
 const STOP_WITHIN: Duration = Duration::from_secs(20);
 const DIE_WITHIN: Duration = Duration::from_secs(10);
 
-/// A host. Its processes, folders and cable are its alone.
+/// A simulated host with its own processes, directories and network link.
 pub struct Host {
-    /// Its name, which every host of the cluster resolves.
+    /// Host name, resolvable on every host of the cluster.
     pub name: String,
-    /// Its address.
+    /// IP address on the cluster's network.
     pub address: Ipv4Addr,
-    /// Everything it keeps on disk.
+    /// The directory that holds all of the host's files.
     pub dir: PathBuf,
     cable: Cable,
     namespace: String,
@@ -54,7 +54,7 @@ pub struct Host {
     brickd: Mutex<Option<Process>>,
     mounts: Mutex<u32>,
     pub(super) power: Mutex<Option<PowerDisk>>,
-    /// How far its clock is off, as libfaketime takes it; empty = not at all.
+    /// Wall clock offset in libfaketime's syntax; empty for none.
     clock: Mutex<String>,
 }
 
@@ -64,7 +64,7 @@ impl Host {
         add_namespace(&namespace);
         let cable = switch.plug(&Place::Namespace(namespace.clone()));
         let dir = base.join(name);
-        fs::create_dir_all(dir.join("log")).expect("a host's folder");
+        fs::create_dir_all(dir.join("log")).expect("create the host directory");
         Host {
             name: name.to_owned(),
             address: cable.address,
@@ -83,7 +83,7 @@ impl Host {
         &self.namespace
     }
 
-    /// A command that runs `program` on this host.
+    /// Returns a command that runs `program` on this host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = command_in(&Place::Namespace(self.namespace.clone()), program);
         let mut binds = vec![PrivateBind::new(
@@ -96,18 +96,19 @@ impl Host {
             binds.push(PrivateBind::new(&boot, BOOT_ID, "/proc"));
         }
         let enter = move || {
-            // SAFETY: the child has one thread, and its descriptor table stays as it is.
+            // SAFETY: the child is single-threaded, and its descriptor table is not unshared.
             unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
             Ok(binds.iter().try_for_each(PrivateBind::mount)?)
         };
-        // SAFETY: between fork and exec it only makes system calls, and allocates nothing.
+        // SAFETY: between fork and exec the closure only makes system calls and does not allocate.
         unsafe { command.pre_exec(enter) }
             .env("MORTAR_DATA_DIR", self.data_dir())
             .env("MORTAR_SOCKET", self.socket());
         command
     }
 
-    /// A script for `sh -e` that begins in this folder.
+    /// Returns a command that runs the script `text` with `sh -e` on this host, in the directory
+    /// `folder`.
     pub fn script(&self, folder: &Path, text: &str) -> Command {
         let mut command = self.command("/bin/sh");
         command.args(["-ec", text]).current_dir(folder);
@@ -115,22 +116,23 @@ impl Host {
         command
     }
 
-    /// Runs words, split at blanks, on this host.
+    /// Runs the command line `words`, split at whitespace, on this host and waits for it to exit.
     #[track_caller]
     pub fn run(&self, words: &str, within: Duration) -> Ran {
         let mut words = words.split_whitespace();
-        let mut command = self.command(words.next().expect("a program"));
+        let mut command = self.command(words.next().expect("empty command line"));
         command.args(words);
         run(command, within)
     }
 
-    /// The CLI in script mode with words split at blanks.
+    /// Runs `mortar` in script mode on this host, with `words` split at whitespace as its
+    /// arguments.
     #[track_caller]
     pub fn mortar(&self, words: &str) -> Ran {
         self.mortar_words(&words.split_whitespace().collect::<Vec<_>>())
     }
 
-    /// The CLI in script mode with exactly these words.
+    /// Runs `mortar` in script mode on this host, passing `words` unchanged as its arguments.
     #[track_caller]
     pub fn mortar_words<Word: AsRef<OsStr>>(&self, words: &[Word]) -> Ran {
         let mut command = self.command(program("mortar"));
@@ -138,52 +140,53 @@ impl Host {
         run(command, CLI_WITHIN)
     }
 
-    /// Where brickd keeps what is not in a brick.
+    /// Returns brickd's data directory, which holds its state outside the bricks.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// brickd's admin socket.
+    /// Returns the path of brickd's admin socket.
     pub fn socket(&self) -> PathBuf {
         self.dir.join("admin.sock")
     }
 
-    /// What stands for the kernel's id of this boot, when the host has been booted again.
+    /// Returns the path of the file that overrides the kernel's boot id after a simulated reboot.
     pub(super) fn boot_id(&self) -> PathBuf {
         self.dir.join("boot_id")
     }
 
-    /// brickd's log.
+    /// Returns the path of brickd's log.
     pub fn log(&self) -> PathBuf {
         self.dir.join("log/brickd.log")
     }
 
-    /// The folder on this host's disk that a brick named `path` is.
+    /// Returns the absolute path of the brick at `path`, which is relative to the host's directory.
     pub fn brick(&self, path: &str) -> PathBuf {
         self.dir.join(path)
     }
 
-    /// `HOST:/PATH` of that brick, as the CLI takes it. Its parent folder exists afterwards.
+    /// Returns the brick at `path` as `HOST:/PATH` for the CLI, and creates its parent directory.
     pub fn brick_spec(&self, path: &str) -> String {
         let folder = self.brick(path);
-        fs::create_dir_all(folder.parent().expect("a folder below the host's")).expect("folders");
+        fs::create_dir_all(folder.parent().expect("brick path has a parent")).expect("create directories");
         format!("{}:{}", self.name, folder.display())
     }
 
-    /// Mounts a small ext4 on this host, seen by its brickd and gone with the cluster, and returns
-    /// `HOST:/PATH` of a brick on it.
+    /// Mounts a loop-backed ext4 of `mib` MiB on this host, and returns the `HOST:/PATH` of a brick
+    /// on it. The disk is visible to brickd and is removed with the cluster.
     #[track_caller]
     pub fn small_disk(&self, mib: u32, options: &str) -> String {
         self.small_disk_made_by("mkfs.ext4 -q -F", mib, options)
     }
 
-    /// The same, with a file system made by this command.
+    /// Like [`Host::small_disk`], but creates the file system with the mkfs command line `make`.
     #[track_caller]
     pub fn small_disk_made_by(&self, make: &str, mib: u32, options: &str) -> String {
         self.disk_at("disk", make, mib, options)
     }
 
-    /// A disk for the brick of one replica set.
+    /// Mounts a dedicated ext4 disk for this host's brick of replica set `set`, and returns the
+    /// brick's `HOST:/PATH`.
     #[track_caller]
     pub fn disk_of_set(&self, set: usize, mib: u32) -> String {
         self.disk_at(&format!("disk-{set}"), "mkfs.ext4 -q -F", mib, "noatime")
@@ -192,7 +195,7 @@ impl Host {
     #[track_caller]
     fn disk_at(&self, name: &str, make: &str, mib: u32, options: &str) -> String {
         let (image, point) = (self.dir.join(format!("{name}.img")), self.dir.join(name));
-        fs::create_dir_all(&point).expect("a mount point");
+        fs::create_dir_all(&point).expect("create the mount point");
         let (image, point) = (image.display(), point.display());
         for words in [
             format!("truncate -s {mib}M {image}"),
@@ -204,7 +207,8 @@ impl Host {
         self.brick_spec(&format!("{name}/brick"))
     }
 
-    /// brickd's command line, for a test that starts one by itself.
+    /// Returns the command that starts brickd on this host, for tests that manage the process
+    /// themselves.
     pub fn brickd_command(&self) -> Command {
         let mut command = self.command(program("brickd"));
         command.arg("--data-dir").arg(self.data_dir());
@@ -227,28 +231,28 @@ impl Host {
         command
     }
 
-    /// From their next start on, the clocks of this host's brickd and mounts are off by so much, such as `+3h`; the
-    /// empty text is the right time. Only the time of day: the kernel's steady clocks are as they are.
+    /// Skews the wall clock of this host's brickd and mounts by `off`, such as `+3h`, from their
+    /// next start. An empty string removes the skew. Monotonic clocks are not affected.
     #[track_caller]
     pub fn set_clock(&self, off: &str) {
         *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = off.to_owned();
     }
 
-    /// Starts brickd and waits until it answers on its port and its admin socket.
+    /// Starts brickd and waits until its port and its admin socket accept connections.
     ///
     /// # Panics
-    /// When it ends or does not answer in time; when it runs already.
+    /// If brickd is already running, exits, or is not ready in time.
     #[track_caller]
     pub fn start_brickd(&self) {
         let mut brickd = self.lock_brickd();
-        assert!(brickd.is_none(), "brickd of {} runs already", self.name);
+        assert!(brickd.is_none(), "brickd is already running on {}", self.name);
         let mut process = Process::start(self.brickd_command(), &self.log());
-        let what = format!("brickd of {} listens on {}:{PORT}", self.name, self.address);
+        let what = format!("brickd on {} listens on {}:{PORT}", self.name, self.address);
         wait_until(START_WITHIN, &what, || {
             let ended = !process.is_running();
             assert!(
                 !ended,
-                "brickd of {} ended:\n{}",
+                "brickd on {} exited:\n{}",
                 self.name,
                 process.log_tail()
             );
@@ -258,67 +262,67 @@ impl Host {
         *brickd = Some(process);
     }
 
-    /// The id of brickd's process, or none when it was stopped.
+    /// Returns brickd's pid, or `None` if it is stopped.
     pub fn brickd_pid(&self) -> Option<u32> {
         self.lock_brickd().as_ref().map(Process::pid)
     }
 
-    /// Sends brickd a signal.
+    /// Sends a signal to brickd.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If brickd is not running.
     #[track_caller]
     pub fn signal_brickd(&self, signal: Signal) {
         match self.lock_brickd().as_ref() {
             Some(process) => process.signal(signal),
-            None => panic!("no brickd runs on {}", self.name),
+            None => panic!("brickd is not running on {}", self.name),
         }
     }
 
-    /// SIGTERM, and how it ended.
+    /// Stops brickd with SIGTERM and returns its exit status.
     ///
     /// # Panics
-    /// When it does not run or does not end in time.
+    /// If brickd is not running or does not exit in time.
     #[track_caller]
     pub fn stop_brickd(&self) -> ExitStatus {
         self.signal_brickd(Signal::TERM);
         let mut brickd = self.lock_brickd();
-        let status = brickd.as_mut().expect("just seen").wait(STOP_WITHIN);
+        let status = brickd.as_mut().expect("checked above").wait(STOP_WITHIN);
         *brickd = None;
         status
     }
 
-    /// SIGKILL; its end is proven when this returns.
+    /// Kills brickd with SIGKILL and waits for it to exit.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If brickd is not running.
     #[track_caller]
     pub fn kill_brickd(&self) {
         self.signal_brickd(Signal::KILL);
         let mut brickd = self.lock_brickd();
-        brickd.as_mut().expect("just seen").wait(DIE_WITHIN);
+        brickd.as_mut().expect("checked above").wait(DIE_WITHIN);
         *brickd = None;
     }
 
-    /// SIGSTOP: brickd stands still and its connections stay open.
+    /// Suspends brickd with SIGSTOP. Its connections stay open.
     #[track_caller]
     pub fn freeze_brickd(&self) {
         self.signal_brickd(Signal::STOP);
     }
 
-    /// SIGCONT.
+    /// Resumes brickd with SIGCONT.
     #[track_caller]
     pub fn thaw_brickd(&self) {
         self.signal_brickd(Signal::CONT);
     }
 
-    /// Ends every process of this host at once: its brickd and its mounts. The host's network
-    /// stays, so the others see their connections end, as when a host shuts down.
+    /// Kills all processes on this host: brickd and the mount clients. The network stays up, so
+    /// other hosts see the connections close, as in a shutdown.
     pub fn shut_down(&self) {
         self.lock_brickd().take().iter_mut().for_each(Process::kill);
         wait_until(
             DIE_WITHIN,
-            &format!("all processes of {} end", self.name),
+            &format!("all processes on {} exit", self.name),
             || {
                 let left = processes_in(std::slice::from_ref(&self.namespace));
                 left.iter()
@@ -328,75 +332,77 @@ impl Host {
         );
     }
 
-    /// The power goes: the others hear nothing more, then every process ends.
+    /// Simulates a power failure as other hosts see it: takes the link down, then kills all
+    /// processes.
     pub fn power_off(&self) {
         self.cut_link();
         self.shut_down();
     }
 
-    /// The power is back: the network and brickd.
+    /// Restores the network link and starts brickd.
     #[track_caller]
     pub fn power_on(&self) {
         self.restore_link();
         self.start_brickd();
     }
 
-    /// Pulls the network cable: nobody is told.
+    /// Takes the host's network link down. Packets are lost silently.
     pub fn cut_link(&self) {
         self.cable.cut();
     }
 
-    /// Puts the network cable back.
+    /// Brings the host's network link back up.
     pub fn restore_link(&self) {
         self.cable.restore();
     }
 
-    /// Drops everything that comes in over the network; what goes out still arrives.
+    /// Drops all incoming packets. Outgoing packets are still delivered.
     #[track_caller]
     pub fn drop_incoming(&self) {
         self.cable.drop(Direction::Incoming, None);
     }
 
-    /// Drops everything that goes out over the network; what comes in still arrives.
+    /// Drops all outgoing packets. Incoming packets are still delivered.
     #[track_caller]
     pub fn drop_outgoing(&self) {
         self.cable.drop(Direction::Outgoing, None);
     }
 
-    /// Drops everything between this host and another, both ways; others are heard as before.
+    /// Drops packets between this host and `other` in both directions. Other traffic is unaffected.
     #[track_caller]
     pub fn drop_between(&self, other: &Host) {
         self.cable.drop(Direction::Incoming, Some(other.address));
         self.cable.drop(Direction::Outgoing, Some(other.address));
     }
 
-    /// Drops what comes in from that host, and from it alone; what goes to it still arrives.
+    /// Drops incoming packets from `other` only. Packets to `other` are still delivered.
     #[track_caller]
     pub fn drop_from(&self, other: &Host) {
         self.cable.drop(Direction::Incoming, Some(other.address));
     }
 
-    /// Packets that were dropped here since the last [`Host::drop_nothing`].
+    /// Returns the number of packets dropped by this host's filters since the last
+    /// [`Host::drop_nothing`].
     #[track_caller]
     pub fn dropped_packets(&self) -> u64 {
         self.cable.dropped_packets()
     }
 
-    /// Ends whatever drops something here.
+    /// Removes all packet filters of this host.
     #[track_caller]
     pub fn drop_nothing(&self) {
         self.cable.drop_nothing();
     }
 
-    /// Bytes this host has (received, sent) over its cable since it was made.
+    /// Returns the bytes (received, sent) on this host's link since the host was created.
     pub fn network_bytes(&self) -> (u64, u64) {
         self.in_network(|| {
-            let table = fs::read_to_string("/proc/thread-self/net/dev").expect("network counters");
+            let table = fs::read_to_string("/proc/thread-self/net/dev").expect("read the network counters");
             let line = table
                 .lines()
                 .find_map(|line| line.trim().strip_prefix("eth0:"));
             let numbers: Vec<u64> = line
-                .expect("eth0 in the network counters")
+                .expect("no eth0 in the network counters")
                 .split_whitespace()
                 .filter_map(|word| word.parse().ok())
                 .collect();
@@ -404,31 +410,33 @@ impl Host {
         })
     }
 
-    /// Calls `work` on a thread whose sockets are this host's. Names are not resolved as on the
-    /// host there: use addresses.
+    /// Runs `work` on a thread in this host's network namespace. The host's `/etc/hosts` does not
+    /// apply there, so use IP addresses.
     pub fn in_network<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         in_network(&self.namespace, work)
     }
 
-    /// Connects from this host to its own brickd's port.
+    /// Opens a TCP connection from this host to its own brickd.
     pub fn connect(&self, within: Duration) -> std::io::Result<TcpStream> {
         let to = SocketAddr::from((self.address, PORT));
         self.in_network(move || TcpStream::connect_timeout(&to, within))
     }
 
-    /// Mounts `source` on this host at a new folder.
+    /// Mounts the volume `source` on this host at a new mount point.
     ///
-    /// `options` are appended to the test's own (`log-file`, `log-level`), divided by commas.
+    /// `options` is a comma-separated list that is appended to the defaults (`log-file`,
+    /// `log-level`).
     ///
     /// # Panics
-    /// When it is refused.
+    /// If the mount fails.
     #[track_caller]
     pub fn mount(&self, source: &str, options: &str) -> Mount {
         self.try_mount(source, options)
-            .unwrap_or_else(|ran| panic!("mounting {source}: {ran}"))
+            .unwrap_or_else(|ran| panic!("cannot mount {source}: {ran}"))
     }
 
-    /// The same, with what the mount program said when it refused.
+    /// Like [`Host::mount`], but returns the output of `mount.mortar` on failure instead of
+    /// panicking.
     #[track_caller]
     pub fn try_mount(&self, source: &str, options: &str) -> Result<Mount, Ran> {
         let number = {
@@ -446,15 +454,15 @@ impl Host {
         )
     }
 
-    /// Ids of all processes on this host.
+    /// Returns the pids of all processes on this host.
     pub fn processes(&self) -> Vec<u32> {
         processes_in(std::slice::from_ref(&self.namespace))
     }
 
-    /// Logs of this host's brickd and mounts.
+    /// Returns the paths of the logs of this host's brickd and mounts.
     pub fn logs(&self) -> Vec<PathBuf> {
-        let folder = fs::read_dir(self.dir.join("log")).expect("the folder of logs");
-        let mut logs: Vec<_> = folder.map(|entry| entry.expect("a log").path()).collect();
+        let folder = fs::read_dir(self.dir.join("log")).expect("list the log directory");
+        let mut logs: Vec<_> = folder.map(|entry| entry.expect("log entry").path()).collect();
         logs.sort();
         logs
     }
@@ -464,11 +472,12 @@ impl Host {
     }
 }
 
-/// A file that replaces another one in a single mount namespace.
+/// A bind mount that overrides one file in a single mount namespace.
 struct PrivateBind {
     source: CString,
     target: CString,
-    /// The mount that holds the target. It is made private first, so nothing propagates.
+    /// The mount that contains the target. It is made private first, so the bind does not
+    /// propagate.
     parent: CString,
 }
 
@@ -487,8 +496,8 @@ impl PrivateBind {
     }
 }
 
-/// The mount that holds `/etc/hosts`: made private in a program's own mount namespace before
-/// another file is put over `/etc/hosts`, so that the machine's own stays as it is.
+/// Returns the mount point that contains `/etc/hosts`. A child makes that mount private in its own
+/// namespace before overriding the file, so the machine's `/etc/hosts` is unaffected.
 fn mount_of_etc_hosts() -> &'static str {
     static MOUNT: OnceLock<String> = OnceLock::new();
     MOUNT.get_or_init(|| {

@@ -15,10 +15,10 @@ use super::process::{Ran, program, run, signal_process, wait_until};
 use crate::runner::Variant;
 
 const CLIENT: &str = "mount-mortar";
-/// `mount.mortar` says within this time whether it works.
+/// Timeout for `mount.mortar` to report success or failure.
 const MOUNT_WITHIN: Duration = Duration::from_secs(60);
 const UNMOUNT_WITHIN: Duration = Duration::from_secs(20);
-/// What `umount` says of a mount that somebody uses.
+/// The error that `umount` prints for a mount in use.
 const BUSY: &str = "target is busy";
 
 /// A volume mounted on a host, and visible to the test at the same path. Unmounted when dropped.
@@ -36,7 +36,7 @@ impl Mount {
         path: &Path,
         log: &Path,
     ) -> Result<Mount, Ran> {
-        fs::create_dir_all(path).expect("a mount point");
+        fs::create_dir_all(path).expect("create the mount point");
         let mut all = format!("log-level=info,log-file={}", log.display());
         if Variant::Fuser.is_active() {
             all.push_str(",fuse-loop=fuser");
@@ -57,42 +57,42 @@ impl Mount {
         };
         assert!(
             mount_line(path).is_some(),
-            "nothing is mounted although it was said: {ran}"
+            "mount.mortar reported success, but nothing is mounted: {ran}"
         );
         Ok(mount)
     }
 
-    /// The mount point.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A path inside the mount.
+    /// Returns the absolute path of `name` inside the mount.
     pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
         self.path.join(name)
     }
 
-    /// Its line in `/proc/mounts`.
+    /// Returns the mount's line in `/proc/mounts`, or `None` if it is not mounted.
     pub fn line(&self) -> Option<String> {
         mount_line(&self.path)
     }
 
-    /// The client's process.
+    /// Returns the pid of the FUSE client.
     ///
     /// # Panics
-    /// When there is none.
+    /// If the client is not running.
     #[track_caller]
     pub fn pid(&self) -> u32 {
         self.find_pid()
             .unwrap_or_else(|| panic!("no process serves {}", self.path.display()))
     }
 
-    /// The client's process, if it lives.
+    /// Returns the pid of the FUSE client, or `None` if it has exited.
     pub fn find_pid(&self) -> Option<u32> {
         let point = self
             .path
             .to_str()
-            .expect("a mount point of plain letters")
+            .expect("mount point is not UTF-8")
             .as_bytes();
         processes_in(std::slice::from_ref(&self.namespace))
             .into_iter()
@@ -104,14 +104,14 @@ impl Mount {
             })
     }
 
-    /// Unmounts as an administrator does, and waits until the client has ended.
+    /// Unmounts with `umount` and waits for the FUSE client to exit.
     ///
     /// # Panics
-    /// When `umount` refuses or the client stays.
+    /// If `umount` fails or the client does not exit in time.
     #[track_caller]
     pub fn unmount(mut self) {
         // The kernel releases closed files asynchronously.
-        wait_until(UNMOUNT_WITHIN, "nobody uses the mount any more", || {
+        wait_until(UNMOUNT_WITHIN, "the mount is no longer busy", || {
             let mut command = Command::new("umount");
             command.arg(&self.path);
             let ran = run(command, UNMOUNT_WITHIN);
@@ -122,12 +122,12 @@ impl Mount {
             false
         });
         self.mounted = false;
-        wait_until(UNMOUNT_WITHIN, "the client ends after umount", || {
+        wait_until(UNMOUNT_WITHIN, "the client exits after umount", || {
             self.find_pid().is_none()
         });
     }
 
-    /// SIGKILL of the client; what is left of the mount is removed.
+    /// Kills the FUSE client with SIGKILL and lazily unmounts the dead mount.
     pub fn kill(mut self) {
         if let Some(pid) = self.find_pid() {
             signal_process(pid, Signal::KILL);
@@ -135,10 +135,10 @@ impl Mount {
         self.detach();
     }
 
-    /// SIGKILL of the client, and gone when this returns; the mount stays, dead.
+    /// Kills the FUSE client with SIGKILL and waits for it to exit. The dead mount stays in place.
     pub fn kill_client(&self) {
         signal_process(self.pid(), Signal::KILL);
-        wait_until(UNMOUNT_WITHIN, "the client ends after SIGKILL", || {
+        wait_until(UNMOUNT_WITHIN, "the client exits after SIGKILL", || {
             self.find_pid().is_none()
         });
     }
@@ -169,8 +169,8 @@ impl Drop for Mount {
 }
 
 fn mount_line(path: &Path) -> Option<String> {
-    let mounts = fs::read_to_string("/proc/self/mounts").expect("the table of mounts");
-    let point = path.to_str().expect("a mount point of plain letters");
+    let mounts = fs::read_to_string("/proc/self/mounts").expect("read the mount table");
+    let point = path.to_str().expect("mount point is not UTF-8");
     let found = mounts
         .lines()
         .find(|line| line.split(' ').nth(1) == Some(point));

@@ -1,8 +1,8 @@
-//! Network namespaces and the switch between them.
+//! Network namespaces and the virtual switch that connects them.
 //!
-//! The switch is a bridge in a namespace of its own: nothing of a cluster is in the machine's own
-//! network, so its addresses can collide with nothing, the machine's firewall does not see its
-//! frames, and everything is gone with its namespaces.
+//! The switch is a bridge in its own namespace, so no part of a cluster is in the machine's
+//! network. Addresses cannot collide, the machine's firewall does not see the traffic, and deleting
+//! the namespaces removes everything.
 
 use std::ffi::{CString, OsStr};
 use std::fs;
@@ -21,36 +21,36 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::process::run;
 
-/// Where `ip netns` keeps its namespaces.
+/// The directory where `ip netns` keeps its namespaces.
 pub(super) const NAMESPACES: &str = "/run/netns";
 const COMMAND_WITHIN: Duration = Duration::from_secs(20);
 
-/// Where a cable ends.
+/// A network namespace that can be connected to the switch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// A namespace of `ip netns`.
+    /// A namespace created by `ip netns`, by name.
     Namespace(String),
-    /// The network of a running process, such as a container's first.
+    /// The namespace of the process with this pid, such as a container's init process.
     Process(u32),
 }
 
-/// The bridge that joins a cluster's hosts.
+/// The bridge that connects a cluster's hosts.
 pub(super) struct Switch {
     namespace: String,
     subnet: [u8; 3],
     cables: AtomicU32,
 }
 
-/// One cable of the switch.
+/// A veth pair that links a network namespace to the switch.
 #[derive(Clone, Debug)]
 pub struct Cable {
-    /// The address at the far end.
+    /// The IP address of the end opposite the switch.
     pub address: Ipv4Addr,
     switch: Place,
     port: String,
 }
 
-/// A direction of a host's traffic.
+/// A traffic direction, from the host's point of view.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Direction {
     Incoming,
@@ -60,7 +60,7 @@ pub(super) enum Direction {
 impl Direction {
     const BOTH: [Direction; 2] = [Direction::Incoming, Direction::Outgoing];
 
-    /// The tc hook of the switch's port that this traffic passes.
+    /// Returns the tc hook on the switch port that traffic in this direction passes.
     fn hook(self) -> &'static str {
         match self {
             Direction::Incoming => "egress",
@@ -68,7 +68,7 @@ impl Direction {
         }
     }
 
-    /// The field of the IP header that names the other host.
+    /// Returns the IP header field that holds the remote host's address.
     fn peer_field(self) -> &'static str {
         match self {
             Direction::Incoming => "src",
@@ -78,7 +78,7 @@ impl Direction {
 }
 
 impl Switch {
-    /// Makes the switch with a random subnet of 10/8.
+    /// Creates a switch with a random /24 subnet of 10.0.0.0/8.
     pub(super) fn new(id: &str) -> Self {
         let namespace = format!("{id}-switch");
         add_namespace(&namespace);
@@ -92,10 +92,11 @@ impl Switch {
         }
     }
 
-    /// Puts a cable between the switch and `place`, where it is `eth0` with an address of its own.
+    /// Links `place` to the switch with a veth pair, which appears there as `eth0` with a new
+    /// address.
     pub(super) fn plug(&self, place: &Place) -> Cable {
         let number = 1 + self.cables.fetch_add(1, Ordering::Relaxed);
-        let host_part = 10 + u8::try_from(number).expect("a cluster is small");
+        let host_part = 10 + u8::try_from(number).expect("too many hosts for one subnet");
         let [a, b, c] = self.subnet;
         let address = Ipv4Addr::new(a, b, c, host_part);
         let port = format!("port{number}");
@@ -121,20 +122,21 @@ impl Switch {
 }
 
 impl Cable {
-    /// Pulls it out: whatever is sent is lost, and nobody is told.
+    /// Takes the link down. Packets are lost silently.
     pub fn cut(&self) {
         batch("ip", &self.switch, &format!("link set {} down", self.port));
     }
 
-    /// Puts it back.
+    /// Brings the link back up.
     pub fn restore(&self) {
         batch("ip", &self.switch, &format!("link set {} up", self.port));
     }
 
-    /// Silently drops the IP packets of one direction: those of `peer`, or all.
+    /// Silently drops IP packets in one direction: those to or from `peer`, or all if it is `None`.
     ///
-    /// The filter is on the switch, so the sender's kernel sees no error. It redirects to the
-    /// switch's loopback device, which discards foreign packets: some kernels lack tc's drop action.
+    /// The filter is on the switch, so the sender's kernel sees no error. Some kernels lack tc's
+    /// drop action, so the filter redirects to the switch's loopback device, which discards foreign
+    /// packets.
     #[track_caller]
     pub(super) fn drop(&self, direction: Direction, peer: Option<Ipv4Addr>) {
         let field = direction.peer_field();
@@ -145,7 +147,7 @@ impl Cable {
         self.filter("add", &[direction], &rule);
     }
 
-    /// The number of packets that the current filters have dropped.
+    /// Returns the number of packets that the current filters have dropped.
     #[track_caller]
     pub(super) fn dropped_packets(&self) -> u64 {
         // "Sent 30 bytes 1 pkt (dropped 0, ..."
@@ -157,7 +159,7 @@ impl Cable {
         listing.lines().filter_map(packets).sum()
     }
 
-    /// Removes all filters.
+    /// Removes all packet filters from the link.
     #[track_caller]
     pub(super) fn drop_nothing(&self) {
         self.filter("del", &Direction::BOTH, "");
@@ -179,7 +181,7 @@ pub(super) fn add_namespace(name: &str) {
     ip(&format!("netns add {name}"));
 }
 
-/// Runs `ip` with these words.
+/// Runs `ip` with `words`, split at whitespace, and asserts that it succeeds.
 #[track_caller]
 pub(super) fn ip(words: &str) {
     let mut command = Command::new("ip");
@@ -187,12 +189,13 @@ pub(super) fn ip(words: &str) {
     run(command, COMMAND_WITHIN).ok();
 }
 
-/// Runs commands of `ip` or `tc`, one per line, in a place's network. Their own `-netns` option
-/// remounts /sys, which can take a second on a busy machine.
+/// Runs a batch of `ip` or `tc` commands, one per line, in the namespace `place`, and returns the
+/// output. Avoids their `-netns` option, which remounts /sys and can take a second on a busy
+/// machine.
 #[track_caller]
 fn batch(program: &str, place: &Place, commands: &str) -> String {
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    fs::write(&file, commands).expect("a batch file");
+    let file = tempfile::NamedTempFile::new().expect("create a temporary file");
+    fs::write(&file, commands).expect("write the batch file");
     let mut command = command_in(place, program);
     command.args(["-statistics", "-batch"]).arg(file.path());
     let ran = run(command, COMMAND_WITHIN);
@@ -200,7 +203,7 @@ fn batch(program: &str, place: &Place, commands: &str) -> String {
     ran.stdout
 }
 
-/// A command that runs in a place's network.
+/// Returns a command that runs `program` in the network namespace `place`.
 pub(super) fn command_in(place: &Place, program: impl AsRef<OsStr>) -> Command {
     let file = c_path(network_file(place));
     let enter = move || {
@@ -211,14 +214,15 @@ pub(super) fn command_in(place: &Place, program: impl AsRef<OsStr>) -> Command {
         )?)
     };
     let mut command = Command::new(program);
-    // SAFETY: between fork and exec it only makes system calls, and allocates nothing.
+    // SAFETY: between fork and exec the closure only makes system calls and does not allocate.
     unsafe { command.pre_exec(enter) };
     command
 }
 
-/// A path for use between fork and exec, where nothing may be allocated.
+/// Converts a path to a C string in advance, because allocation is not allowed between fork and
+/// exec.
 pub(super) fn c_path(path: impl AsRef<Path>) -> CString {
-    CString::new(path.as_ref().as_os_str().as_bytes()).expect("a path without NUL")
+    CString::new(path.as_ref().as_os_str().as_bytes()).expect("path contains NUL")
 }
 
 fn network_file(place: &Place) -> PathBuf {
@@ -228,7 +232,7 @@ fn network_file(place: &Place) -> PathBuf {
     }
 }
 
-/// Calls `work` on a thread whose sockets are those of `namespace`.
+/// Runs `work` on a thread in the network namespace `namespace`.
 pub(super) fn in_network<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
     let file = network_file(&Place::Namespace(namespace.to_owned()));
     std::thread::scope(|scope| {
@@ -245,7 +249,7 @@ pub(super) fn in_network<T: Send>(namespace: &str, work: impl FnOnce() -> T + Se
     })
 }
 
-/// Ids of the processes whose network is one of these namespaces.
+/// Returns the pids of all processes in any of the network namespaces `namespaces`.
 pub(super) fn processes_in(namespaces: &[String]) -> Vec<u32> {
     let inodes: Vec<u64> = namespaces
         .iter()
@@ -260,7 +264,7 @@ pub(super) fn processes_in(namespaces: &[String]) -> Vec<u32> {
         .collect()
 }
 
-/// Ids of all processes.
+/// Returns the pids of all processes on the machine.
 pub(super) fn all_processes() -> impl Iterator<Item = u32> {
     fs::read_dir("/proc")
         .expect("/proc")

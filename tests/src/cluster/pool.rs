@@ -1,8 +1,8 @@
-//! The pool that runs on a cluster's hosts: founding it, and what it says of itself.
+//! Bootstraps the pool on a cluster's hosts and queries its state.
 //!
-//! What a test needs to know for certain (who is primary, who leads, whether all copies are in
-//! sync) it reads from the typed services, which the CLI's wording cannot blur; what an
-//! administrator sees, it reads from the CLI.
+//! Facts that a test relies on (the primary, the registry leader, whether all replicas are in sync)
+//! come from the gRPC services, so they do not depend on the CLI's wording. What an administrator
+//! sees is read from the CLI.
 
 use std::time::Duration;
 
@@ -19,24 +19,24 @@ use tonic::transport::{Channel, Endpoint};
 use super::{CLI_WITHIN, Cluster, FileSystem, Host, PORT, churn, program, run, wait_until};
 use crate::scale;
 
-/// The volume of a cluster that was founded with [`Cluster::two_hosts`] or
+/// Name of the volume created by constructors such as [`Cluster::two_hosts`] and
 /// [`Cluster::three_peers`].
 pub const VOLUME: &str = "v01";
-/// A brick's folder below its host's.
+/// Default brick path, relative to the host's directory.
 const BRICK: &str = "glusterfs/distributed";
-/// Of millions of files.
+/// Timeout for `volume check` at full scale, with millions of files.
 const CHECK_WITHIN: Duration = Duration::from_secs(3600);
 const ASK_WITHIN: Duration = Duration::from_secs(5);
 const IN_SYNC_WITHIN: Duration = Duration::from_secs(180);
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
 
-/// Replica sets of the volumes that tests found: `MORTAR_TEST_SETS`, or one.
+/// Returns the number of replica sets in test volumes: `MORTAR_TEST_SETS`, by default 1.
 fn sets_of_this_run() -> usize {
     let sets = std::env::var("MORTAR_TEST_SETS").ok();
-    sets.map_or(1, |sets| sets.parse().expect("a number of sets"))
+    sets.map_or(1, |sets| sets.parse().expect("parse MORTAR_TEST_SETS"))
 }
 
-/// The folder of the brick of a replica set, below its host's.
+/// Returns the brick path of replica set `set`, relative to the host's directory.
 fn folder_of_set(set: usize) -> String {
     match set {
         _ if churn::is_wanted() && sets_of_this_run() > 1 => format!("disk-{set}/brick"),
@@ -46,7 +46,7 @@ fn folder_of_set(set: usize) -> String {
 }
 
 impl Cluster {
-    /// gfs01 and gfs02 with a brick each, a started volume of two copies, and a host `client`.
+    /// Creates peers gfs01 and gfs02 with a started replica-2 volume, plus a host `client`.
     #[track_caller]
     pub fn two_hosts() -> Self {
         let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
@@ -54,7 +54,8 @@ impl Cluster {
         cluster
     }
 
-    /// gfs01 and gfs02 with a brick each, gfs03 as a witness, and a host `client`.
+    /// Creates peers gfs01 and gfs02 with a started replica-2 volume, gfs03 as a witness, and a
+    /// host `client`.
     #[track_caller]
     pub fn three_peers() -> Self {
         let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
@@ -62,8 +63,8 @@ impl Cluster {
         cluster
     }
 
-    /// Hosts gfs01, gfs02 and, as a witness, gfs03 if there are three `peers`, all with a disk that
-    /// [`super::cut_power`] can cut; the volume of two copies is started. And a host `client`.
+    /// Creates a started replica-2 volume on gfs01 and gfs02, plus a host `client`. If `peers` is
+    /// 3, gfs03 is a witness. Every peer has a simulated disk that supports [`super::cut_power`].
     #[track_caller]
     pub fn with_power_disks(peers: usize, file_system: FileSystem) -> Self {
         let names = ["gfs01", "gfs02", "gfs03"];
@@ -78,7 +79,8 @@ impl Cluster {
         cluster
     }
 
-    /// The same, but only the bricks are on such disks; the third peer is a witness without one.
+    /// Creates a started replica-2 volume with its bricks on simulated disks of gfs01 and gfs02,
+    /// gfs03 as a witness, and a host `client`. Data directories are not on simulated disks.
     #[track_caller]
     pub fn with_brick_disks(file_system: FileSystem) -> Self {
         let peers = ["gfs01", "gfs02", "gfs03"];
@@ -91,8 +93,8 @@ impl Cluster {
         cluster
     }
 
-    /// gfs01, gfs02 and gfs03, a started volume of so many `copies` on the first of them, and
-    /// hosts of these names for clients.
+    /// Creates peers gfs01 to gfs03 with a started volume replicated on the first `copies` of them,
+    /// plus the client hosts `clients`.
     #[track_caller]
     pub fn three_peers_and(copies: usize, clients: &[&str]) -> Self {
         let peers = ["gfs01", "gfs02", "gfs03"];
@@ -102,7 +104,7 @@ impl Cluster {
         cluster
     }
 
-    /// gfs01 alone with one brick, and a host `client`.
+    /// Creates the single peer gfs01 with a started unreplicated volume, plus a host `client`.
     #[track_caller]
     pub fn one_host() -> Self {
         let cluster = Cluster::new(&["gfs01", "client"]);
@@ -110,13 +112,15 @@ impl Cluster {
         cluster
     }
 
-    /// Starts brickd on `peers`, joins them and starts [`VOLUME`] over the first `replica` of them.
+    /// Starts brickd on `peers`, joins them into a pool, and starts [`VOLUME`] with bricks on the
+    /// first `replica` of them.
     #[track_caller]
     pub fn found(&self, peers: &[&str], replica: usize) {
         self.found_sets(peers, replica, sets_of_this_run());
     }
 
-    /// The same with so many replica sets, each over the same hosts.
+    /// Joins `peers` into a pool and starts [`VOLUME`] with `sets` replica sets, each on the first
+    /// `replica` peers.
     #[track_caller]
     pub fn found_sets(&self, peers: &[&str], replica: usize, sets: usize) {
         let of_set = |set| {
@@ -132,13 +136,15 @@ impl Cluster {
         self.found_with(peers, &bricks, replica);
     }
 
-    /// The same with one replica set, over these bricks (`HOST:/PATH`).
+    /// Joins `peers` into a pool and starts [`VOLUME`] with `bricks` (`HOST:/PATH`) as its only
+    /// replica set.
     #[track_caller]
     pub fn found_on(&self, peers: &[&str], bricks: &[String]) {
         self.found_with(peers, bricks, bricks.len());
     }
 
-    /// The same over these bricks, `replica` of which make a set.
+    /// Starts brickd on `peers`, joins them into a pool, and starts [`VOLUME`] on `bricks`, with
+    /// `replica` bricks per replica set. Waits until all replicas are in sync.
     #[track_caller]
     pub fn found_with(&self, peers: &[&str], bricks: &[String], replica: usize) {
         for peer in peers {
@@ -165,23 +171,24 @@ impl Cluster {
         self.wait_in_sync(VOLUME);
     }
 
-    /// The folder of `host`'s brick of [`VOLUME`].
+    /// Returns the path of `host`'s brick in the first replica set of [`VOLUME`].
     pub fn brick(&self, host: &str) -> std::path::PathBuf {
         self.host(host).brick(&folder_of_set(0))
     }
 
-    /// The folders of all of its bricks of [`VOLUME`], by replica set.
+    /// Returns the paths of all of `host`'s bricks of [`VOLUME`], ordered by replica set.
     pub fn bricks(&self, host: &str) -> Vec<std::path::PathBuf> {
         let sets = 1..sets_of_this_run();
         let others = sets.map(|set| self.host(host).brick(&folder_of_set(set)));
         std::iter::once(self.brick(host)).chain(others).collect()
     }
 
-    /// Where a host keeps what lies below a folder of the volume's root. In a volume of several replica sets
-    /// that is the brick of the folder's set, which has it under a name of its own.
+    /// Returns the backend path on `host` of the volume's top-level directory `folder`. With
+    /// several replica sets, the directory is on the brick of its home set, possibly under an
+    /// internal name.
     ///
     /// # Panics
-    /// When no brick of the host has the folder.
+    /// If no brick of the host has the directory.
     #[track_caller]
     pub fn kept(&self, host: &str, folder: &str) -> std::path::PathBuf {
         let first = self.brick(host);
@@ -198,47 +205,47 @@ impl Cluster {
         let entries = kept.filter_map(|kept| std::fs::read_dir(self.host(host).brick(&kept)).ok());
         let found = entries.flatten().flatten().find(is_it);
         found
-            .unwrap_or_else(|| panic!("{host} has no {folder}"))
+            .unwrap_or_else(|| panic!("no brick on {host} has the directory {folder}"))
             .path()
     }
 
-    /// The first host whose brickd runs.
+    /// Returns the first host with a running brickd.
     ///
     /// # Panics
-    /// When none does.
+    /// If there is none.
     #[track_caller]
     pub fn any_peer(&self) -> &Host {
         let running = self.hosts().iter().find(|host| host.brickd_pid().is_some());
-        running.expect("a host whose brickd runs")
+        running.expect("brickd is not running on any host")
     }
 
-    /// The volume as the registry of some running peer has it.
+    /// Returns the registry's record of `volume`, as seen by the first running peer.
     #[track_caller]
     pub fn volume(&self, volume: &str) -> Volume {
         let view = self.any_peer().view();
-        let view = view.unwrap_or_else(|error| panic!("reading the registry: {error}"));
+        let view = view.unwrap_or_else(|error| panic!("cannot read the registry: {error}"));
         let found = view.volumes.get(volume).cloned();
         found.unwrap_or_else(|| panic!("the registry has no volume {volume}"))
     }
 
-    /// The host of the volume's primary copy.
+    /// Returns the host of the primary of the volume's first replica set.
     #[track_caller]
     pub fn primary(&self, volume: &str) -> &Host {
         let (primary, _backups) = self.copies(volume);
         primary
     }
 
-    /// The host of the volume's first in-sync copy that is not the primary.
+    /// Returns the host of the first in-sync backup in the volume's first replica set.
     #[track_caller]
     pub fn backup(&self, volume: &str) -> &Host {
         let (_primary, backups) = self.copies(volume);
         backups
             .first()
             .copied()
-            .expect("a copy in sync beside the primary")
+            .expect("no backup is in sync")
     }
 
-    /// The host that leads the registry.
+    /// Waits for a registry leader and returns its host.
     #[track_caller]
     pub fn leader(&self) -> &Host {
         let mut leader = None;
@@ -260,10 +267,10 @@ impl Cluster {
                 });
             leader.is_some_and(|host| host.brickd_pid().is_some())
         });
-        leader.expect("just seen")
+        leader.expect("checked above")
     }
 
-    /// Waits until every copy of the volume is in sync, in the life of it that runs now.
+    /// Waits until the current incarnation of every replica of `volume` is in sync.
     #[track_caller]
     pub fn wait_in_sync(&self, volume: &str) {
         let peer = self.any_peer();
@@ -272,16 +279,17 @@ impl Cluster {
             let late = start.elapsed() > IN_SYNC_WITHIN;
             assert!(
                 !late,
-                "{volume} is not in sync within {IN_SYNC_WITHIN:?}: {why}"
+                "{volume} is still not in sync after {IN_SYNC_WITHIN:?}: {why}"
             );
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    /// Waits until `volume heal V info` lists nothing on any brick; all copies must be in sync then.
+    /// Waits until `volume heal V info` lists no entries for any brick, and asserts that all
+    /// replicas are then in sync.
     #[track_caller]
     pub fn wait_healed(&self, volume: &str) {
-        let what = format!("`volume heal {volume} info` lists nothing");
+        let what = format!("`volume heal {volume} info` lists no entries");
         wait_until(IN_SYNC_WITHIN, &what, || {
             let info = self
                 .any_peer()
@@ -299,20 +307,20 @@ impl Cluster {
                 return false;
             }
             let status = self.any_peer().volume_status(volume);
-            let status = status.unwrap_or_else(|error| panic!("status of {volume}: {error}"));
+            let status = status.unwrap_or_else(|error| panic!("cannot get the status of {volume}: {error}"));
             if !status.note.is_empty() {
-                // Without a majority a peer can only tell what it knew.
+                // Without quorum the peer's status may be stale.
                 return false;
             }
             if let Err(why) = all_in_sync(volume, &status) {
-                panic!("`volume heal {volume} info` lists nothing, and yet {why}");
+                panic!("`volume heal {volume} info` lists no entries, but {why}");
             }
             true
         });
     }
 
-    /// Waits until the copies of [`VOLUME`] on gfs01 and gfs02 are healed, and asserts that the
-    /// two folders are equal and that `volume check` finds nothing.
+    /// Waits until [`VOLUME`] is healed, then asserts that the bricks on gfs01 and gfs02 are
+    /// identical and that `volume check` finds no problem. Stops any continuous rebalance first.
     #[track_caller]
     pub fn assert_healed_and_equal(&self) {
         self.end_moves();
@@ -323,8 +331,8 @@ impl Cluster {
         self.assert_check_finds_nothing(VOLUME);
     }
 
-    /// Asserts that `volume check` finds nothing: unequal copies, orphans, wrong link counts,
-    /// leftovers.
+    /// Asserts that `volume check` finds no replica mismatch, orphan, wrong link count or leftover.
+    /// Stops any continuous rebalance first.
     #[track_caller]
     pub fn assert_check_finds_nothing(&self, volume: &str) {
         self.end_moves();
@@ -336,7 +344,7 @@ impl Cluster {
     #[track_caller]
     fn copies(&self, volume: &str) -> (&Host, Vec<&Host>) {
         let view = self.any_peer().view();
-        let view = view.unwrap_or_else(|error| panic!("reading the registry: {error}"));
+        let view = view.unwrap_or_else(|error| panic!("cannot read the registry: {error}"));
         let volume = &view.volumes[volume];
         let host_of = |brick: u64| {
             let brick = volume.bricks.iter().find(|one| one.id == brick)?;
@@ -349,7 +357,7 @@ impl Cluster {
             .epoch
             .clone()
             .expect("a started volume has an epoch");
-        let primary = host_of(epoch.primary).expect("the primary's host");
+        let primary = host_of(epoch.primary).expect("the primary is not on a host of this cluster");
         let others = epoch
             .in_sync
             .iter()
@@ -362,7 +370,7 @@ impl Cluster {
 }
 
 impl Host {
-    /// The registry's state as this peer has applied it, asked on the port as a client does.
+    /// Fetches this peer's registry view over its TCP port, as a client does.
     pub fn view(&self) -> Result<View, String> {
         let to = format!("http://{}:{PORT}", self.address);
         self.in_network(|| {
@@ -376,15 +384,15 @@ impl Host {
                     .await;
                 first
                     .map_err(|status| status.to_string())?
-                    .ok_or_else(|| "no view".to_owned())
+                    .ok_or_else(|| "no registry view received".to_owned())
             })
         })
     }
 
-    /// What a brick of this host says to a `volume check`.
+    /// Sends a `volume check` request for one brick to this host and returns the result page.
     ///
     /// # Panics
-    /// When the host does not answer.
+    /// If the RPC fails.
     pub fn check(&self, request: CheckRequest) -> CheckPage {
         let to = format!("http://{}:{PORT}", self.address);
         let page = self.in_network(|| {
@@ -394,10 +402,11 @@ impl Host {
                 page.map_err(|status| status.to_string())
             })
         });
-        page.expect("a host that answers").into_inner()
+        page.expect("LocalCheck RPC").into_inner()
     }
 
-    /// Has this host call `Pool.Propose` on another one, as peers do. The error is the refusal.
+    /// Calls `Pool.Propose` on `other` from this host, as a peer would. The error is the rejection
+    /// message.
     pub fn propose_at(&self, other: &Host, command: Command) -> Result<Outcome, String> {
         let to = format!("http://{}:{PORT}", other.address);
         self.in_network(|| {
@@ -409,10 +418,10 @@ impl Host {
         })
     }
 
-    /// Has this host call `Pool.PrepareBrick` on another one, as peers do.
+    /// Calls `Pool.PrepareBrick` on `other` from this host, as a peer would.
     ///
     /// # Panics
-    /// When that does not answer.
+    /// If the RPC fails.
     pub fn prepare_at(&self, other: &Host, request: PrepareBrickRequest) -> PrepareBrickReply {
         let to = format!("http://{}:{PORT}", other.address);
         let reply = self.in_network(|| {
@@ -423,13 +432,14 @@ impl Host {
                 reply.map_err(|status| status.to_string())
             })
         });
-        reply.expect("a host that answers").into_inner()
+        reply.expect("PrepareBrick RPC").into_inner()
     }
 
-    /// What this host is told of the root's names by another one.
+    /// Calls `Pool.GetRootNames` on `other` from this host, and returns the entries it reports for
+    /// the volume's root directory.
     ///
     /// # Panics
-    /// When that does not answer.
+    /// If the RPC fails.
     pub fn root_names_from(&self, other: &Host, volume: &Volume) -> RootNames {
         let to = format!("http://{}:{PORT}", other.address);
         let request = RootNamesRequest {
@@ -442,15 +452,15 @@ impl Host {
                 names.map_err(|status| status.to_string())
             })
         });
-        names.expect("a host that answers").into_inner()
+        names.expect("GetRootNames RPC").into_inner()
     }
 
-    /// `registry status`, typed.
+    /// Returns the gRPC reply behind `registry status`.
     pub fn registry_status(&self) -> Result<RegistryStatusReply, String> {
         self.ask_admin(async |mut admin| admin.registry_status(Empty {}).await)
     }
 
-    /// `volume heal V info`, typed.
+    /// Returns the gRPC reply behind `volume heal V info`.
     pub fn heal_info(&self, volume: &str) -> Result<VolumeHealReply, String> {
         let request = VolumeHealRequest {
             volume: volume.to_owned(),
@@ -460,7 +470,7 @@ impl Host {
         self.ask_admin(async |mut admin| admin.volume_heal(request).await)
     }
 
-    /// The bricks of `volume status V`, typed.
+    /// Returns the brick states from the gRPC reply behind `volume status V`.
     pub fn brick_states(&self, volume: &str) -> Result<Vec<BrickState>, String> {
         Ok(self.volume_status(volume)?.bricks)
     }
@@ -472,7 +482,8 @@ impl Host {
         self.ask_admin(async |mut admin| admin.volume_status(request).await)
     }
 
-    /// Whether every copy is in the epoch with the incarnation that runs, or why not.
+    /// Checks that the epoch lists the running incarnation of every replica of `volume`. The error
+    /// says why not.
     pub fn in_sync(&self, volume: &str) -> Result<(), String> {
         let status = self.volume_status(volume)?;
         if !status.note.is_empty() {
@@ -508,7 +519,7 @@ fn set_in_sync(set: &ReplicaSet, states: &[BrickState]) -> Result<(), String> {
     let epoch = set.epoch.as_ref().ok_or("the set has no epoch yet")?;
     for brick in &set.bricks {
         let Some(state) = states.iter().find(|state| state.id == *brick) else {
-            return Err(format!("nothing is known of brick {brick:016x}"));
+            return Err(format!("no status for brick {brick:016x}"));
         };
         let serves = matches!(state.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup);
         let listed = epoch
@@ -535,7 +546,8 @@ async fn connect(to: String) -> Result<Channel, String> {
         .map_err(|error| format!("{error:?}"))
 }
 
-/// Runs one question to its end on the calling thread, whose network its sockets are of.
+/// Runs an RPC with a timeout on the calling thread, so that its sockets are in that thread's
+/// network namespace.
 fn ask<T>(question: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -543,11 +555,11 @@ fn ask<T>(question: impl Future<Output = Result<T, String>>) -> Result<T, String
     let runtime = runtime.map_err(|error| error.to_string())?;
     runtime.block_on(async {
         let answered = tokio::time::timeout(ASK_WITHIN, question).await;
-        answered.unwrap_or_else(|_late| Err(format!("no answer within {ASK_WITHIN:?}")))
+        answered.unwrap_or_else(|_late| Err(format!("no reply within {ASK_WITHIN:?}")))
     })
 }
 
-/// The name in `HOST` or `HOST:PORT`.
+/// Returns the host name in `HOST` or `HOST:PORT`.
 fn host_part(text: &str) -> &str {
     text.split(':').next().unwrap_or(text)
 }

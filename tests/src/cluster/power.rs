@@ -1,5 +1,5 @@
-//! Hosts that lose power: their brick and data directory are on a disk that keeps what a real one
-//! would, and come up again on that.
+//! Simulated power loss. A host's brick and data directory are on a disk that retains only what a
+//! real disk would, and the host restarts from that image.
 
 use std::fmt;
 use std::fs;
@@ -15,19 +15,19 @@ use super::process::{run, wait_until};
 use crate::scale;
 use crate::simulator::Random;
 
-/// Memory is taken only for what was written.
+/// Disk size. Only written blocks use memory.
 const DISK_MIB: u32 = 1024;
 const FULL_DISK_MIB: u32 = 8 << 10;
 
-/// Gives another one at each read, as the kernel's name of a boot is one.
+/// Yields a new UUID on each read, in the same format as a boot id.
 const NEW_UUID: &str = "/proc/sys/kernel/random/uuid";
 
-/// What is on the disk.
+/// The file system on a simulated disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileSystem {
-    /// As most servers have it.
+    /// ext4, the most common choice on servers.
     Ext4,
-    /// As `GlusterFS` recommends it.
+    /// XFS, which `GlusterFS` recommends.
     Xfs,
 }
 
@@ -53,9 +53,9 @@ impl FileSystem {
 
     fn mount(self, disk: &Path, at: &Path) {
         let options = match self {
-            // What the kernel does by itself in the background would only blur what a cut leaves.
+            // Background inode table initialization would add noise to the post-cut image.
             FileSystem::Ext4 => "loop,noinit_itable",
-            // Every disk here is a copy of another one.
+            // Each disk is a clone of an earlier one and has the same UUID.
             FileSystem::Xfs => "loop,nouuid",
         };
         let mut command = Command::new("mount");
@@ -69,40 +69,40 @@ fn disk_mib() -> u32 {
     scale::pick(DISK_MIB, FULL_DISK_MIB)
 }
 
-/// A host's disk.
+/// A host's simulated disk and the type of its file system.
 pub(super) struct PowerDisk {
     pub(super) shelf: Shelf,
     file_system: FileSystem,
 }
 
-/// What the other hosts notice of a cut.
+/// How a power cut appears to the other hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Signs {
-    /// Silence, as of a host whose power is cut.
+    /// The host stops responding, as in a real power cut.
     Silence,
-    /// The end of its connections: the cut as a process sees it whose host is the same. Failover
-    /// is faster, and so more cuts fit into a test.
+    /// The host's connections are closed, as when only the process dies. Failover is faster, so
+    /// more cuts fit into a test.
     ClosedConnections,
 }
 
 impl Host {
-    /// Gives this host, on which nothing runs yet, a disk for its data directory and its brick
-    /// that [`cut_power`] can cut; returns `HOST:/PATH` of that brick.
+    /// Puts the data directory and the brick of this idle host on a simulated disk that supports
+    /// [`cut_power`]. Returns the brick's `HOST:/PATH`.
     #[track_caller]
     pub fn power_disk(&self, file_system: FileSystem) -> String {
         let brick = self.brick_disk(file_system);
         let data = self.dir.join("disk/data");
-        fs::create_dir(&data).expect("the data directory");
-        std::os::unix::fs::symlink(data, self.data_dir()).expect("its place");
+        fs::create_dir(&data).expect("create the data directory");
+        std::os::unix::fs::symlink(data, self.data_dir()).expect("symlink the data directory");
         brick
     }
 
-    /// Gives this host a disk for its brick alone; returns `HOST:/PATH` of that brick.
+    /// Puts only the brick of this host on a simulated disk. Returns the brick's `HOST:/PATH`.
     #[track_caller]
     pub fn brick_disk(&self, file_system: FileSystem) -> String {
         let (folder, point) = (self.dir.join("shelf"), self.dir.join("disk"));
-        fs::create_dir_all(&folder).expect("a folder for disks");
-        fs::create_dir_all(&point).expect("a mount point");
+        fs::create_dir_all(&folder).expect("create the disk store directory");
+        fs::create_dir_all(&point).expect("create the mount point");
         let shelf = Shelf::new(&folder);
         let disk = shelf.put(Image::default(), disk_mib());
         file_system.make(&disk);
@@ -111,10 +111,10 @@ impl Host {
         self.brick_spec("disk/brick")
     }
 
-    /// How often this host's disk was flushed since it was put in.
+    /// Returns the number of flushes of the host's current disk.
     ///
     /// # Panics
-    /// When it has no [`Host::power_disk`].
+    /// If the host has no [`Host::power_disk`].
     #[track_caller]
     pub fn disk_flushes(&self) -> u64 {
         self.with_power(|power| power.shelf.flushes())
@@ -123,32 +123,32 @@ impl Host {
     #[track_caller]
     pub(super) fn with_power<T>(&self, then: impl FnOnce(&PowerDisk) -> T) -> T {
         let power = self.lock_power();
-        then(power.as_ref().expect("a disk whose power can be cut"))
+        then(power.as_ref().expect("the host has no simulated disk"))
     }
 
     fn lock_power(&self) -> MutexGuard<'_, Option<PowerDisk>> {
         self.power.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Unmounts the host's disk, which nobody may use any more.
+    /// Unmounts the host's disk, retrying while it is busy. No process may still be using it.
     #[track_caller]
     pub(super) fn take_out(&self) {
-        // The end of a process is seen a moment before its last descriptors are closed.
-        wait_until(CLI_WITHIN, "the old disk is not used any more", || {
+        // A process's exit is visible shortly before its last descriptors are closed.
+        wait_until(CLI_WITHIN, "the old disk is no longer busy", || {
             let mut command = Command::new("umount");
             command.arg(self.dir.join("disk"));
             run(command, CLI_WITHIN).status.success()
         });
     }
 
-    /// Mounts the host's disk again, after [`Host::take_out`].
+    /// Remounts the host's disk after [`Host::take_out`].
     #[track_caller]
     pub(super) fn put_back(&self) {
         let point = self.dir.join("disk");
         self.with_power(|power| power.file_system.mount(&power.shelf.newest_path(), &point));
     }
 
-    /// A new disk takes the place of the one that was there: an empty file system.
+    /// Creates and mounts an empty file system in place of the host's unmounted disk.
     #[track_caller]
     pub(super) fn put_in_new(&self) {
         let point = self.dir.join("disk");
@@ -160,7 +160,7 @@ impl Host {
         });
     }
 
-    /// What the host's disk held at the cut is what it has now.
+    /// Replaces the host's disk with the post-cut `image`, and gives the host a new boot id.
     fn put_in(&self, image: Image) {
         let point = self.dir.join("disk");
         self.take_out();
@@ -169,18 +169,18 @@ impl Host {
             power.file_system.mount(&disk, &point);
             power.shelf.drop_old();
         });
-        let boot = fs::read_to_string(NEW_UUID).expect("the kernel's random ids");
-        fs::write(self.boot_id(), boot).expect("the host's folder");
+        let boot = fs::read_to_string(NEW_UUID).expect("generate a boot id");
+        fs::write(self.boot_id(), boot).expect("write the boot id");
     }
 }
 
-/// Cuts the power of hosts that have a [`Host::power_disk`] and a running brickd. Afterwards their
-/// disks hold what was on them at the cut, in another mount and another boot of the kernel;
-/// [`Host::power_on`] starts them.
+/// Cuts the power of `hosts`, each of which needs a [`Host::power_disk`] and a running brickd.
+/// Afterwards each host has its post-cut disk image mounted and a new boot id; [`Host::power_on`]
+/// restarts it.
 ///
-/// At one instant each disk stops; from then on no fsync comes to an end. Then the processes are
-/// killed, and only then the old disk goes on, for whatever the kernel still writes for them. So
-/// whatever was acknowledged to anybody before the process died, is of before the instant.
+/// Each disk is frozen first, so no later fsync completes. Then the processes are killed, and only
+/// then is the old disk thawed for the kernel's remaining writeback. So every fsync acknowledged
+/// before a process died also precedes the cut.
 #[track_caller]
 pub fn cut_power(hosts: &[&Host], signs: Signs, random: &mut Random) {
     let images: Vec<Image> = hosts

@@ -1,4 +1,5 @@
-//! Processes of a test: started with their output in files, ended by their id, never by name.
+//! Child processes of a test. Their output goes to files, and they are killed by pid, never by
+//! name.
 
 use std::fmt;
 use std::fs::File;
@@ -11,18 +12,18 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Between two looks at a condition.
+/// Minimum interval between two checks of a condition.
 const POLL: Duration = Duration::from_millis(10);
-/// Limits the pause after an expensive check of a condition.
+/// Maximum interval, reached after an expensive check.
 const POLL_MAX: Duration = Duration::from_millis(200);
-/// How long a process that was told to end by SIGKILL may take; one that hangs in the kernel is
-/// left to the cluster's own clean-up.
+/// How long to wait for a process to exit after SIGKILL. One that is stuck in the kernel is left to
+/// the cluster's cleanup.
 const REAP_WITHIN: Duration = Duration::from_secs(5);
 
-/// Waits until `condition` holds.
+/// Polls until `condition` returns true.
 ///
 /// # Panics
-/// With `what` when it does not within `deadline`.
+/// If `deadline` elapses first. `what` describes the condition in the message.
 #[track_caller]
 pub fn wait_until(deadline: Duration, what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
@@ -33,62 +34,62 @@ pub fn wait_until(deadline: Duration, what: &str, mut condition: impl FnMut() ->
         }
         assert!(
             start.elapsed() < deadline,
-            "not within {deadline:?}: {what}"
+            "timed out after {deadline:?} waiting until: {what}"
         );
-        // A condition that runs a program must not take the CPU from what it waits for.
+        // Back off, so that an expensive condition does not starve the work it waits for.
         std::thread::sleep((2 * checked.elapsed()).clamp(POLL, POLL_MAX));
     }
 }
 
-/// A command that has ended.
+/// The exit status and captured output of a finished command.
 #[derive(Debug)]
 pub struct Ran {
     /// The command line, for messages.
     pub command: String,
-    /// How it ended.
+    /// The exit status.
     pub status: ExitStatus,
-    /// Everything it wrote on standard output.
+    /// Captured standard output.
     pub stdout: String,
-    /// Everything it wrote on standard error.
+    /// Captured standard error.
     pub stderr: String,
-    /// How long it took.
+    /// Wall-clock run time.
     pub took: Duration,
 }
 
 impl Ran {
-    /// Standard output of a command that succeeded.
+    /// Asserts that the command succeeded, and returns its standard output.
     ///
     /// # Panics
-    /// When it failed.
+    /// If the command failed.
     #[track_caller]
     pub fn ok(self) -> String {
         assert!(self.status.success(), "{self}");
         self.stdout
     }
 
-    /// What a command that was refused said, on both outputs.
+    /// Asserts that the command failed with an error message, and returns its stdout and stderr.
     ///
     /// # Panics
-    /// When it succeeded, or failed without a word or with the words of a crash.
+    /// If the command succeeded, printed nothing or panicked.
     #[track_caller]
     pub fn refused(self) -> String {
         assert!(
             !self.status.success(),
-            "this should have been refused: {self}"
+            "command should have failed: {self}"
         );
         let said = self.said();
         assert!(
             !said.trim().is_empty(),
-            "refused without saying why: {self}"
+            "command failed without an error message: {self}"
         );
         assert!(
             !said.contains("panicked at"),
-            "this is a crash, no refusal: {self}"
+            "command panicked instead of reporting an error: {self}"
         );
         said
     }
 
-    /// Both outputs.
+    /// Returns stdout followed by stderr.
     pub fn said(&self) -> String {
         format!("{}{}", self.stdout, self.stderr)
     }
@@ -105,18 +106,18 @@ impl fmt::Display for Ran {
     }
 }
 
-/// Runs a command to its end, its output in files: a daemon that it leaves behind cannot hold a
-/// pipe open and with it the test.
+/// Runs a command to completion. Output is captured in files, because a daemon left behind by the
+/// command would hold a pipe open and block the test.
 ///
 /// # Panics
-/// When it cannot be started or has not ended `within` that time; it is killed then.
+/// If the command cannot be started, or if it times out, in which case it is killed.
 #[track_caller]
 pub fn run(command: Command, within: Duration) -> Ran {
     let running = Running::start(command);
     running.finish(within)
 }
 
-/// A command that runs while the test does something else.
+/// A command running in the background. It is killed when dropped.
 pub struct Running {
     child: Option<Child>,
     command: String,
@@ -126,17 +127,17 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts it.
+    /// Starts `command` in the background, capturing its output.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// If the command cannot be started.
     #[track_caller]
     pub fn start(mut command: Command) -> Self {
         let output = || {
-            let file = tempfile::tempfile().expect("a temporary file for a command's output");
+            let file = tempfile::tempfile().expect("create a temporary output file");
             let copy = file
                 .try_clone()
-                .expect("a second handle of a temporary file");
+                .expect("duplicate the output file descriptor");
             (file, copy)
         };
         let ((stdout, to_stdout), (stderr, to_stderr)) = (output(), output());
@@ -155,32 +156,32 @@ impl Running {
         }
     }
 
-    /// Its process id.
+    /// Returns the command's pid.
     ///
     /// # Panics
-    /// When it has ended.
+    /// If the command has already been finished.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("it has not ended").id()
+        self.child.as_ref().expect("only finish takes the child").id()
     }
 
-    /// Whether it has not ended yet.
+    /// Returns whether the command is still running.
     pub fn is_running(&mut self) -> bool {
         self.child
             .as_mut()
             .is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 
-    /// Waits for its end.
+    /// Waits for the command to exit and returns its output.
     ///
     /// # Panics
-    /// When it has not ended `within` that time from now; it is killed then.
+    /// If the command is still running after `within`, in which case it is killed.
     #[track_caller]
     pub fn finish(mut self, within: Duration) -> Ran {
         let mut child = self.child.take().expect("only finish takes the child");
         let Some(status) = wait_for(&mut child, within) else {
             end(&mut child);
             panic!(
-                "`{}` has not ended within {within:?}; so far it said:\n{}{}",
+                "`{}` did not exit within {within:?}; output so far:\n{}{}",
                 self.command,
                 whole(&mut self.stdout),
                 whole(&mut self.stderr)
@@ -204,11 +205,12 @@ impl Drop for Running {
     }
 }
 
-/// Starts a program with its three standard files and no others. A server lives on: it would keep open
-/// whatever another test of this process has open at this moment, and a removed file would never be freed.
+/// Spawns `command` with only stdin, stdout and stderr inherited. Otherwise a long-lived server
+/// would hold descriptors that other tests in this process have open, and their unlinked files
+/// would never be freed.
 fn spawn(mut command: Command) -> io::Result<Child> {
     let inherit_nothing = || {
-        // SAFETY: the system call touches descriptors alone, no memory.
+        // SAFETY: the system call affects only descriptors, not memory.
         let marked = unsafe {
             libc::syscall(
                 libc::SYS_close_range,
@@ -222,11 +224,11 @@ fn spawn(mut command: Command) -> io::Result<Child> {
             _ => Err(io::Error::last_os_error()),
         }
     };
-    // SAFETY: between fork and exec it makes one system call, and allocates nothing.
+    // SAFETY: between fork and exec the closure makes one system call and does not allocate.
     unsafe { command.pre_exec(inherit_nothing) }.spawn()
 }
 
-/// A server of the test, its output appended to a log.
+/// A server process whose output is appended to a log file. It is killed when dropped.
 pub struct Process {
     child: Child,
     command: String,
@@ -234,10 +236,10 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it.
+    /// Starts `command` with its output appended to `log`.
     ///
     /// # Panics
-    /// When it cannot be started or the log cannot be written.
+    /// If the command cannot be started or the log cannot be opened.
     #[track_caller]
     pub fn start(mut command: Command, log: &Path) -> Self {
         let words = words_of(&command);
@@ -255,42 +257,42 @@ impl Process {
         }
     }
 
-    /// Its process id.
+    /// Returns the pid.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Whether it still runs.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Sends it a signal.
+    /// Sends `signal` to the process.
     pub fn signal(&self, signal: Signal) {
         signal_process(self.pid(), signal);
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit and returns its status.
     ///
     /// # Panics
-    /// When it has not ended within that time.
+    /// If the process is still running after `within`.
     #[track_caller]
     pub fn wait(&mut self, within: Duration) -> ExitStatus {
         wait_for(&mut self.child, within).unwrap_or_else(|| {
             panic!(
-                "`{}` has not ended within {within:?}:\n{}",
+                "`{}` did not exit within {within:?}:\n{}",
                 self.command,
                 self.log_tail()
             )
         })
     }
 
-    /// SIGKILL, and gone when this returns.
+    /// Kills the process with SIGKILL and waits for it to exit.
     pub fn kill(&mut self) {
         end(&mut self.child);
     }
 
-    /// The last lines of its log.
+    /// Returns the last lines of the process's log.
     pub fn log_tail(&self) -> String {
         tail(&self.log)
     }
@@ -302,14 +304,14 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal to a process; one that is gone already is fine.
+/// Sends `signal` to process `pid`. Errors, such as an already exited process, are ignored.
 pub fn signal_process(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         let _ = kill_process(pid, signal);
     }
 }
 
-/// The last 40 lines of a file, or why it cannot be read.
+/// Returns the last 40 lines of `file`, or the error message if it cannot be read.
 pub fn tail(file: &Path) -> String {
     const LINES: usize = 40;
     match std::fs::read(file) {
@@ -322,14 +324,15 @@ pub fn tail(file: &Path) -> String {
     }
 }
 
-/// A program of Mortar's: `brickd`, `mortar` or `mount-mortar`, as built beside this test.
+/// Returns the path of the Mortar binary `name` (`brickd`, `mortar` or `mount-mortar`) in this
+/// test's target directory.
 ///
-/// `cargo test` builds another package's programs only when something asks for them, so the first
-/// call builds them (with the same profile, a fraction of a second when nothing has changed).
-/// `MORTAR_TEST_BIN_DIR` names a folder of ready ones instead.
+/// `cargo test` does not build other packages' binaries, so the first call builds them with the
+/// same profile, which takes under a second if they are up to date. Set `MORTAR_TEST_BIN_DIR` to
+/// use prebuilt binaries instead.
 ///
 /// # Panics
-/// When they cannot be built.
+/// If the build fails.
 #[track_caller]
 pub fn program(name: &str) -> PathBuf {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
@@ -340,13 +343,13 @@ fn programs_folder() -> PathBuf {
     if let Some(folder) = std::env::var_os("MORTAR_TEST_BIN_DIR") {
         return PathBuf::from(folder);
     }
-    let test = std::env::current_exe().expect("the path of this test");
-    // A test lies in target/PROFILE/deps, a program of the tests' in target/PROFILE.
+    let test = std::env::current_exe().expect("locate this executable");
+    // Test executables are in target/PROFILE/deps, this package's binaries in target/PROFILE.
     let folder = test
         .ancestors()
         .skip(1)
         .find(|folder| !folder.ends_with("deps"))
-        .expect("a program lies in a folder")
+        .expect("the executable has a parent directory")
         .to_owned();
     let profile = match folder.file_name().and_then(|name| name.to_str()) {
         Some("debug") | None => "dev",
@@ -366,7 +369,7 @@ fn programs_folder() -> PathBuf {
         .arg(
             folder
                 .parent()
-                .expect("a profile's folder lies in the target folder"),
+                .expect("the profile directory is inside the target directory"),
         )
         .current_dir(env!("CARGO_MANIFEST_DIR"));
     run(build, Duration::from_secs(1800)).ok();
@@ -376,7 +379,7 @@ fn programs_folder() -> PathBuf {
 fn wait_for(child: &mut Child, within: Duration) -> Option<ExitStatus> {
     let start = Instant::now();
     loop {
-        if let Some(status) = child.try_wait().expect("the state of a child") {
+        if let Some(status) = child.try_wait().expect("poll the child process") {
             return Some(status);
         }
         if start.elapsed() >= within {
@@ -394,11 +397,11 @@ fn end(child: &mut Child) {
 fn whole(file: &mut File) -> String {
     let mut bytes = Vec::new();
     let read = file.rewind().and_then(|()| file.read_to_end(&mut bytes));
-    read.expect("a command's output");
+    read.expect("read the command's output");
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// The command line, for messages.
+/// Formats the command line for messages.
 fn words_of(command: &Command) -> String {
     let words: Vec<String> = std::iter::once(command.get_program())
         .chain(command.get_args())

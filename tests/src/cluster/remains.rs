@@ -1,5 +1,5 @@
-//! What a cluster leaves on the machine, and its removal: by the cluster itself, or by a later
-//! test run when the one that made it was killed.
+//! Removes a cluster's processes, mounts, namespaces and files: when the cluster is dropped, or in
+//! a later test run if the owning process was killed.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,27 +15,27 @@ const FOLDER_PREFIX: &str = "mortar-";
 const ID_PREFIX: &str = "mt";
 const KILL_WITHIN: Duration = Duration::from_secs(10);
 
-/// Id of the cluster with that number of the test process `pid`.
+/// Returns the id of cluster `number` of the test process `pid`.
 pub(super) fn id_of(pid: u32, number: u32) -> String {
     format!("{ID_PREFIX}{pid}x{number}")
 }
 
-/// The folder of a cluster.
+/// Returns the base directory of cluster `id`.
 pub(super) fn base_of(id: &str) -> PathBuf {
     std::env::temp_dir().join(format!("{FOLDER_PREFIX}{id}"))
 }
 
-/// Held while a cluster is made, by one process of the machine at a time.
+/// Takes the machine-wide lock that serializes cluster creation. Dropping the file releases it.
 pub(super) fn lock() -> File {
     let path = std::env::temp_dir().join("mortar-tests.lock");
     let file = File::options().create(true).append(true).open(&path);
     let file = file.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     file.lock()
-        .unwrap_or_else(|error| panic!("locking {}: {error}", path.display()));
+        .unwrap_or_else(|error| panic!("cannot lock {}: {error}", path.display()));
     file
 }
 
-/// Removes what test processes that live no more have left. Call it under [`lock`].
+/// Removes the clusters left behind by dead test processes. The caller must hold [`lock`].
 pub(super) fn sweep() {
     let mut ids: Vec<String> = names_in(&std::env::temp_dir())
         .filter_map(|name| name.strip_prefix(FOLDER_PREFIX).map(str::to_owned))
@@ -50,7 +50,7 @@ pub(super) fn sweep() {
     ids.iter().for_each(|id| remove(id));
 }
 
-/// Ends every process of a cluster, and removes its mounts, namespaces and folder.
+/// Kills all processes of cluster `id`, and removes its mounts, namespaces and directory.
 pub(super) fn remove(id: &str) {
     let base = base_of(id);
     let prefix = format!("{id}-");
@@ -65,7 +65,7 @@ pub(super) fn remove(id: &str) {
             break;
         }
         if start.elapsed() > KILL_WITHIN {
-            eprintln!("processes {left:?} of {} do not end", base.display());
+            eprintln!("processes {left:?} of cluster {} did not exit after SIGKILL", base.display());
             break;
         }
         left.iter()
@@ -75,7 +75,8 @@ pub(super) fn remove(id: &str) {
     }
     unmount_below(&base);
     for name in &namespaces {
-        // In a thread of its own: a namespace that is gone already must not stop the rest.
+        // Use a thread, so that a panic over an already deleted namespace does not abort the
+        // cleanup.
         let name = name.clone();
         let _ = std::thread::spawn(move || ip(&format!("netns del {name}"))).join();
     }
@@ -84,25 +85,27 @@ pub(super) fn remove(id: &str) {
     }
 }
 
-/// The test process that made a cluster.
+/// Returns the pid of the test process that created cluster `id`, or `None` if `id` is not a
+/// cluster id.
 fn maker_of(id: &str) -> Option<u32> {
     let (pid, _number) = id.strip_prefix(ID_PREFIX)?.split_once('x')?;
     pid.parse().ok()
 }
 
-/// Whether a process runs; one that only waits to be reaped does not.
+/// Returns whether process `pid` exists and is not a zombie.
 fn lives(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"));
     stat.is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-/// Whether a process was started for the cluster outside of its hosts: its command line names
-/// the cluster's folder (a dockerd and its helpers), or its root lies in it (a container).
+/// Returns whether process `pid` belongs to the cluster in `base` although it runs outside the
+/// hosts: its command line mentions `base` (dockerd and its helpers), or its root is under `base`
+/// (a container).
 fn belongs_to(pid: u32, base: &Path) -> bool {
     if pid == std::process::id() {
         return false;
     }
-    let base = base.to_str().expect("a folder of plain letters");
+    let base = base.to_str().expect("cluster directory is not UTF-8");
     let names_it = |text: &[u8]| String::from_utf8_lossy(text).contains(&format!("{base}/"));
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     if names_it(&line) {
@@ -121,9 +124,9 @@ fn unmount_below(base: &Path) {
     }
 }
 
-/// Mount points at and below `base`, in the order they were mounted.
+/// Returns the mount points at or below `base`, in mount order.
 fn mounts_below(base: &Path) -> Vec<PathBuf> {
-    let table = fs::read_to_string("/proc/self/mountinfo").expect("the table of mounts");
+    let table = fs::read_to_string("/proc/self/mountinfo").expect("read the mount table");
     let points = table
         .lines()
         .filter_map(|line| line.split(' ').nth(4))

@@ -1,4 +1,4 @@
-//! A file of blocks that name themselves: overwritten in place, a few at a time, and fdatasynced.
+//! Workload that overwrites a few self-identifying blocks of a file in place, then calls fdatasync.
 
 use std::fs::{self, File};
 use std::io;
@@ -65,16 +65,16 @@ impl Work for Blocks {
     fn check(&mut self, folder: &Path, _expect: Expect) -> Result<(), String> {
         let bytes = fs::read(folder.join("blocks")).map_err(|error| error.to_string())?;
         if bytes.len() != BLOCKS * BLOCK_BYTES {
-            return Err(format!("it has {} bytes", bytes.len()));
+            return Err(format!("wrong file size: {} bytes", bytes.len()));
         }
         for (number, found) in bytes.chunks(BLOCK_BYTES).enumerate() {
             let (least, most) = (self.acknowledged[number], self.tried[number]);
-            // One that was just being overwritten may be torn: no disk promises more.
+            // A block that was being overwritten may be torn, as on any disk.
             let whole = (least..=most).any(|version| found == block(number, version));
             if !whole && least == most {
                 let version = u64::from_le_bytes(found[..8].try_into().expect("8 bytes"));
                 return Err(format!(
-                    "block {number} was fsynced as version {least} and is {version}"
+                    "block {number} was fsynced at version {least}, but has version {version}"
                 ));
             }
         }

@@ -1,4 +1,5 @@
-//! An `SQLite` database: one row a transaction, acknowledged when the program says so.
+//! `SQLite` workload: inserts one row per transaction, acknowledged when `sqlite3` confirms the
+//! commit.
 
 use std::io;
 use std::path::Path;
@@ -14,11 +15,11 @@ pub(super) struct Database {
     acknowledged: u64,
 }
 
-/// Sends SQL whose last statement prints `answer`.
+/// Executes `sql` and fails unless its last statement prints `answer`.
 fn run(program: &mut Sqlite, sql: &str, answer: &str) -> io::Result<()> {
     match program.ask(sql) {
         Ok(line) if line == answer => Ok(()),
-        Ok(line) => Err(io::Error::other(format!("sqlite3 said {line:?}"))),
+        Ok(line) => Err(io::Error::other(format!("unexpected sqlite3 output {line:?}"))),
         Err(error) => Err(io::Error::other(error)),
     }
 }
@@ -30,8 +31,8 @@ impl Work for Database {
 
     fn begin(&mut self, folder: &Path) -> io::Result<()> {
         let mut program = Sqlite::start(&folder.join("db")).map_err(io::Error::other)?;
-        // FULL does not sync the directory that the journal is removed from: a commit would be undone
-        // by a power cut on any file system.
+        // synchronous=FULL does not sync the directory after deleting the journal, so a power cut
+        // could roll back a commit on any file system.
         let sql = "PRAGMA synchronous=EXTRA; CREATE TABLE t(n INTEGER PRIMARY KEY, text TEXT); \
                    SELECT 'made';";
         run(&mut program, sql, "made")?;
@@ -64,12 +65,12 @@ impl Work for Database {
         let rows = counts
             .filter(|(rows, next)| rows == next)
             .and_then(|(rows, _)| rows.parse::<u64>().ok());
-        // Without a row there is no highest number.
+        // max(n) is NULL for an empty table.
         let rows = rows.or((counts == Some(("0", ""))).then_some(0));
         match rows {
             Some(rows) if sound && (self.acknowledged..=self.tried).contains(&rows) => Ok(()),
             _ => Err(format!(
-                "{} rows were committed, {} tried; sqlite3 says {said}{}",
+                "{} rows committed, {} attempted; sqlite3 output: {said}{}",
                 self.acknowledged,
                 self.tried,
                 String::from_utf8_lossy(&ran.stderr)

@@ -1,4 +1,5 @@
-//! A log: records with a sequence number and a checksum, appended and fsynced one by one.
+//! Workload that appends records with a sequence number and a checksum to a log, and syncs after
+//! each.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -50,7 +51,7 @@ impl Work for Log {
         let most = self.tried * RECORD_BYTES as u64;
         if whole < self.acknowledged || bytes.len() as u64 > most {
             return Err(format!(
-                "{} records were fsynced, {} tried; {whole} are whole, of {} bytes",
+                "{} records fsynced, {} attempted; found {whole} intact records in {} bytes",
                 self.acknowledged,
                 self.tried,
                 bytes.len()

@@ -1,4 +1,5 @@
-//! Files that nobody fsyncs: a cut of all hosts may lose them, a cut of one may not.
+//! Workload that writes files without fsync. They may be lost if all hosts lose power, but not if
+//! only one does.
 
 use std::fs;
 use std::io;
@@ -15,7 +16,8 @@ pub(super) struct Loose {
     acknowledged: u64,
 }
 
-/// How many whole loose files there are below the works' folder.
+/// Returns the number of unsynced files that survived intact, counted up to the first missing or
+/// damaged one. `folder` is the parent directory of all workloads.
 pub fn files_left(folder: &Path) -> u64 {
     (0u64..)
         .take_while(|number| is_whole(&folder.join(NAME), *number))
@@ -54,7 +56,7 @@ impl Work for Loose {
             .collect();
         match (expect, lost.first()) {
             (Expect::Everything, Some(first)) => Err(format!(
-                "{} of {} files are lost or damaged, the first is {first}",
+                "{} of {} files are lost or corrupt, starting with file {first}",
                 lost.len(),
                 self.acknowledged
             )),

@@ -1,5 +1,5 @@
-//! A small tree in which names come, move, are replaced and go, each change with an fsync of the
-//! file and of the directories.
+//! Namespace workload: creates, renames, replaces and unlinks files in a small tree, with an fsync
+//! of the new file and the affected directories in each step.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use crate::simulator::Random;
 const FOLDERS: usize = 3;
 const NAMES: usize = 12;
 
-/// What each path holds.
+/// Maps each path to the number that identifies its content.
 type Model = BTreeMap<PathBuf, u64>;
 
 pub(super) struct Names {
@@ -20,9 +20,9 @@ pub(super) struct Names {
     random: Random,
     made: u64,
     acknowledged: Model,
-    /// What holds if the step under way comes to its end.
+    /// The expected state if the in-flight step completes.
     tried: Model,
-    /// The file that is being made: its content may not be there yet.
+    /// The file being created, whose content may be incomplete.
     unfinished: Option<PathBuf>,
 }
 
@@ -121,10 +121,10 @@ impl Work for Names {
                     .split_once('\n')
                     .and_then(|(first, _)| first.parse().ok());
                 let whole = number.filter(|number| text == content(*number));
-                // The file under way counts as there, or as not there, with any content.
+                // The file being created may be absent, or present with any content.
                 let number = match whole {
                     None if self.unfinished.as_ref() == Some(&path) => self.tried[&path],
-                    None => return Err(format!("{} is damaged: {text:?}", path.display())),
+                    None => return Err(format!("{} is corrupt: {text:?}", path.display())),
                     Some(number) => number,
                 };
                 found.insert(path, number);
@@ -132,7 +132,8 @@ impl Work for Names {
         }
         if found != self.acknowledged && found != self.tried {
             return Err(format!(
-                "there is {found:?}\nfsynced was {:?}\nor after the step under way {:?}",
+                "found {found:?}\nexpected the fsynced state {:?}\nor the state after the \
+                 in-flight step {:?}",
                 self.acknowledged, self.tried
             ));
         }

@@ -9,7 +9,7 @@ use libtest_mimic::Arguments;
 use super::test::Case;
 use crate::trees;
 
-/// Runs the tests as root with the caller's Rust toolchain.
+/// Command prefix that runs the tests as root with the caller's Rust toolchain.
 const AS_ROOT: &str = r#"sudo env "PATH=$PATH" "HOME=$HOME""#;
 
 pub(super) enum Verdict {
@@ -18,9 +18,9 @@ pub(super) enum Verdict {
     Fail(String),
 }
 
-/// What this machine offers, and what this run asks for.
+/// This machine's capabilities and the options of this test run.
 pub(super) struct Machine {
-    /// What the sandbox lacks here.
+    /// The sandbox prerequisite that is missing on this machine, if any.
     lacking: Option<String>,
     runs_external: bool,
     is_ci: bool,
@@ -71,7 +71,7 @@ pub(super) fn sandbox_script() -> PathBuf {
     trees::repository().join("tests/sandbox.sh")
 }
 
-/// `PATH`, followed by the system's directories and that of `cargo install`.
+/// Returns `PATH` extended by the sbin directories and Cargo's bin directory.
 pub(super) fn search_path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/sbin:");

@@ -1,23 +1,24 @@
-//! Admission of tests by the load that they put on the machine.
+//! Admission control for tests, weighted by their CPU load.
 //!
-//! Most tests wait for timeouts and elections, so several share a core. A fixed number of jobs
+//! Most tests wait for timeouts and elections, so several can share a core. A fixed number of jobs
 //! would either leave the cores idle or overload them.
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// The units of load that one core carries.
+/// Capacity of one core, in load units.
 const UNITS_PER_CORE: usize = 4;
-/// Larger machines run no more tests: loop devices, neighbour tables and memory become the limit.
+/// Cores beyond this number add no concurrency: loop devices, neighbour tables and memory become
+/// the limit.
 const CORES_MAX: usize = 6;
 
-/// What a test demands of the machine.
+/// The CPU demand of a test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Load {
-    /// It mostly waits.
+    /// The test mostly waits.
     Light,
-    /// It keeps about one core busy.
+    /// The test keeps about one core busy.
     Busy,
-    /// It asserts a time limit. It gets a core of its own.
+    /// The test asserts a time limit, and gets a whole core.
     Timed,
 }
 
@@ -31,7 +32,7 @@ impl Load {
     }
 }
 
-/// A weighted semaphore that admits in order of arrival.
+/// A weighted FIFO semaphore.
 pub(super) struct Schedule {
     capacity: usize,
     state: Mutex<State>,
@@ -45,7 +46,7 @@ struct State {
     admitted: u64,
 }
 
-/// Returns a test's units when dropped.
+/// Releases a test's load units when dropped.
 pub(super) struct Admission<'a> {
     schedule: &'a Schedule,
     units: usize,
@@ -61,12 +62,13 @@ impl Schedule {
         }
     }
 
-    /// The most tests that run at once.
+    /// Returns the maximum number of concurrent tests.
     pub fn jobs_max(&self) -> usize {
         self.capacity
     }
 
-    /// Blocks until the machine has room for a test.
+    /// Blocks until there is capacity for a test with `load`, and reserves it until the guard is
+    /// dropped.
     pub fn admit(&self, load: Load) -> Admission<'_> {
         let units = load.units();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

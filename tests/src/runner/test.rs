@@ -1,4 +1,4 @@
-//! What a test declares about itself, and the cases that follow from it.
+//! Test declarations and the cases generated from them.
 
 use super::schedule::Load;
 use super::variant::Variant;
@@ -32,7 +32,7 @@ enum Network {
 }
 
 impl Test {
-    /// A test that mostly waits, and needs only the base system.
+    /// Declares a test with the defaults: it mostly waits, and needs only the base system.
     pub const fn new(path: &'static str, body: fn()) -> Self {
         Test {
             path,
@@ -46,58 +46,59 @@ impl Test {
         }
     }
 
-    /// It runs third-party programs: names in `PATH`, or absolute paths. `tests/external.sh`
-    /// installs them and runs the test.
+    /// Declares the third-party programs that the test runs, as names in `PATH` or absolute paths.
+    /// `tests/external.sh` installs them and runs the test.
     pub const fn requires(self, programs: &'static [&'static str]) -> Self {
         Test { programs, ..self }
     }
 
-    /// It needs devices that not every kernel has.
+    /// Declares device nodes that the test needs and that not every kernel provides.
     pub const fn devices(self, devices: &'static [&'static str]) -> Self {
         Test { devices, ..self }
     }
 
-    /// It runs once more in each of these variants.
+    /// Runs the test once more in each of `variants`.
     pub const fn also(self, variants: &'static [Variant]) -> Self {
         Test { variants, ..self }
     }
 
-    /// It keeps about one core busy.
+    /// Declares that the test keeps about one core busy.
     pub const fn busy(self) -> Self {
         let load = Load::Busy;
         Test { load, ..self }
     }
 
-    /// It asserts a time limit that a busy neighbour would break.
+    /// Declares that the test asserts a time limit, so that it is scheduled with a whole core.
     pub const fn timed(self) -> Self {
         let load = Load::Timed;
         Test { load, ..self }
     }
 
-    /// It takes half a minute or more, so it starts early.
+    /// Declares that the test takes 30 seconds or more, so that it is started early.
     pub const fn long(self) -> Self {
         let length = Length::Long;
         Test { length, ..self }
     }
 
-    /// It downloads Debian packages, so it keeps the machine's network.
+    /// Declares that the test downloads Debian packages, so that its sandbox keeps the machine's
+    /// network.
     pub const fn downloads(self) -> Self {
         let network = Network::Host;
         Test { network, ..self }
     }
 }
 
-/// One run of a test: as it is, or in a variant.
+/// One run of a test, in the default configuration or in a variant.
 pub(super) struct Case {
     pub name: String,
     test: Test,
     variant: Option<Variant>,
 }
 
-/// The cases of all registered tests.
+/// Returns the cases of all registered tests.
 pub(super) fn cases() -> Vec<Case> {
     let of_test = |test: &'static Test| {
-        let (_program, name) = test.path.split_once("::").expect("a module path");
+        let (_program, name) = test.path.split_once("::").expect("test path has no module");
         let variants = test.variants.iter().copied().map(Some);
         std::iter::once(None)
             .chain(variants)
@@ -118,7 +119,7 @@ impl Case {
         (self.test.body)();
     }
 
-    /// The third-party programs that it runs.
+    /// Returns the third-party programs that the test and its variant need.
     pub fn programs(&self) -> Vec<&'static str> {
         let of_variant = self.variant.map_or(&[][..], Variant::programs);
         [self.test.programs, of_variant].concat()
@@ -144,14 +145,14 @@ impl Case {
         self.test.load
     }
 
-    /// Timed tests start last, together. Before them long tests start first. The hash of the name
-    /// mixes busy and light tests, in the same order in every run.
+    /// Returns the sort key for the start order: long tests first, timed tests last and together.
+    /// The name hash interleaves busy and light tests deterministically.
     pub fn start_order(&self) -> (bool, Length, u64) {
         let hash = xxhash_rust::xxh3::xxh3_64(self.name.as_bytes());
         (self.load() == Load::Timed, self.test.length, hash)
     }
 
-    /// The command that runs only this case.
+    /// Returns the cargo command that runs only this case.
     pub fn command_line(&self) -> String {
         let ignored = if self.is_external() { " --ignored" } else { "" };
         let name = &self.name;

@@ -1,27 +1,27 @@
-//! Other configurations that a test can run in. Environment variables select them, so any test
-//! can also be run in one by hand.
+//! Alternative configurations for tests. Environment variables select them, so any test can also be
+//! run in a variant manually.
 
 /// A configuration for `#[test(also(...))]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Variant {
-    /// The volume has three replica sets, and a rebalance migrates files between them all the time.
+    /// The volume has three replica sets, and a rebalance continuously migrates files between them.
     Rebalance,
     /// Mounts use the fuser library instead of Mortar's own FUSE loop.
     Fuser,
     /// The workload includes an `SQLite` database.
     Sqlite,
-    /// Disks that lose power hold XFS instead of ext4.
+    /// Power-cut tests use XFS instead of ext4.
     Xfs,
 }
 
 impl Variant {
-    /// Whether this process runs in that variant.
+    /// Returns whether this process's environment enables the variant.
     pub fn is_active(self) -> bool {
         let (switch, _value) = self.environment()[0];
         std::env::var_os(switch).is_some()
     }
 
-    /// The last part of a case's name.
+    /// Returns the suffix that the variant adds to a case's name.
     pub(super) fn name(self) -> &'static str {
         match self {
             Variant::Rebalance => "under_rebalance",
@@ -31,7 +31,7 @@ impl Variant {
         }
     }
 
-    /// The first variable switches the variant on.
+    /// Returns the variant's environment variables. The first one enables the variant.
     pub(super) fn environment(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Variant::Rebalance => &[("MORTAR_TEST_REBALANCE", "1"), ("MORTAR_TEST_SETS", "3")],
@@ -41,7 +41,7 @@ impl Variant {
         }
     }
 
-    /// The third-party programs that it runs.
+    /// Returns the third-party programs that the variant needs.
     pub(super) fn programs(self) -> &'static [&'static str] {
         match self {
             Variant::Rebalance | Variant::Fuser => &[],

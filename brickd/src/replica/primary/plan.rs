@@ -1,15 +1,15 @@
-//! The primary's judgement of one operation: valid or not against the store's present state, and
-//! if so the one ordered step it comes to, with nothing left to the copy that applies it.
+//! The primary's planner: validates a client operation against the current state of the store and
+//! turns it into a fully specified step, which replicas apply without deciding anything.
 //!
-//! [`plan`] runs while the operation holds its keys ([`crate::replica::keys`]), so that the present state
-//! is the state after every ordered change that could matter. It changes nothing. [`read()`]
-//! answers operations that change nothing; [`reply_of`] answers one whose step is applied, and
-//! [`reply_of_recorded`] one that was done before.
+//! [`plan`] runs while the operation holds its conflict keys ([`crate::replica::keys`]), so the
+//! current state includes every ordered change that could affect it. Planning has no side effects.
+//! [`read()`] executes read-only operations. [`reply_of`] builds the reply once a step is applied,
+//! and [`reply_of_recorded`] builds it for a retransmitted request.
 //!
-//! The permissions of the caller are the kernel's business (`default_permissions`), not ours.
-//! Errors come in the order in which Linux gives them for ext4, with one addition: an object that
-//! is named by its gfid and is gone, or is not at the name it was said to be at, is ESTALE, upon
-//! which the kernel looks the path up again and repeats the operation on what it finds.
+//! The kernel checks the caller's permissions (`default_permissions`); the planner does not. Errors
+//! have the same precedence as on ext4, with one addition: ESTALE if an object addressed by gfid no
+//! longer exists or is not at the expected name. The kernel then looks up the path again and
+//! retries the operation.
 
 mod acl;
 mod arrival;
@@ -60,17 +60,17 @@ pub use read::{READ_BYTES_MAX, read};
 pub use reply::{refused, reply_of, reply_of_recorded, returned};
 pub use space::{Space, part_of, smaller, takes_pointers};
 
-/// Why an operation is not done.
+/// The reason why an operation could not be planned or executed.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    /// An answer for the application.
+    /// The operation fails, and the application receives this error.
     #[error(transparent)]
     Refused(#[from] FsError),
-    /// The brick failed, not the operation: this copy is to go out and the next to answer.
+    /// The brick itself failed. This replica must be evicted so that the next primary can reply.
     #[error(transparent)]
     Brick(BrickError),
-    /// None: something is to be done before the operation can be planned to its end.
-    #[error("something else comes first")]
+    /// Not a failure: planning can only finish after this prerequisite has been carried out.
+    #[error("the operation has an unmet prerequisite")]
     First(Box<First>),
 }
 
@@ -93,40 +93,40 @@ impl From<BrickError> for PlanError {
     }
 }
 
-/// Everything a plan is made from.
+/// The inputs for planning one operation.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
-    /// Who asks.
+    /// The credentials and umask of the calling process.
     pub caller: &'a Caller,
-    /// Whose request it is.
+    /// The session that sent the request.
     pub session: SessionId,
-    /// The object the previous operation of the request returned: what an absent gfid means.
+    /// The object returned by the request's previous operation. An omitted gfid refers to it.
     pub previous: Option<Gfid>,
-    /// This copy's disk.
+    /// The local brick.
     pub store: &'a dyn Store,
-    /// This copy's memory, looked at for moments only.
+    /// The local session state, which is locked only briefly for each query.
     pub memory: &'a dyn Recall,
-    /// The volume's limits; 0 = none.
+    /// The volume's limits; 0 = unlimited.
     pub limits: Limits,
-    /// Room on the disks.
+    /// The free space on the replicas' disks.
     pub space: Space,
-    /// The keys the operation holds.
+    /// The conflict keys that the operation holds.
     pub held: &'a Keys,
-    /// What it has to do with a split.
+    /// The operation's role in a split-brain merge, if any.
     pub split: SplitWork,
-    /// The volume's other replica sets; `None` where there are none.
+    /// The volume's other replica sets; `None` if it has only one.
     pub others: Option<OtherSets<'a>>,
 }
 
-/// What came of planning.
+/// The outcome of planning an operation.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Plan {
-    /// The operation is valid.
+    /// The operation is valid and can be executed.
     Ready(Box<Planned>),
-    /// The keys held do not do for it: finish the ticket, admit it again with these (they contain
-    /// those held), and plan anew.
+    /// The held conflict keys are insufficient. Release them, acquire these (a superset) and plan
+    /// again.
     MoreKeys(Keys),
-    /// This comes first: finish the ticket, do it, and plan anew.
+    /// Release the conflict keys, carry out this prerequisite and plan again.
     First(First),
 }
 
@@ -136,76 +136,82 @@ impl From<Planned> for Plan {
     }
 }
 
-/// What a valid operation comes to.
+/// A validated operation: the steps to order and the contents of the reply.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Planned {
-    /// What is to be ordered.
+    /// The first step to order, if any.
     pub work: Work,
-    /// How many of the operation's payload bytes, from its first, go with the step.
+    /// The length of the prefix of the operation's payload that is replicated with the step.
     pub payload_bytes: u32,
-    /// What the reply tells of: first the object itself, then the parents, then what else changed.
+    /// The objects whose attributes the reply carries: the operation's own object, then the
+    /// parents, then any others that changed.
     pub touched: Vec<Gfid>,
-    /// What the client is told besides.
+    /// The status and return value for the reply.
     pub answer: Answer,
-    /// Room the step takes on each copy at most, to be taken off while it is under way.
+    /// The most disk space the step can use on each replica. It is subtracted from the free space
+    /// while the step is in flight.
     pub space_bytes: u64,
-    /// Inodes that it takes on each copy.
+    /// The number of inodes that the step uses on each replica.
     pub space_objects: u64,
-    /// Steps that follow the first, in their order, before anybody else has its keys.
+    /// Steps to order after the first, in sequence, before the conflict keys are released.
     pub then: Vec<Step>,
-    /// Which step a request that comes again is answered from.
+    /// The step that is recorded in the reply cache for retransmissions.
     pub decides: Decides,
-    /// The operation that this is recorded as, where that is not the one that was planned.
+    /// The origin to use in the reply cache, if the step completes an operation other than the
+    /// planned one.
     pub recorded_as: Option<Origin>,
-    /// A directory that is made durable before the answer.
+    /// A directory to fsync before replying.
     pub synced: Option<Gfid>,
-    /// Pointers that lose their last name. The set of each object is told at once.
+    /// Pointers whose last link is removed. The home set of each target is notified immediately.
     pub leaves: Vec<Pointer>,
-    /// A file of another set that has a new name instead of an old one. Its set is told at once.
+    /// A remote file whose pointer is renamed. Its home set is notified immediately.
     pub renamed: Option<Target>,
-    /// Objects of other sets that the reply tells of, before those that it names.
+    /// Objects reported by other replica sets or located in them. The reply lists them before the
+    /// touched objects.
     pub told: Vec<Object>,
-    /// An object that is freed by the step, as it was.
+    /// The last attributes of the object that the step frees, if any.
     freed: Option<Object>,
     stamp: Stamp,
 }
 
-/// Which of several steps makes the operation done.
+/// Selects the step at which a multi-step operation counts as complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decides {
-    /// The first: what follows only tidies up.
+    /// The first step; the remaining steps only clean up.
     First,
-    /// The last: until then the operation is planned again.
+    /// The last step; until it is applied, a retransmitted operation is planned again.
     Last,
 }
 
-/// What is to be ordered.
+/// The step that an operation needs to have ordered, if any.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Work {
-    /// A change of the disk.
+    /// A step that modifies the brick.
     Disk(Step),
-    /// A change that lives in memory alone: no disk has to do with it.
+    /// A step that modifies only the in-memory session state.
     MemoryOnly(Step),
-    /// Nothing: the operation is answered from what is.
+    /// No step: the reply is built from the current state.
     Nothing,
 }
 
-/// What the client is told when the step, if any, is done everywhere.
+/// The result that the client receives once the step, if any, is applied on all replicas.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
-    /// Success.
+    /// The operation succeeds.
     Done {
-        /// Offset chosen, bytes done, and the like.
+        /// The return value, such as an append's offset or a byte count.
         ok: Option<result::Ok>,
-        /// A create made it now.
+        /// Whether this operation created the object or entry, as opposed to finding an existing
+        /// one.
         created: bool,
     },
-    /// A refusal, although a step is ordered first (a flock that is given up while its owner asks
-    /// for another type). The change is ordered with session 0, so that nothing records it as done.
+    /// The operation fails although a step is ordered first, as when a failed flock conversion
+    /// drops the old lock. The change is ordered with session 0, so the reply cache does not record
+    /// a success.
     Refused(FsError),
 }
 
-/// Which times of a `SetAttrStep` are the time of the change.
+/// Selects the timestamps of a `SetAttrStep` that are set to the time of the change.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Stamp {
     atime: bool,
@@ -213,7 +219,8 @@ struct Stamp {
 }
 
 impl Planned {
-    /// Puts the time of the change where the step needs it. Called once, when the time is fixed.
+    /// Fills in the timestamps that must equal the time of the change. Called once, after `time`
+    /// has been assigned.
     pub fn stamp(&mut self, time: Time) {
         if let Work::Disk(Step::Setattr(step)) = &mut self.work {
             if self.stamp.atime {
@@ -228,13 +235,14 @@ impl Planned {
         }
     }
 
-    /// Whether an object goes with its last name.
+    /// Returns whether the step removes an object's last link, so that the object is freed or, by
+    /// an unlink, orphaned.
     pub fn frees(&self) -> bool {
         let orphan = matches!(self.step(), Some(Step::Unlink(step)) if step.orphan);
         self.freed.is_some() || orphan
     }
 
-    /// The step to be ordered, if there is one.
+    /// Returns the first step to order, or `None` if the operation changes nothing.
     pub fn step(&self) -> Option<&Step> {
         match &self.work {
             Work::Disk(step) | Work::MemoryOnly(step) => Some(step),
@@ -304,13 +312,15 @@ impl Planned {
     }
 }
 
-/// Judges one changing operation.
+/// Validates one mutating operation against the current state and returns the plan for executing
+/// it.
 ///
 /// # Errors
-/// [`PlanError::Refused`] is the operation's answer; nothing is ordered. EINVAL also for an
-/// operation that changes nothing: those go to [`read()`]. EAGAIN of a `SetLock` that may wait:
-/// give up the keys, note the waiter with [`crate::replica::clients::memory::Memory::wait_begin`], and plan anew
-/// when a lock of that object went.
+/// [`PlanError::Refused`] is the operation's result; nothing is ordered. Read-only operations fail
+/// with EINVAL, since they belong in [`read()`]. On EAGAIN for a blocking `SetLock`, the caller
+/// releases the conflict keys, registers the waiter with
+/// [`crate::replica::clients::memory::Memory::wait_begin`], and plans again when a lock on that
+/// object is released.
 pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
         Err(PlanError::First(first)) => Ok(Plan::First(*first)),
@@ -379,8 +389,8 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     Ok(with_keys(planned, context))
 }
 
-/// Whether an operation that was refused with ENOSPC would be done if the disks had more room. What
-/// is above a limit of the volume is not: no removal makes a change of that.
+/// Returns whether an operation that failed with ENOSPC would get past that error with more free
+/// disk space. Returns `false` if it exceeds a volume limit, since freeing space cannot help then.
 pub fn room_would_help(op: &Op, context: &Context<'_>) -> bool {
     let endless = Space {
         bytes_left: u64::MAX,
@@ -394,7 +404,8 @@ pub fn room_would_help(op: &Op, context: &Context<'_>) -> bool {
     !matches!(plan(op, &roomy), Err(PlanError::Refused(FsError::NoSpace)))
 }
 
-/// Whether an operation changes nothing: it is answered by [`read()`], without keys.
+/// Returns whether `op` is read-only. Such operations are executed by [`read()`] and take no
+/// conflict keys.
 pub fn is_read(op: &Op) -> bool {
     matches!(
         op.op,
@@ -414,7 +425,8 @@ pub fn is_read(op: &Op) -> bool {
     )
 }
 
-/// The plan, if the keys held do for its step.
+/// Returns `planned` as ready if the held conflict keys cover all its steps; otherwise requests the
+/// missing keys.
 fn with_keys(planned: Planned, context: &Context<'_>) -> Plan {
     let steps = planned.step().into_iter().chain(&planned.then);
     let needed = steps.fold(Keys::none(), |keys, step| {

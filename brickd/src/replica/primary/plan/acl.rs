@@ -1,13 +1,13 @@
-//! POSIX ACLs as xattr values: reading, checking, inheriting.
+//! Parsing, validation and inheritance of POSIX ACLs stored as xattr values.
 //!
-//! The format is the kernel's, version 2: a u32 of version, then entries of u16 tag, u16
-//! permissions, u32 id, little-endian.
+//! The format is the kernel's version 2: a u32 version, then entries of u16 tag, u16 permissions
+//! and u32 id, all little-endian.
 
 use mortar_common::FsError;
 
-/// Xattr of an object's own ACL.
+/// The name of the xattr that holds an object's access ACL.
 pub(super) const ACCESS: &[u8] = b"system.posix_acl_access";
-/// Xattr of the ACL a directory hands to what is made in it.
+/// The name of the xattr that holds a directory's default ACL, which new objects inherit.
 pub(super) const DEFAULT: &[u8] = b"system.posix_acl_default";
 
 const VERSION: u32 = 2;
@@ -30,34 +30,35 @@ struct Entry {
     id: u32,
 }
 
-/// A valid ACL.
+/// A validated POSIX ACL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Acl {
     entries: Vec<Entry>,
 }
 
-/// Whether an ACL says more than the nine mode bits.
+/// Whether an ACL carries more information than the nine permission bits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Says {
-    /// The mode alone would do: the ACL is not stored.
+    /// Equivalent to the mode bits, so the ACL is not stored.
     NoMore,
-    /// It has named users, groups or a mask.
+    /// Has named users, named groups or a mask.
     More,
 }
 
-/// What a new object gets from its parent's default ACL.
+/// The mode and ACLs that a new object inherits from its parent's default ACL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Inherited {
-    /// Its mode.
+    /// The mode, including the file type bits.
     pub(super) mode: u32,
-    /// Its own ACL as an xattr value; empty = none.
+    /// The access ACL as an xattr value; empty = none.
     pub(super) access: Vec<u8>,
-    /// What it hands on, if it is a directory; empty = none.
+    /// The default ACL as an xattr value, for directories only; empty = none.
     pub(super) default: Vec<u8>,
 }
 
 impl Acl {
-    /// Reads an xattr's value; `None` = an ACL without entries, which means "no ACL".
+    /// Parses and validates an ACL xattr value. Returns `None` if it has no entries, which means
+    /// "no ACL".
     pub(super) fn parse(value: &[u8]) -> Result<Option<Acl>, FsError> {
         if value.is_empty() {
             return Ok(None);
@@ -90,7 +91,7 @@ impl Acl {
         }
     }
 
-    /// The xattr's value.
+    /// Encodes the ACL as an xattr value.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.entries.len());
         value.extend_from_slice(&VERSION.to_le_bytes());
@@ -107,8 +108,8 @@ impl Acl {
         value
     }
 
-    /// The mode of an object that is given this ACL as its own, and whether the ACL is needed
-    /// besides.
+    /// Returns `mode` with the permission bits that this access ACL implies, and whether the ACL is
+    /// minimal or extended.
     pub(super) fn mode_of(&self, mode: u32) -> (u32, Says) {
         let mut bits = 0;
         let mut says = Says::NoMore;
@@ -128,8 +129,8 @@ impl Acl {
         (mode & !MODE_BITS | bits, says)
     }
 
-    /// What a new object gets from this default ACL. `mode` is what its maker asked for, with the
-    /// type bits and without the umask, which does not count here.
+    /// Computes the mode and ACLs that a new object inherits from this default ACL. `mode` is the
+    /// requested mode including the file type bits; the umask does not apply.
     pub(super) fn inherit(&self, mode: u32, directory: bool) -> Inherited {
         let mut access = self.clone();
         let has_mask = access.entries.iter().any(|entry| entry.tag == MASK);
@@ -169,8 +170,9 @@ impl Acl {
         }
     }
 
-    /// Owner, users, owning group, groups, mask, others, in this order; the mask is there when
-    /// anybody is named; permissions are rwx only; named ids are ids.
+    /// Returns whether the ACL is well-formed: entries are ordered owner, users, owning group,
+    /// groups, mask, other; named entries have valid ids and require a mask; permissions are
+    /// limited to rwx.
     fn is_valid(&self) -> bool {
         let rank = |tag| match tag {
             USER_OBJ => Some(0),
@@ -202,7 +204,7 @@ impl Acl {
 pub(super) mod tests {
     use super::*;
 
-    /// An ACL's value from (tag, perm, id).
+    /// Builds an ACL xattr value from `(tag, perm, id)` entries.
     pub(crate) fn value(entries: &[(u16, u16, u32)]) -> Vec<u8> {
         let entries = entries
             .iter()
@@ -211,7 +213,7 @@ pub(super) mod tests {
         Acl { entries }.to_bytes()
     }
 
-    /// `user::rwx,user:1000:rwx,group::r-x,mask::rwx,other::---`
+    /// Returns the xattr value of `user::rwx,user:1000:rwx,group::r-x,mask::rwx,other::---`.
     pub(crate) fn with_a_named_user() -> Vec<u8> {
         value(&[
             (USER_OBJ, 7, 0),
@@ -228,7 +230,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_value_comes_back_as_it_went() {
-        // As `setfacl -m u:1000:rwx` on a 0750 directory leaves it on ext4.
+        // The value that ext4 stores after `setfacl -m u:1000:rwx` on a 0750 directory.
         let kernel = [
             2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 2, 0, 7, 0, 232, 3, 0, 0, 4, 0, 5, 0, 255,
             255, 255, 255, 16, 0, 7, 0, 255, 255, 255, 255, 32, 0, 0, 0, 255, 255, 255, 255,
@@ -281,7 +283,7 @@ pub(super) mod tests {
     fn an_acl_sets_the_mode() {
         let plain = value(&[(USER_OBJ, 6, 0), (GROUP_OBJ, 4, 0), (OTHER, 0, 0)]);
         assert_eq!(parse(&plain).mode_of(0o104777), (0o104640, Says::NoMore));
-        // The group bits of the mode are the mask.
+        // The group bits of the mode come from the mask.
         assert_eq!(
             parse(&with_a_named_user()).mode_of(0o100600),
             (0o100770, Says::More)

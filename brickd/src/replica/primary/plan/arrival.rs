@@ -1,9 +1,9 @@
-//! A name moves to a directory of another replica set: the part of the set that gets the new name. See
-//! [`super::departure`].
+//! The destination side of a rename between directories in different replica sets. See
+//! [`super::departure`] for the protocol.
 //!
-//! As a rule the new name is a pointer. If it is taken, the pointer is first made in the folder
-//! [`Gfid::ARRIVING`], and then takes the place of what is there. An object that lives in this set gets the
-//! name itself.
+//! The new entry is normally a pointer. If the name already exists, the pointer is first staged in
+//! the directory [`Gfid::ARRIVING`] and then replaces the existing entry. If the renamed object is
+//! stored in this set, it gets an ordinary directory entry instead.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
@@ -17,7 +17,8 @@ use super::elsewhere::{At, First, Held, is_folder, is_hidden};
 use super::pointers::move_pointer;
 use super::{Answer, Context, Plan, PlanError, Planned, Work};
 
-/// Gives an object of another directory a name here.
+/// Plans the destination half of a cross-set rename: creates the new directory entry in this
+/// replica set.
 pub(super) fn arrive(op: &Arrive, context: &Context<'_>) -> Result<Plan, PlanError> {
     let object = context.named(op.gfid)?;
     let number = context.named(op.pointer)?;
@@ -28,7 +29,7 @@ pub(super) fn arrive(op: &Arrive, context: &Context<'_>) -> Result<Plan, PlanErr
     };
     let mut planned = match plan {
         Ok(Plan::Ready(planned)) => *planned,
-        // Each waits for the other when two names change places: the other set is to try again.
+        // Two opposing cross-set renames would deadlock, so make the source set retry.
         Err(PlanError::First(first)) if matches!(*first, First::EndMove(_)) => {
             refused(FsError::Again, waits.as_ref(), context)?
         }
@@ -39,7 +40,8 @@ pub(super) fn arrive(op: &Arrive, context: &Context<'_>) -> Result<Plan, PlanErr
     Ok(planned.into())
 }
 
-/// A rename that completes late replaces only the object that its caller saw.
+/// Fails with ESTALE if a delayed rename would replace an object other than the one its caller saw.
+/// `holds` is the object currently at the destination name.
 fn check_expected(op: &Arrive, holds: Option<Gfid>) -> Result<(), FsError> {
     let is_other = holds.is_some() && holds != op.gfid && holds != op.replaces;
     match is_other && op.replaces.is_some() && op.how() == RenameMode::RenameReplace {
@@ -48,8 +50,10 @@ fn check_expected(op: &Arrive, holds: Option<Gfid>) -> Result<(), FsError> {
     }
 }
 
-/// What was made ready is taken away again. First the object loses the name that it has for it: a pointer
-/// that is removed and not yet let go has arrived.
+/// Fails the rename with `error` and removes the staged pointer, if there is one.
+///
+/// The target's link in its home set is removed first, and not by a deferred unlink: a pointer that
+/// is unlinked but not yet freed would be mistaken for a completed rename.
 fn refused(
     error: FsError,
     waits: Option<&At>,
@@ -76,13 +80,15 @@ fn refused(
     Ok(planned)
 }
 
-/// An object of this set, that was kept for a pointer of another one, gets a name of its own.
+/// Plans a cross-set rename whose object is stored in this set: moves it from [`Gfid::AWAY`] to the
+/// destination directory.
 fn take_back(op: &Arrive, object: Gfid, context: &Context<'_>) -> Result<Plan, PlanError> {
     let kept = lookup(context.store, Gfid::AWAY, &op.away)?;
     if kept.is_none_or(|kept| kept.gfid != Some(object)) {
-        // It has gone to another set, and the one that asks does not know yet.
+        // ESTALE if the object has migrated and the source set does not know yet.
         context.object(object)?;
-        // It has arrived, or else is about to be kept.
+        // Either the rename is already done, or an earlier one has yet to move the object to
+        // `AWAY`.
         context.check_stays(object)?;
         return Ok(Planned::nothing(vec![object]).created().into());
     }
@@ -111,7 +117,7 @@ fn point_here(
     context: &Context<'_>,
 ) -> Result<Plan, PlanError> {
     if waits.is_none() && context.object(number).is_ok() {
-        // It has arrived: the answer was lost.
+        // The rename is already done; its reply was lost.
         return Ok(Planned::nothing(Vec::new()).created().into());
     }
     let parent = context.named(op.parent)?;
@@ -119,7 +125,7 @@ fn point_here(
     context.directory(parent)?;
     let there = context.held(parent, &op.name)?;
     let holds = there.object();
-    // A pointer that is behind its target already has begun to replace it.
+    // If our pointer is already hidden behind the existing entry, the replacement has begun.
     let has_begun = context
         .pointer_at(parent, &op.name)?
         .is_some_and(|at| at.number == number);
@@ -176,7 +182,7 @@ fn point_here(
     Ok(planned.created().into())
 }
 
-/// The pointer that is ready takes the place of what has the name.
+/// Plans replacing the existing destination entry with the staged pointer.
 fn replace(
     op: &Arrive,
     parent: Gfid,
@@ -197,7 +203,7 @@ fn replace(
         return Ok(plan);
     };
     if planned.work == Work::Nothing {
-        // The name leads to the object since a moment.
+        // The destination name has just become a link to the same object.
         let mut planned = refused(FsError::Exists, Some(waits), context)?;
         planned.answer = Planned::nothing(Vec::new()).answer;
         return Ok(planned.into());

@@ -1,4 +1,4 @@
-//! What one replica set asks of another, and which operations ask for it.
+//! Requests from one replica set to another, and the wire operations that implement them.
 
 use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
@@ -8,17 +8,17 @@ use mortar_proto::data::{self, Arrive, Fsync, GetAttr, Link, MakeAway, Op, RmDir
 
 use super::elsewhere::is_folder;
 
-/// An object of another set.
+/// Identifies an object that is stored in another replica set.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Target {
-    /// Its id.
+    /// The object's gfid.
     pub object: Gfid,
-    /// Its set, if that is not the one that the layout says.
+    /// The object's home set, if it differs from the one that the layout assigns.
     pub home: Option<SetIndex>,
 }
 
 impl Target {
-    /// What a pointer leads to.
+    /// Returns the remote object that `pointer` refers to.
     pub fn of(pointer: &Pointer) -> Self {
         Target {
             object: pointer.object,
@@ -26,38 +26,40 @@ impl Target {
         }
     }
 
-    /// The set that has it.
+    /// Returns the replica set that stores the object: its explicit home, or else the one that
+    /// `layout` assigns.
     pub fn set(self, layout: &Layout) -> SetIndex {
         self.home.unwrap_or_else(|| layout.home_of(self.object))
     }
 }
 
-/// What one replica set asks of another.
+/// A request from this replica set's primary to another replica set.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ask {
-    /// Makes an object that has its name here, and says how it is called there.
+    /// Creates a remote object whose directory entry is in this set, under the given name in its
+    /// home set.
     Make(Box<MakeAway>),
-    /// Whether an object is there, and how it is.
+    /// Checks that an object exists and fetches its attributes.
     Look(Target),
-    /// Gives an object one more name there, durably.
+    /// Durably adds a hard link to an object, in its home set's directory of remote objects.
     Name {
-        /// The object.
+        /// The object to link.
         target: Target,
-        /// Its name there.
+        /// The name of the new link in the home set.
         away: Bytes,
-        /// It may have none yet: the client that asks has made it so.
+        /// Whether the object may have no links yet, because the client created it unnamed.
         unnamed: bool,
     },
-    /// Gives an object a name in a directory there, durably.
+    /// Durably creates the destination entry of a cross-set rename.
     Arrive(Arrive),
-    /// Removes a directory, which must be empty, durably.
+    /// Durably removes the directory that a pointer refers to. The directory must be empty.
     RemoveDirectory(Pointer),
-    /// Takes the name of an object there, durably: the pointer to it is gone.
+    /// Durably unlinks the target of a removed pointer.
     LetGo(Pointer),
 }
 
 impl Ask {
-    /// The set that is asked.
+    /// Returns the replica set to which this request must be sent.
     pub fn set(&self, layout: &Layout) -> SetIndex {
         let by_layout = |object: Option<Gfid>| layout.home_of(object.unwrap_or_default());
         match self {
@@ -68,8 +70,11 @@ impl Ask {
         }
     }
 
-    /// The object that only one operation at a time may have asked for. Who removes a directory takes its name
-    /// too: nobody moves that name meanwhile, or takes it away because it leads to nothing.
+    /// Returns the object that must be locked while this request is in flight, or `None` if the
+    /// request needs no mutual exclusion.
+    ///
+    /// An rmdir of a remote directory also removes its pointer. Meanwhile no other operation may
+    /// rename that pointer or remove it as dangling.
     pub fn takes_turn_of(&self) -> Option<Gfid> {
         match self {
             Ask::Arrive(arrive) => arrive.gfid,
@@ -79,7 +84,7 @@ impl Ask {
         }
     }
 
-    /// The operations that ask for it.
+    /// Returns the wire operations that implement this request, including any fsync.
     pub fn ops(&self) -> Vec<Op> {
         let fsync = OpKind::Fsync(Fsync {
             gfid: Some(Gfid::AWAY),
@@ -89,7 +94,7 @@ impl Ask {
             Ask::Make(make) => {
                 let is_folder = make.step.as_ref().is_some_and(|step| is_folder(step.mode));
                 let mut ops = vec![OpKind::MakeAway((**make).clone())];
-                // What is synced below it is to be reached after a crash.
+                // Files synced under the new directory must be reachable after a crash.
                 ops.extend(is_folder.then_some(fsync));
                 ops
             }
@@ -140,5 +145,5 @@ impl Ask {
     }
 }
 
-/// What came of an [`Ask`].
+/// The reply to an [`Ask`].
 pub type Told = Result<data::Result, FsError>;

@@ -1,4 +1,4 @@
-//! Questions every kind of operation asks of the present state.
+//! Lookups and validity checks shared by the planners of all operations.
 
 use mortar_common::name::{PRIVATE_DIR, check_entry_name, is_reserved};
 use mortar_common::placement::name_slot;
@@ -17,14 +17,14 @@ pub(super) const S_IFDIR: u32 = libc::S_IFDIR;
 pub(super) const S_IFLNK: u32 = libc::S_IFLNK;
 pub(super) const S_ISUID: u32 = libc::S_ISUID;
 pub(super) const S_ISGID: u32 = libc::S_ISGID;
-/// Permission bits with setuid, setgid and sticky.
+/// The permission bits, including setuid, setgid and sticky.
 pub(super) const PERMISSIONS: u32 = 0o7777;
-/// What a new name or object may take of metadata: a block of a directory, an inode, a journal's
-/// share.
+/// The metadata space budgeted for a new entry or object: a directory block, an inode and a share
+/// of the journal.
 pub(super) const METADATA_BYTES: u64 = 8192;
-/// Inodes that a directory takes: its own, and that of its handle.
+/// Inodes used by a directory: its own and its handle's.
 pub(super) const DIRECTORY_OBJECTS: u64 = 2;
-/// Inodes that a whiteout takes: its own, and one for the note that is kept until it has its name.
+/// Inodes used by a whiteout: its own, and one for the record that is kept until it is linked.
 pub(super) const WHITEOUT_OBJECTS: u64 = 2;
 
 pub(super) fn is_dir(object: &Object) -> bool {
@@ -43,7 +43,7 @@ pub(super) fn has(object: &Object, bit: Presence) -> bool {
     object.presence & bit as u32 != 0
 }
 
-/// What a store says of an object's absence, as its answer to one that is named by gfid.
+/// Converts a store error for an object addressed by gfid, mapping ENOENT to ESTALE.
 pub(super) fn stale(error: BrickError) -> PlanError {
     match PlanError::from(error) {
         PlanError::Refused(FsError::NotFound) => FsError::Stale.into(),
@@ -51,12 +51,12 @@ pub(super) fn stale(error: BrickError) -> PlanError {
     }
 }
 
-/// An object by its gfid; ESTALE when it is gone.
+/// Returns the attributes of the object `gfid`, or ESTALE if it does not exist.
 pub(super) fn object_of(store: &dyn Store, gfid: Gfid) -> Result<Object, PlanError> {
     store.object(gfid).map_err(stale)
 }
 
-/// Checks a name that is looked for: the brick's own folder is not there.
+/// Validates a name that is being looked up. The brick's private directory yields ENOENT.
 pub(super) fn check_name(parent: Gfid, name: &[u8]) -> Result<(), FsError> {
     check_entry_name(name)?;
     if is_private(parent, name) {
@@ -70,7 +70,8 @@ fn is_private(parent: Gfid, name: &[u8]) -> bool {
     parent == Gfid::ROOT && name == PRIVATE_DIR.as_bytes()
 }
 
-/// What a name holds, `None` = nothing. The parent is known to be a directory.
+/// Looks up `name` in the directory `parent` on the local brick, without following pointers.
+/// Returns `None` if there is no such entry.
 pub(super) fn lookup(
     store: &dyn Store,
     parent: Gfid,
@@ -83,12 +84,13 @@ pub(super) fn lookup(
     }
 }
 
-/// The id of an object that came from the store.
+/// Returns the gfid of an object that the store returned, or EIO if it has none.
 pub(super) fn gfid_of(object: &Object) -> Result<Gfid, PlanError> {
     object.gfid.ok_or(PlanError::Refused(FsError::Io))
 }
 
-/// The group of what is made in a directory: the directory's own where that is setgid.
+/// Returns the group of a new object in `parent`: the directory's group if it is setgid, otherwise
+/// the caller's.
 pub(super) fn group_of_new(parent: &Object, caller: &Caller) -> u32 {
     match parent.mode & S_ISGID {
         0 => caller.gid,
@@ -96,8 +98,11 @@ pub(super) fn group_of_new(parent: &Object, caller: &Caller) -> u32 {
     }
 }
 
-/// Mode after setuid and (where the group may execute) setgid are cleared, if that changes it;
-/// and whether a capability goes. Only regular files lose them.
+/// Computes the privileges that a regular file loses when it is modified; other file types lose
+/// none.
+///
+/// Returns `mode` without setuid and, if group-executable, without setgid (`None` if unchanged),
+/// and whether there is a file capability to drop.
 pub(super) fn killed(object: &Object, mode: u32) -> (Option<u32>, bool) {
     if !is_file(object) {
         return (None, false);
@@ -113,8 +118,8 @@ pub(super) fn killed(object: &Object, mode: u32) -> (Option<u32>, bool) {
 }
 
 impl Context<'_> {
-    /// Checks a name that is made. A reserved one that a user made while the volume had one set
-    /// stays usable.
+    /// Validates the name of a new directory entry. Reserved names fail with EPERM, unless a user
+    /// created the entry while the volume had only one replica set.
     pub(super) fn check_new_name(&self, parent: Gfid, name: &[u8]) -> Result<(), PlanError> {
         check_entry_name(name)?;
         let is_reserved = parent == Gfid::ROOT && self.others.is_some() && is_reserved(name);
@@ -124,7 +129,8 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// The gfid named, or the previous operation's.
+    /// Returns `gfid` if given, otherwise the object returned by the request's previous operation.
+    /// Fails with EINVAL if there is neither.
     pub(super) fn named(&self, gfid: Option<Gfid>) -> Result<Gfid, PlanError> {
         gfid.or(self.previous)
             .ok_or(PlanError::Refused(FsError::Invalid))
@@ -134,7 +140,7 @@ impl Context<'_> {
         object_of(self.store, gfid)
     }
 
-    /// A directory by its gfid.
+    /// Returns the attributes of the directory `gfid`, or ENOTDIR if it is not a directory.
     pub(super) fn directory(&self, gfid: Gfid) -> Result<Object, PlanError> {
         let object = self.object(gfid)?;
         if is_dir(&object) {
@@ -144,7 +150,8 @@ impl Context<'_> {
         }
     }
 
-    /// A regular file by its gfid: EISDIR for a directory, EINVAL for anything else.
+    /// Returns the attributes of the regular file `gfid`. Fails with EISDIR for a directory and
+    /// EINVAL for other types.
     pub(super) fn file(&self, gfid: Gfid) -> Result<Object, PlanError> {
         let object = self.object(gfid)?;
         if is_file(&object) {
@@ -156,7 +163,8 @@ impl Context<'_> {
         }
     }
 
-    /// What an existing name holds, which must be the object meant, if one was named.
+    /// Returns the local object at `name` in `parent`. Fails with ENOENT if there is no entry,
+    /// EXDEV if the entry is a pointer, and ESTALE if `meant` is given and differs.
     pub(super) fn entry(
         &self,
         parent: Gfid,
@@ -166,7 +174,7 @@ impl Context<'_> {
         let (gfid, object) = match self.held(parent, name)? {
             Held::Here(gfid, object) => (gfid, object),
             Held::Nothing => return Err(FsError::NotFound.into()),
-            // Whoever can do something with it has looked for it before.
+            // Callers that support pointers have handled them before this call.
             Held::There(_) => return Err(FsError::CrossDevice.into()),
         };
         if meant.is_some_and(|meant| meant != gfid) {
@@ -175,15 +183,16 @@ impl Context<'_> {
         Ok((gfid, object))
     }
 
-    /// Checks the id a client picked for a new object: of its name's slot, and not in use.
+    /// Validates the gfid that a client chose for a new object: it must be unused and, in a
+    /// single-set volume, in the slot that `name` hashes to. Fails with EINVAL otherwise.
     pub(super) fn check_new_gfid(
         &self,
         gfid: Gfid,
         parent: Gfid,
         name: &[u8],
     ) -> Result<(), PlanError> {
-        // What a merge makes has, or will have, another name. In a volume of several sets the client
-        // picks the slot.
+        // An object created by a merge has, or will have, a different name. In a volume with
+        // several sets the client chooses the slot.
         let placed = self.split != SplitWork::SplitNone
             || self.others.is_some()
             || gfid.slot() == name_slot(parent, name);
@@ -191,7 +200,7 @@ impl Context<'_> {
             return Err(FsError::Invalid.into());
         }
         if !self.is_here(gfid) {
-            return Ok(()); // Its own set looks.
+            return Ok(()); // The home set checks for duplicates.
         }
         match self.object(gfid) {
             Err(PlanError::Refused(FsError::Stale)) => Ok(()),
@@ -200,7 +209,8 @@ impl Context<'_> {
         }
     }
 
-    /// EMLINK when one more link or subdirectory would be above the volume's limit.
+    /// Fails with EMLINK if one more link or subdirectory of `object` would exceed the volume's
+    /// limit.
     pub(super) fn check_links(&self, object: &Object) -> Result<(), PlanError> {
         if self.limits.links != 0 && object.nlink >= self.limits.links {
             return Err(FsError::TooManyLinks.into());
@@ -208,7 +218,7 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Largest size of a file.
+    /// Returns the volume's maximum file size in bytes.
     pub(super) fn file_bytes_max(&self) -> u64 {
         let most = i64::MAX as u64;
         if self.limits.file_bytes == 0 {
@@ -218,7 +228,8 @@ impl Context<'_> {
         }
     }
 
-    /// ENOSPC when a copy would fall under its reserve.
+    /// Fails with ENOSPC if using `bytes` bytes and `objects` inodes would cut into any replica's
+    /// reserve.
     pub(super) fn check_space(&self, bytes: u64, objects: u64) -> Result<(), PlanError> {
         if bytes > self.space.bytes_left || objects > self.space.objects_left {
             return Err(FsError::NoSpace.into());
@@ -226,8 +237,8 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// The same for a pointer. It may use the reserve, so that a full set does not keep its
-    /// directories from getting files in other sets.
+    /// Fails with ENOSPC if there is no space for a pointer. Pointers may use part of the reserve,
+    /// so that directories in a full set can still get new files in other sets.
     pub(super) fn check_space_for_pointer(&self) -> Result<(), PlanError> {
         self.check_space(METADATA_BYTES, 1).or_else(|full| {
             let fits = takes_pointers(self.store.room(RoomFor::Heal)?);
@@ -237,7 +248,7 @@ impl Context<'_> {
         })
     }
 
-    /// Asks the memory something.
+    /// Runs `question` on the session state and returns its result.
     pub(super) fn ask<R>(&self, question: impl Fn(&Memory) -> R) -> R
     where
         R: Default,
@@ -247,7 +258,8 @@ impl Context<'_> {
         answer
     }
 
-    /// The session must be open to hold anything.
+    /// Fails with ENOTCONN unless the caller's session is open, which it must be to hold opens or
+    /// locks.
     pub(super) fn check_session(&self) -> Result<(), PlanError> {
         if self.ask(|memory| memory.standing(self.session) == Standing::Known) {
             Ok(())
@@ -256,7 +268,8 @@ impl Context<'_> {
         }
     }
 
-    /// ... and have room for one more open.
+    /// Checks that the caller's session may open another file. Fails with ENOTCONN if the session
+    /// is not open and ENOMEM at the limit of open files.
     pub(super) fn check_open(&self) -> Result<(), PlanError> {
         self.check_session()?;
         if self.ask(|memory| memory.has_room_for_open(self.session)) {
@@ -271,8 +284,8 @@ impl Context<'_> {
     }
 }
 
-/// Room a write of `len` bytes at `offset` may take: none where the file has no holes and does
-/// not grow, so that an overwrite still works on a full disk.
+/// Returns the disk space that a write of `len` bytes at `offset` may allocate. It is 0 if the file
+/// has no holes and does not grow, so that overwrites still work on a full disk.
 pub(super) fn bytes_taken(object: &Object, offset: u64, len: u64) -> u64 {
     let is_whole = object.blocks.saturating_mul(512) >= object.size;
     if is_whole && offset.saturating_add(len) <= object.size {

@@ -1,4 +1,4 @@
-//! A range is copied on the bricks, without travelling.
+//! Plans `copy_file_range`. Each brick copies the range locally, so no data crosses the network.
 
 use mortar_common::FsError;
 use mortar_proto::data::change::Step;
@@ -7,8 +7,8 @@ use mortar_proto::data::{CopyRange, CopyRangeStep, result};
 use super::context::{bytes_taken, killed};
 use super::{Context, PlanError, Planned};
 
-/// Most that one change copies, so that none keeps a copy busy until it is taken for stalled;
-/// callers go on after a short count.
+/// The maximum number of bytes that one change copies, so that a busy replica is not mistaken for a
+/// stalled one. Callers continue after a short count.
 pub const COPY_RANGE_BYTES_MAX: u64 = 32 << 20;
 
 pub(super) fn copy_range(op: &CopyRange, context: &Context<'_>) -> Result<Planned, PlanError> {

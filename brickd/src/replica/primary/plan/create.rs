@@ -1,4 +1,4 @@
-//! Files, directories, symlinks and special files come to be.
+//! Plans the creation of files, directories, symlinks and special files.
 
 use bytes::Bytes;
 use mortar_common::name::{QUARANTINE_DIR, check_entry_name};
@@ -17,7 +17,7 @@ use super::elsewhere::{At, Held, OtherSets};
 use super::xattr::value_of;
 use super::{Context, PlanError, Planned};
 
-/// Longest text of a symlink, in bytes.
+/// The maximum length of a symlink target, in bytes.
 const TARGET_BYTES_MAX: usize = 4095;
 
 pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, PlanError> {
@@ -103,7 +103,8 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     Ok(planned.created().taking(bytes).making(objects))
 }
 
-/// What a create without a name made before, if the record of that is lost.
+/// Returns the unnamed file `gfid` if an earlier attempt of this create, whose reply cache entry
+/// was lost, already created it. Fails with EINVAL if another object has that gfid.
 fn made_before(gfid: Gfid, context: &Context<'_>) -> Result<Option<Object>, PlanError> {
     match context.object(gfid) {
         Ok(found) if is_file(&found) && found.nlink == 0 => Ok(Some(found)),
@@ -113,8 +114,10 @@ fn made_before(gfid: Gfid, context: &Context<'_>) -> Result<Option<Object>, Plan
     }
 }
 
-/// The name is taken: by this very create, done before by a copy whose record is lost; by a file
-/// that will do; or the create is refused.
+/// Plans a create whose name already refers to the local object `found`.
+///
+/// Succeeds if `found` comes from an earlier attempt whose reply cache entry was lost, or if it is
+/// a regular file and the create is not exclusive. Fails otherwise.
 fn found_instead(
     op: &Create,
     context: &Context<'_>,
@@ -132,8 +135,8 @@ fn found_instead(
             return Err(FsError::IsDirectory.into());
         }
         if !is_file(found) {
-            // A symlink or special file came there meanwhile: the kernel looks again and does
-            // with it what is to be done.
+            // A symlink or special file has appeared meanwhile. ESTALE makes the kernel look it up
+            // again and handle it.
             return Err(FsError::Stale.into());
         }
     }
@@ -150,7 +153,8 @@ fn found_instead(
     Ok(if is_own { planned.created() } else { planned })
 }
 
-/// The name is taken by an object of another set.
+/// Plans a create whose name is already a pointer to a remote object. Succeeds only for a retry of
+/// the same create or a non-exclusive create of a regular file.
 fn found_there(
     op: &Create,
     context: &Context<'_>,
@@ -176,7 +180,8 @@ fn found_there(
     Ok(if is_own { planned.created() } else { planned })
 }
 
-/// The mode with a type: none means a regular file.
+/// Validates the file type in `mode` and returns the mode, with a missing type defaulting to a
+/// regular file.
 fn with_type(mode: u32) -> Result<u32, PlanError> {
     let kind = match mode & S_IFMT {
         0 => S_IFREG,
@@ -208,13 +213,14 @@ fn check_target(mode: u32, target: &[u8]) -> Result<(), PlanError> {
     Ok(())
 }
 
-/// What people said of where things in the parent begin is said of a new directory in it too.
+/// Returns the placement policy xattr value that a new subdirectory inherits from `parent`, or an
+/// empty value if there is none.
 fn inherited_wish(
     parent: &Object,
     parent_gfid: Gfid,
     context: &Context<'_>,
 ) -> Result<Bytes, PlanError> {
-    // An older copy would not take it over.
+    // A replica running an older release would not apply the inherited policy.
     let all_know = |others: &OtherSets<'_>| others.level >= LEVEL_PLACEMENT;
     if !context.others.as_ref().is_some_and(all_know) || !has(parent, Presence::User) {
         return Ok(Bytes::new());
@@ -224,8 +230,8 @@ fn inherited_wish(
     Ok(wish.unwrap_or_default())
 }
 
-/// Mode and ACLs of what is made: by the parent's default ACL, or else by the umask; a directory
-/// in a setgid directory is setgid itself.
+/// Computes a new object's mode and ACLs from the parent's default ACL or, without one, from the
+/// umask. A subdirectory of a setgid directory is setgid too.
 fn inherit(
     mode: u32,
     parent: &Object,

@@ -1,17 +1,19 @@
-//! A name moves to a directory of another replica set: the part of the set that has the old name.
+//! The source side of a rename between directories in different replica sets.
 //!
-//! 1. The move is noted in the folder [`Gfid::LEAVING`], durably. From now on nobody else changes a name of
-//!    that object here: who wants to brings the move to its end first.
-//! 2. The other set gives the object the new name ([`super::arrival`]), durably. That decides.
-//! 3. The old name goes, and then the note.
+//! 1. The source set durably writes a rename intent in the directory [`Gfid::LEAVING`]. From then
+//!    on, any operation that changes an entry of the object in this set must first complete the
+//!    rename.
+//! 2. The destination set durably creates the new entry ([`super::arrival`]). This is the commit
+//!    point.
+//! 3. The source set removes the old entry, and then the intent.
 //!
-//! For a moment both names are there, never neither. The other set finds what it has done before, so that
-//! anybody can go on at any step: the client that asks again, or a later primary.
+//! Both entries exist for a moment, but never neither. The destination's part is idempotent, so a
+//! retrying client or a later primary can resume at any step.
 //!
-//! Two names that change places between two sets would wait for each other. So one of the moves is given up,
-//! and tried again (`serve/moves.rs`).
+//! Two opposing renames between two sets would deadlock, so one of them is aborted and retried
+//! (`serve/moves.rs`).
 //!
-//! Names are not exchanged between directories of two sets, and none leaves a whiteout: that is EXDEV.
+//! `RENAME_EXCHANGE` and `RENAME_WHITEOUT` across sets fail with EXDEV.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
@@ -29,17 +31,18 @@ use super::unlink::unlink_own;
 use super::{Answer, Context, Plan, PlanError, Planned};
 use crate::replica::primary::order::Origin;
 
-/// A move that has begun, as it is noted.
+/// The persistent record of a cross-set rename that is in progress.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Departure {
-    /// The client's operation.
+    /// Identifies the client operation that started the rename.
     origin: Origin,
-    /// What it asks for; `gfid` is there.
+    /// The requested rename; `gfid` is always set.
     rename: Rename,
 }
 
 impl Departure {
-    /// As the note's text: numbers and ids, then both names. A name has no `/`.
+    /// Encodes the intent as a symlink target: numbers and gfids, then the old and the new name.
+    /// The separator is `/`, which names cannot contain.
     fn to_text(&self) -> Vec<u8> {
         let Origin {
             session,
@@ -51,13 +54,13 @@ impl Departure {
         let [from, to, object] = [rename.from_parent, rename.to_parent, rename.gfid]
             .map(|gfid| gfid.unwrap_or_default());
         let how = rename.how;
-        // Older releases ignore the last word.
+        // Older releases ignore this last field.
         let replaces = rename.replaces.map_or(String::new(), |it| format!(" {it}"));
         let head = format!("{session} {slot} {seq} {index} {how} {object} {from} {to}{replaces}/");
         [head.as_bytes(), &rename.from_name, b"/", &rename.to_name].concat()
     }
 
-    /// The reverse of [`Departure::to_text`]; `None` = it is no such text.
+    /// Parses the output of [`Departure::to_text`]. Returns `None` if `text` is malformed.
     fn from_text(text: &[u8]) -> Option<Self> {
         let mut parts = text.splitn(3, |byte| *byte == b'/');
         let head = std::str::from_utf8(parts.next()?).ok()?;
@@ -86,7 +89,7 @@ impl Departure {
         self.rename.gfid.unwrap_or_default()
     }
 
-    /// The note's own id.
+    /// Returns the gfid of the symlink that stores this intent.
     fn number(&self) -> Gfid {
         self.object().pointer(!self.origin.number())
     }
@@ -114,7 +117,7 @@ impl Departure {
 }
 
 impl Context<'_> {
-    /// The move of an object's name to another set that has begun, if any.
+    /// Returns the intent of the pending cross-set rename of `object`, if there is one.
     pub(super) fn departure(&self, object: Gfid) -> Result<Option<Departure>, PlanError> {
         if self.others.is_none() {
             return Ok(None);
@@ -128,7 +131,8 @@ impl Context<'_> {
         Ok(Some(departure))
     }
 
-    /// A name of an object can be changed when none of them is on its way to another set.
+    /// Checks that `object` has no pending cross-set rename, so that its entries may be changed.
+    /// Otherwise returns completing that rename as a prerequisite.
     pub(super) fn check_stays(&self, object: Gfid) -> Result<(), PlanError> {
         match self.departure(object)? {
             Some(_) => Err(First::EndMove(object).into()),
@@ -137,7 +141,8 @@ impl Context<'_> {
     }
 }
 
-/// Begins a move, or goes on with it.
+/// Plans the source half of a cross-set rename: writes the rename intent, or resumes the rename if
+/// its intent already exists.
 pub(super) fn depart(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     check_how(how)?;
@@ -177,7 +182,8 @@ pub(super) fn depart(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
     }
 }
 
-/// Ends a move that somebody else has begun.
+/// Plans the completion of a pending cross-set rename that another request started. Does nothing if
+/// the object has no rename intent.
 pub(super) fn end_move(op: &EndMove, context: &Context<'_>) -> Result<Plan, PlanError> {
     let object = context.named(op.gfid)?;
     match context.departure(object)? {
@@ -190,12 +196,12 @@ fn go_on(departure: &Departure, context: &Context<'_>) -> Result<Plan, PlanError
     let (op, object) = (&departure.rename, departure.object());
     let from_parent = op.from_parent.unwrap_or_default();
     let held = match context.held(from_parent, &op.from_name) {
-        // The directory can be removed when its last name has left.
+        // The source directory may have been removed once its last entry was gone.
         Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => Held::Nothing,
         other => other?,
     };
     if held.object() != Some(object) {
-        // All was done but this.
+        // Only the removal of the intent remains.
         return Ok(Planned::disk(departure.end(), Vec::new()).into());
     }
     let arrive = arrive(departure, &held, context)?;
@@ -211,26 +217,27 @@ fn go_on(departure: &Departure, context: &Context<'_>) -> Result<Plan, PlanError
     let mut planned = if arrived.created {
         let mut planned = leave(op, object, held, away, context)?;
         planned.then.push(departure.end());
-        // Whoever asks again is answered from this.
+        // A retransmission of the original rename gets its reply from this change.
         planned.recorded_as = Some(departure.origin);
-        // Or a power cut would bring back the name, and the note with it.
+        // Without the fsync, a power loss could restore the old entry and the intent.
         planned.synced = Some(from_parent);
         planned
     } else {
-        // Two names of one object: POSIX wants nothing to happen.
+        // Both names link to the same object: POSIX requires a no-op.
         Planned::disk(departure.end(), Vec::new())
     };
     tell(&mut planned, object, arrived);
     Ok(planned.into())
 }
 
-/// The client is told of the object first, and of all that the other set changed.
+/// Adds the objects that the destination set changed to the reply, with the renamed `object` first.
 fn tell(planned: &mut Planned, object: Gfid, arrived: Answered) {
     planned.told = arrived.objects;
     planned.told.sort_by_key(|told| told.gfid != Some(object));
 }
 
-/// What the other set is asked for.
+/// Builds the request that makes the destination set create the new entry. `held` is the source
+/// entry.
 fn arrive(departure: &Departure, held: &Held, context: &Context<'_>) -> Result<Arrive, PlanError> {
     let (op, object) = (&departure.rename, departure.object());
     let to_parent = op.to_parent.unwrap_or_default();
@@ -239,8 +246,8 @@ fn arrive(departure: &Departure, held: &Held, context: &Context<'_>) -> Result<A
     let new = object.pointer(departure.origin.number());
     let target_home = |at: &At| Target::of(&at.pointer).set(layout);
     let (file_type, (pointer, away)) = match held {
-        // Its own set takes it from where it is kept. A directory has no second name there: its pointer
-        // moves as it is.
+        // If the destination is the object's home set, it renames the object from its current name
+        // there. A directory cannot have a second link, so its pointer moves unchanged.
         Held::There(at) if at.is_dir() || target_home(at) == SetIndex(to_set) => {
             let away = Bytes::copy_from_slice(&at.pointer.away);
             (at.pointer.file_type, (at.number, away))
@@ -271,7 +278,8 @@ fn named(pointer: Gfid, name: &[u8], set: u32) -> (Gfid, Bytes) {
     (pointer, pointer::away_name(name, pointer, set).into())
 }
 
-/// Takes the old name away.
+/// Plans the removal of the source entry once the destination entry exists. A local directory is
+/// instead moved to [`Gfid::AWAY`] under the name `away`.
 fn leave(
     op: &Rename,
     object: Gfid,
@@ -287,7 +295,7 @@ fn leave(
             planned.leaves.extend(at.left());
             planned
         }
-        // From now on it is kept here for the other set.
+        // The directory stays in this set as the target of the destination set's pointer.
         Held::Here(_, found) if is_dir(&found) => {
             let step = RenameStep {
                 from_parent: Some(from_parent),
@@ -310,7 +318,8 @@ impl Context<'_> {
         self.folder_of_pointers("leaving", Gfid::LEAVING)
     }
 
-    /// The folder for pointers that are to take the place of something.
+    /// Ensures that the staging directory exists for pointers that will replace an existing entry.
+    /// If it is missing, returns its creation as a prerequisite.
     pub(super) fn arriving_folder(&self) -> Result<(), PlanError> {
         self.folder_of_pointers("arriving", Gfid::ARRIVING)
     }
@@ -366,7 +375,7 @@ mod tests {
             seq: u64::MAX,
             index: u32::MAX,
         };
-        // ext4 keeps up to a block.
+        // ext4 limits a symlink target to one block.
         assert!(Departure { origin, rename }.to_text().len() < 1024);
     }
 }

@@ -1,5 +1,5 @@
-//! A store in memory for tests of planning: applies the steps that planning makes, strictly, so
-//! that a step which could fail on a copy fails the test.
+//! An in-memory store for planner tests. It applies steps strictly, so a step that could fail on a
+//! replica fails the test.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard};
@@ -27,7 +27,7 @@ struct Node {
     parent: Option<Gfid>,
 }
 
-/// The double.
+/// An in-memory implementation of [`Store`].
 pub(super) struct Double(Mutex<HashMap<Gfid, Node>>);
 
 fn no(error: FsError) -> BrickError {
@@ -48,7 +48,7 @@ fn is_dir(object: &Object) -> bool {
 }
 
 impl Double {
-    /// A store that holds an empty root, owned by root, 0755.
+    /// Creates a store with an empty root directory, owned by root, with mode 0755.
     pub(super) fn new() -> Self {
         let root = Node {
             object: Object {
@@ -63,12 +63,12 @@ impl Double {
         Double(Mutex::new(HashMap::from([(Gfid::ROOT, root)])))
     }
 
-    /// Changes an object behind everybody's back.
+    /// Modifies an object's attributes directly, bypassing the planner.
     pub(super) fn edit(&self, gfid: Gfid, edit: impl FnOnce(&mut Object)) {
         edit(&mut self.nodes().get_mut(&gfid).unwrap().object);
     }
 
-    /// Everything in it, to compare two of them.
+    /// Returns a debug dump of every object by gfid, for comparing two stores.
     pub(super) fn dump(&self) -> BTreeMap<Gfid, String> {
         self.nodes()
             .iter()
@@ -76,26 +76,27 @@ impl Double {
             .collect()
     }
 
-    /// Another one with the same in it.
+    /// Returns an independent copy of the store.
     pub(super) fn copy(&self) -> Double {
         Double(Mutex::new(self.nodes().clone()))
     }
 
-    /// Files without a name.
+    /// Returns the gfids of all objects that have no links.
     pub(super) fn orphans(&self) -> Vec<Gfid> {
         let nodes = self.nodes();
         let orphans = nodes.iter().filter(|(_, node)| node.object.nlink == 0);
         orphans.map(|(gfid, _)| *gfid).collect()
     }
 
-    /// Every object that is there.
+    /// Returns the gfids of all objects, sorted.
     pub(super) fn gfids(&self) -> Vec<Gfid> {
         let mut gfids: Vec<Gfid> = self.nodes().keys().copied().collect();
         gfids.sort();
         gfids
     }
 
-    /// The size changes, and all of it is holes.
+    /// Sets a file's size attribute to `size` and its block count to 0, as if it were one large
+    /// hole.
     pub(super) fn make_sparse(&self, gfid: Gfid, size: u64) {
         self.edit(gfid, |object| (object.size, object.blocks) = (size, 0));
     }
@@ -286,7 +287,7 @@ fn enter(
     let directory = node(nodes, parent)?;
     assert!(
         directory.entries.insert(name.clone(), gfid).is_none(),
-        "the name is taken"
+        "the entry already exists"
     );
     directory.object.nlink += links;
     Ok(())
@@ -303,7 +304,7 @@ fn leave(
     assert_eq!(
         directory.entries.remove(name),
         gfid,
-        "the name holds something else"
+        "the entry refers to a different object"
     );
     directory.object.nlink -= links;
     Ok(())
@@ -318,7 +319,7 @@ fn drop_link(
     if is_dir(&left.object) {
         assert!(
             left.entries.is_empty(),
-            "a directory with names was removed"
+            "a non-empty directory was removed"
         );
         left.object.nlink = 0;
     } else {
@@ -330,7 +331,8 @@ fn drop_link(
     Ok(())
 }
 
-/// As a disk's rename does: a directory cannot go below itself.
+/// Fails with EINVAL, as rename(2) does, if the directory `to` is `moved` or one of its
+/// descendants.
 fn refuse_loop(
     nodes: &mut HashMap<Gfid, Node>,
     to: Option<Gfid>,

@@ -1,32 +1,34 @@
-//! Names and objects in which another replica set of the volume has a part.
+//! Directory entries whose object is stored in another replica set.
 //!
-//! All names of a directory lie in the directory's own set. Where the object lives elsewhere, the name is a
-//! *pointer*: a symlink in a folder beside the directory ([`Gfid::POINTERS`], `.mortar-pointers/GFID/` in the
-//! brick). The object has a name too, in the folder [`Gfid::AWAY`] of its own set (`.mortar-set-N/` in the
-//! brick), where people can read it with `ls` and `cp`. Both are ordinary objects: heals, marks and
-//! `volume check` treat them like all others. No client sees these two folders.
+//! All entries of a directory are stored in the directory's home set. The entry for a remote object
+//! is a *pointer*: a symlink in the directory's *pointer directory* ([`Gfid::POINTERS`],
+//! `.mortar-pointers/GFID/` on the brick). The object also has a link in [`Gfid::AWAY`] of its home
+//! set (`.mortar-set-N/` on the brick), where administrators can read it with `ls` and `cp`. Both
+//! are ordinary objects to heal, the heal log and `volume check`. Clients see neither directory.
 //!
-//! A plan asks the other set first ([`Ask`]) and is made anew with the answer: no key is held while another set
-//! is waited for. First comes what may be left over after a crash (the object, its name in `AWAY`), then the
-//! one change that decides (the pointer). From then on a new file exists. Links and `rmdir` go the same way.
-//! What a removed pointer led to is let go in the background (`debts.rs`).
+//! The planner sends a request to the other set ([`Ask`]) and plans again with the reply, so no
+//! conflict key is held while waiting. The part that a crash may leave behind (the object and its
+//! link in `AWAY`) comes first. Creating the pointer is the commit point, after which the new file
+//! exists. Links and `rmdir` work the same way. The target of a removed pointer is unlinked in the
+//! background (`debts.rs`).
 //!
-//! Rules, each with what would happen without it:
-//! - Each pointer has a number of its own, which is in the object's name in `AWAY`. Else a late removal takes a
-//!   later name.
-//! - A folder and its pointer are durable before `mkdir` answers. Else, after a power cut, nothing leads to
-//!   what was synced in it.
-//! - A folder is removed in its own set first. Else something could be made in it meanwhile.
-//! - A pointer that takes the place of a file gets the new name first, behind that file. Else for a moment
-//!   there is neither.
-//! - The pointer to a folder moves as it is, and every set is asked for it before the folder is given up. Else
-//!   a folder that moved is taken for one without a name.
-//! - The change that takes the old name also records the client's request as done. Else, when others end its
-//!   move, the client hears that there is no such name.
-//! - A change of a pointer changes the times of the directory too (`shown_in` in `data.proto`). Else a folder
-//!   does not show that something was made in it.
-//! - The old name is gone durably before `rename` answers. Else a power cut brings it back, and the note of the
-//!   move with it.
+//! Invariants, each with the failure that it prevents:
+//! - Each pointer has a unique id, which is part of the object's name in `AWAY`. Otherwise a
+//!   delayed unlink could remove a newer link.
+//! - A directory and its pointer are durable before `mkdir` returns. Otherwise files synced in it
+//!   could be unreachable after a power loss.
+//! - A directory is removed in its home set first. Otherwise entries could be created in it
+//!   meanwhile.
+//! - A pointer that replaces a file first gets the new name while hidden behind that file.
+//!   Otherwise the name would briefly not exist.
+//! - A directory's pointer keeps its id when renamed, and every set is queried for it before the
+//!   directory is given up. Otherwise a renamed directory would appear to have no entry.
+//! - The change that removes the old entry also records the client's request in the reply cache.
+//!   Otherwise the client would get ENOENT if another request completed its rename.
+//! - Changing a pointer also updates the directory's timestamps (`shown_in` in `data.proto`).
+//!   Otherwise they would not reflect new entries.
+//! - The old entry's removal is durable before `rename` returns. Otherwise a power loss could
+//!   restore the entry and the rename intent.
 
 use bytes::Bytes;
 use mortar_common::name::{AWAY_DIR, POINTERS_DIR, check_entry_name};
@@ -44,47 +46,47 @@ use super::{Context, PlanError, Planned};
 use crate::brick::store::Store;
 use crate::replica::primary::order::Origin;
 
-/// The mode of the hidden folders. Their content has left the directories that protected it from
-/// the users of the brick's host.
+/// The mode of the internal directories. It is restrictive because their contents are no longer
+/// protected from users of the brick's host by the original parent directories.
 pub const HIDDEN_MODE: u32 = 0o700;
 
-/// What is to be done before an operation can be planned to its end.
+/// An action that must be carried out before planning of an operation can finish.
 #[derive(Clone, Debug, PartialEq)]
 pub enum First {
-    /// This step is to be ordered here.
+    /// Order this step in the local replica set.
     Here(Box<Step>),
-    /// This is to be asked of the set in which an object lives.
+    /// Send this request to another replica set.
     There(Ask),
-    /// A name of this object is on its way to another set, and is to arrive.
+    /// Complete the pending cross-set rename of this object.
     EndMove(Gfid),
 }
 
-/// What a plan knows of the volume's other replica sets.
+/// The planner's inputs in a volume with several replica sets.
 #[derive(Clone, Copy)]
 pub struct OtherSets<'a> {
-    /// The number of this one.
+    /// The index of the local replica set.
     pub this: u32,
-    /// Where objects live.
+    /// The mapping of gfid slots to replica sets.
     pub layout: &'a Layout,
-    /// The operation, which is the same when it comes again.
+    /// Identifies the client operation; unchanged across retransmissions.
     pub origin: Origin,
-    /// What others have said for this request.
+    /// The requests already sent to other sets for this client request, with their replies.
     pub told: &'a [(Ask, Told)],
-    /// What every peer can do: see `LEVEL` in `proto/src/wire.rs`.
+    /// The pool level: see `LEVEL` in `proto/src/wire.rs`.
     pub level: u32,
 }
 
-/// What a name holds.
+/// The result of looking up a name in a directory, including its pointers.
 pub(super) enum Held {
     Nothing,
-    /// An object of this set.
+    /// An object in this replica set.
     Here(Gfid, Object),
-    /// An object of another one.
+    /// A pointer to an object in another replica set.
     There(At),
 }
 
 impl Held {
-    /// The object, wherever it lives.
+    /// Returns the gfid of the local or remote object, or `None` if the entry does not exist.
     pub fn object(&self) -> Option<Gfid> {
         match self {
             Held::Nothing => None,
@@ -94,21 +96,22 @@ impl Held {
     }
 }
 
-/// A pointer in its place.
+/// A pointer and its location on the local brick.
 pub(super) struct At {
-    /// The pointer's own id.
+    /// The gfid of the pointer itself, not of its target.
     pub number: Gfid,
-    /// The folder that it lies in.
+    /// The internal directory that contains the pointer.
     pub folder: Gfid,
     pub pointer: Pointer,
-    /// The directory in which clients see the name.
+    /// The directory in which clients see the entry, if its timestamps are to be updated.
     pub shown_in: Option<Gfid>,
-    /// It has no other name. After a crash a pointer that was being renamed can have two.
+    /// Whether this is the pointer's only link. A crash during a rename can leave two.
     is_last: bool,
 }
 
 impl At {
-    /// What is known here of the object.
+    /// Returns the attributes of the pointer's target that are known locally: gfid, file type and
+    /// home set.
     pub fn object(&self) -> Object {
         Object {
             gfid: Some(self.pointer.object),
@@ -123,7 +126,7 @@ impl At {
         is_folder(self.pointer.file_type)
     }
 
-    /// Takes the name away. What it leads to is let go when that is durable.
+    /// Returns the step that unlinks the pointer. Its target is unlinked once that step is durable.
     pub fn removal(&self, name: &Bytes) -> Step {
         Step::Unlink(UnlinkStep {
             shown_in: self.shown_in,
@@ -131,7 +134,8 @@ impl At {
         })
     }
 
-    /// The same of a name that nobody sees, because it is behind an object of this set.
+    /// Returns the step that unlinks a pointer hidden behind a local object, without updating the
+    /// timestamps of the directory that clients see.
     pub fn hidden_removal(&self, name: &Bytes) -> Step {
         Step::Unlink(self.unseen_removal(name))
     }
@@ -146,12 +150,14 @@ impl At {
         }
     }
 
-    /// Whether what it leads to is to be let go when its name is gone. A directory is gone before.
+    /// Returns whether removing this entry requires a deferred unlink of the target. That is the
+    /// case for the pointer's last link, unless the target is a directory, which is removed
+    /// beforehand.
     pub fn is_owed(&self) -> bool {
         self.is_last && !self.is_dir()
     }
 
-    /// The pointer, if it is gone for good with this name.
+    /// Returns the pointer if removing this entry requires a deferred unlink of its target.
     pub fn left(&self) -> Option<Pointer> {
         self.is_owed().then(|| self.pointer.clone())
     }
@@ -161,17 +167,18 @@ pub(super) fn is_folder(mode: u32) -> bool {
     mode & libc::S_IFMT == libc::S_IFDIR
 }
 
-/// The folder that holds the pointers of a directory.
+/// Returns the gfid of the internal directory that holds the pointers of `directory`.
 pub fn folder_of(directory: Gfid) -> Gfid {
     directory.pointer(0)
 }
 
-/// Whether a folder of the brick's own, which no client sees.
+/// Returns whether `gfid` is a pointer or an internal directory, which clients never see.
 pub fn is_hidden(gfid: Gfid) -> bool {
     matches!(gfid, Gfid::AWAY | Gfid::POINTERS) || gfid.is_pointer()
 }
 
-/// Whether an operation names what only replica sets may.
+/// Returns whether only replica sets may send `op`, because it is an internal operation or
+/// addresses an internal object.
 pub fn is_private(op: &Op) -> bool {
     let Some(op) = &op.op else { return false };
     let named = match op {
@@ -190,7 +197,8 @@ pub fn is_private(op: &Op) -> bool {
 }
 
 impl Context<'_> {
-    /// Whether an object lives in this replica set.
+    /// Returns whether the layout assigns `gfid` to this replica set. Always true for internal
+    /// objects and in single-set volumes.
     pub(super) fn is_here(&self, gfid: Gfid) -> bool {
         let others = self.others.as_ref();
         others.is_none_or(|others| {
@@ -198,7 +206,8 @@ impl Context<'_> {
         })
     }
 
-    /// The same of one whose home a message names.
+    /// Returns whether the object `gfid` belongs in this replica set. `home` is a message's encoded
+    /// home set, which overrides the layout unless it is 0.
     pub(super) fn lives_here(&self, gfid: Gfid, home: u32) -> bool {
         let this = self.others.as_ref().map(|others| SetIndex(others.this));
         match SetIndex::of_home(home) {
@@ -207,13 +216,15 @@ impl Context<'_> {
         }
     }
 
-    /// This set, as the home of an object that is here although the layout says another one.
+    /// Returns this replica set as the explicit home of the local object `gfid`, or `None` if the
+    /// layout already assigns the object here.
     pub(super) fn home_beside_layout(&self, gfid: Gfid) -> Option<SetIndex> {
         let others = self.others.as_ref().filter(|_| !self.is_here(gfid))?;
         Some(SetIndex(others.this))
     }
 
-    /// What a name holds, wherever that lives. The parent is known to be a directory.
+    /// Looks up `name` in the directory `parent`. A local object takes precedence over a pointer,
+    /// and internal objects count as absent.
     pub(super) fn held(&self, parent: Gfid, name: &[u8]) -> Result<Held, PlanError> {
         if let Some(object) = lookup(self.store, parent, name)? {
             let gfid = gfid_of(&object)?;
@@ -226,7 +237,8 @@ impl Context<'_> {
         Ok(at.map_or(Held::Nothing, Held::There))
     }
 
-    /// The pointer that a name is, or that an object of this set hides since a crash.
+    /// Returns the pointer named `name` in the directory `parent`, even if a local object hides it,
+    /// as can happen after a crash.
     pub(super) fn pointer_at(&self, parent: Gfid, name: &[u8]) -> Result<Option<At>, PlanError> {
         if self.others.is_none() || is_hidden(parent) {
             return Ok(None);
@@ -238,7 +250,8 @@ impl Context<'_> {
         }))
     }
 
-    /// The pointer of this name in a folder of pointers.
+    /// Reads the pointer named `name` in the internal directory `folder`. Returns `None` if there
+    /// is no such entry.
     pub(super) fn pointer_in(&self, folder: Gfid, name: &[u8]) -> Result<Option<At>, PlanError> {
         let Some(found) = lookup(self.store, folder, name)? else {
             return Ok(None);
@@ -254,7 +267,8 @@ impl Context<'_> {
         }))
     }
 
-    /// A pointer that an object of this set hides is taken away before that object loses the name.
+    /// Checks that no pointer is hidden behind the local entry `name`, which is about to be
+    /// removed. Otherwise returns unlinking that pointer as a prerequisite.
     pub(super) fn clear_hidden(&self, parent: Gfid, name: &Bytes) -> Result<(), PlanError> {
         match self.pointer_at(parent, name)? {
             Some(hidden) => Err(First::Here(Box::new(hidden.hidden_removal(name))).into()),
@@ -262,7 +276,8 @@ impl Context<'_> {
         }
     }
 
-    /// What another set says; it is asked first if it was not.
+    /// Returns another replica set's reply to `ask`. If the request has not been sent yet, returns
+    /// it as a prerequisite.
     pub(super) fn told(&self, ask: Ask) -> Result<data::Result, PlanError> {
         let others = self.others.as_ref().ok_or(FsError::Stale)?;
         match others.told.iter().find(|(asked, _)| *asked == ask) {
@@ -271,7 +286,8 @@ impl Context<'_> {
         }
     }
 
-    /// Whether what a pointer leads to is gone: then the name holds nothing, and it is taken away.
+    /// Checks that the pointer's remote target exists. If the pointer is dangling, returns
+    /// unlinking it as a prerequisite.
     pub(super) fn clear_if_gone(&self, at: &At, name: &Bytes) -> Result<(), PlanError> {
         match self.told(Ask::Look(Target::of(&at.pointer))) {
             Err(PlanError::Refused(FsError::Stale)) => {
@@ -281,21 +297,24 @@ impl Context<'_> {
         }
     }
 
-    /// The folder for pointers of a directory; it is made first if there is none.
+    /// Returns the gfid of the internal directory for the pointers of `directory`. If it is
+    /// missing, returns its creation as a prerequisite.
     pub(super) fn pointer_folder(&self, directory: Gfid) -> Result<Gfid, PlanError> {
         let folder = folder_of(directory);
         self.folder_of_pointers(&directory.to_string(), folder)?;
         Ok(folder)
     }
 
-    /// A folder in [`Gfid::POINTERS`]; it is made first if there is none.
+    /// Ensures that the subdirectory `name` of [`Gfid::POINTERS`] exists with the gfid `folder`. If
+    /// it is missing, returns its creation as a prerequisite.
     pub(super) fn folder_of_pointers(&self, name: &str, folder: Gfid) -> Result<(), PlanError> {
         let pointers = Bytes::from_static(POINTERS_DIR.as_bytes());
         self.own_folder(Gfid::ROOT, pointers, Gfid::POINTERS)?;
         self.own_folder(Gfid::POINTERS, name.to_owned().into(), folder)
     }
 
-    /// The folder for what has its name in other sets.
+    /// Returns the gfid of the directory for objects whose entries are in other replica sets. If it
+    /// is missing, returns its creation as a prerequisite.
     pub(super) fn away_folder(&self) -> Result<Gfid, PlanError> {
         let this = self.others.as_ref().map_or(0, |others| others.this);
         self.own_folder(Gfid::ROOT, format!("{AWAY_DIR}{this}").into(), Gfid::AWAY)?;
@@ -308,7 +327,7 @@ impl Context<'_> {
             Err(PlanError::Refused(FsError::Stale)) => {}
             Err(error) => return Err(error),
         }
-        // A user may have taken the name while the volume had one set. The folder is found by its
+        // A user may have taken the name while the volume had one set. The directory is accessed by
         // gfid, so any name will do.
         let mut name = name;
         while parent == Gfid::ROOT && self.held(parent, &name)?.object().is_some() {
@@ -325,25 +344,27 @@ impl Context<'_> {
         Err(First::Here(Box::new(Step::Create(folder))).into())
     }
 
-    /// The id of a pointer that this request makes, and how the object is called in its own set.
+    /// Returns the gfid for a new pointer to `object`, derived from the current request, and the
+    /// name that `object` gets in its home set.
     pub(super) fn new_pointer(&self, object: Gfid, name: &[u8]) -> (Gfid, Bytes) {
         let (request, this) = match &self.others {
             Some(others) => (others.origin.number(), others.this),
             None => (0, 0),
         };
-        // Folders of pointers have the request 0.
+        // Request number 0 is reserved for pointer directories.
         let number = object.pointer(request.max(1));
         (number, pointer::away_name(name, number, this).into())
     }
 
-    /// A directory whose times are to change with a name that is kept in its folder of pointers. Copies of older
-    /// releases would not change them.
+    /// Returns `directory` if a change to its pointers should update its timestamps. Returns `None`
+    /// while the pool may contain older releases, which would not update them.
     pub(super) fn shown_in(&self, directory: Gfid) -> Option<Gfid> {
         let others = self.others.as_ref()?;
         (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
 
-    /// Puts a pointer behind an object of this set, where nobody sees it.
+    /// Plans creating a pointer under the name of an existing local object, which hides it from
+    /// clients.
     pub(super) fn point_behind(
         &self,
         (parent, name): (Gfid, &Bytes),
@@ -354,7 +375,7 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), Vec::new()))
     }
 
-    /// Puts a pointer under a name that is free.
+    /// Plans creating a pointer with the gfid `number` under an unused name in `parent`.
     pub(super) fn point(
         &self,
         (parent, name): (Gfid, &Bytes),
@@ -384,7 +405,9 @@ impl Context<'_> {
         })
     }
 
-    /// Makes an object that another set is to hold, and its name here. `step` is what it would be here.
+    /// Plans a create whose object is placed in another replica set: creates the object there, then
+    /// a pointer here. `step` is the equivalent local create; `session_there` is the client's
+    /// session with that set.
     pub(super) fn make_there(
         &self,
         step: CreateStep,
@@ -420,13 +443,13 @@ impl Context<'_> {
     }
 }
 
-/// Makes what has its name in another set, which has judged it. It may have been made before, by a request
-/// whose answer was lost.
+/// Plans creating an object whose directory entry is in another replica set, which has already
+/// validated the operation. Idempotent, since the reply to an earlier attempt may have been lost.
 pub(super) fn make_away(op: &MakeAway, context: &Context<'_>) -> Result<Planned, PlanError> {
     let step = op.step.as_ref().ok_or(FsError::Invalid)?;
     let gfid = step.gfid.ok_or(FsError::Invalid)?;
     if !op.relocated && !context.is_here(gfid) {
-        // That set knows another layout. Its client has it made anew.
+        // The requesting set has a different layout. Its client retries the create.
         return Err(FsError::SetDown.into());
     }
     let away = context.away_folder()?;
@@ -440,7 +463,7 @@ pub(super) fn make_away(op: &MakeAway, context: &Context<'_>) -> Result<Planned,
         return Err(FsError::Exists.into());
     }
     if op.relocated && context.given(gfid)?.is_some() {
-        // It comes back before others know that it had gone.
+        // The object is migrating back before its forwarding record has been resolved.
         return Err(FsError::Again.into());
     }
     context.check_space(METADATA_BYTES, DIRECTORY_OBJECTS)?;
@@ -454,11 +477,11 @@ pub(super) fn make_away(op: &MakeAway, context: &Context<'_>) -> Result<Planned,
     Ok(planned.taking(METADATA_BYTES).making(DIRECTORY_OBJECTS))
 }
 
-/// The step that takes away a pointer which an object of this set hides since a crash; `None` = it hides
-/// none.
+/// Returns the step that unlinks a pointer which a crash left hidden behind the local entry `name`,
+/// or `None` if there is no such pointer.
 ///
 /// # Errors
-/// Those of the brick.
+/// Any error from the brick.
 pub fn hidden_pointer(
     parent: Gfid,
     name: &Bytes,
@@ -469,10 +492,10 @@ pub fn hidden_pointer(
     Ok(hidden.map(|at| at.hidden_removal(name)))
 }
 
-/// Where a pointer leads; `None` = it is none.
+/// Reads the pointer with the gfid `number`. Returns `None` if the symlink is not a valid pointer.
 ///
 /// # Errors
-/// Those of the brick; ENOENT when it is gone.
+/// Any error from the brick; ENOENT if the pointer does not exist.
 pub fn read_pointer(store: &dyn Store, number: Gfid) -> Result<Option<Pointer>, PlanError> {
     pointer_of(store, number, &store.object(number)?)
 }
@@ -492,7 +515,8 @@ fn pointer_of(
     Ok(Some(moved.ok_or(FsError::Io)?))
 }
 
-/// An entry of a listing that is a pointer: what it leads to is named.
+/// Rewrites a pointer's readdir entry to describe the remote target. Returns `None` if the pointer
+/// is invalid or has been removed.
 pub(super) fn listed(
     store: &dyn Store,
     mut entry: data::DirEntry,
@@ -512,7 +536,7 @@ pub(super) fn listed(
     Ok(Some(entry))
 }
 
-/// Whether a directory of this set has names that are pointers.
+/// Returns whether the local directory `directory` has any entries that are pointers.
 pub(super) fn has_pointers(directory: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
     if context.others.is_none() {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! Room is reserved, zeroed or given back inside a file.
+//! Plans `fallocate`: preallocation, zeroing of ranges and hole punching.
 
 use mortar_common::FsError;
 use mortar_proto::data::change::Step;

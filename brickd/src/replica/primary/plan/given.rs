@@ -1,9 +1,10 @@
-//! Objects of this set that have their names in another one, and go to a third.
+//! Forwarding records for migrating objects whose directory entry is in another replica set.
 //!
-//! Who has the name cannot learn in the same moment where the object lives now. So its old set keeps a note in the folder
-//! [`Gfid::GIVEN`]: a pointer to the object, named by its gfid. The note is there before the object goes, and does not
-//! count until then. While it is there, whoever asks for the object hears where it has gone. The note goes when the set
-//! that has the name knows it too.
+//! The set that holds the entry cannot learn the new home atomically with the migration. The source
+//! set therefore keeps a forwarding record in the directory [`Gfid::GIVEN`]: a pointer to the
+//! object, named after its gfid. The record is written before the object leaves and has no effect
+//! until then. While it exists, requests for the object are redirected to the new home. It is
+//! removed once the set that holds the entry has updated its pointer.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
@@ -16,31 +17,34 @@ use super::context::{S_IFLNK, S_IFREG};
 use super::elsewhere::{At, read_pointer};
 use super::{Context, PlanError, Planned};
 
-/// What is to be done about a note.
+/// The action that resolves a forwarding record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Given {
-    /// The object has stayed: what the other set has of it is let go with the note.
+    /// The object has not migrated. This step removes the record, and with it the copy in the
+    /// target set.
     Stayed(Box<Step>),
-    /// The set that has its name is to hear of it.
+    /// The object has migrated, and the set that holds its directory entry must be notified.
     Gone {
-        /// That set.
+        /// The replica set that holds the directory entry.
         named_by: SetIndex,
-        /// What it is asked for.
+        /// The request that redirects that set's pointer to the new home.
         repoint: Repoint,
-        /// Takes the note away when that is done.
+        /// The step that removes the record once the pointer is redirected.
         done: Box<Step>,
-        /// … or when there is no such name any more. Then the object is let go too.
+        /// The step that removes the record if the pointer no longer exists. The migrated object is
+        /// then unlinked too.
         unnamed: Box<Step>,
     },
 }
 
 impl Context<'_> {
-    /// The note of an object.
+    /// Returns the forwarding record of `object`, if there is one.
     pub(super) fn given(&self, object: Gfid) -> Result<Option<At>, PlanError> {
         self.pointer_in(Gfid::GIVEN, object.to_string().as_bytes())
     }
 
-    /// Notes where an object is about to go.
+    /// Plans creating a forwarding record with the gfid `note` for an object that is about to
+    /// migrate. `pointer` gives the object's new location.
     pub(super) fn note_given(&self, note: Gfid, pointer: &Pointer) -> Result<Planned, PlanError> {
         self.folder_of_pointers("given", Gfid::GIVEN)?;
         let step = CreateStep {
@@ -54,10 +58,11 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), vec![]))
     }
 
-    /// What is to be done about the note of an object.
+    /// Returns the action that resolves the forwarding record of `object`, or `None` if it has no
+    /// record.
     ///
     /// # Errors
-    /// Those of the brick.
+    /// Any error from the brick.
     pub fn judge_given(&self, object: Gfid) -> Result<Option<Given>, PlanError> {
         let Some(at) = self.given(object)? else {
             return Ok(None);
@@ -92,10 +97,11 @@ impl Context<'_> {
         object.filter(|object| self.lives_here(*object, home))
     }
 
-    /// Where the object has gone that an operation names, and that is not here.
+    /// Returns the new location of the object that `op` addresses, if it has migrated out of this
+    /// replica set. Returns `None` if the object is still here or its new home is unknown.
     pub fn gone_to(&self, op: &Op) -> Option<Object> {
         let named = match op.op.as_ref()? {
-            // Who asks believes that it is here.
+            // Only if the sender expects the object to be in this set.
             OpKind::Link(link) => self.believed_here(link.gfid, link.home),
             OpKind::Arrive(arrive) => self.believed_here(arrive.gfid, arrive.home),
             OpKind::Unlink(unlink) if unlink.parent == Some(Gfid::AWAY) => unlink.gfid,
@@ -115,7 +121,8 @@ impl Context<'_> {
     }
 }
 
-/// The object that a pointer leads to has gone to another set.
+/// Plans redirecting a pointer to the replica set to which its target has migrated. Ignores
+/// outdated updates.
 pub(super) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, PlanError> {
     let number = context.named(op.pointer)?;
     context.object(number)?;
@@ -125,7 +132,7 @@ pub(super) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, Pl
     }
     let pointer = read_pointer(context.store, number)?.ok_or(FsError::Invalid)?;
     if !pointer::is_later_name(&op.away, &pointer.away) {
-        // It has moved on since, and that was told first.
+        // The object has migrated again, and that update arrived first.
         return Ok(Planned::nothing(Vec::new()));
     }
     let step = SetXattrStep {

@@ -1,4 +1,4 @@
-//! Hard links.
+//! Plans hard links, to local and to remote objects.
 
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer};
@@ -24,7 +24,7 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
     context.directory(parent)?;
     match context.held(parent, &op.name)? {
         Held::Nothing => {}
-        // Another set asks again.
+        // A retried request from another replica set.
         Held::Here(there, _) if parent == Gfid::AWAY && there == gfid => {
             return Ok(Planned::nothing(vec![gfid, parent]));
         }
@@ -57,8 +57,9 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
     Ok(planned.taking(METADATA_BYTES))
 }
 
-/// A name for what lives in another set. Both the object's name there and the pointer here are durable
-/// before the answer: the object may lose its other name at once.
+/// Plans a hard link to an object in another replica set: adds a link in its home set, then a
+/// pointer here. Both are durable before the reply, because the object's other link may be removed
+/// right afterwards.
 fn link_there(
     op: &Link,
     object: Gfid,

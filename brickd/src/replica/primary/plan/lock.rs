@@ -1,4 +1,4 @@
-//! Locks are granted, given up, released.
+//! Plans acquiring and releasing POSIX locks and flocks.
 
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
@@ -7,11 +7,11 @@ use mortar_proto::data::{Lock, LockKind, LockStep, LockType, ReleaseOwner, SetLo
 use super::{Answer, Context, PlanError, Planned};
 use crate::replica::clients::memory::{Whole, lock_of};
 
-/// Last byte a lock can name.
+/// The highest byte offset that a lock can cover.
 const END_OF_FILE: u64 = i64::MAX as u64;
 
-/// A lock that is not free is refused with EAGAIN, or with EDEADLK if its owner would wait for it
-/// (`wait_ms` is not 0) and so for itself.
+/// Plans acquiring or releasing a file lock. A conflict fails with EAGAIN, or with EDEADLK if the
+/// request is blocking (`wait_ms` is not 0) and waiting would deadlock.
 pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.named(op.gfid)?;
     let lock = checked(op.lock.as_ref(), context)?;
@@ -21,7 +21,7 @@ pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanEr
             check_room(gfid, context)?;
             return Ok(ordered(gfid, lock));
         }
-        // It may be held in another replica set by now.
+        // ESTALE if the file, and the lock with it, has migrated to another replica set.
         context.object(gfid)?;
         return Ok(Planned::nothing(vec![gfid]));
     }
@@ -39,12 +39,13 @@ pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanEr
     Ok(ordered(gfid, lock))
 }
 
-/// Drops everything an owner holds in the object, or everything taken through a handle.
+/// Plans releasing all locks on a file that belong to one lock owner, or that were taken through
+/// one file handle.
 pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.named(op.gfid)?;
     let kind = LockKind::try_from(op.kind).map_err(|_| FsError::Invalid)?;
     if op.whole_handle && op.handle == 0 {
-        // 0 is no handle: it would mean every lock whose handle is not known.
+        // Handle 0 is invalid: it would match every lock whose handle is unknown.
         return Err(FsError::Invalid.into());
     }
     let mut lock = Lock {
@@ -75,7 +76,8 @@ pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planne
     Ok(Planned::memory(Step::Lock(step), vec![gfid]))
 }
 
-/// The lock a request names, with its session, whole if it is a flock.
+/// Validates a request's lock and returns it with the caller's session filled in. A flock is
+/// widened to the whole file.
 pub(super) fn checked(lock: Option<&Lock>, context: &Context<'_>) -> Result<Lock, PlanError> {
     let lock = lock.ok_or(FsError::Invalid)?;
     LockKind::try_from(lock.kind).map_err(|_| FsError::Invalid)?;
@@ -96,8 +98,9 @@ fn not_free(
     if op.wait_ms > 0 && context.ask(|memory| memory.would_deadlock(gfid, &lock)) {
         return Err(FsError::Deadlock.into());
     }
-    // Who asks for a flock of another type gives up the one it has, granted or not, as on any
-    // Linux file system: else two that both want to go from shared to exclusive wait for ever.
+    // As on any Linux file system, converting a flock drops the existing lock even if the new one
+    // is not granted. Otherwise two owners that both upgrade from shared to exclusive would wait
+    // forever.
     let gives_up = lock.kind() == LockKind::LockFlock
         && context.ask(|memory| memory.touches_lock(gfid, &lock));
     if !gives_up {

@@ -1,4 +1,4 @@
-//! Names move whose objects live in another replica set.
+//! Plans renames of pointers, which are directory entries whose object is in another replica set.
 
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
@@ -10,7 +10,8 @@ use super::elsewhere::{At, First, Held};
 use super::unlink::{check_empty, remove_there, rmdir_own, unlink_own};
 use super::{Context, Decides, Plan, PlanError, Planned, Work};
 
-/// Moves the pointer `at`, within this replica set.
+/// Plans renaming the pointer `at` within this replica set, replacing any existing destination
+/// entry if `how` allows it.
 pub(super) fn move_pointer(
     op: &Rename,
     how: RenameMode,
@@ -30,13 +31,14 @@ pub(super) fn move_pointer(
             rename(op, at, to, None, context)
         }
         Held::There(old) if old.number == at.number => {
-            // An object of this set was replaced so far when something failed.
+            // An interrupted rename already replaced a local object; only the old entry is left to
+            // remove.
             Planned::disk(old_name(op, at), Vec::new())
         }
         Held::There(old) => {
             check_replaced(op, how, &old, at.is_dir(), context)?;
             if old.pointer.object == at.pointer.object {
-                // Two names of one object: POSIX wants nothing to happen.
+                // Both names link to the same object: POSIX requires a no-op.
                 Planned::nothing(Vec::new())
             } else {
                 let mut planned = rename(op, at, (to_parent, old.folder), Some(&old), context);
@@ -44,7 +46,7 @@ pub(super) fn move_pointer(
                 planned
             }
         }
-        // Two names of one object, one of which it has had since it lived elsewhere.
+        // Both names link to the same object. The pointer dates from when it was in another set.
         Held::Here(gfid, _) if gfid == at.pointer.object => match how {
             RenameMode::RenameNoreplace => return Err(FsError::Exists.into()),
             _ => Planned::nothing(Vec::new()),
@@ -61,7 +63,8 @@ pub(super) fn move_pointer(
     Ok(planned.into())
 }
 
-/// What cannot be done with a name whose object lives in another set.
+/// Fails with EXDEV for exchange and whiteout renames, which are unsupported if another replica set
+/// is involved.
 pub(super) fn check_how(how: RenameMode) -> Result<(), PlanError> {
     match how {
         RenameMode::RenameReplace | RenameMode::RenameNoreplace => Ok(()),
@@ -71,8 +74,8 @@ pub(super) fn check_how(how: RenameMode) -> Result<(), PlanError> {
     }
 }
 
-/// Whether the pointer under the new name may be replaced. A directory is removed in its own set, after all
-/// other checks.
+/// Checks that a rename may replace the destination pointer `old`. If its target is a directory,
+/// removes that directory in its home set after all other checks.
 pub(super) fn check_replaced(
     op: &Rename,
     how: RenameMode,
@@ -113,7 +116,7 @@ fn rename(
         to_parent: Some(to),
         to_name: op.to_name.clone(),
         replaced: replaced.map(|old| old.number),
-        // What it led to is let go when this is durable.
+        // The replaced pointer's target is unlinked once this step is durable.
         replaced_orphan: replaced.is_some_and(At::is_owed),
         how: RenameMode::RenameReplace.into(),
         from_shown_in: at.shown_in,
@@ -123,7 +126,7 @@ fn rename(
     Planned::disk(Step::Rename(step), Vec::new())
 }
 
-/// The old name goes; the pointer has the new one already.
+/// Returns the step that removes a renamed pointer's old link, once its new link exists.
 fn old_name(op: &Rename, at: &At) -> Step {
     Step::Unlink(UnlinkStep {
         parent: Some(at.folder),
@@ -134,8 +137,10 @@ fn old_name(op: &Rename, at: &At) -> Step {
     })
 }
 
-/// Over an object of this set. The pointer gets the new name first, behind that object. When the object goes
-/// the new name is there in the same moment, and then the old one goes.
+/// Plans renaming the pointer `at` over a local object.
+///
+/// The pointer is first linked under the new name, hidden behind the object. Removing the object
+/// then reveals the pointer atomically. The old link is removed last.
 fn replace_own(
     op: &Rename,
     how: RenameMode,

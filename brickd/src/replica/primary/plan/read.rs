@@ -1,4 +1,4 @@
-//! Operations that change nothing, answered from what is applied here.
+//! Executes read-only operations against the state that has been applied locally.
 
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
@@ -15,17 +15,16 @@ use super::space::part_of;
 use super::xattr::is_private;
 use super::{Context, PlanError, smaller};
 
-/// Most that one read returns, in bytes.
+/// The maximum number of bytes that one read returns.
 pub const READ_BYTES_MAX: u32 = 1 << 20;
-/// Most that one page of a listing holds, in bytes, so that a reply stays below a frame's bound.
+/// The maximum size of a readdir page in bytes, which keeps the reply within the frame size limit.
 const PAGE_BYTES_MAX: u32 = 1 << 20;
 
-/// Answers an operation that changes nothing; what is read is appended to `payload`.
-/// Of the context, `caller`, `limits` and `held` are not looked at.
+/// Executes a read-only operation and appends any file data to `payload`. The context's caller,
+/// limits and conflict keys are not used.
 ///
 /// # Errors
-/// [`PlanError::Refused`] is the operation's answer. EINVAL also for an operation that changes
-/// something.
+/// [`PlanError::Refused`] is the operation's result. Mutating operations fail with EINVAL.
 pub fn read(
     op: &Op,
     context: &Context<'_>,
@@ -88,11 +87,12 @@ fn of(object: Object, ok: Option<result::Ok>) -> Answered {
     }
 }
 
-/// What another set is told of a pointer: the object, and how that is called in its own set.
+/// Builds the reply to another replica set's getattr on a pointer: the target object and its name
+/// in its home set. For a pointer directory, returns the directory's own attributes.
 fn where_it_leads(number: Gfid, context: &Context<'_>) -> Result<Answered, PlanError> {
     let pointer = match read_pointer(context.store, number) {
         Err(PlanError::Refused(FsError::NotFound)) => Err(FsError::Stale)?,
-        // A folder of pointers leads nowhere.
+        // A pointer directory has no target.
         Err(PlanError::Refused(FsError::Invalid)) => None,
         other => other?,
     };
@@ -115,7 +115,7 @@ fn lookup(op: &Lookup, context: &Context<'_>) -> Result<Answered, PlanError> {
     match context.held(parent, &op.name)? {
         Held::Here(_, object) => Ok(of(object, None)),
         Held::There(at) => Ok(of(at.object(), None)),
-        // Only now is it asked why: a lookup that finds something costs one question.
+        // Validate the parent only on a miss, so that a successful lookup costs one store call.
         Held::Nothing => {
             context.directory(parent)?;
             Err(FsError::NotFound.into())
@@ -129,15 +129,15 @@ fn read_bytes(
     payload: &mut Vec<u8>,
 ) -> Result<Answered, PlanError> {
     let gfid = context.named(op.gfid)?;
-    // The attributes first: their counter may then be older than the bytes, and a cache too soon
-    // thrown away, but never newer, and stale bytes kept.
+    // Read the attributes first, so that their change counter is never newer than the data. An
+    // older counter only invalidates a cache too early; a newer one would keep stale data cached.
     let object = context.file(gfid)?;
     let before = payload.len();
     context
         .store
         .read(gfid, op.offset, op.len.min(READ_BYTES_MAX), payload)
         .map_err(stale)?;
-    // At most READ_BYTES_MAX.
+    // At most READ_BYTES_MAX, so the cast cannot truncate.
     let len = (payload.len() - before) as u32;
     Ok(of(object, Some(result::Ok::PayloadLen(len))))
 }
@@ -160,7 +160,7 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
     Ok(of(object, Some(result::Ok::Readdir(listed))))
 }
 
-/// A page of a directory's own names, with its pointers among them.
+/// Merges the directory's pointers into `own`, a readdir page of its local entries, in hash order.
 fn with_pointers(
     own: ReadDirPage,
     page: &ReadDir,
@@ -177,7 +177,7 @@ fn with_pointers(
         Err(PlanError::Refused(FsError::NotFound)) => return Ok(own),
         other => other?,
     };
-    // What comes after the shorter of two pages is for the next one.
+    // Entries beyond the page that ends first belong to the next page.
     let last = |page: &ReadDirPage| {
         let last = page.entries.last().filter(|_| !page.end);
         last.map(|entry| (entry.hash, entry.name.clone()))
@@ -188,7 +188,7 @@ fn with_pointers(
     for entry in pointers.entries {
         let place = |it: &DirEntry| (it.hash, it.name.clone());
         let at = entries.partition_point(|it| place(it) < place(&entry));
-        // An object of this set counts before a pointer of the same name.
+        // A local object takes precedence over a pointer with the same name.
         if entries.get(at).is_some_and(|it| it.name == entry.name) {
             continue;
         }
@@ -229,7 +229,8 @@ fn seek(op: &Seek, context: &Context<'_>) -> Result<Answered, PlanError> {
     Ok(of(object, Some(result::Ok::Offset(offset))))
 }
 
-/// The lock that stands in the way, or the one asked for with type "unlock" if none does.
+/// Implements `F_GETLK`: returns a conflicting lock, or the requested lock with type "unlock" if
+/// there is no conflict.
 fn get_lock(op: &GetLock, context: &Context<'_>) -> Result<Answered, PlanError> {
     let gfid = context.named(op.gfid)?;
     let object = context.object(gfid)?;

@@ -1,17 +1,22 @@
-//! A file of this set goes to live in another one. Its name stays, and leads there.
+//! Plans the migration of a file to another replica set. Its directory entry stays and becomes a
+//! pointer.
 //!
-//! 1. A pointer is put behind the file, under its name. Nobody sees it yet, because the file counts first.
-//! 2. The other set gets a copy of the file, and is told which sessions have it open and locked. All that is
-//!    durable.
-//! 3. The file here goes. In that moment the pointer is what the name holds.
+//! 1. A pointer is created under the file's name. It is hidden, because the local file takes
+//!    precedence.
+//! 2. The target set durably receives a copy of the file and the sessions that have it open or
+//!    locked.
+//! 3. The local file is unlinked, which atomically reveals the pointer.
 //!
-//! Where the name lies in another set already, the pointer behind the file is a note: see `given.rs`.
+//! If the directory entry is already in another set, a forwarding record takes the place of the
+//! hidden pointer: see `given.rs`.
 //!
-//! Between the last part of step 2 and step 3 nobody can change, open or lock the file: `serve/relocate.rs`
-//! holds its keys. If anything fails before step 3, the pointer goes, and the copy with it.
+//! From the last part of step 2 until step 3 the file cannot be modified, opened or locked, because
+//! `serve/relocate.rs` holds its conflict keys. If anything fails before step 3, the pointer and
+//! the copy are removed.
 //!
-//! By the layout the file would still live here. So the pointer says where it is (`Pointer.home`), and so do
-//! the objects in replies (`Object.home`). Who asks this set for the file gets ESTALE, and where it has gone.
+//! The layout still assigns the file to this set, so the pointer (`Pointer.home`) and the objects
+//! in replies (`Object.home`) name its home explicitly. A request to this set for the file gets
+//! ESTALE and the new home.
 
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer, SessionId};
@@ -24,7 +29,9 @@ use super::unlink::without_links;
 use super::{Context, PlanError, Planned};
 use crate::replica::clients::memory::Standing;
 
-/// EAGAIN when the file cannot go now, ESTALE when it is not what the name holds.
+/// Plans one phase of a file's migration on the source set: creates the hidden pointer or, if
+/// `op.goes` is set, unlinks the local file. Fails with EAGAIN if the file cannot migrate now, and
+/// with ESTALE if the name does not refer to it.
 pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, PlanError> {
     let (parent, gfid) = (context.named(op.parent)?, context.named(op.gfid)?);
     let number = context.named(op.pointer)?;
@@ -36,7 +43,7 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
         return Err(FsError::Stale.into());
     }
     context.check_stays(gfid)?;
-    // `None`: sessions still tell this primary what they have open.
+    // `None` means that sessions are still reclaiming their opens on this primary.
     let holders = context.ask(|memory| memory.holders(gfid));
     let holders = holders.ok_or(FsError::Again)?;
     if object.nlink != 1 {
@@ -49,7 +56,8 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
     };
     match (op.goes, behind) {
         (false, None) => {
-            // A full set must be able to give files away: the pointer takes of the reserve until the file is gone.
+            // No space check: a full set must be able to migrate files away. The pointer uses the
+            // reserve until the file is unlinked.
             let pointer = Pointer {
                 object: gfid,
                 file_type: object.mode & S_IFMT,
@@ -72,7 +80,7 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
                 parent: Some(parent),
                 name: op.name.clone(),
                 gfid: Some(gfid),
-                // Who has it open has it open in the other set.
+                // The file's opens have been transferred to the target set.
                 orphan: false,
                 unseen: context.shown_in(parent).is_some(),
                 ..UnlinkStep::default()
@@ -88,7 +96,8 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
     }
 }
 
-/// The file is there already, with its bytes. Whoever is not said to have it open has it open no more.
+/// Plans the final step of a migration on the target set, which already has the file's data: sets
+/// the file's metadata and replaces all its opens and locks with those in `op`.
 pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned, PlanError> {
     let step = op.object.as_ref().ok_or(FsError::Invalid)?;
     let wanted = step.object.ok_or(FsError::Invalid)?;

@@ -1,4 +1,4 @@
-//! Names move: replacing, not replacing, exchanging, leaving a whiteout.
+//! Plans renames, including `RENAME_NOREPLACE`, `RENAME_EXCHANGE` and `RENAME_WHITEOUT`.
 
 use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
@@ -13,10 +13,10 @@ use super::unlink::{check_empty, without_links};
 use super::{Context, Plan, PlanError, Planned};
 use crate::replica::keys::{Key, Keys, Mode};
 
-/// Directories between the root and an object; deeper is taken for a damaged tree.
+/// The maximum directory depth. A longer chain of ancestors is treated as a corrupt tree.
 const ANCESTORS_MAX: usize = 1 << 16;
 
-/// A rename with everything it names looked up.
+/// A rename whose directories, source and target have been looked up.
 struct Looked<'a> {
     op: &'a Rename,
     how: RenameMode,
@@ -27,7 +27,7 @@ struct Looked<'a> {
     gfid: Gfid,
     source: Object,
     target: Option<(Gfid, Object)>,
-    /// The new name is a pointer to an object of another set.
+    /// The destination entry, if it is a pointer to a remote object.
     pointer: Option<At>,
 }
 
@@ -64,14 +64,15 @@ pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
     }
     looked.check_ancestors(context)?;
     if target.is_some_and(|(gfid, _)| *gfid == looked.gfid) {
-        // Two names of one object: POSIX wants nothing to happen.
+        // Both names link to the same object: POSIX requires a no-op.
         return Ok(Planned::nothing(touched).into());
     }
     looked.check_types(context)?;
     looked.step(touched, context)
 }
 
-/// A name whose object lives in another set, or a directory that does.
+/// Plans a rename whose source is a pointer or whose destination directory is in another replica
+/// set. Returns `None` if neither applies and the local rename path should handle it.
 fn across_sets(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     let from_parent = context.named(op.from_parent)?;
@@ -89,7 +90,7 @@ fn across_sets(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanE
         held.object().map_or(Ok(()), |it| context.check_stays(it))?;
     }
     match held {
-        // A client verifies a name. That must not wait for the object's set.
+        // A client renames an entry onto itself to verify it. That must not block on the home set.
         Held::There(at) if stays(op) && how == RenameMode::RenameReplace => {
             match op.gfid.is_none_or(|meant| meant == at.pointer.object) {
                 true => Ok(Some(Planned::nothing(Vec::new()).into())),
@@ -151,7 +152,8 @@ fn look<'a>(op: &'a Rename, context: &Context<'_>) -> Result<Looked<'a>, PlanErr
 }
 
 impl Looked<'_> {
-    /// Whether a directory changes its parent, so that what lies below what changes.
+    /// Returns whether the rename moves a directory to a different parent, which changes the shape
+    /// of the tree.
     fn moves_directory(&self) -> bool {
         let target_moves = self.how == RenameMode::RenameExchange
             && self
@@ -161,7 +163,8 @@ impl Looked<'_> {
         self.from_parent != self.to_parent && (is_dir(&self.source) || target_moves)
     }
 
-    /// A directory cannot go below itself, nor replace one that it lies below.
+    /// Rejects a rename that would move a directory into its own subtree or replace an ancestor of
+    /// the source.
     fn check_ancestors(&self, context: &Context<'_>) -> Result<(), PlanError> {
         if self.from_parent == self.to_parent {
             return Ok(());
@@ -181,7 +184,8 @@ impl Looked<'_> {
         Ok(())
     }
 
-    /// Whether source and target may stand for each other, and the new parent may take one more.
+    /// Checks that the source and target file types are compatible, that a replaced directory is
+    /// empty, and that no parent exceeds the link limit.
     fn check_types(&self, context: &Context<'_>) -> Result<(), PlanError> {
         let source_is_dir = is_dir(&self.source);
         let target_is_dir = self.target.as_ref().map(|(_, target)| is_dir(target));
@@ -210,7 +214,7 @@ impl Looked<'_> {
 
     fn step(&self, mut touched: Vec<Gfid>, context: &Context<'_>) -> Result<Plan, PlanError> {
         let (mut bytes, mut objects) = (0, 0);
-        // That the name was free is seen by now.
+        // The destination name is known to be unused by now.
         let how = match self.how {
             RenameMode::RenameWhiteoutNoreplace => RenameMode::RenameWhiteout,
             how => how,
@@ -231,7 +235,8 @@ impl Looked<'_> {
             && self.how != RenameMode::RenameExchange
         {
             let is_last = is_dir(&target) || target.nlink <= 1;
-            // Who has an older version open after a merge must not go on writing to what nobody sees.
+            // A merge frees the replaced file even if it is open, so that applications cannot keep
+            // writing to an old version that nobody sees.
             let is_kept = context.split == SplitWork::SplitNone && context.is_open(gfid);
             replaced_orphan = is_last && !is_dir(&target) && is_kept;
             freed = (is_last && !replaced_orphan).then(|| without_links(target));
@@ -256,7 +261,8 @@ impl Looked<'_> {
         let planned = Planned::disk(Step::Rename(step), touched);
         let mut planned = planned.taking(bytes).making(objects);
         planned.freed = freed;
-        // The object hides it from now on; what it led to is let go when this is durable.
+        // The renamed object now hides the replaced pointer. The pointer's target is unlinked once
+        // its removal is durable.
         let removal = self
             .pointer
             .as_ref()
@@ -269,7 +275,7 @@ impl Looked<'_> {
     }
 }
 
-/// Whether directory `below` is `above` or lies somewhere in it.
+/// Returns whether the directory `below` is `above` or one of its descendants.
 fn lies_at_or_below(below: Gfid, above: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
     let mut at = below;
     for _ in 0..ANCESTORS_MAX {

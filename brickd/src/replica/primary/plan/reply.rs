@@ -1,4 +1,4 @@
-//! What a client is told of a change that is done.
+//! Builds the replies to completed mutating operations.
 
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
@@ -10,12 +10,12 @@ use super::elsewhere::read_pointer;
 use super::{Answer, PlanError, Planned};
 use crate::brick::store::Store;
 
-/// The answer to an operation whose step, if it has one, is applied: with the objects as they are
-/// now. An object that is gone is told of with nlink 0.
+/// Builds the reply to a planned operation after its step, if any, has been applied. The reply
+/// carries the objects' current attributes; a deleted object has nlink 0.
 ///
 /// # Errors
-/// [`PlanError::Brick`] when the brick fails: the change is done, and whoever is primary next
-/// answers for it.
+/// [`PlanError::Brick`] if the brick fails. The change has been applied, and the next primary
+/// replies to the retransmission.
 pub fn reply_of(planned: &Planned, store: &dyn Store) -> Result<Answered, PlanError> {
     let (ok, created) = match &planned.answer {
         Answer::Done { ok, created } => (ok.clone(), *created),
@@ -29,7 +29,7 @@ pub fn reply_of(planned: &Planned, store: &dyn Store) -> Result<Answered, PlanEr
             Some(freed) if freed.gfid == Some(*gfid) => freed,
             _ => present_or_gone(store, *gfid)?,
         };
-        // Another set may have told of it before the step.
+        // Overwrite any attributes that another set reported before the step.
         match objects[..told]
             .iter_mut()
             .find(|told| told.gfid == Some(*gfid))
@@ -46,11 +46,11 @@ pub fn reply_of(planned: &Planned, store: &dyn Store) -> Result<Answered, PlanEr
     })
 }
 
-/// The answer to an operation that was done when its request came before. `previous` is the object
-/// the operation before it returned.
+/// Rebuilds the reply to a retransmitted operation from its reply cache entry `recorded`.
+/// `previous` is the object returned by the request's preceding operation.
 ///
 /// # Errors
-/// As [`reply_of`].
+/// As for [`reply_of`].
 pub fn reply_of_recorded(
     op: &Op,
     previous: Option<Gfid>,
@@ -75,7 +75,7 @@ pub fn reply_of_recorded(
     })
 }
 
-/// The answer to an operation that is refused.
+/// Builds the reply to an operation that failed with `error`.
 pub fn refused(error: FsError) -> Answered {
     Answered {
         errno: error.errno(),
@@ -83,12 +83,14 @@ pub fn refused(error: FsError) -> Answered {
     }
 }
 
-/// The object an answer is about: what an absent gfid in the next operation means.
+/// Returns the gfid of the first object in a reply, which the request's next operation uses if it
+/// omits its gfid.
 pub fn returned(answered: &Answered) -> Option<Gfid> {
     answered.objects.first().and_then(|object| object.gfid)
 }
 
-/// As [`Planned::touched`], from what the operation names and what was recorded of it.
+/// Returns the objects whose attributes belong in the reply to a retransmitted operation.
+/// Corresponds to [`Planned::touched`], but is derived from `op` and its reply cache entry.
 fn touched_by(op: &Op, previous: Option<Gfid>, recorded: &Recorded) -> Vec<Gfid> {
     let mut touched = Vec::from_iter(recorded.gfid);
     match &op.op {
@@ -108,7 +110,7 @@ fn touched_by(op: &Op, previous: Option<Gfid>, recorded: &Recorded) -> Vec<Gfid>
 
 fn present_or_gone(store: &dyn Store, gfid: Gfid) -> Result<Object, PlanError> {
     if gfid.is_pointer() {
-        // The client is told of what it leads to.
+        // Report the pointer's target, not the pointer.
         let pointer = read_pointer(store, gfid).ok().flatten();
         return Ok(pointer.map_or_else(Object::default, |pointer| Object {
             gfid: Some(pointer.object),

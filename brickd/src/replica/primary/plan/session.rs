@@ -1,7 +1,7 @@
-//! Sessions begin and end; files are opened and closed.
+//! Plans opening and closing sessions and files.
 //!
-//! A session is opened by an ordered change on the data plane, not by a gRPC call: every copy has to know it
-//! anyway.
+//! A session is opened by an ordered change on the data plane rather than a gRPC call, because
+//! every replica needs to know about it anyway.
 
 use mortar_common::FsError;
 use mortar_proto::data::change::Step;
@@ -48,7 +48,7 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
         return Err(FsError::Loop.into());
     }
     if is_dir(&object) {
-        // A directory has no data that an open would keep: nothing is registered.
+        // Directory opens are not tracked, since there is no data to keep after a removal.
         return if op.truncate {
             Err(FsError::IsDirectory.into())
         } else {
@@ -60,7 +60,8 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
     }
     context.check_open()?;
     if object.nlink == 0 && !op.unnamed {
-        // It lives for those who had it open; whoever comes by a name that is gone comes too late.
+        // An unlinked file exists only for its current openers. An open through a stale dentry
+        // fails.
         return Err(FsError::Stale.into());
     }
     if op.truncate {
@@ -79,7 +80,7 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
 pub(super) fn release(op: &Release, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.named(op.gfid)?;
     if !context.ask(|memory| memory.has_open(context.session, gfid)) {
-        // It may be open in another replica set by now.
+        // ESTALE if the file, and the open with it, has migrated to another replica set.
         context.object(gfid)?;
         return Ok(Planned::nothing(vec![gfid]));
     }

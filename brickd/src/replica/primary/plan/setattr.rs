@@ -1,4 +1,5 @@
-//! Attributes change: mode, owner, size, times; and what that clears.
+//! Plans changes of mode, owner, size and timestamps, and the clearing of setuid, setgid and
+//! capabilities that they entail.
 
 use mortar_common::FsError;
 use mortar_proto::data::change::Step;
@@ -18,8 +19,8 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
     check_size(op.size, &object, context)?;
     let (atime, stamp_atime) = time_of(op.atime.as_ref())?;
     let (mtime, stamp_mtime) = time_of(op.mtime.as_ref())?;
-    // A change of owner or group clears setuid, setgid and capabilities, also for root and also
-    // when the owner stays the same.
+    // A chown clears setuid, setgid and capabilities, even for root and even if the owner is
+    // unchanged.
     let chowned = op.uid.is_some() || op.gid.is_some();
     let (after_kill, drop_capability) = if op.kill_suidgid || chowned {
         killed(&object, object.mode)
@@ -63,7 +64,7 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
     Ok(planned)
 }
 
-/// The step of an open that empties the file, and registers the open by the way.
+/// Plans an open with `O_TRUNC` as one step that both truncates the file and registers the open.
 pub(super) fn truncate_and_open(
     object: &Object,
     kill_suidgid: bool,
@@ -106,7 +107,8 @@ fn check_size(size: Option<u64>, object: &Object, context: &Context<'_>) -> Resu
     Ok(())
 }
 
-/// A time as it is asked for: the time itself, or whether it is the time of the change.
+/// Decodes a requested timestamp update. Returns the explicit time, if any, and whether to use the
+/// time of the change instead (`UTIME_NOW`).
 fn time_of(asked: Option<&SetTime>) -> Result<(Option<Time>, bool), PlanError> {
     match asked.and_then(|asked| asked.when.as_ref()) {
         None | Some(set_time::When::Now(false)) => Ok((None, false)),

@@ -1,33 +1,35 @@
-//! Room on the disks of all copies, as one operation sees it.
+//! Free space across the replicas, as used by the planner and by `statfs`.
 
 use mortar_proto::data::{DiskSpace, StatFs};
 
-/// Pointers may use the first quarter of the reserve, but leave this much of it for heals.
+/// The part of the reserve that pointers must leave for heals. Pointers may use only the first
+/// quarter of the reserve.
 const LEFT_BY_POINTERS: DiskSpace = DiskSpace {
     bytes: 32 << 20,
     objects: 128,
 };
 
-/// What the fullest in-sync copy can still take above its reserve, changes under way taken off.
+/// The free space above the reserve on the fullest in-sync replica, minus in-flight changes.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
-    /// Bytes of data and metadata.
+    /// Free bytes, for data and metadata.
     pub bytes_left: u64,
-    /// Objects (inodes).
+    /// Free inodes.
     pub objects_left: u64,
-    /// Sizes of the smallest of the other copies' disks, as far as one is known.
+    /// The `statfs` figures of the smallest disk among the other replicas, if any are known.
     pub others: Option<StatFs>,
-    /// Whether the reserve of each other copy has room for a pointer.
+    /// Whether every other replica has space for a pointer in its reserve.
     pub others_take_pointers: bool,
 }
 
-/// Whether a copy with this much room for heals can put a pointer into its reserve.
+/// Returns whether a replica may use its reserve for a new pointer. `for_heal` is the replica's
+/// free space that is available to heals.
 pub fn takes_pointers(for_heal: DiskSpace) -> bool {
     for_heal.bytes > LEFT_BY_POINTERS.bytes && for_heal.objects > LEFT_BY_POINTERS.objects
 }
 
-/// What one replica set has of a disk on which several lie: all have the same part. So the sizes of a volume's
-/// sets come to those of its disks.
+/// Divides a disk's `statfs` figures equally among the replica sets that share the disk, so that
+/// the sizes of a volume's sets add up to those of its disks.
 pub fn part_of(disk: StatFs) -> StatFs {
     let sharers = u64::from(disk.sharers.max(1));
     StatFs {
@@ -41,9 +43,11 @@ pub fn part_of(disk: StatFs) -> StatFs {
     }
 }
 
-/// What two copies can take together: room as the disk with less of it has it, inodes as the disk
-/// with fewer free ones has them. A disk of which only its free room is known, as older releases
-/// tell it (`blocks` is 0), takes that off the other's.
+/// Combines the `statfs` figures of two replicas: block counts come from the disk with less free
+/// space, inode counts from the disk with fewer free inodes.
+///
+/// Older releases report only free space (`blocks` is 0). Such a report caps the free space of the
+/// other disk.
 pub fn smaller(one: StatFs, other: StatFs) -> StatFs {
     let free = |disk: &StatFs| disk.blocks_available.saturating_mul(disk.block_size);
     let (mut less, more) = match free(&one) <= free(&other) {
@@ -58,7 +62,7 @@ pub fn smaller(one: StatFs, other: StatFs) -> StatFs {
             ..more
         };
     }
-    // 0 inodes in all: the disk does not count them.
+    // A total of 0 inodes means that the file system does not count them.
     let fewer = match (one.files, other.files) {
         (0, _) => other,
         (_, 0) => one,
@@ -97,7 +101,7 @@ mod tests {
         let part = part_of(shared);
         let room = (part.blocks, part.blocks_available);
         assert_eq!((room, part.files, part.files_free), ((500, 250), 45, 35));
-        assert_eq!(part_of(part), part, "it is parted once");
+        assert_eq!(part_of(part), part, "the figures are divided only once");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Planning against a store in memory, operation by operation, as a driver would run it.
+//! Planner tests, which run operations one by one against an in-memory store as a primary would.
 
 mod data;
 mod kernel;
@@ -25,7 +25,7 @@ const FILE: u32 = libc::S_IFREG;
 const DIR: u32 = libc::S_IFDIR;
 const LINK: u32 = libc::S_IFLNK;
 
-/// A set with one copy: plans, applies and answers operations one after another.
+/// A replica set with a single replica, which plans, applies and replies to operations in sequence.
 struct Set {
     store: Double,
     memory: Memory,
@@ -34,13 +34,13 @@ struct Set {
     caller: Caller,
     session: SessionId,
     number: u64,
-    /// The step of the last change.
+    /// The step of the last operation, if it had one.
     last: Option<Step>,
-    /// Every change with its payload.
+    /// Every applied change, with its payload.
     log: Vec<(Change, Vec<u8>)>,
-    /// In a volume of several sets: which this is, and where objects live.
+    /// This set's index and the layout, in a volume with several sets.
     of_sets: Option<(u32, Layout)>,
-    /// What other sets said for this request, and its number.
+    /// The other sets' replies for the current request.
     told: Vec<(Ask, Told)>,
     request: u64,
 }
@@ -104,20 +104,21 @@ impl Set {
         }
     }
 
-    /// Plans as a driver does: with the keys the operation names, then with those it asks for.
+    /// Plans `op` as a primary does: first with the operation's own conflict keys, then with any
+    /// that the planner requests.
     fn plan(&self, op: &Op) -> Result<Planned, FsError> {
         let mut held = keys_of_op(op, self.session, None);
         for _ in 0..3 {
             match plan(op, &self.context(&held, None)).map_err(errno)? {
                 Plan::Ready(planned) => return Ok(*planned),
-                Plan::First(first) => panic!("{first:?} in a volume of one set"),
+                Plan::First(first) => panic!("unexpected prerequisite {first:?} in a single-set volume"),
                 Plan::MoreKeys(more) => {
                     assert!(more.covers(&held) && !held.covers(&more));
                     held = more;
                 }
             }
         }
-        panic!("no set of keys is enough for {op:?}");
+        panic!("the planner keeps requesting more keys for {op:?}");
     }
 
     fn try_with(&mut self, op: OpKind, payload: &[u8]) -> Result<Answered, FsError> {
@@ -222,11 +223,11 @@ fn errno(error: PlanError) -> FsError {
     match error {
         PlanError::Refused(error) => error,
         PlanError::Brick(error) => panic!("the brick failed: {error}"),
-        PlanError::First(first) => panic!("{first:?} comes first"),
+        PlanError::First(first) => panic!("unexpected prerequisite {first:?}"),
     }
 }
 
-/// A gfid as a client picks it: of the name's slot.
+/// Returns a new gfid in the slot that `name` hashes to, as a client would choose it.
 fn pick(parent: Gfid, name: &[u8]) -> Gfid {
     static NEXT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
     let next = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);

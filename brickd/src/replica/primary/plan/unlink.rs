@@ -1,4 +1,4 @@
-//! Names go: of files, of directories.
+//! Plans `unlink` and `rmdir`, of local and of remote objects.
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
@@ -27,7 +27,8 @@ pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, Plan
     Ok(unlink_own(parent, &op.name, gfid, object, context))
 }
 
-/// Nobody takes a name while it is on its way to another set.
+/// Checks that the entry `held` may be removed. If its object has a pending cross-set rename,
+/// returns completing that rename as a prerequisite.
 fn check_may_go(parent: Gfid, held: &Held, context: &Context<'_>) -> Result<(), PlanError> {
     match held.object().filter(|_| !is_hidden(parent)) {
         Some(object) => context.check_stays(object),
@@ -35,7 +36,8 @@ fn check_may_go(parent: Gfid, held: &Held, context: &Context<'_>) -> Result<(), 
     }
 }
 
-/// Takes a name of an object of this set.
+/// Plans unlinking one entry of a local object. With its last link the object is freed, or orphaned
+/// if it is still open.
 pub(super) fn unlink_own(
     parent: Gfid,
     name: &Bytes,
@@ -66,7 +68,7 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     if let (Gfid::AWAY, Held::Nothing, Some(gfid)) = (parent, &held, op.gfid)
         && context.departure(gfid)?.is_some()
     {
-        // It gets this name in a moment.
+        // A pending cross-set rename is about to give the directory this name.
         return Err(FsError::Again.into());
     }
     if let Held::There(at) = held {
@@ -82,8 +84,9 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     Ok(rmdir_own(parent, &op.name, gfid, object))
 }
 
-/// Unlinks the first pointer of a directory that has nothing else, if its object is missing. Mounts
-/// do not show such a name, so nobody could empty the directory otherwise.
+/// Checks a directory that contains only pointers: if its first pointer is dangling, returns
+/// unlinking it as a prerequisite. Mounts do not show dangling pointers, so users could not empty
+/// the directory otherwise.
 fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !has_pointers(directory, context)? || !context.store.is_empty_dir(directory)? {
         return Ok(());
@@ -101,7 +104,7 @@ fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanErro
     Ok(())
 }
 
-/// Takes an empty directory of this set.
+/// Plans removing a local directory that is known to be empty.
 pub(super) fn rmdir_own(parent: Gfid, name: &Bytes, gfid: Gfid, object: Object) -> Planned {
     let step = RmDirStep {
         parent: Some(parent),
@@ -113,7 +116,7 @@ pub(super) fn rmdir_own(parent: Gfid, name: &Bytes, gfid: Gfid, object: Object) 
     planned
 }
 
-/// The object as a client is told of it once it is gone.
+/// Returns `object` with nlink 0, as it is reported to clients after its deletion.
 pub(super) fn without_links(object: Object) -> Object {
     Object { nlink: 0, ..object }
 }
@@ -131,7 +134,8 @@ fn unlink_pointer(op: &Unlink, at: &At, parent: Gfid) -> Result<Planned, PlanErr
     Ok(planned)
 }
 
-/// The directory goes first, in its own set: there it is judged, and nothing can be made in it then.
+/// Plans an rmdir whose entry is a pointer. The directory is first removed in its home set, which
+/// checks that it is empty and thereby prevents new entries; then the pointer is unlinked.
 fn rmdir_pointer(
     op: &RmDir,
     at: &At,
@@ -150,7 +154,8 @@ fn rmdir_pointer(
     Ok(planned)
 }
 
-/// Removes a directory of another set, unless that was done before.
+/// Requests the removal of the remote directory that `at` points to, as a prerequisite. Succeeds if
+/// the directory is already gone.
 pub(super) fn remove_there(at: &At, context: &Context<'_>) -> Result<(), PlanError> {
     match context.told(Ask::RemoveDirectory(at.pointer.clone())) {
         Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => Ok(()),
@@ -158,7 +163,8 @@ pub(super) fn remove_there(at: &At, context: &Context<'_>) -> Result<(), PlanErr
     }
 }
 
-/// Whether a directory of this set has no names, neither of its own objects nor of others'.
+/// Fails with ENOTEMPTY if the local directory `gfid` has any entries or pointers. If an empty
+/// pointer directory remains, returns its removal as a prerequisite.
 pub(super) fn check_empty(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !context.store.is_empty_dir(gfid)? || has_pointers(gfid, context)? {
         return Err(FsError::NotEmpty.into());

@@ -1,4 +1,4 @@
-//! Bytes are written; what was written becomes durable.
+//! Plans `write` and `fsync`.
 
 use mortar_common::FsError;
 use mortar_proto::data::change::Step;
@@ -21,10 +21,10 @@ pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanEr
     };
     let most = context.file_bytes_max();
     let len = if op.from_page_cache {
-        // A mapped page is written whole: what lies behind the end of the file is not data.
+        // The kernel writes back mapped pages whole; bytes beyond EOF are not data.
         asked.min(object.size.saturating_sub(offset))
     } else if op.append {
-        // An append is one piece or nothing.
+        // An append is all or nothing.
         if asked > most.saturating_sub(offset) {
             return Err(FsError::FileTooLarge.into());
         }
@@ -45,7 +45,7 @@ pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanEr
     } else {
         (None, false)
     };
-    // Not more than op.len, which is 32 bits.
+    // At most op.len, so the cast cannot truncate.
     let len = len as u32;
     let step = WriteStep {
         gfid: Some(gfid),
@@ -68,7 +68,7 @@ pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanEr
 pub(super) fn fsync(op: &Fsync, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.named(op.gfid)?;
     let object = context.object(gfid)?;
-    // Other sets have the pointers to their files made durable.
+    // Other replica sets fsync the pointers to their files.
     if !is_file(&object) && !is_dir(&object) && !gfid.is_pointer() {
         return Err(FsError::Invalid.into());
     }

@@ -1,4 +1,4 @@
-//! Extended attributes and ACLs are set and removed.
+//! Plans setting and removing extended attributes and ACLs.
 
 use bytes::Bytes;
 use mortar_common::labels::is_host_label;
@@ -13,14 +13,14 @@ use super::acl::{self, Acl};
 use super::context::{METADATA_BYTES, S_ISGID, has, is_dir, is_file, is_symlink};
 use super::{Context, PlanError, Planned};
 
-/// Longest name, in bytes.
+/// The maximum length of an xattr name, in bytes.
 const NAME_BYTES_MAX: usize = 255;
-/// Largest value, in bytes.
+/// The maximum size of an xattr value, in bytes.
 const VALUE_BYTES_MAX: usize = 65_536;
-/// What a disk keeps beside an attribute's name and value.
+/// The on-disk overhead of an xattr in addition to its name and value, in bytes.
 const ENTRY_BYTES: usize = 16;
 
-/// What a name stands for.
+/// The class of an xattr name, which determines the rules that apply to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Family {
     User,
@@ -50,7 +50,7 @@ pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Planned, PlanE
         }
         Family::User | Family::Plain => &op.value,
     };
-    // A merge brings what was accepted before, perhaps by an older release.
+    // A merge replays values that were already accepted, possibly by an older release.
     if op.name == Wish::XATTR.as_bytes() && context.split == SplitWork::SplitNone {
         check_wish(&object, value)?;
     }
@@ -87,7 +87,8 @@ pub(super) fn remove(op: &RemoveXattr, context: &Context<'_>) -> Result<Planned,
     Ok(Planned::disk(Step::Removexattr(step), vec![gfid]))
 }
 
-/// Only a directory has a word on where new things in it begin, and there are few of them.
+/// Validates a placement policy xattr. Fails with EINVAL unless `object` is a directory and `value`
+/// is a known policy.
 fn check_wish(object: &Object, value: &[u8]) -> Result<(), FsError> {
     match Wish::parse(value) {
         Some(_) if is_dir(object) => Ok(()),
@@ -95,7 +96,7 @@ fn check_wish(object: &Object, value: &[u8]) -> Result<(), FsError> {
     }
 }
 
-/// Whether a name is one callers never see.
+/// Returns whether the xattr `name` is internal to the brick and hidden from clients.
 pub(super) fn is_private(name: &[u8]) -> bool {
     crate::brick::is_brick_xattr(name)
 }
@@ -127,7 +128,8 @@ fn family_of(name: &[u8]) -> Result<Family, PlanError> {
     Err(FsError::NotSupported.into())
 }
 
-/// XATTR_CREATE, XATTR_REPLACE.
+/// Decodes setxattr flags into `(XATTR_CREATE, XATTR_REPLACE)`. Fails with EINVAL if both or
+/// unknown flags are set.
 fn flags_of(flags: u32) -> Result<(bool, bool), PlanError> {
     match flags as i32 {
         0 => Ok((false, false)),
@@ -137,7 +139,7 @@ fn flags_of(flags: u32) -> Result<(bool, bool), PlanError> {
     }
 }
 
-/// A value, if there is one of this name.
+/// Returns the value of the xattr `name` of the object `gfid`, or `None` if it is not set.
 pub(super) fn value_of(
     gfid: Gfid,
     name: &[u8],
@@ -182,7 +184,8 @@ fn set_acl(
     )
 }
 
-/// Taking away an ACL that is not there succeeds, and the mode stays as it is.
+/// Plans removing an access or default ACL, leaving the mode unchanged. Removing a missing ACL
+/// succeeds.
 fn remove_acl(
     name: &Bytes,
     family: Family,
@@ -226,7 +229,8 @@ fn step(
     Ok(planned)
 }
 
-/// ENOSPC when the object's attributes would be above the volume's limit.
+/// Fails with ENOSPC if setting the xattr `name` to a value of `value_bytes` bytes would take the
+/// object's total xattr size above the volume's limit.
 fn check_bytes(
     gfid: Gfid,
     object: &Object,

@@ -1,4 +1,4 @@
-//! Bytes, attributes, xattrs.
+//! Planner tests for file data, attributes and xattrs.
 
 use mortar_proto::data::{
     CopyRange, Fallocate, GetAttr, GetXattr, ListXattr, Read, ReadLink, RemoveXattr, Seek, SetAttr,
@@ -106,13 +106,13 @@ fn writes_keep_the_limits() {
     let grows = set.try_with(OpKind::Write(write_op(file, 1, 3)), b"xyz");
     assert_eq!(grows, Err(FsError::NoSpace));
     set.try_with(OpKind::Write(write_op(file, 1, 2)), b"xy")
-        .expect("an overwrite needs no room");
+        .expect("an overwrite needs no free space");
     set.store.make_sparse(file, 3);
     let fills = set.try_with(OpKind::Write(write_op(file, 1, 2)), b"xy");
     assert_eq!(fills, Err(FsError::NoSpace));
 }
 
-/// A setuid, setgid program with a capability.
+/// Creates a setuid and setgid executable that has a file capability.
 fn program(set: &mut Set, name: &'static str) -> Gfid {
     let file = set.file(name, b"code");
     set.done(OpKind::Setxattr(set_xattr(
@@ -124,7 +124,8 @@ fn program(set: &mut Set, name: &'static str) -> Gfid {
     file
 }
 
-/// Every change that clears, of a program yet to be filled in.
+/// Returns one operation of each kind that clears privileges, with a name for its test file. The
+/// caller fills in the target gfid.
 fn changes_that_clear(source: Gfid) -> Vec<(&'static str, OpKind)> {
     let gfid = None;
     vec![
@@ -219,7 +220,7 @@ fn setuid_setgid_and_capabilities_are_cleared_with_the_change() {
 #[test]
 fn what_is_not_cleared() {
     let mut set = Set::new();
-    // Setgid without group execution marks mandatory locking, and stays.
+    // Setgid without group execute indicates mandatory locking and is preserved.
     let file = program(&mut set, "9");
     set.store.edit(file, |object| object.mode = FILE | 0o2666);
     let kill = Write {
@@ -228,12 +229,12 @@ fn what_is_not_cleared() {
     };
     set.try_with(OpKind::Write(kill), b"x").unwrap();
     assert_eq!(set.object(file).mode, FILE | 0o2666);
-    // Without the flag (a caller who may) everything stays.
+    // Without `kill_suidgid` (a privileged caller), nothing is cleared.
     let root = program(&mut set, "10");
     set.try_with(OpKind::Write(write_op(root, 0, 1)), b"x")
         .unwrap();
     assert_eq!(set.object(root).mode, FILE | 0o6777);
-    // The capability alone, which a write by root takes.
+    // Drop only the capability, as a write by root does.
     set.done(OpKind::Setattr(SetAttr {
         gfid: Some(root),
         drop_capability: true,
@@ -294,7 +295,7 @@ fn times() {
         gfid: Some(gfid),
         ..Default::default()
     };
-    // A new size is a new mtime; "now" is the time of the change, the same on every copy.
+    // A truncate updates mtime. "Now" is the time of the change, identical on every replica.
     set.done(OpKind::Setattr(SetAttr {
         size: Some(3),
         ..op(file)
@@ -433,7 +434,7 @@ fn xattrs() {
         }),
         FsError::Exists,
     );
-    // Replaced, not added; then both together are too much.
+    // The new value replaces the old one; a second xattr then exceeds the limit.
     set.done(OpKind::Setxattr(set_xattr(file, "user.x", vec![0; 150])));
     set.refused(
         OpKind::Setxattr(set_xattr(file, "user.y", vec![0; 50])),
@@ -483,7 +484,7 @@ fn acls_change_the_mode() {
     set.refused(OpKind::Setxattr(access(vec![2, 0, 0])), FsError::Invalid);
     let default = set_xattr(file, "system.posix_acl_default", with_a_named_user());
     set.refused(OpKind::Setxattr(default), FsError::Access);
-    // An empty ACL takes the ACL away; taking away what is not there succeeds.
+    // Setting an empty ACL removes the ACL, and removing a missing ACL succeeds.
     set.done(OpKind::Setxattr(access(vec![2, 0, 0, 0])));
     assert!(matches!(set.last, Some(Step::Removexattr(_))));
     let remove = RemoveXattr {

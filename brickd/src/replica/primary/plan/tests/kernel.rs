@@ -1,4 +1,4 @@
-//! Our ACL rules beside the kernel's own, on a real disk.
+//! Compares the planner's ACL handling with the kernel's on a real file system.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};

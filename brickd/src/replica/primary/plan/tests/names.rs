@@ -1,4 +1,4 @@
-//! Creates, links, removals, renames.
+//! Planner tests for create, link, unlink, rmdir and rename.
 
 use mortar_proto::data::{Link, Lookup, Open, Release, Rename, RenameMode, RmDir, SetXattr};
 
@@ -64,7 +64,7 @@ fn a_create_answers_with_object_and_parent() {
         }))
         .unwrap();
     assert_eq!(found.objects, [object]);
-    // The very same create once more, its record lost: recognised.
+    // A retried create is recognized even without its reply cache entry.
     assert!(set.done(OpKind::Create(op)).created && set.last.is_none());
 }
 
@@ -80,9 +80,9 @@ fn a_file_is_made_without_a_name_and_named_later() {
     assert!(answered.created && answered.objects.len() == 1);
     assert_eq!(answered.objects[0].nlink, 0);
     assert!(set.memory.has_open(set.session, gfid) && set.memory.is_orphan(gfid));
-    // The very same create once more, its record lost: recognised.
+    // A retried create is recognized even without its reply cache entry.
     assert!(set.done(OpKind::Create(op.clone())).created && set.last.is_none());
-    // Who does not know that it has no name means another file.
+    // A client that does not know the file is unnamed must mean a different file.
     set.refused(link(gfid, "n"), FsError::NotFound);
     let OpKind::Link(known) = link(gfid, "n") else {
         unreachable!()
@@ -202,7 +202,7 @@ fn what_a_new_object_gets_from_its_parent() {
         value: with_a_named_user().into(),
         ..Default::default()
     }));
-    // The umask does not count under a default ACL.
+    // The umask is ignored under a default ACL.
     let file = set.make(with_acl, "f", FILE | 0o666);
     assert_eq!(set.object(file).mode, FILE | 0o660);
     assert!(
@@ -339,7 +339,7 @@ fn renames_over_what_is_there() {
         .collect();
     assert_eq!(gfids, [f, root, root, g]);
     assert!(set.memory.is_orphan(g));
-    // Two names of one object: nothing happens.
+    // Both names link to the same object: a no-op.
     set.done(link(f, "again"));
     set.done(mv((root, "again"), (root, "g")));
     assert!(set.last.is_none() && set.object(f).nlink == 2);
@@ -398,14 +398,14 @@ fn a_resent_change_is_answered_from_its_record() {
     let op = create_op(Gfid::ROOT, "f", FILE);
     let first = set.done(OpKind::Create(op.clone()));
     let Seen::Done(recorded) = set.memory.find(set.session, 0, set.number, 0) else {
-        panic!("not recorded")
+        panic!("the create is not in the reply cache")
     };
     let op = Op {
         op: Some(OpKind::Create(op)),
     };
     let again = reply_of_recorded(&op, None, &recorded, &set.store).unwrap();
     assert_eq!(again, first);
-    // Gone meanwhile: told with no links.
+    // An object deleted since then is reported with nlink 0.
     set.done(unlink_op("f", None));
     let again = reply_of_recorded(&op, None, &recorded, &set.store).unwrap();
     assert_eq!((again.errno, again.objects[0].nlink), (0, 0));

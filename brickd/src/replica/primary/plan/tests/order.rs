@@ -1,4 +1,5 @@
-//! What keys are for: a copy that runs changes in any order their keys allow ends up the same.
+//! Checks that conflict keys are sufficient: a replica that applies changes in any order that the
+//! keys allow reaches the same state.
 
 use bytes::Bytes;
 use mortar_proto::data::{
@@ -12,7 +13,7 @@ use super::*;
 use crate::replica::keys::{KeyQueue, keys_of_step};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// Changes that a backup has received and not applied.
+/// The maximum number of changes that the backup has received but not applied.
 const WINDOW: usize = 12;
 
 fn random_op(random: &mut StdRng, set: &Set) -> OpKind {
@@ -136,13 +137,13 @@ fn random_change(random: &mut StdRng, gfid: Option<Gfid>, other: Option<Gfid>) -
     }
 }
 
-/// A primary that has done some hundred random operations.
+/// Returns a primary that has executed a few hundred random operations.
 fn primary(random: &mut StdRng) -> Set {
     let mut set = Set::new();
     set.limits = Limits::default();
     for _ in 0..300 {
         let op = random_op(random, &set);
-        // Most of what is wrong is refused, and what is not refused must apply.
+        // Invalid operations are rejected; every accepted one must apply cleanly.
         let _ = set.try_with(op, b"12345678");
         if random.random_bool(0.1) {
             for gfid in set.memory.freeable() {
@@ -171,7 +172,8 @@ fn a_backup_that_keeps_the_order_of_keys_ends_up_the_same() {
         let (store, mut memory) = (Double::new(), Memory::new());
         let mut queue = KeyQueue::new();
         let mut running: Vec<usize> = Vec::new();
-        // A client waits for the answer to its SessionOpen, which every copy has applied then.
+        // A client waits for the reply to its SessionOpen, so every replica applies that change
+        // first.
         memory.apply(&primary.log[0].0);
         let mut received = 1;
         while received < primary.log.len() || !running.is_empty() {
@@ -197,6 +199,6 @@ fn a_backup_that_keeps_the_order_of_keys_ends_up_the_same() {
     }
     assert!(
         overtaken > 1000,
-        "only {overtaken} changes went out of order: nothing was tested"
+        "only {overtaken} changes were reordered: too few for a meaningful test"
     );
 }

@@ -1,4 +1,4 @@
-//! What people say of where new things in a directory begin.
+//! Planner tests for the placement policy xattr of directories.
 
 use mortar_common::ids::GfidMaker;
 use mortar_common::placement::begin::Wish;
@@ -27,7 +27,7 @@ fn only_directories_take_a_word_and_only_a_known_one() {
     set.refused(say(folder, "apart"), FsError::Invalid);
     set.refused(say(file, "spread"), FsError::Invalid);
     assert_eq!(said(&set, folder).as_deref(), Some(&b"spread"[..]));
-    // A merge brings what another release let pass.
+    // A merge accepts any value, since another release may have allowed it.
     let op = Op {
         op: Some(say(file, "anything")),
     };
@@ -69,7 +69,7 @@ fn new_folders_take_the_word_over_where_there_are_several_sets() {
     }
     assert_eq!(said(&set, file), None);
 
-    // The set of a folder that begins elsewhere hears of it too.
+    // The policy is also sent along when the new directory is placed in another set.
     let there = maker.make_placed(Layout::even(2).slots_of(SetIndex(1)).next().unwrap());
     let create = Create {
         gfid: Some(there),
@@ -81,7 +81,7 @@ fn new_folders_take_the_word_over_where_there_are_several_sets() {
     let held = keys_of_op(&op, set.session, None);
     let Ok(Plan::First(First::There(Ask::Make(make)))) = plan(&op, &set.context(&held, None))
     else {
-        panic!("the other set is not asked");
+        panic!("no create request was sent to the other set");
     };
     assert_eq!(make.step.unwrap().placement, "together");
 }

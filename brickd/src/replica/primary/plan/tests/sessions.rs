@@ -1,4 +1,4 @@
-//! Sessions, opens, locks.
+//! Planner tests for sessions, opens and locks.
 
 use mortar_proto::data::{
     Fsync, GetLock, KeepAlive, Lock, LockKind, LockType, Open, Release, ReleaseOwner, SessionClose,
@@ -37,7 +37,7 @@ fn posix_locks() {
     let mut set = Set::new();
     let file = set.file("f", b"");
     set.done(set_lock(file, lock(Posix, Exclusive, 1, 0, 9), 0));
-    // Held already: nothing to order.
+    // The lock is already held, so no step is ordered.
     set.done(set_lock(file, lock(Posix, Exclusive, 1, 2, 5), 0));
     assert!(set.last.is_none());
     set.refused(
@@ -50,7 +50,7 @@ fn posix_locks() {
         lock: Some(lock(Posix, Exclusive, 3, 15, 15)),
     };
     let Some(result::Ok::Lock(found)) = set.read(OpKind::Getlock(ask)).unwrap().0.ok else {
-        panic!("no lock told")
+        panic!("the reply contains no lock")
     };
     assert_eq!(
         (found.owner, found.start, found.end, found.session),
@@ -61,10 +61,10 @@ fn posix_locks() {
         lock: Some(lock(Posix, Exclusive, 3, 50, 60)),
     };
     let Some(result::Ok::Lock(found)) = set.read(OpKind::Getlock(free)).unwrap().0.ok else {
-        panic!("no lock told")
+        panic!("the reply contains no lock")
     };
     assert_eq!(found.r#type(), Unlock);
-    // The kinds do not meet.
+    // POSIX locks and flocks do not conflict.
     set.done(set_lock(file, lock(Flock, Exclusive, 9, 0, 0), 0));
     set.refused(
         set_lock(file, lock(Posix, Shared, 1, 9, 3), 0),
@@ -92,7 +92,7 @@ fn a_circle_of_waiters_is_refused() {
         set_lock(f, lock(Posix, Exclusive, 2, 5, 5), 100),
         FsError::Deadlock,
     );
-    // Who does not wait cannot deadlock.
+    // A non-blocking request cannot deadlock.
     set.refused(
         set_lock(f, lock(Posix, Exclusive, 2, 5, 5), 0),
         FsError::Again,
@@ -115,7 +115,7 @@ fn a_flock_that_cannot_change_its_type_is_given_up() {
         FsError::Again,
     );
     assert!(matches!(set.last, Some(Step::Lock(_))));
-    // The giving up is not recorded as if the lock had been granted.
+    // The unlock must not enter the reply cache as if the lock had been granted.
     assert_eq!(set.memory.find(set.session, 0, set.number, 0), Seen::New);
     set.done(set_lock(file, lock(Flock, Exclusive, 2, 0, 0), 100));
     set.refused(

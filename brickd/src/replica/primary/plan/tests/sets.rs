@@ -1,5 +1,6 @@
-//! Volumes of several replica sets: beside a volume of one set, which does the same; and with a crash after
-//! each step of each change, of a set, of the client, with what was not synced lost or not.
+//! Randomized tests of volumes with several replica sets. They compare the behaviour with a
+//! single-set volume, and crash a set or the client after any step of a change, with and without
+//! losing unsynced state.
 
 mod rebalances;
 mod volume;
@@ -13,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use volume::{BUGS, Bug, Stop, Tree, Volume};
 
-/// What a client does, by paths.
+/// A client action, expressed in paths.
 #[derive(Clone, Debug)]
 enum Act {
     Make(String, u32),
@@ -45,7 +46,8 @@ fn any_act(random: &mut StdRng, tree: &Tree) -> Act {
     }
 }
 
-/// The operation of an act, and the directory whose set does it. `None`: the kernel would not ask.
+/// Converts `act` to an operation and returns it with the directory whose replica set executes it.
+/// Returns `None` if the kernel would reject the call itself.
 fn op_of(act: &Act, tree: &Tree, gfid: impl Fn() -> Gfid) -> Option<(Gfid, OpKind)> {
     let place = |path: &str| {
         let (folder, name) = path.rsplit_once('/')?;
@@ -100,7 +102,7 @@ fn op_of(act: &Act, tree: &Tree, gfid: impl Fn() -> Gfid) -> Option<(Gfid, OpKin
             (parent, OpKind::Rmdir(rmdir))
         }
         Act::Rename(from, to) => {
-            // The kernel sees to it that nothing goes below itself.
+            // The kernel rejects renames between a directory and its own subtree.
             if to.starts_with(&format!("{from}/")) || from.starts_with(&format!("{to}/")) {
                 return None;
             }
@@ -122,7 +124,7 @@ fn names(tree: &Tree) -> Vec<(&String, u32)> {
     tree.iter().map(|(path, (kind, _))| (path, *kind)).collect()
 }
 
-/// Which names lead to the same object.
+/// Groups the paths in `tree` by the object that they link to.
 fn links(tree: &Tree) -> Vec<Vec<&String>> {
     let mut by_object: BTreeMap<Gfid, Vec<&String>> = BTreeMap::new();
     for (path, (_, gfid)) in tree {
@@ -156,7 +158,7 @@ fn several_sets_do_what_one_does() {
             let ops = vec![Op { op: Some(op) }];
             let (mut done, mut moved) = (None, None);
             if random.random_bool(0.3) {
-                // The client works while a file goes to another set.
+                // Run the client's operation in the middle of a file migration.
                 let (client, ops) = (&mut done, ops.clone());
                 moved = relocate_any(&mut many, &mut random, &twin, request, |many| {
                     *client = Some(many.run(home, ops, request));
@@ -172,7 +174,7 @@ fn several_sets_do_what_one_does() {
                 }
                 _ => Gfid::default(),
             };
-            let (_, op) = op_of(&act, &tree, || picked).expect("as in the other");
+            let (_, op) = op_of(&act, &tree, || picked).expect("the action is valid in the multi-set volume");
             let expected = one.run(0, vec![Op { op: Some(op) }], request);
             assert_eq!(
                 done.as_ref().err(),
@@ -183,13 +185,14 @@ fn several_sets_do_what_one_does() {
             if random.random_bool(0.1) {
                 many.settle();
                 many.check_nothing_is_left(&last);
-                last += ", and what goes on in the background";
+                last += ", and after background work";
             }
         }
     }
 }
 
-/// Has any file go to any other set. Tells which, and what came of it.
+/// Migrates a random file to a random replica set, calling `meanwhile` after the copy. Returns the
+/// path, the target set and the outcome, or `None` if there are no files.
 fn relocate_any(
     volume: &mut Volume,
     random: &mut StdRng,
@@ -210,11 +213,12 @@ fn a_file_that_goes_to_another_set_keeps_its_name() {
     let (moves, crashes) = go_to_other_sets(0..300, Bug::None);
     assert!(
         moves > 500 && crashes > 300,
-        "{moves} moves, {crashes} crashes"
+        "{moves} migrations, {crashes} crashes"
     );
 }
 
-/// How many files went, and how often that was cut off.
+/// Runs random migrations with injected crashes and checks that the tree is unchanged. Returns the
+/// numbers of completed and of crashed migrations.
 fn go_to_other_sets(seeds: std::ops::Range<u64>, bug: Bug) -> (u32, u32) {
     let (mut moves, mut crashes) = (0, 0);
     for seed in seeds {
@@ -246,7 +250,7 @@ fn go_to_other_sets(seeds: std::ops::Range<u64>, bug: Bug) -> (u32, u32) {
                 volume.cut_power(set);
             }
             volume.settle();
-            assert_eq!(volume.tree(), before, "{what}, power cut of {cut:?}");
+            assert_eq!(volume.tree(), before, "{what}, power loss in set {cut:?}");
             volume.check_nothing_is_left(&what);
         }
     }
@@ -274,7 +278,7 @@ fn crash_at_any_step(seeds: std::ops::Range<u64>, bug: Bug) -> u32 {
             };
             let ops = vec![Op { op: Some(op) }];
             let home = volume.home(directory);
-            // What is there by now survives: only this one change is at stake.
+            // Sync all sets, so that only this one change can be lost.
             (0..volume.sets.len()).for_each(|set| volume.sync(set));
             volume.steps_left = random.random_bool(0.5).then(|| random.random_range(0..6));
             let done = volume.run(home, ops.clone(), request);
@@ -295,8 +299,8 @@ fn crash_at_any_step(seeds: std::ops::Range<u64>, bug: Bug) -> u32 {
             }
             let client_lives = random.random_bool(0.5);
             let what = format!(
-                "seed {seed}, request {request}: {act:?} at {home}, power cut of {cut:?}, client \
-                 lives: {client_lives}, before: {before:?}"
+                "seed {seed}, request {request}: {act:?} at {home}, power loss in set {cut:?}, \
+                 client survives: {client_lives}, before: {before:?}"
             );
             if client_lives {
                 let again = volume.run(home, ops, request);
@@ -319,15 +323,16 @@ fn crash_at_any_step(seeds: std::ops::Range<u64>, bug: Bug) -> u32 {
             if let Act::Rename(from, to) = &act
                 && let Some(moved) = before.get(from)
             {
-                // A client that died may leave both names; never none.
+                // A client crash may leave both names, but never neither.
                 let is_there = [from, to]
                     .iter()
                     .any(|path| after.get(*path) == Some(moved));
-                assert!(is_there, "{what}: what was moved has no name: {after:?}");
-                // An empty directory is removed in its own set first.
+                assert!(is_there, "{what}: the renamed object has no entry: {after:?}");
+                // A replaced empty directory is removed in its home set first, so its name may be
+                // missing.
                 let replaced = before.get(to).filter(|(kind, _)| *kind != DIR);
                 let replaced = replaced.is_none() || after.contains_key(to);
-                assert!(replaced, "{what}: neither the old nor the new");
+                assert!(replaced, "{what}: the destination has neither the old nor the new object");
             }
             volume.check_nothing_is_left(&what);
         }
@@ -335,7 +340,8 @@ fn crash_at_any_step(seeds: std::ops::Range<u64>, bug: Bug) -> u32 {
     crashes
 }
 
-/// A synced file takes the place of another in the same folder, as editors save.
+/// Picks a rename of one synced file over another in the same directory, like an editor's atomic
+/// save. Returns `None` if there is no such pair.
 fn a_save(random: &mut StdRng, synced: &BTreeMap<String, Gfid>) -> Option<Act> {
     let folder = |path: &str| path.rsplit_once('/').map(|(folder, _)| folder.to_owned());
     let paths: Vec<&String> = synced.keys().collect();
@@ -350,21 +356,23 @@ fn a_save(random: &mut StdRng, synced: &BTreeMap<String, Gfid>) -> Option<Act> {
     Some(Act::Rename((*from).clone(), (*to).clone()))
 }
 
-/// Sets sync when they like, and lose power one by one. What an fsync was answered for stays where it was.
+/// Sets sync at random and lose power independently. A file whose fsync has returned must keep its
+/// path.
 #[test]
 fn what_was_synced_keeps_its_name_when_a_set_loses_power() {
     let kept = lose_power(0..300, Bug::None);
     assert!(kept > 10_000, "{kept}");
 }
 
-/// How many synced names were looked at.
+/// Runs random operations, fsyncs and power losses, and checks that synced files keep their paths.
+/// Returns the number of paths checked.
 fn lose_power(seeds: std::ops::Range<u64>, bug: Bug) -> usize {
     let mut kept = 0;
     for seed in seeds {
         let mut random = StdRng::seed_from_u64(seed);
         let mut volume = Volume::new(2 + seed as u32 % 2, bug);
         let mut synced: BTreeMap<String, Gfid> = BTreeMap::new();
-        // Names of which something synced was replaced by something synced: either is there.
+        // Paths at which one synced file replaced another. Either version must survive.
         let mut saved: Vec<String> = Vec::new();
         for request in 1..80 {
             let before = volume.tree();
@@ -432,7 +440,7 @@ fn lose_power(seeds: std::ops::Range<u64>, bug: Bug) -> usize {
             for path in &saved {
                 assert!(
                     after.contains_key(path),
-                    "{what}: {path} is neither old nor new"
+                    "{what}: {path} has neither the old nor the new file"
                 );
             }
             kept += synced.len();
@@ -453,6 +461,6 @@ fn every_planted_fault_is_found() {
         let found = is_found(&|| assert!(lose_power(0..300, bug) > 0))
             || is_found(&|| assert!(crash_at_any_step(0..300, bug) > 0))
             || is_found(&|| assert!(go_to_other_sets(0..300, bug).0 > 0));
-        assert!(found, "{bug:?} was not found");
+        assert!(found, "injected bug {bug:?} was not detected");
     }
 }

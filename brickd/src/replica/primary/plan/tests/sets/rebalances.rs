@@ -1,10 +1,10 @@
-//! Files that move at the same time, and what dies in the middle of a move.
+//! Tests of concurrent migrations and of crashes during a migration.
 
 use super::*;
 
 const SEEDS: u64 = 300;
 
-/// A volume with some files and directories, all of them durable.
+/// Returns a volume of `sets` replica sets with some random files and directories, all durable.
 fn filled(random: &mut StdRng, sets: u32) -> Volume {
     let mut volume = Volume::new(sets, Bug::None);
     for request in 1..20 {
@@ -20,7 +20,7 @@ fn filled(random: &mut StdRng, sets: u32) -> Volume {
     volume
 }
 
-/// One set gives files away while another one does, perhaps the same file, or to each other.
+/// Two migrations overlap. They may move the same file, or move files in opposite directions.
 #[test]
 fn two_rebalances_at_once_leave_every_name() {
     let mut both = 0;
@@ -46,10 +46,10 @@ fn two_rebalances_at_once_leave_every_name() {
         assert_eq!(volume.tree(), before, "{what}");
         volume.check_nothing_is_left(&what);
     }
-    assert!(both > 30, "only {both} times two files moved");
+    assert!(both > 30, "both migrations succeeded only {both} times");
 }
 
-/// Requests for the file are held back while its last part is copied. Then the primary that does so dies.
+/// The source primary crashes while it blocks requests for the file to copy the last part.
 #[test]
 fn a_file_stays_when_the_primary_that_holds_it_back_dies() {
     let mut deaths = 0;
@@ -72,13 +72,13 @@ fn a_file_stays_when_the_primary_that_holds_it_back_dies() {
         assert_eq!(volume.tree(), before, "{what}");
         volume.check_nothing_is_left(&what);
     }
-    assert!(deaths > 30, "only {deaths} primaries died");
+    assert!(deaths > 30, "only {deaths} primaries crashed");
 }
 
-/// The old set knows where the file is, and dies before the set that has its name does.
+/// The source set loses power before the set that holds the directory entry learns the new home.
 #[test]
 fn a_file_is_found_whose_new_place_only_the_old_one_knows() {
-    /// An odd one: other sets hear of the move later.
+    /// An odd request number, which makes the driver delay the pointer update.
     const LATE: u64 = 101;
     let mut moves = 0;
     for seed in 0..SEEDS {
@@ -91,13 +91,13 @@ fn a_file_is_found_whose_new_place_only_the_old_one_knows() {
         };
         moves += 1;
         let what = format!("seed {seed}: {path}");
-        assert_eq!(volume.tree(), before, "{what}, at once");
+        assert_eq!(volume.tree(), before, "{what}, right after the migration");
         let old = volume.home(before[&path].1);
         volume.cut_power(old);
-        assert_eq!(volume.tree(), before, "{what}, after the death of {old}");
+        assert_eq!(volume.tree(), before, "{what}, after a power loss in set {old}");
         volume.settle();
-        assert_eq!(volume.tree(), before, "{what}, in the end");
+        assert_eq!(volume.tree(), before, "{what}, after background work");
         volume.check_nothing_is_left(&what);
     }
-    assert!(moves > 30, "only {moves} files moved");
+    assert!(moves > 30, "only {moves} files migrated");
 }

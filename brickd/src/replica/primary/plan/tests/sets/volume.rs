@@ -1,4 +1,5 @@
-//! The replica sets of a volume, each with a store in memory, driven as primaries drive plans.
+//! A simulated volume: replica sets with in-memory stores, and a driver that executes plans as
+//! primaries do.
 
 mod relocated;
 
@@ -12,43 +13,43 @@ use mortar_proto::data::{
 
 use super::*;
 
-/// Why an operation did not come to an end.
+/// The reason why an operation did not complete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stop {
     Refused(FsError),
-    /// The volume lost its primaries, or power.
+    /// The volume's primaries crashed or lost power.
     Crash,
 }
 
-/// A fault planted in the driver, to show that the checks find it.
+/// A bug injected into the driver, to prove that the checks detect it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bug {
     None,
-    /// What a pointer led to is let go before the pointer's removal is durable.
+    /// A pointer's target is unlinked before the pointer's removal is durable.
     LetGoEarly,
-    /// Nobody lets go of what removed pointers led to.
+    /// Deferred unlinks never run.
     KeepDebts,
-    /// After a power cut nobody remembers which pointers were removed.
+    /// Pending deferred unlinks are forgotten after a power loss.
     ForgetDebts,
-    /// An fsync leaves the pointers to a file as they are.
+    /// An fsync of a file does not sync the pointers to it.
     SyncFileAlone,
-    /// The pointer to a new folder, or to one more name, is not durable when that is answered.
+    /// The pointer for a new directory or hard link is not durable before the reply.
     PointLate,
-    /// A set does what another one asks for and does not make it durable.
+    /// A set replies to another set's request without making the change durable.
     AnswerEarly,
-    /// Pointers that are hidden since a crash stay.
+    /// Pointers that a crash left hidden are never removed.
     LeaveHidden,
-    /// Objects whose pointer was never made stay.
+    /// Objects whose pointer was never created are never removed.
     LeaveUnnamed,
-    /// A move to another set is not durable when that set is asked.
+    /// The rename intent is not durable before the request to the destination set.
     NoteLate,
-    /// The old name of what was moved may come back after the answer.
+    /// The removal of a cross-set rename's old entry is not durable before the reply.
     LeaveLate,
-    /// Moves that nobody goes on with stay as they are.
+    /// Interrupted cross-set renames are never completed.
     LeaveMoves,
-    /// A file leaves its set before the copy in the other one is durable.
+    /// A migrating file is unlinked before its copy in the target set is durable.
     CopyLate,
-    /// Nobody says where a file has gone that has its name in another set.
+    /// Forwarding records are ignored.
     ForgetGiven,
 }
 
@@ -68,23 +69,24 @@ pub(super) const BUGS: [Bug; 13] = [
     Bug::ForgetGiven,
 ];
 
-/// The replica sets of a volume. A set is its copies, which are alike.
+/// The replica sets of a volume. One store stands for all replicas of a set, since they are
+/// identical.
 pub(super) struct Volume {
     pub(super) sets: Vec<Set>,
-    /// What a power cut leaves of each.
+    /// The state of each set that survives a power loss.
     pub(super) durable: Vec<Double>,
     pub(super) layout: Layout,
     pub(super) maker: GfidMaker,
-    /// Steps until a crash.
+    /// The number of steps until an injected crash; `None` = no crash.
     pub(super) steps_left: Option<u32>,
     pub(super) bug: Bug,
-    /// Sets that ask each other.
+    /// The nesting depth of requests between sets; 0 for a client's request.
     depth: u32,
-    /// Where each object was when the client looked last.
+    /// The home set of each object, as last seen by the client.
     homes: BTreeMap<Gfid, usize>,
 }
 
-/// All names below the root, with what they hold.
+/// Maps every path below the root to its file type and gfid.
 pub(super) type Tree = BTreeMap<String, (u32, Gfid)>;
 
 impl Volume {
@@ -125,7 +127,8 @@ impl Volume {
         self.maker.make_placed(slot.unwrap_or_default())
     }
 
-    /// Does operations at one set, as its primary would.
+    /// Executes `ops` on the replica set `set` as its primary would, and returns the first
+    /// operation's reply.
     pub(super) fn run(
         &mut self,
         set: usize,
@@ -140,12 +143,12 @@ impl Volume {
         ) = (self.depth, ops.first_mut())
             && self.sets.len() > 1
         {
-            // The client says where the file is.
+            // The client supplies the file's home set.
             let home = self.home(link.gfid.unwrap_or_default()) as u32;
             link.home = SetIndex::to_home(Some(SetIndex(home)));
         }
         match self.try_run(set, ops.clone(), request) {
-            // Something that another client left off is in the way.
+            // Another client's interrupted rename is in the way.
             Err(Stop::Refused(FsError::Again)) if self.depth == 0 => {
                 self.end_moves();
                 self.try_run(set, ops, request)
@@ -210,7 +213,7 @@ impl Volume {
                         Err(Stop::Refused(FsError::Stale | FsError::NotFound))
                             if self.has_given(there, &ask) =>
                         {
-                            // The client asks again when this set has learned of it.
+                            // The client retries once this set has learned the new home.
                             self.settle_given(there)?;
                             continue;
                         }
@@ -240,7 +243,7 @@ impl Volume {
                 errno => Err(Stop::Refused(FsError::from_errno(errno))),
             };
         }
-        panic!("{op:?} comes to no end");
+        panic!("planning of {op:?} does not terminate");
     }
 
     fn end_move(&mut self, set: usize, object: Gfid) -> Result<(), Stop> {
@@ -249,13 +252,13 @@ impl Volume {
             op: Some(OpKind::EndMove(end)),
         };
         match self.change(set, &op, 0) {
-            // The name stays.
+            // If the rename is refused, the old entry stays.
             Ok(_) | Err(Stop::Refused(_)) => Ok(()),
             Err(Stop::Crash) => Err(Stop::Crash),
         }
     }
 
-    /// Ends what was begun and left off, in all sets.
+    /// Completes the interrupted cross-set renames in all replica sets.
     fn end_moves(&mut self) {
         if self.bug == Bug::LeaveMoves {
             return;
@@ -279,7 +282,7 @@ impl Volume {
             step: Some(step),
             ..Change::default()
         };
-        at.store.apply(&change, &[]).expect("an ordered step");
+        at.store.apply(&change, &[]).expect("an ordered step cannot fail");
         at.memory.apply(&change);
         Ok(())
     }
@@ -288,7 +291,8 @@ impl Volume {
         self.durable[set] = self.sets[set].store.copy();
     }
 
-    /// An fsync of a file makes the pointers to it durable too.
+    /// Simulates an fsync of the file `gfid`: syncs its home set and every set that holds a pointer
+    /// to it.
     pub(super) fn fsync(&mut self, gfid: Gfid) {
         let home = self.home(gfid);
         self.sync(home);
@@ -301,7 +305,7 @@ impl Volume {
                         data_only: false,
                     })),
                 };
-                // A pointer that is gone has nothing to be synced.
+                // A removed pointer needs no sync.
                 let synced = self.change(by as usize, &fsync, 0);
                 assert!(
                     matches!(synced, Ok(_) | Err(Stop::Refused(FsError::Stale))),
@@ -312,7 +316,7 @@ impl Volume {
         }
     }
 
-    /// Every copy of a set loses power.
+    /// Simulates a power loss on all replicas of `set`, reverting it to its last synced state.
     pub(super) fn cut_power(&mut self, set: usize) {
         let at = &mut self.sets[set];
         at.store = self.durable[set].copy();
@@ -321,20 +325,21 @@ impl Volume {
             at.memory.add_orphans(at.store.orphans());
         }
         at.done(OpKind::SessionOpen(SessionOpen::default()));
-        // It opens nothing on the disk, and was in the copy.
+        // Opening the session does not modify the store, so it still equals the synced state.
         self.durable[set] = at.store.copy();
     }
 
-    /// What goes on in the background, until nothing is left to do.
+    /// Runs all background work of all replica sets to completion.
     pub(super) fn settle(&mut self) {
         self.steps_left = None;
         self.end_moves();
         (0..self.sets.len()).for_each(|set| self.tidy(set));
-        // Only now has each set let go of what it held for others.
+        // This must wait until every set has run its deferred unlinks.
         (0..self.sets.len()).for_each(|set| self.let_go_what_was_never_named(set));
     }
 
-    /// What one set does in the background.
+    /// Runs the background work of one replica set: removes hidden pointers and executes deferred
+    /// unlinks.
     pub(super) fn tidy(&mut self, set: usize) {
         if self.bug != Bug::LeaveHidden {
             self.take_hidden_pointers(set);
@@ -378,7 +383,7 @@ impl Volume {
         }
     }
 
-    /// Objects whose pointer was never made.
+    /// Removes the objects in `set` whose pointer in another set was never created.
     pub(super) fn let_go_what_was_never_named(&mut self, set: usize) {
         if self.bug == Bug::LeaveUnnamed {
             return;
@@ -407,7 +412,7 @@ impl Volume {
         }
     }
 
-    /// What lies in a set and has its name in another.
+    /// Returns the name and gfid of each object in `set` whose directory entry is in another set.
     pub(super) fn away(&self, set: usize) -> Vec<(Vec<u8>, Gfid)> {
         self.listed(set, Gfid::AWAY)
     }
@@ -423,7 +428,7 @@ impl Volume {
         entries.into_iter().map(of).collect()
     }
 
-    /// The tree as a client sees it. A name whose object is gone is none.
+    /// Walks the volume and returns the tree as a client sees it, omitting dangling pointers.
     pub(super) fn tree(&mut self) -> Tree {
         let mut tree = Tree::new();
         let mut pending = vec![(String::new(), Gfid::ROOT)];
@@ -435,7 +440,7 @@ impl Volume {
             let home = self.home(directory);
             let listed = self.run(home, vec![Op { op: Some(page) }], 0).unwrap();
             let Some(result::Ok::Readdir(page)) = listed.ok else {
-                panic!("no listing of {path}")
+                panic!("readdir of {path} returned no page")
             };
             for entry in page.entries {
                 let name = String::from_utf8(entry.name.to_vec()).unwrap();
@@ -470,7 +475,8 @@ impl Volume {
         tree
     }
 
-    /// After all is settled: nothing lies in a set that has no name.
+    /// Asserts that no unreferenced objects, rename intents, staged pointers, forwarding records or
+    /// deferred unlinks remain after background work. `what` prefixes failure messages.
     pub(super) fn check_nothing_is_left(&mut self, what: &str) {
         let tree = self.tree();
         for set in 0..self.sets.len() {
@@ -478,18 +484,18 @@ impl Volume {
                 let is_named = tree.values().any(|(_, gfid)| *gfid == object);
                 assert!(
                     is_named,
-                    "{what}: set {set} keeps {}",
+                    "{what}: set {set} leaks {}",
                     String::from_utf8_lossy(&name)
                 );
             }
             let moves = self.listed(set, Gfid::LEAVING);
-            assert!(moves.is_empty(), "{what}: {moves:?} are on their way");
+            assert!(moves.is_empty(), "{what}: leftover rename intents {moves:?}");
             let moves = self.listed(set, Gfid::ARRIVING);
-            assert!(moves.is_empty(), "{what}: {moves:?} are about to arrive");
+            assert!(moves.is_empty(), "{what}: leftover staged pointers {moves:?}");
             let given = self.listed(set, Gfid::GIVEN);
-            assert!(given.is_empty(), "{what}: {given:?} have gone");
+            assert!(given.is_empty(), "{what}: leftover forwarding records {given:?}");
             let debts = self.sets[set].memory.debts();
-            assert!(debts.is_empty(), "{what}: {debts:?}");
+            assert!(debts.is_empty(), "{what}: leftover deferred unlinks {debts:?}");
         }
     }
 }

@@ -1,9 +1,10 @@
-//! Files that go to live in other sets.
+//! File migration between the replica sets of the simulated volume.
 
 use super::*;
 
 impl Volume {
-    /// Has a file of a set go to live in another one, as its primary does. `meanwhile` happens after it was copied.
+    /// Migrates the file at `path` to the replica set `to`, as its primary would. Calls `meanwhile`
+    /// between the copy and the cutover.
     pub(in super::super) fn relocate(
         &mut self,
         path: &str,
@@ -19,7 +20,7 @@ impl Volume {
         if set == to {
             return Err(Stop::Refused(FsError::Again));
         }
-        // What has its name in another set lies under that of its pointer.
+        // If the directory entry is in another set, use the file's link in `AWAY`.
         let (parent, name) = match named_by == set {
             true => (parent, name.as_bytes().to_vec()),
             false => {
@@ -77,14 +78,15 @@ impl Volume {
                 self.take_hidden_pointers(set);
                 Err(Stop::Refused(error))
             }
-            // Else other sets hear of it later.
+            // With an odd request number, the other sets learn the new home later.
             Ok(_) if request.is_multiple_of(2) => self.settle_given(set),
             Ok(_) => Ok(()),
             Err(Stop::Crash) => Err(Stop::Crash),
         }
     }
 
-    /// Where a client finds an object that was in this set: the old one may say where it has gone.
+    /// Follows forwarding records from the set `there` and returns the set in which a client finds
+    /// the object `gfid`.
     pub(super) fn follow(&self, gfid: Gfid, mut there: usize) -> usize {
         let get = Op {
             op: Some(OpKind::Getattr(mortar_proto::data::GetAttr {
@@ -103,14 +105,15 @@ impl Volume {
         there
     }
 
-    /// Whether what another set asks for has gone to a third one.
+    /// Returns whether the object that `ask` addresses has migrated out of `set`.
     pub(super) fn has_given(&self, set: usize, ask: &Ask) -> bool {
         let keys = Keys::none();
         let context = self.sets[set].context(&keys, None);
         self.bug != Bug::ForgetGiven && context.gone_to(&ask.ops()[0]).is_some()
     }
 
-    /// Has other sets learn where files are of which they have the names.
+    /// Resolves all forwarding records of `set`, redirecting the pointers in other sets to the
+    /// files' new homes.
     pub(super) fn settle_given(&mut self, set: usize) -> Result<(), Stop> {
         if self.bug == Bug::ForgetGiven {
             return Ok(());

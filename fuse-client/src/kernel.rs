@@ -1,21 +1,22 @@
-//! The kernel interface: requests of the kernel become calls of [`Fs`], and answers go back.
+//! The FUSE kernel interface: dispatches kernel requests to [`Fs`] and sends the replies.
 //!
-//! Two loops bring the same [`request::Request`]s to the same [`handler`] and take its [`reply::Reply`]s back:
-//! our own over /dev/fuse ([`own`], the default), and the library fuser ([`fuser`], the only module that names
-//! it), for systems whose FUSE ours does not know.
+//! Two interchangeable request loops pass [`request::Request`]s to the same [`handler`] and send
+//! its [`reply::Reply`]s: the built-in loop over /dev/fuse ([`own`], the default), and one based on
+//! the fuser crate ([`fuser`], the only module that uses the crate), for systems whose FUSE the
+//! built-in loop does not support.
 //!
 //! | | `own` | `fuser` (`-o fuse-loop=fuser`) |
 //! |---|---|---|
-//! | a waiting lock ends when its caller | is interrupted, as the kernel tells | has a signal, as `/proc` shows |
-//! | flock and fcntl locks | are two kinds | are one |
-//! | setuid bits are cleared | as the kernel's flags say | as is guessed from the caller |
-//! | times | any i64 | one of `i64::MIN` costs a thread |
-//! | `O_TMPFILE` | makes an orphan that the first link names | is refused |
-//! | after close(2) a lock is free on this mount | at once: the kernel's order is known | after 2 ms, as a rule |
-//! | asynchronous reads and writes past the page cache | run side by side (`ASYNC_DIO`) | run one by one |
+//! | blocked lock requests are interrupted | by FUSE_INTERRUPT | by polling `/proc` for signals |
+//! | flock and fcntl locks | independent | treated as one kind |
+//! | setuid bits are cleared | according to the kernel's flags | by inference from the caller |
+//! | timestamps | any i64 | `i64::MIN` kills a worker thread |
+//! | `O_TMPFILE` | creates an orphan that can be linked later | unsupported |
+//! | locks are free on this mount after close(2) | at once (request order is known) | usually after 2 ms |
+//! | asynchronous direct I/O | concurrent (`ASYNC_DIO`) | serialized |
 //!
-//! The library does not tell in which
-//! order the pieces of an asynchronous append came: so with it they run one by one.
+//! fuser does not expose the order in which the chunks of an asynchronous append arrived, which is
+//! why it must serialize asynchronous direct I/O.
 
 mod convert;
 mod fuser;
@@ -44,17 +45,17 @@ use prune::Pruner;
 pub use mounting::{LoopError, Mounted, Unmounter, mount};
 
 const DEVICE: &str = "/dev/fuse";
-/// Threads that read and serve requests.
+/// Number of worker threads that read and serve FUSE requests.
 const THREADS: usize = 16;
-/// Bytes of one WRITE; of one READ see `fs::READ_BYTES_MAX`.
+/// Maximum payload of one WRITE request. The READ limit is `fs::READ_BYTES_MAX`.
 const MAX_WRITE_BYTES: usize = 1 << 20;
-/// Background requests (read-ahead, asynchronous I/O) the kernel may have under way.
+/// Maximum number of background requests (read-ahead, asynchronous I/O) in flight in the kernel.
 const MAX_BACKGROUND: u16 = 128;
 
-/// A loop, ready to run.
+/// An initialized FUSE request loop, ready to run.
 pub struct Loop {
     engine: Engine,
-    /// The device once more, to see when the kernel lets go.
+    /// Duplicate of the /dev/fuse descriptor, used to detect the unmount.
     device: OwnedFd,
     fs: Arc<Fs>,
     unmounter: Unmounter,
@@ -65,10 +66,10 @@ enum Engine {
     Fuser(FuserLoop),
 }
 
-/// Answers the kernel's first request and makes the loop ready.
+/// Completes the FUSE_INIT handshake on a new mount and returns the request loop, ready to run.
 ///
 /// # Errors
-/// In words; the mount is taken away again.
+/// Fails if the loop cannot be initialized. The volume is then unmounted.
 pub fn serve(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Result<Loop, LoopError> {
     let Mounted { device, unmounter } = mounted;
     let handler = Handler::new(fs.clone());
@@ -92,22 +93,22 @@ pub fn serve(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Result<Lo
         Err(error) => {
             unmounter.unmount();
             Err(LoopError(format!(
-                "the kernel's FUSE does not answer as expected: {error}"
+                "FUSE initialization (FUSE_INIT) failed: {error}"
             )))
         }
     }
 }
 
 impl Loop {
-    /// Takes the mount away from outside the loop.
+    /// Returns a handle with which another thread can unmount the volume.
     pub fn unmounter(&self) -> Unmounter {
         self.unmounter.clone()
     }
 
-    /// Serves the kernel until the volume is unmounted.
+    /// Serves FUSE requests until the volume is unmounted.
     ///
     /// # Errors
-    /// When a thread of the loop fails.
+    /// Fails if a thread cannot be spawned or a worker thread fails.
     pub fn run(self) -> io::Result<()> {
         let Loop {
             engine,
@@ -116,8 +117,8 @@ impl Loop {
             unmounter: _,
         } = self;
         let pruner = Pruner::new(device.try_clone()?);
-        // A request that waits for a brick would keep its thread, and with it the process, for as
-        // long as no brick serves; nobody waits for its answer any more.
+        // Stop the file system on unmount. Otherwise a request blocked on an unavailable brick
+        // would keep its thread, and so the process, alive although nobody waits for the reply.
         let of_watch = fs.clone();
         std::thread::Builder::new()
             .name("watch".to_owned())
@@ -132,7 +133,8 @@ impl Loop {
     }
 }
 
-/// Runs a loop with a thread beside it that tells the kernel what it is to drop.
+/// Calls `run` (the request loop) while a background thread sends cache invalidations to the
+/// kernel, then stops `fs` and joins that thread.
 fn run_with_notes(
     fs: &Fs,
     kernel: impl Kernel + Send + 'static,

@@ -1,8 +1,8 @@
 //! Mortar's FUSE client, `mount.mortar`.
 //!
-//! The way of a request: [`kernel`] turns it into a call of [`fs`], which asks the primary through
-//! the session of `common/client` and keeps in [`cache`] what the answer said. [`mount`] starts and
-//! ends it all.
+//! [`kernel`] turns each FUSE request into a call to [`fs`], which sends it to the primary through
+//! a `common/client` session and stores the results in [`cache`]. [`mount`] handles startup and
+//! shutdown.
 
 pub mod cache;
 pub mod fs;

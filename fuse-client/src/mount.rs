@@ -1,4 +1,4 @@
-//! From the command line to a mount and to its end.
+//! The mount helper's lifecycle: parses the command line, mounts, serves and shuts down.
 
 mod daemon;
 mod remount;
@@ -22,27 +22,28 @@ use mortar_client::router::Router;
 use mortar_client::session::Mounted;
 use mortar_client::view::{Host, ViewWatch, Volume, VolumeView};
 
-/// Exit status when the command line is wrong, as mount(8) has it.
+/// Exit status for an invalid command line, as in mount(8).
 const EXIT_USAGE: u8 = 1;
-/// Exit status when the mount fails.
+/// Exit status for a failed mount.
 const EXIT_FAILED: u8 = 32;
-/// After a signal, files in use may be finished with for this long before the process ends.
+/// Grace period for open files between SIGTERM or SIGINT and process exit.
 const SIGNAL_GRACE: Duration = Duration::from_secs(3);
-/// Where a mount in the background logs when it is not told.
+/// Default log directory of a daemonized mount.
 const LOG_FOLDER: &str = "/var/log/mortar";
 
-/// The program, with the arguments of this process.
+/// Runs `mount.mortar` with this process's command-line arguments and returns its exit status.
 pub fn main() -> ExitCode {
     main_from(std::env::args_os())
 }
 
-/// The program. The first argument is its name. Call it before any thread is started.
+/// Runs `mount.mortar` with `arguments`, the first of which is the program name, and returns its
+/// exit status. May fork, so it must be called before any thread is spawned.
 pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     lookup::without_modules();
     let line = match CommandLine::try_parse_from(arguments) {
         Ok(line) => line,
         Err(error) => {
-            // Nothing can be done when even the help cannot be printed.
+            // A failure to print the usage text cannot be reported.
             let _ = error.print();
             return if error.use_stderr() {
                 EXIT_USAGE.into()
@@ -88,14 +89,15 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Mounts, says so by `mounted`, and serves until the volume is unmounted.
+/// Mounts the volume and serves FUSE requests until it is unmounted. Calls the given callback once
+/// the mount is ready.
 fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     start_log(options)?;
     cpu_latency::allow(options.cpu_latency);
     let (router, volume) = open_volume(options)?;
     let names_timeout = match options.fuse_loop {
         FuseLoop::Own => options.entry_timeout.min(options.attribute_timeout),
-        // Its listings have no names without attributes.
+        // fuser cannot return READDIRPLUS entries without attributes.
         FuseLoop::Fuser => Duration::ZERO,
     };
     let settings = Settings {
@@ -155,11 +157,12 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
         })
         .collect();
     let view =
-        ViewWatch::start(name, hosts).map_err(|error| format!("cannot start a thread: {error}"))?;
+        ViewWatch::start(name, hosts).map_err(|error| format!("cannot spawn the thread that watches the registry view: {error}"))?;
     let volume = match view.first()? {
         Volume::Absent => {
             return Err(format!(
-                "Volume {name} does not exist in the pool of {}; 'mortar volume list' shows those that do",
+                "Volume {name} does not exist in the pool of {}; list the volumes with 'mortar \
+                 volume list'",
                 options.hosts[0]
             ));
         }
@@ -181,24 +184,25 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
         latencies: Arc::default(),
     };
     let router = Router::open(Arc::new(view), mounted)
-        .map_err(|problem| format!("no brick of the volume '{name}' serves: {problem}"))?;
+        .map_err(|problem| format!("no brick of the volume '{name}' is available: {problem}"))?;
     Ok((router, volume))
 }
 
-/// SIGTERM and SIGINT unmount; what is in use by then is cut off after a grace.
+/// Spawns a thread that unmounts the volume on SIGTERM or SIGINT and exits the process after a
+/// grace period, even if files are still open.
 fn end_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
     use signal_hook::consts::{SIGINT, SIGTERM};
-    let words = |error: std::io::Error| format!("cannot wait for signals: {error}");
+    let words = |error: std::io::Error| format!("cannot install the SIGTERM and SIGINT handler: {error}");
     let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM]).map_err(words)?;
     let fs = Arc::downgrade(&fs);
     let thread = std::thread::Builder::new().name("signals".to_owned());
     let spawned = thread.spawn(move || {
         if let Some(signal) = signals.forever().next() {
-            tracing::info!("signal {signal}: unmounting");
+            tracing::info!("received signal {signal}; unmounting");
             unmounter.unmount();
             std::thread::sleep(SIGNAL_GRACE);
             if let Some(fs) = fs.upgrade() {
-                tracing::info!("files are still in use; they are cut off");
+                tracing::info!("files are still open after the unmount grace period; exiting anyway");
                 fs.stop();
             }
             std::process::exit(0);
@@ -212,7 +216,7 @@ fn at_real_path(options: MountOptions) -> Result<MountOptions, String> {
     let real = std::fs::canonicalize(&options.mount_point).map_err(|error| {
         match error.raw_os_error() {
             Some(libc::ENOENT) => format!("the mount point {at} does not exist"),
-            _ => format!("the mount point {at}: {error}"),
+            _ => format!("cannot access the mount point {at}: {error}"),
         }
     })?;
     if !real.is_dir() {
@@ -225,7 +229,7 @@ fn at_real_path(options: MountOptions) -> Result<MountOptions, String> {
 }
 
 fn start_log(options: &MountOptions) -> Result<(), String> {
-    // fuser logs what is none of an administrator's business, as errors.
+    // Silence fuser, which logs errors that are irrelevant to an administrator.
     let level = format!("{},fuser=off", options.log_level);
     let file = match &options.log_file {
         Some(file) => Some(file.clone()),
@@ -235,17 +239,20 @@ fn start_log(options: &MountOptions) -> Result<(), String> {
     mortar_common::logging::start(&level, file.as_deref())
 }
 
-/// `/var/log/mortar/mnt-data.log` for `/mnt/data`.
+/// Returns the default log path for `mount_point`, such as `/var/log/mortar/mnt-data.log` for
+/// `/mnt/data`, and creates the log directory if needed.
 fn default_log_file(mount_point: &Path) -> Result<PathBuf, String> {
     std::fs::create_dir_all(LOG_FOLDER).map_err(|error| {
-        format!("cannot make the log folder {LOG_FOLDER}: {error}; name a file with -o log-file=…")
+        format!("cannot create the log directory {LOG_FOLDER}: {error}; choose another log file with \
+             -o log-file=…")
     })?;
     let path = mount_point.to_string_lossy();
     let name = path.trim_matches('/').replace('/', "-");
     Ok(Path::new(LOG_FOLDER).join(format!("{name}.log")))
 }
 
-/// A kernel that gives up on requests would end the mount during a longer failover.
+/// Logs a warning if a FUSE request timeout sysctl is set, because the kernel would then abort the
+/// mount during a failover that exceeds it.
 fn warn_of_request_timeouts() {
     for name in ["default_request_timeout", "max_request_timeout"] {
         let value = std::fs::read_to_string(format!("/proc/sys/fs/fuse/{name}"));
@@ -256,7 +263,8 @@ fn warn_of_request_timeouts() {
                 .is_ok_and(|seconds| seconds != 0)
         {
             tracing::warn!(
-                "fs.fuse.{name} is {} s: a failover that takes longer ends this mount; set it to 0",
+                "sysctl fs.fuse.{name} is {} s: the kernel aborts this mount if a failover takes \
+                 longer; set it to 0",
                 value.trim()
             );
         }

@@ -1,4 +1,4 @@
-//! The kernel's table of mounts, and what a client that was killed leaves in it.
+//! Reads the kernel's mount table and removes dead mounts left by a killed client.
 
 use std::ffi::OsStr;
 use std::io;
@@ -7,57 +7,58 @@ use std::path::{Path, PathBuf};
 
 use rustix::mount::{UnmountFlags, unmount};
 
-/// As `/proc/mounts` shows a mount of Mortar's.
+/// File system type of a Mortar mount in `/proc/mounts`.
 pub const FS_TYPE: &str = "fuse.mortar";
-/// Dead mounts that may lie on each other at one place.
+/// Maximum number of stacked dead mounts to remove from one mount point.
 const DEAD_MAX: usize = 16;
 
-/// One mount.
+/// An entry of the mount table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Mount {
-    /// `MAJOR:MINOR` of its device.
+    /// The device number, as `MAJOR:MINOR`.
     pub device: String,
-    /// Where it is.
+    /// The mount point.
     pub point: PathBuf,
-    /// Its file system.
+    /// The file system type.
     pub fs_type: String,
-    /// What was mounted: a device, or `HOST:/EXPORT`.
+    /// The mount source: a device, or `HOST:/EXPORT`.
     pub source: String,
 }
 
-/// The mounts of this thread's namespace, oldest first.
+/// Returns all mounts in the calling thread's mount namespace, oldest first.
 ///
 /// # Errors
-/// When the table cannot be read.
+/// Fails if the mount table cannot be read.
 pub fn all() -> io::Result<Vec<Mount>> {
     let table = std::fs::read("/proc/thread-self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
     Ok(table.lines().filter_map(read).collect())
 }
 
-/// The mount that a canonical path lies on. In a chroot the table may lack it; that is the default.
+/// Returns the mount that contains the canonical `path`, or an empty `Mount` if the mount table has
+/// none, as can happen in a chroot.
 ///
 /// # Errors
-/// When the table cannot be read.
+/// Fails if the mount table cannot be read.
 pub fn containing(path: &Path) -> io::Result<Mount> {
     let above = all()?.into_iter().filter(|it| path.starts_with(&it.point));
     let deepest = above.max_by_key(|mount| mount.point.as_os_str().len());
     Ok(deepest.unwrap_or_default())
 }
 
-/// The topmost mount at a place.
+/// Returns the topmost mount at the mount point `point`, or `None` if nothing is mounted there.
 ///
 /// # Errors
-/// When the table cannot be read.
+/// Fails if the mount table cannot be read.
 pub fn at(point: &Path) -> io::Result<Option<Mount>> {
     Ok(all()?.into_iter().rfind(|mount| mount.point == point))
 }
 
-/// Takes away what is left at a place of a client that was killed, so that the volume can be
-/// mounted there again at once. What lives, and other file systems, stay.
+/// Lazily unmounts dead Mortar mounts (left by a killed client) at `point`, so that the volume can
+/// be mounted there again. Live mounts and other file systems are left alone.
 ///
 /// # Errors
-/// In words, when a dead mount is there and cannot be taken away.
+/// Fails if a dead mount remains at `point`.
 pub fn clear_dead(point: &Path) -> Result<(), String> {
     for _ in 0..DEAD_MAX {
         if !is_dead(point) {
@@ -70,25 +71,27 @@ pub fn clear_dead(point: &Path) -> Result<(), String> {
             break;
         }
         unmount(&real, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
-            .map_err(|error| format!("the dead mount at {shown} cannot be taken away: {error}"))?;
+            .map_err(|error| format!("cannot unmount the dead FUSE mount at {shown}: {error}"))?;
     }
     if is_dead(point) {
         let shown = point.display();
         return Err(format!(
-            "a dead mount is in the way at {shown}; remove it with 'umount {shown}'"
+            "{shown} is a dead mount (transport endpoint is not connected); remove it with \
+             'umount {shown}'"
         ));
     }
     Ok(())
 }
 
-/// "Transport endpoint is not connected": nobody serves the mount any more. Who was asking while it
-/// ended hears "connection aborted".
+/// Returns whether `point` is a FUSE mount whose daemon is gone: stat fails with ENOTCONN, or with
+/// ECONNABORTED if the connection is aborted during the call.
 fn is_dead(point: &Path) -> bool {
     let dead = [libc::ENOTCONN, libc::ECONNABORTED].map(Some);
     std::fs::metadata(point).is_err_and(|error| dead.contains(&error.raw_os_error()))
 }
 
-/// The real path of a mount point that does not answer itself.
+/// Canonicalizes a mount point without accessing it, by resolving only its parent directory.
+/// Returns `None` if that fails.
 fn real_place(point: &Path) -> Option<PathBuf> {
     let parent = match point.parent()? {
         parent if parent.as_os_str().is_empty() => Path::new("."),
@@ -111,7 +114,7 @@ fn read(line: &str) -> Option<Mount> {
     })
 }
 
-/// mountinfo writes blanks, tabs, newlines and backslashes as three octal digits.
+/// Decodes the three-digit octal escapes that mountinfo uses for space, tab, newline and backslash.
 fn unescape(text: &str) -> Vec<u8> {
     let bytes = text.as_bytes();
     let mut plain = Vec::with_capacity(bytes.len());

@@ -1,7 +1,7 @@
-//! The mount namespace in which a volume is mounted, when mount(8) names another one (`-N`).
+//! Support for mounting in another mount namespace (`mount -N`).
 //!
-//! Only what concerns the mount point is done there. The program, its log and the names of hosts
-//! are those of the namespace it was started in.
+//! Only operations on the mount point run in that namespace. The executable, the log file and host
+//! name resolution use the namespace in which the process was started.
 
 use std::fs::File;
 use std::io;
@@ -9,15 +9,16 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A mount namespace: this process's own, or another.
+/// A mount namespace: either this process's own or another one.
 #[derive(Clone, Debug, Default)]
 pub struct Namespace(Option<Arc<File>>);
 
 impl Namespace {
-    /// The one that this file is of (`/proc/PID/ns/mnt`); without a file the process's own.
+    /// Opens the mount namespace that `file` (such as `/proc/PID/ns/mnt`) refers to. `None` selects
+    /// this process's own namespace.
     ///
     /// # Errors
-    /// In words.
+    /// Fails if `file` cannot be opened.
     pub fn open(file: Option<&Path>) -> Result<Namespace, String> {
         let Some(file) = file else {
             return Ok(Namespace::default());
@@ -25,22 +26,22 @@ impl Namespace {
         match File::open(file) {
             Ok(file) => Ok(Namespace(Some(Arc::new(file)))),
             Err(error) => Err(format!(
-                "the mount namespace {}: {error}; give the number of a process or a file like \
-                 /proc/PID/ns/mnt",
+                "cannot open the mount namespace {}: {error}; specify a process ID or a file \
+                 like /proc/PID/ns/mnt",
                 file.display()
             )),
         }
     }
 
-    /// Does something there.
+    /// Runs `work` inside this mount namespace and returns its result.
     ///
     /// # Errors
-    /// In words, when the namespace cannot be entered. Nothing is done then.
+    /// Fails, without running `work`, if the namespace cannot be entered.
     pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, String> {
         let Some(file) = &self.0 else {
             return Ok(work());
         };
-        // A thread of its own, because a thread cannot go back.
+        // Use a temporary thread, because a thread cannot return to its original namespace.
         std::thread::scope(|scope| {
             let there = scope.spawn(|| enter(file).map(|()| work()));
             match there.join() {
@@ -54,11 +55,11 @@ impl Namespace {
 }
 
 fn enter(namespace: &File) -> io::Result<()> {
-    // SAFETY: only this thread's root and working folder become its own; no memory is concerned.
+    // SAFETY: this only unshares the thread's root and working directory; no memory is affected.
     if unsafe { libc::unshare(libc::CLONE_FS) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the descriptor is open, and the thread shares its root with no other.
+    // SAFETY: the descriptor is open, and the thread no longer shares its root directory.
     if unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNS) } != 0 {
         return Err(io::Error::last_os_error());
     }

@@ -1,4 +1,4 @@
-//! What the command line and `-o` say, read once and checked.
+//! Parses and validates the command line and the `-o` mount options.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,35 +8,35 @@ use mortar_common::CpuLatency;
 use mortar_common::name::volume_name_refusal;
 use rustix::mount::MountFlags;
 
-/// Port of brickd where none is named.
+/// Default TCP port of brickd.
 pub const DEFAULT_PORT: u16 = 24017;
-/// Longest timeout that can be asked for: a day.
+/// Upper bound for all timeout options: one day.
 const TIMEOUT_SECS_MAX: f64 = 86_400.0;
-/// Inodes the kernel may know before the client asks for some back, where nobody says a number.
+/// Default number of inodes that the kernel may cache before the client evicts some.
 pub const INODE_LIMIT: usize = 500_000;
 
 const OPTIONS_HELP: &str = "\
-Mount options (-o), besides those of every file system (ro, noatime, nosuid, …):
-  backup-volfile-servers=H2:H3  hosts to ask when the first does not answer
-  port=N                        port of brickd [24017]
-  attribute-timeout=SECONDS     how long attributes are believed [1]
-  entry-timeout=SECONDS         how long names are believed [1]
-  negative-timeout=SECONDS      how long the absence of a name is believed [0]
-  io-timeout=SECONDS            fail what waits longer for a lost volume [0: wait]
-  inode-limit=N                 inodes the kernel may know [500000]
+Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
+  backup-volfile-servers=H2:H3  fallback hosts if the first is unreachable
+  port=N                        TCP port of brickd [24017]
+  attribute-timeout=SECONDS     how long file attributes are cached [1]
+  entry-timeout=SECONDS         how long directory entries are cached [1]
+  negative-timeout=SECONDS      how long negative lookups are cached [0]
+  io-timeout=SECONDS            fail I/O after waiting this long for an unavailable
+                                volume [0: wait forever]
+  inode-limit=N                 maximum number of inodes in the kernel's cache [500000]
   direct-io-mode=enable         bypass the kernel's page cache
-  use-readdirp=no               list folders without attributes
-  fuse-loop=own|fuser           who talks to the kernel: Mortar's own loop, or the
-                                library fuser [own]
-  cpu-latency=low|any           low: idle CPUs of this host do not sleep deeply while
-                                the mount is busy, which costs power [low]
-  root-squash                   root of this host may do what nobody (65534) may
+  use-readdirp=no               list directories without attributes (no READDIRPLUS)
+  fuse-loop=own|fuser           FUSE request loop: built-in, or the fuser library [own]
+  cpu-latency=low|any           low: keep this host's CPUs out of deep idle states while
+                                the mount is busy, which uses more power [low]
+  root-squash                   map root on this host to the user nobody (65534)
   log-level=LEVEL               error, warn, info, debug, trace [info]
   log-file=FILE                 [/var/log/mortar/MOUNTPOINT.log]
   remount                       change ro, noatime, nosuid, nodev, noexec, sync, dirsync of a mount
 GlusterFS's other mount options are accepted and have no effect.";
 
-/// The command line, as mount(8) calls a helper: `mount.mortar SPEC DIR [-fnsv] [-o OPTIONS]`.
+/// The command line that mount(8) passes to a helper: `mount.mortar SPEC DIR [-fnsv] [-o OPTIONS]`.
 #[derive(Parser, Debug)]
 #[command(
     name = "mount.mortar",
@@ -45,9 +45,9 @@ GlusterFS's other mount options are accepted and have no effect.";
     after_help = OPTIONS_HELP
 )]
 pub struct CommandLine {
-    /// HOST[,HOST…]:/VOLUME[/SUBDIR]
+    /// Volume to mount: HOST[,HOST…]:/VOLUME[/SUBDIR]
     pub spec: String,
-    /// Where to mount it
+    /// Directory to mount the volume on
     pub mount_point: PathBuf,
     /// Mount options, comma separated; may be given more than once
     #[arg(short = 'o', value_name = "OPTIONS")]
@@ -55,27 +55,27 @@ pub struct CommandLine {
     /// Stay in the foreground and log to standard error
     #[arg(short = 'F', long)]
     pub foreground: bool,
-    /// Read everything and mount nothing (mount(8) --fake)
+    /// Validate the arguments, but do not mount (mount(8) --fake)
     #[arg(short = 'f', long)]
     pub fake: bool,
-    /// Do not write /etc/mtab (accepted from mount(8), nothing to do)
+    /// Do not write /etc/mtab (accepted for mount(8) compatibility; no effect)
     #[arg(short = 'n')]
     pub no_mtab: bool,
-    /// Pass over options that are not known
+    /// Ignore unknown mount options
     #[arg(short = 's')]
     pub sloppy: bool,
-    /// Log more
+    /// Log at debug level
     #[arg(short = 'v', long)]
     pub verbose: bool,
-    /// File system type (accepted from mount(8))
+    /// File system type (accepted for mount(8) compatibility; no effect)
     #[arg(short = 't', value_name = "TYPE")]
     pub fs_type: Option<String>,
-    /// Mount in the mount namespace of this process, or that of a file like /proc/PID/ns/mnt
+    /// Mount in another mount namespace, given as a process ID or a file like /proc/PID/ns/mnt
     #[arg(short = 'N', value_name = "NAMESPACE")]
     pub namespace: Option<String>,
 }
 
-/// Why the command line cannot be followed, in words.
+/// An invalid command line or mount option, as a message for the user.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct OptionError(String);
@@ -83,42 +83,42 @@ pub struct OptionError(String);
 /// Whether reads and writes go through the kernel's page cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PageCache {
-    /// They do, but for files opened with O_APPEND.
+    /// I/O uses the page cache, except on files opened with O_APPEND.
     Used,
-    /// They never do (`direct-io-mode=enable`).
+    /// All I/O bypasses the page cache (`direct-io-mode=enable`).
     Bypassed,
 }
 
-/// Whether listings bring attributes with them.
+/// Whether directory listings include attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ListingAttributes {
-    /// READDIRPLUS.
+    /// Use READDIRPLUS if the kernel supports it.
     Auto,
     /// Plain READDIR only (`use-readdirp=no`).
     Never,
 }
 
-/// What is to be done at the mount point.
+/// The action to perform on the mount point.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     /// Mount the volume.
     Mount,
-    /// Give the mount that is there other flags of mount(2) (`remount`).
+    /// Change the mount(2) flags of the existing mount (`remount`).
     Remount,
 }
 
-/// Who talks to the kernel's FUSE.
+/// The implementation of the FUSE request loop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FuseLoop {
-    /// Our own loop (`fuse-loop=own`).
+    /// The built-in loop (`fuse-loop=own`).
     Own,
-    /// The library (`fuse-loop=fuser`).
+    /// The fuser crate (`fuse-loop=fuser`).
     Fuser,
 }
 
-/// One flag of mount(2) that an option sets or clears.
+/// A mount(2) flag that a mount option sets or clears.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs)] // Named as the options are.
+#[allow(missing_docs)] // Named after the mount options.
 pub enum KernelFlag {
     ReadOnly,
     NoSuid,
@@ -130,66 +130,68 @@ pub enum KernelFlag {
     NoDirAtime,
 }
 
-/// Whether root of this host is nobody on the mount.
+/// Whether root on this client is mapped to `nobody`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RootSquash {
-    /// Where the volume's `server.root-squash` says so.
+    /// Follow the volume's `server.root-squash` option.
     AsVolumeSays,
-    /// He is (`root-squash`).
+    /// Always squash root (`root-squash`).
     Always,
 }
 
-/// Everything a mount is told.
+/// The validated configuration of a mount.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MountOptions {
-    /// Hosts to ask for the view first, in order; then every peer of the view is asked.
+    /// Hosts to query for the registry view, in order. Afterwards every peer in the view is used.
     pub hosts: Vec<String>,
-    /// Their port.
+    /// The brickd port on these hosts.
     pub port: u16,
-    /// The volume.
+    /// The volume name.
     pub volume: String,
-    /// Folder of the volume that becomes the mount's root, by components; empty = the whole.
+    /// Path components of the subdirectory to mount; empty for the volume's root.
     pub subdir: Vec<Vec<u8>>,
-    /// As `/proc/mounts` shows the source: `HOST:/VOLUME[/SUBDIR]`.
+    /// The mount source shown in `/proc/mounts`: `HOST:/VOLUME[/SUBDIR]`.
     pub source: String,
-    /// Where to mount.
+    /// The directory to mount on.
     pub mount_point: PathBuf,
-    /// File of the mount namespace that the mount point is in; `None` = this process's own.
+    /// The mount namespace file for the mount point; `None` for this process's own namespace.
     pub namespace: Option<PathBuf>,
     /// Whether to mount or to remount.
     pub action: Action,
-    /// Do not become a daemon.
+    /// Stay in the foreground instead of daemonizing.
     pub foreground: bool,
-    /// Flags of mount(2).
+    /// Flags for mount(2).
     pub flags: Vec<KernelFlag>,
-    /// How long attributes are believed.
+    /// TTL of cached attributes.
     pub attribute_timeout: Duration,
-    /// How long names are believed.
+    /// TTL of cached dentries.
     pub entry_timeout: Duration,
-    /// How long the absence of a name is believed.
+    /// TTL of cached negative dentries.
     pub negative_timeout: Duration,
-    /// How long a request waits for a lost brick before it fails; `None` = for ever.
+    /// How long a request waits for an unavailable brick before it fails; `None` waits forever.
     pub io_timeout: Option<Duration>,
-    /// `error` … `trace`.
+    /// The log level: `error` to `trace`, or `off`.
     pub log_level: String,
-    /// `None` = standard error in the foreground, else a file named after the mount point.
+    /// The log file. `None` means stderr in the foreground, and otherwise a file named after the
+    /// mount point.
     pub log_file: Option<PathBuf>,
-    /// Inodes the kernel may know before the oldest are asked back; `None` = as the volume says.
+    /// Number of inodes that the kernel may cache before the oldest are evicted; `None` uses the
+    /// volume's setting.
     pub inode_limit: Option<usize>,
-    /// `direct-io-mode`.
+    /// Whether I/O uses the page cache (`direct-io-mode`).
     pub page_cache: PageCache,
-    /// `use-readdirp`.
+    /// Whether to use READDIRPLUS (`use-readdirp`).
     pub listing: ListingAttributes,
-    /// `fuse-loop`.
+    /// The FUSE loop implementation (`fuse-loop`).
     pub fuse_loop: FuseLoop,
-    /// `cpu-latency`.
+    /// Whether to keep CPUs out of deep idle states while the mount is busy (`cpu-latency`).
     pub cpu_latency: CpuLatency,
-    /// `root-squash`.
+    /// Whether to map root to `nobody` (`root-squash`).
     pub root_squash: RootSquash,
 }
 
 impl MountOptions {
-    /// What the kernel itself does for this mount.
+    /// Returns the flags to pass to mount(2), such as MS_RDONLY and MS_NOSUID.
     pub fn mount_flags(&self) -> MountFlags {
         let bit = |flag: &KernelFlag| match flag {
             KernelFlag::ReadOnly => MountFlags::RDONLY,
@@ -204,10 +206,11 @@ impl MountOptions {
         self.flags.iter().map(bit).collect()
     }
 
-    /// Reads the command line.
+    /// Parses and validates the volume specification and the `-o` options of the command line.
     ///
     /// # Errors
-    /// One sentence that says what is wrong.
+    /// Fails on an invalid specification or option value, or on an unknown option unless `-s` is
+    /// set.
     pub fn read(line: &CommandLine) -> Result<MountOptions, OptionError> {
         let (hosts, volume, subdir) = read_spec(&line.spec)?;
         let mut options = MountOptions {
@@ -240,8 +243,8 @@ impl MountOptions {
                 Err(Refused::Unknown) if line.sloppy => {}
                 Err(Refused::Unknown) => {
                     return Err(OptionError(format!(
-                        "the mount option '{option}' is not known; see mount.mortar --help or \
-                         leave it out"
+                        "the mount option '{option}' is not known; remove it, or see \
+                         mount.mortar --help"
                     )));
                 }
                 Err(Refused::Value(words)) => return Err(OptionError(words)),
@@ -298,7 +301,7 @@ impl MountOptions {
             }
             "fuse-loop" => self.fuse_loop = read_fuse_loop(needed()?)?,
             "cpu-latency" => {
-                let words = |what| Refused::Value(format!("the mount option '{key}': {what}"));
+                let words = |what| Refused::Value(format!("invalid value for the mount option '{key}': {what}"));
                 self.cpu_latency = needed()?.parse().map_err(words)?;
             }
             "root-squash" => {
@@ -306,7 +309,7 @@ impl MountOptions {
                     None | Some(Some(true)) => RootSquash::Always,
                     Some(Some(false)) => RootSquash::AsVolumeSays,
                     Some(None) => {
-                        let words = format!("the mount option '{key}' is on or off");
+                        let words = format!("the mount option '{key}' must be on or off");
                         return Err(Refused::Value(words));
                     }
                 };
@@ -318,7 +321,8 @@ impl MountOptions {
         Ok(())
     }
 
-    /// Options that are a flag of mount(2), and their opposites.
+    /// Sets or clears the mount(2) flag named by the option `key` (such as `ro` or `rw`). Returns
+    /// `false` if `key` is not such an option.
     fn apply_flag(&mut self, key: &str) -> bool {
         let (flag, set) = match key {
             "ro" => (KernelFlag::ReadOnly, true),
@@ -346,7 +350,8 @@ impl MountOptions {
     }
 }
 
-/// Of a process's number, the file of its namespace.
+/// Returns the mount namespace file for a `-N` argument: `/proc/PID/ns/mnt` if the argument is a
+/// process ID, otherwise the argument itself as a path.
 fn namespace_file(named: &str) -> PathBuf {
     match named.parse::<u32>() {
         Ok(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
@@ -359,8 +364,9 @@ enum Refused {
     Value(String),
 }
 
-/// Options that mean something to mount(8), systemd or GlusterFS and nothing here, or that are
-/// always so: permissions are always checked by the kernel for every user, ACLs are always on.
+/// Returns whether the mount option `key` is accepted but ignored. Such options are meant for
+/// mount(8), systemd or GlusterFS, or are always in effect: the kernel always checks permissions
+/// for every user, and ACLs are always enabled.
 fn is_silent(key: &str) -> bool {
     const SILENT: &str = "defaults auto noauto user nouser users owner group _netdev nofail \
         comment relatime norelatime strictatime nostrictatime lazytime nolazytime silent loud \
@@ -381,7 +387,7 @@ fn is_silent(key: &str) -> bool {
 type Spec = (Vec<String>, String, Vec<Vec<u8>>);
 
 fn read_spec(spec: &str) -> Result<Spec, OptionError> {
-    let wrong = || OptionError(format!("'{spec}' is not HOST[,HOST]:/VOLUME[/SUBDIR]"));
+    let wrong = || OptionError(format!("invalid volume specification '{spec}': expected HOST[,HOST]:/VOLUME[/SUBDIR]"));
     let (hosts, path) = match spec.split_once(":/") {
         Some(parts) => parts,
         None => spec.rsplit_once(':').ok_or_else(wrong)?,
@@ -415,7 +421,8 @@ fn read_subdir(text: &str) -> Result<Vec<Vec<u8>>, Refused> {
     {
         mortar_common::name::check_entry_name(component.as_bytes()).map_err(|_| {
             Refused::Value(format!(
-                "the folder '{text}' of the volume is not a plain path"
+                "invalid subdirectory '{text}': every path component must be a valid file name \
+                 other than '..'"
             ))
         })?;
         components.push(component.as_bytes().to_vec());
@@ -426,14 +433,14 @@ fn read_subdir(text: &str) -> Result<Vec<Vec<u8>>, Refused> {
 fn read_number<T: std::str::FromStr>(key: &str, value: &str) -> Result<T, Refused> {
     value
         .parse()
-        .map_err(|_| Refused::Value(format!("'{value}' is not a number that {key} can have")))
+        .map_err(|_| Refused::Value(format!("'{value}' is not a number in the valid range of the mount option {key}")))
 }
 
 fn read_seconds(key: &str, value: &str) -> Result<Duration, Refused> {
     let seconds: f64 = read_number(key, value)?;
     if !(0.0..=TIMEOUT_SECS_MAX).contains(&seconds) {
         return Err(Refused::Value(format!(
-            "{key} is {value} s; it must be between 0 and {TIMEOUT_SECS_MAX} s"
+            "the mount option {key} is {value} s; it must be between 0 and {TIMEOUT_SECS_MAX} s"
         )));
     }
     Ok(Duration::from_secs_f64(seconds))
@@ -443,7 +450,7 @@ fn read_transport(value: &str) -> Result<(), Refused> {
     match value {
         "tcp" | "socket" => Ok(()),
         _ => Err(Refused::Value(format!(
-            "the transport '{value}' is not offered; use tcp"
+            "the transport '{value}' is not supported; use tcp"
         ))),
     }
 }
@@ -453,7 +460,7 @@ fn read_fuse_loop(value: &str) -> Result<FuseLoop, Refused> {
         "own" => Ok(FuseLoop::Own),
         "fuser" => Ok(FuseLoop::Fuser),
         _ => Err(Refused::Value(format!(
-            "'{value}' is not a FUSE loop; use own or fuser"
+            "invalid value '{value}' for the mount option fuse-loop; use own or fuser"
         ))),
     }
 }

@@ -1,6 +1,6 @@
-//! `mount.mortar`: mounts a Mortar volume.
+//! `mount.mortar`: the mount helper and FUSE daemon for Mortar volumes.
 //!
-//! Cargo allows no dot in the name of a program. So it is built as `mount-mortar`, and installed as
+//! Cargo does not allow a dot in a binary name, so this is built as `mount-mortar` and installed as
 //! `/sbin/mount.mortar`.
 
 use std::process::ExitCode;

@@ -1,30 +1,30 @@
-//! Between the kernel's numbers and ours.
+//! Conversions between the kernel's flags and numbers and the client's types.
 
 use mortar_common::FsError;
 use mortar_proto::data::LockType;
 
 use crate::fs::{FsResult, RenameHow, WriteHow};
 
-/// FUSE_WRITE_CACHE, FUSE_WRITE_LOCKOWNER and FUSE_WRITE_KILL_SUIDGID.
+/// FUSE_WRITE_CACHE: the write is a writeback from the page cache.
 const WRITE_CACHE: u32 = 1 << 0;
-/// Only a write that goes past the page cache names its lock owner.
+/// FUSE_WRITE_LOCKOWNER: set only on direct writes, which bypass the page cache.
 const WRITE_LOCKOWNER: u32 = 1 << 1;
 const WRITE_KILL_SUIDGID: u32 = 1 << 2;
 
-/// The kernel's 32-bit device number as `makedev` would put it.
+/// Converts the kernel's 32-bit device number to a userspace `dev_t`, as built by `makedev`.
 pub fn device_from_kernel(device: u32) -> u64 {
     let major = device >> 8 & 0xfff;
     let minor = device & 0xff | device >> 12 & 0xf_ff00;
     libc::makedev(major, minor)
 }
 
-/// The other way.
+/// Converts a userspace `dev_t` to the kernel's 32-bit device number.
 pub fn device_to_kernel(device: u64) -> u32 {
     let (major, minor) = (libc::major(device), libc::minor(device));
     minor & 0xff | (major & 0xfff) << 8 | (minor & 0xf_ff00) << 12
 }
 
-/// What renameat2(2)'s flags ask for.
+/// Converts renameat2(2) flags to a rename mode. Fails with EINVAL on an unsupported combination.
 pub fn rename_how(flags: u32) -> FsResult<RenameHow> {
     const WHITEOUT_NOREPLACE: u32 = libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE;
     match flags {
@@ -37,11 +37,11 @@ pub fn rename_how(flags: u32) -> FsResult<RenameHow> {
     }
 }
 
-/// How a WRITE is meant: by its own flags and those its file was opened with.
+/// Derives the options of a write from the WRITE request's flags and the file's open(2) flags.
 pub fn write_how(write_flags: u32, open_flags: i32) -> WriteHow {
     let from_page_cache = write_flags & WRITE_CACHE != 0;
     WriteHow {
-        // A page that is written back knows its place.
+        // Page writeback goes to the page's own offset, even with O_APPEND.
         append: open_flags & libc::O_APPEND != 0 && !from_page_cache,
         sync: open_flags & libc::O_DSYNC != 0,
         from_page_cache,
@@ -50,7 +50,8 @@ pub fn write_how(write_flags: u32, open_flags: i32) -> WriteHow {
     }
 }
 
-/// The type of a lock.
+/// Converts an fcntl(2) lock type (F_RDLCK, F_WRLCK or F_UNLCK) to a [`LockType`]. Fails with
+/// EINVAL on any other value.
 pub fn lock_type_from_kernel(typ: i32) -> FsResult<LockType> {
     match typ {
         libc::F_RDLCK => Ok(LockType::LockRead),
@@ -60,7 +61,7 @@ pub fn lock_type_from_kernel(typ: i32) -> FsResult<LockType> {
     }
 }
 
-/// The other way.
+/// Converts a [`LockType`] to the fcntl(2) lock type: F_RDLCK, F_WRLCK or F_UNLCK.
 pub fn lock_type_to_kernel(typ: LockType) -> i32 {
     match typ {
         LockType::LockRead => libc::F_RDLCK,

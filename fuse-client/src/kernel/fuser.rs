@@ -1,11 +1,13 @@
-//! The portable loop: fuser's. Nothing outside this module names fuser.
+//! The portable FUSE loop, based on the fuser crate. No other module uses that crate.
 //!
-//! It is a translation of fuser's calls to [`Request`]s. What fuser 0.18 does not pass on, and what
-//! follows from it: FUSE_INTERRUPT (a lock that is waited for looks at `/proc` for the caller's
-//! signals instead), `lk_flags` (flock and fcntl locks exclude each other), FATTR_KILL_SUIDGID and
-//! FUSE_OPEN_KILL_SUIDGID (guessed from the caller). A time of `i64::MIN` seconds makes one of its
-//! threads panic before it calls us: the request that carried it is never answered and that thread
-//! is lost. Therefore our own loop is the default.
+//! It translates fuser's callbacks to [`Request`]s. fuser 0.18 does not expose:
+//!
+//! - FUSE_INTERRUPT, so a blocked lock request polls `/proc` for the caller's signals instead;
+//! - `lk_flags`, so flock and fcntl locks conflict with each other;
+//! - FATTR_KILL_SUIDGID and FUSE_OPEN_KILL_SUIDGID, so they are inferred from the caller.
+//!
+//! A timestamp of `i64::MIN` seconds panics a fuser thread before the callback runs: the request
+//! never gets a reply and the thread is lost. The built-in loop is therefore the default.
 
 mod adapter;
 mod answer;
@@ -26,14 +28,14 @@ use crate::fs::notes::{Kernel, PageRange};
 use crate::options::ListingAttributes;
 use adapter::Adapter;
 
-/// The loop, ready to run.
+/// An initialized fuser session, ready to run.
 pub struct FuserLoop(Session<Adapter>);
 
 impl FuserLoop {
-    /// Answers the kernel's first request.
+    /// Creates the fuser session on `device` and completes the FUSE_INIT handshake.
     ///
     /// # Errors
-    /// When the kernel's FUSE is too old or does not answer as expected.
+    /// Fails if the kernel's FUSE protocol is too old or the handshake fails.
     pub fn start(
         device: OwnedFd,
         handler: Handler,
@@ -51,15 +53,15 @@ impl FuserLoop {
         Session::from_fd(adapter, device, SessionACL::All, config).map(FuserLoop)
     }
 
-    /// Tells the kernel what it is to drop.
+    /// Returns a handle for sending cache invalidations to the kernel.
     pub fn notifier(&self) -> impl Kernel + Send + use<> {
         Teller(self.0.notifier())
     }
 
-    /// Serves until the volume is unmounted.
+    /// Serves FUSE requests until the volume is unmounted.
     ///
     /// # Errors
-    /// When a thread of the loop fails.
+    /// Fails if a worker thread fails.
     pub fn run(self) -> io::Result<()> {
         self.0.run()
     }
@@ -69,10 +71,10 @@ struct Teller(Notifier);
 
 impl Kernel for Teller {
     fn drop_attributes(&self, node: NodeId) {
-        // A negative offset: the pages stay.
+        // A negative offset invalidates only the attributes, not the pages.
         if let Err(error) = self.0.inval_inode(INodeNo(node.0), -1, 0) {
             tracing::debug!(
-                "the kernel does not drop the attributes of {}: {error}",
+                "cannot invalidate the kernel's cached attributes of inode {}: {error}",
                 node.0
             );
         }
@@ -81,14 +83,14 @@ impl Kernel for Teller {
     fn drop_pages(&self, node: NodeId, range: PageRange) {
         let (offset, len) = (range.offset as i64, range.len as i64);
         if let Err(error) = self.0.inval_inode(INodeNo(node.0), offset, len) {
-            tracing::debug!("the kernel does not drop the pages of {}: {error}", node.0);
+            tracing::debug!("cannot invalidate the page cache of inode {}: {error}", node.0);
         }
     }
 
     fn drop_name(&self, parent: NodeId, name: &[u8]) {
         let name = OsStr::from_bytes(name);
         if let Err(error) = self.0.inval_entry(INodeNo(parent.0), name) {
-            tracing::debug!("the kernel does not give back {name:?}: {error}");
+            tracing::debug!("cannot invalidate the kernel's dentry {name:?}: {error}");
         }
     }
 }

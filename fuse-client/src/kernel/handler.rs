@@ -1,7 +1,7 @@
-//! Requests become calls of [`Fs`], and what these return becomes answers.
+//! Dispatches FUSE requests to [`Fs`] and converts the results to replies.
 //!
-//! A request is served to its end by the thread that read it; only a lock that must be waited for
-//! is handed on, together with its answer.
+//! The thread that read a request serves it to completion. Only a lock request that must block is
+//! handed off, together with its responder.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -22,26 +22,28 @@ use crate::fs::{
     RangeChange, Room, Written, XattrAnswer,
 };
 
-/// Serves requests, each with exactly one answer.
+/// Serves FUSE requests, sending exactly one reply to each.
 pub trait Serve: Send + Sync + 'static {
-    /// Serves one request.
+    /// Executes one FUSE request and sends its reply through the given responder.
     fn serve(&self, request: Request<'_>, answer: impl Answerer);
 
-    /// The kernel lets go of `lookups` of an inode; there is no answer.
+    /// Handles FUSE_FORGET: decrements the lookup count of `node` by `lookups`. No reply is sent.
     fn forget(&self, node: NodeId, lookups: u64);
 
-    /// Where a RELEASE is to be noted as soon as it has come.
+    /// Returns the tracker of in-flight RELEASE requests. The loop must register each RELEASE there
+    /// as soon as it is received.
     fn closes(&self) -> &Arc<Closes>;
 }
 
-/// Serves a request. A panic ends that request, with EIO, and nothing else.
+/// Passes `request` to the handler, catching panics: a panic fails only this request, with EIO.
 pub fn serve_whatever_comes(to: &impl Serve, request: Request<'_>, answer: impl Answerer) {
     let (name, node, pid) = (request.op.name(), request.node, request.caller.pid);
     cpu_latency::request_came();
     guarded(name, node, pid, || to.serve(request, answer));
 }
 
-/// Does something for a request; a panic is told of and goes no further.
+/// Runs `work`, catching and logging any panic. `name` (the FUSE operation), `node` and `pid`
+/// identify the request in the log.
 pub fn guarded(name: &str, node: NodeId, pid: u32, work: impl FnOnce()) {
     let Err(panic) = catch_unwind(AssertUnwindSafe(work)) else {
         return;
@@ -50,21 +52,21 @@ pub fn guarded(name: &str, node: NodeId, pid: u32, work: impl FnOnce()) {
         .downcast_ref::<String>()
         .map(String::as_str)
         .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("no words");
+        .unwrap_or("no panic message");
     tracing::error!(
-        "a {name} of process {pid} on inode {} is a bug of this client and failed with EIO; please \
-         report it: {words}",
+        "FUSE {name} from process {pid} on inode {} panicked and failed with EIO; this is a bug \
+         in the client, please report it: {words}",
         node.0
     );
 }
 
-/// The file system as a loop sees it.
+/// The request handler used by both FUSE loops; dispatches to [`Fs`].
 pub struct Handler {
     fs: Arc<Fs>,
 }
 
 impl Handler {
-    /// Serves from this file system.
+    /// Creates a handler that dispatches FUSE requests to `fs`.
     pub fn new(fs: Arc<Fs>) -> Self {
         Handler { fs }
     }
@@ -168,8 +170,9 @@ impl Handler {
         }
     }
 
-    /// If the kernel's attributes are behind, it is told to drop them first, by another thread: a
-    /// read through the new handle must not end at an old size.
+    /// Replies to an OPEN request. If the kernel's cached attributes or pages of `node` are stale,
+    /// the invalidation thread invalidates them first and then sends the reply, so that a read
+    /// through the new handle cannot stop at an outdated file size.
     fn opened(&self, node: NodeId, outcome: FsResult<Opened>, answer: impl Answerer) {
         let Opened {
             handle,
@@ -212,7 +215,8 @@ impl Handler {
         }
     }
 
-    /// A brick has changed a range by itself: the kernel drops its pages before it is answered.
+    /// Replies to a request that modified a file range on the server (fallocate, copy_file_range).
+    /// The kernel's cached pages of that range, if any is given, are invalidated before the reply.
     fn changed(
         &self,
         node: NodeId,
@@ -234,7 +238,9 @@ impl Handler {
         self.fs.notes().push(Note::DropRange { node, range, then });
     }
 
-    /// What was stored to a mapping is written back first. The kernel waits for that with this request.
+    /// Serves an LSEEK request (SEEK_DATA, SEEK_HOLE); `seek` is `(handle, offset, whence)`. If the
+    /// file may have dirty mmap pages, they are first written back by invalidating the page cache
+    /// from `offset` on, and the reply is deferred until then.
     fn seek(&self, caller: Caller, node: NodeId, seek: (u64, i64, i32), answer: impl Answerer) {
         let (handle, offset, whence) = seek;
         let fs = Arc::clone(&self.fs);
@@ -252,10 +258,11 @@ impl Handler {
             len: 0,
         };
         let then = Box::new(move || {
-            // The thread of notes waits for no brick. Without another one the answer is EIO.
+            // The invalidation thread must not block on a brick. If the spawn fails, the dropped
+            // responder replies EIO.
             let thread = std::thread::Builder::new().name("seek".to_owned());
             if let Err(error) = thread.spawn(answers) {
-                tracing::warn!(%error, "no thread to look for a hole");
+                tracing::warn!(%error, "cannot spawn a thread for lseek (SEEK_DATA/SEEK_HOLE); returning EIO");
             }
         });
         self.fs.notes().push(Note::DropRange { node, range, then });
@@ -356,7 +363,8 @@ impl Handler {
                     .fs
                     .readdir(caller, handle, offset, detail, &mut listing);
                 let reply = match outcome {
-                    // What was added has been looked up, so it must reach the kernel.
+                    // Entries already added have had their lookup counts incremented, so they must
+                    // reach the kernel despite an error.
                     Err(error) if listing.entries == 0 => Reply::Error(error),
                     _ => Reply::Listing,
                 };
@@ -381,7 +389,7 @@ impl Handler {
     }
 }
 
-/// Counts what a listing takes.
+/// Wraps a readdir buffer and counts the entries that it accepts.
 struct Counted<'a> {
     sink: &'a mut dyn DirSink,
     entries: usize,

@@ -1,4 +1,4 @@
-//! Mounting, seeing the end of a mount, and unmounting: the same for every loop.
+//! Mounting, unmounting and unmount detection, shared by both FUSE loops.
 
 use std::ffi::CString;
 use std::fs::{File, OpenOptions};
@@ -16,40 +16,41 @@ use crate::mounts;
 use crate::namespace::Namespace;
 use crate::options::MountOptions;
 
-/// The device's number on every Linux.
+/// Major and minor number of /dev/fuse, the same on every Linux system.
 const DEVICE_NUMBER: (u32, u32) = (10, 229);
-/// How often it is looked whether the kernel has let go of the mount.
+/// Interval at which the FUSE device is polled to detect an unmount.
 const LET_GO_TICK: Duration = Duration::from_millis(200);
 const NO_TIME: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 0,
 };
-/// Bytes the kernel reads ahead, so that reads come as large as writes.
+/// Kernel read-ahead in KiB, chosen so that READ requests are as large as WRITE requests.
 const READ_AHEAD_KB: &str = "1024";
 
-/// Why the kernel interface cannot be used, in words.
+/// A failure to mount or to initialize FUSE, as a message for the user.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct LoopError(pub(super) String);
 
-/// A mount whose requests are not served yet.
+/// A FUSE mount whose request loop has not been started yet.
 #[derive(Debug)]
 pub struct Mounted {
     pub(super) device: OwnedFd,
     pub(super) unmounter: Unmounter,
 }
 
-/// Takes the mount away again.
+/// A handle for unmounting the volume.
 #[derive(Clone, Debug)]
 pub struct Unmounter {
     mount_point: PathBuf,
     namespace: Namespace,
 }
 
-/// Mounts at the mount point of the options, which must be an absolute path without links.
+/// Opens /dev/fuse and mounts it on `options.mount_point`, which must be a canonical path
+/// (absolute, without symlinks). Requests are not served yet.
 ///
 /// # Errors
-/// In words.
+/// Fails if /dev/fuse or the mount namespace cannot be opened, or if mount(2) fails.
 pub fn mount(options: &MountOptions) -> Result<Mounted, LoopError> {
     let device = open_device()?;
     let namespace = Namespace::open(options.namespace.as_deref()).map_err(LoopError)?;
@@ -71,7 +72,7 @@ fn mount_here(options: &MountOptions, device: &File) -> Result<(), LoopError> {
     let root_mode = std::fs::metadata(&options.mount_point)
         .map_err(|error| {
             LoopError(format!(
-                "the mount point {}: {error}",
+                "cannot access the mount point {}: {error}",
                 options.mount_point.display()
             ))
         })
@@ -82,7 +83,7 @@ fn mount_here(options: &MountOptions, device: &File) -> Result<(), LoopError> {
             "the mount point {at} is not a directory"
         )));
     }
-    // With large pages the kernel would ask for more than a brick reads at once.
+    // Without max_read, a kernel with large pages would exceed a brick's maximum read size.
     let data = format!(
         "fd={},rootmode={root_mode:o},user_id=0,group_id=0,default_permissions,allow_other,\
          max_read={READ_BYTES_MAX}",
@@ -100,25 +101,26 @@ fn mount_here(options: &MountOptions, device: &File) -> Result<(), LoopError> {
         let at = options.mount_point.display();
         LoopError(match error {
             rustix::io::Errno::PERM => format!(
-                "cannot mount on {at}: only root (CAP_SYS_ADMIN) may mount; a container needs \
+                "cannot mount on {at}: mounting requires root (CAP_SYS_ADMIN); a container needs \
                  'docker run --cap-add SYS_ADMIN'"
             ),
             rustix::io::Errno::ACCESS => format!(
-                "cannot mount on {at}: a security module such as AppArmor forbids it; a container \
+                "cannot mount on {at}: denied by a security module such as AppArmor; a container \
                  needs 'docker run --security-opt apparmor=unconfined'"
             ),
             rustix::io::Errno::NODEV => {
-                format!("cannot mount on {at}: this kernel has no FUSE (modprobe fuse)")
+                format!("cannot mount on {at}: the kernel has no FUSE support; load the module \
+                     (modprobe fuse)")
             }
             error => format!("cannot mount on {at}: {error}"),
         })
     })
 }
 
-/// Returns when the volume is unmounted or the connection was aborted.
+/// Blocks until the volume is unmounted or the FUSE connection is aborted.
 ///
-/// It looks now and then instead of sleeping in poll: who polls the device is woken with every
-/// request, which costs each of them a switch of threads.
+/// Checks `device` periodically instead of blocking in poll(2): a poller is woken by every request,
+/// which would add a context switch to each.
 pub(super) fn wait_until_let_go(device: &OwnedFd) {
     loop {
         std::thread::sleep(LET_GO_TICK);
@@ -127,27 +129,28 @@ pub(super) fn wait_until_let_go(device: &OwnedFd) {
             Err(rustix::io::Errno::INTR) => {}
             Ok(_) if fds[0].revents().is_empty() => {}
             Ok(_) => return,
-            Err(error) => return tracing::error!("the FUSE device cannot be watched: {error}"),
+            Err(error) => return tracing::error!("cannot poll /dev/fuse to detect an unmount: {error}"),
         }
     }
 }
 
 impl Unmounter {
-    /// Unmounts; what is still in use loses its place in the tree at once and goes when it is let
-    /// go of.
+    /// Unmounts the volume. If it is busy, falls back to a lazy unmount (MNT_DETACH), which
+    /// completes when the last user is gone.
     pub fn unmount(&self) {
         if let Err(problem) = self.namespace.within(|| self.unmount_here()) {
-            tracing::warn!("{} stays mounted: {problem}", self.mount_point.display());
+            tracing::warn!("cannot unmount {}: {problem}", self.mount_point.display());
         }
     }
 
-    /// Lets the kernel read ahead more than its 128 KiB. Where `/sys` cannot be written it stays so.
+    /// Raises the mount's kernel read-ahead from the default 128 KiB to `READ_AHEAD_KB`. Does
+    /// nothing if `/sys` is not writable.
     pub(super) fn read_ahead(&self) {
         let device = self.namespace.within(|| mounts::at(&self.mount_point));
         if let Ok(Ok(Some(mounts::Mount { device, .. }))) = device {
             let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
             if let Err(error) = std::fs::write(&file, READ_AHEAD_KB) {
-                tracing::debug!("{file} stays as it is: {error}");
+                tracing::debug!("cannot raise the read-ahead in {file}: {error}");
             }
         }
     }
@@ -159,12 +162,12 @@ impl Unmounter {
         }
         let lazily = UnmountFlags::NOFOLLOW | UnmountFlags::DETACH;
         if let Err(error) = rustix::mount::unmount(at, lazily) {
-            tracing::debug!("{} is not mounted any more: {error}", at.display());
+            tracing::debug!("lazy unmount of {} failed, assuming it is already unmounted: {error}", at.display());
         }
     }
 }
 
-/// Opens the device; makes its node where there is none, as in a bare container.
+/// Opens /dev/fuse, first creating the device node if it is missing, as in a minimal container.
 fn open_device() -> Result<File, LoopError> {
     let open = || OpenOptions::new().read(true).write(true).open(DEVICE);
     let outcome = open().or_else(|error| {
@@ -182,8 +185,8 @@ fn open_device() -> Result<File, LoopError> {
     });
     outcome.map_err(|error| {
         LoopError(format!(
-            "cannot open {DEVICE}: {error}; load the module (modprobe fuse) and see that this \
-             process may use the device"
+            "cannot open {DEVICE}: {error}; load the module (modprobe fuse) and check that this \
+             process has access to the device"
         ))
     })
 }

@@ -1,11 +1,11 @@
-//! Our own loop over /dev/fuse, from the kernel's public interface (`linux/fuse.h`, protocol 7.33 to 7.45).
+//! The built-in FUSE loop over /dev/fuse, written against the kernel's public interface
+//! (`linux/fuse.h`, protocol 7.33 to 7.45).
 //!
-//! A message's way: [`device`] reads it, [`decode`] makes a typed request of it, the thread that read it serves
-//! it (`kernel/handler.rs`), [`answer`] takes the reply back through [`encode`].
+//! [`device`] reads a message, [`decode`] parses it into a typed request, the same thread serves it
+//! (`kernel/handler.rs`), and [`answer`] sends the reply, serialized by [`encode`].
 //!
-//! The loop goes on whatever comes. A request that makes no sense is answered EIO, one that is not known
-//! ENOSYS. A handler that panics leaves an ERROR in the log, and its request is answered EIO, because an answer
-//! that is dropped unsent answers that itself.
+//! No request can stop the loop. A malformed request gets EIO and an unknown opcode ENOSYS. A panic
+//! in the handler is logged at ERROR level, and the request gets EIO from its dropped responder.
 
 mod answer;
 mod decode;
@@ -41,13 +41,13 @@ use notifier::Notifier;
 use order::{Order, Piece};
 use readers::{Readers, Turn};
 
-/// The loop, ready to run.
+/// The built-in FUSE loop, initialized and ready to run.
 pub struct OwnLoop<S> {
     first: Arc<Channel>,
     shared: Arc<Shared<S>>,
 }
 
-/// What the threads of a loop share.
+/// State shared by the loop's worker threads.
 struct Shared<S> {
     to: S,
     interrupts: Arc<Interrupts>,
@@ -57,10 +57,11 @@ struct Shared<S> {
 }
 
 impl<S: Serve> OwnLoop<S> {
-    /// Answers the kernel's first request.
+    /// Completes the FUSE_INIT handshake on `device` and returns a loop that will dispatch requests
+    /// to the given handler. `listing` selects whether READDIRPLUS is enabled.
     ///
     /// # Errors
-    /// When the kernel's FUSE is too old or does not answer as expected.
+    /// Fails if the kernel's FUSE protocol is too old or the handshake fails.
     pub fn start(device: OwnedFd, to: S, listing: ListingAttributes) -> io::Result<OwnLoop<S>> {
         let first = Arc::new(Channel::new(device));
         shake_hands(&first, listing)?;
@@ -77,23 +78,24 @@ impl<S: Serve> OwnLoop<S> {
         Ok(OwnLoop { first, shared })
     }
 
-    /// Tells the kernel what it is to drop.
+    /// Returns a handle for sending cache invalidations to the kernel.
     pub fn notifier(&self) -> impl Kernel + Send + use<S> {
         Notifier(self.first.clone())
     }
 
-    /// Serves until the volume is unmounted.
+    /// Spawns the worker threads and serves FUSE requests until the volume is unmounted.
     ///
     /// # Errors
-    /// When a thread of the loop fails; the others go on until the end.
+    /// Fails if a worker thread fails. The remaining workers keep serving until the unmount.
     pub fn run(self) -> io::Result<()> {
         let mut threads = Vec::with_capacity(THREADS);
         for number in 0..THREADS {
             let channel = match number {
                 0 => self.first.clone(),
                 _ => self.first.another().map(Arc::new).unwrap_or_else(|error| {
-                    // It serves as well, with one queue for all.
-                    tracing::debug!("the FUSE device is shared by threads: {error}");
+                    // A shared descriptor works too, with one kernel queue for all its threads.
+                    tracing::debug!("cannot clone the /dev/fuse descriptor; worker threads will share one: \
+                         {error}");
                     self.first.clone()
                 }),
             };
@@ -105,7 +107,7 @@ impl<S: Serve> OwnLoop<S> {
         for thread in threads {
             let ended = thread
                 .join()
-                .unwrap_or_else(|_| Err(io::Error::other("a thread of the loop panicked")));
+                .unwrap_or_else(|_| Err(io::Error::other("a FUSE worker thread panicked")));
             outcome = outcome.and(ended);
         }
         outcome
@@ -126,7 +128,7 @@ impl<S: Serve> Shared<S> {
                 Ok(Received::Again) => self.order.came(thread, None),
                 Ok(Received::End) => self.readers.end(),
                 Err(error) => {
-                    tracing::error!("the FUSE device cannot be read: {error}");
+                    tracing::error!("cannot read from /dev/fuse; this worker thread exits: {error}");
                     return Err(error);
                 }
             }
@@ -138,7 +140,7 @@ impl<S: Serve> Shared<S> {
         let decoded = decode::decode(bytes);
         let piece = decoded.as_ref().ok().and_then(piece_of_an_append);
         let unique = decode::unique_of(bytes);
-        // Until it is done: others may wait for that.
+        // These guards are held until the request completes: other requests may wait on them.
         let _close = decoded
             .as_ref()
             .is_ok_and(is_release)
@@ -181,13 +183,14 @@ impl<S: Serve> Shared<S> {
                     self.forget(node, lookups);
                 }
             }
-            // The kernel says it once; a second time is not to be understood.
+            // The kernel sends INIT only once; a second one is a protocol error.
             Body::Init(_) => answer().answer(Reply::Error(FsError::Io)),
             Body::Destroy => answer().answer(Reply::Done),
         }
     }
 
-    /// A read waits for the writes that the kernel sent before it.
+    /// If `message` is a READ, blocks until all overlapping buffered writes that the kernel sent
+    /// before it have completed. Fails with EINTR if the calling process is killed meanwhile.
     fn wait_for_page_writes(&self, message: &Message<'_>) -> Result<(), FsError> {
         match request_of(message) {
             Some(request) if matches!(request.op, Operation::Read { .. }) => {
@@ -202,11 +205,12 @@ impl<S: Serve> Shared<S> {
         guarded("FORGET", node, 0, || self.to.forget(node, lookups));
     }
 
-    /// A request that makes no sense.
+    /// Logs a request that could not be decoded and replies EIO, if its header is readable and its
+    /// opcode expects a reply.
     fn refuse(&self, bytes: &[u8], error: DecodeError, channel: &Arc<Channel>) {
         let opcode = decode::opcode_of(bytes);
-        let shown = opcode.map_or("no number".to_owned(), |opcode| opcode.to_string());
-        tracing::error!("a FUSE request (operation {shown}) was refused: {error}");
+        let shown = opcode.map_or("unknown".to_owned(), |opcode| opcode.to_string());
+        tracing::error!("rejected a malformed FUSE request (opcode {shown}): {error}");
         if let (Some(unique), Some(opcode)) = (decode::unique_of(bytes), opcode)
             && decode::is_answered(opcode)
         {
@@ -227,7 +231,8 @@ fn is_release(message: &Message<'_>) -> bool {
     request_of(message).is_some_and(|request| matches!(request.op, Operation::Release { .. }))
 }
 
-/// What has to be done in the kernel's order.
+/// Returns the inode and byte range of `message` if it is a direct O_APPEND write, otherwise
+/// `None`. Such writes must be executed in the kernel's order.
 fn piece_of_an_append(message: &Message<'_>) -> Option<Piece> {
     let request = request_of(message)?;
     match &request.op {
@@ -248,11 +253,11 @@ fn shake_hands(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result
         let len = match channel.receive(&mut buffer)? {
             Received::Message(len) => len,
             Received::Again => continue,
-            Received::End => return Err(io::Error::other("it was unmounted at once")),
+            Received::End => return Err(io::Error::other("the volume was unmounted before the handshake")),
         };
         let message = decode::decode(&buffer[..len.min(buffer.len())]).map_err(io::Error::other)?;
         let Body::Init(offer) = message.body else {
-            return Err(io::Error::other("its first request is not INIT"));
+            return Err(io::Error::other("the kernel's first request is not INIT"));
         };
         let out =
             init::negotiate(&offer, listing, crate::fs::page_bytes()).map_err(io::Error::other)?;

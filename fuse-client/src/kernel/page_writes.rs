@@ -1,9 +1,10 @@
-//! Writes through the page cache that are under way.
+//! Orders reads after in-flight buffered writes (write(2) through the page cache).
 //!
-//! While a program's write is sent, the kernel may drop the page that holds it, and read the page again. The
-//! answer must have what is being written. If it has the old bytes, the kernel keeps them, and the next store
-//! to a mapping of the page writes them back over the new ones. So a read waits for the writes to its bytes
-//! that came before it. No new ones come meanwhile: the kernel has locked the pages that it reads.
+//! While an application's write is in flight, the kernel may evict the page that holds it and read
+//! the page again. That read must return the new data. Otherwise the kernel caches the old bytes,
+//! and the next store to a mapping of the page writes them back over the new ones. So a read waits
+//! for earlier overlapping writes. No new ones can start meanwhile, because the kernel locks the
+//! pages that it reads.
 
 use std::ops::Range;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -15,24 +16,24 @@ use super::request::{Operation, Request};
 use crate::cache::NodeId;
 use mortar_client::session::caller_is_dying;
 
-/// How often a read that waits looks whether its caller was killed.
+/// Interval at which a blocked read checks whether its caller was killed.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Those of a mount; no more than there are threads.
+/// The in-flight buffered writes of a mount; at most one per worker thread.
 #[derive(Debug, Default)]
 pub struct PageWrites {
     under_way: Mutex<Vec<Place>>,
     ended: Condvar,
 }
 
-/// Bytes of a file.
+/// A byte range of a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Place {
     node: NodeId,
     bytes: Range<u64>,
 }
 
-/// One write; it ends when this is dropped.
+/// Guard for an in-flight buffered write. Dropping it unblocks overlapping reads.
 #[derive(Debug)]
 pub struct PageWrite<'a> {
     writes: &'a PageWrites,
@@ -40,7 +41,8 @@ pub struct PageWrite<'a> {
 }
 
 impl PageWrites {
-    /// Notes the request if it is such a write.
+    /// Registers `request` as in flight until the returned guard is dropped, if it is a buffered
+    /// write. Returns `None` for direct writes, page writeback and all other requests.
     pub fn begin(&self, request: &Request<'_>) -> Option<PageWrite<'_>> {
         let Operation::Write {
             offset, bytes, how, ..
@@ -62,10 +64,10 @@ impl PageWrites {
         })
     }
 
-    /// If the request is a read, returns when no write to its bytes is under way.
+    /// If `request` is a READ, blocks until no in-flight buffered write overlaps its byte range.
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] when its caller was killed.
+    /// [`FsError::Interrupted`] if the reading process is killed while it waits.
     pub fn wait(&self, request: &Request<'_>) -> Result<(), FsError> {
         let Operation::Read { offset, len, .. } = request.op else {
             return Ok(());

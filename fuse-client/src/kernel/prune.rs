@@ -1,8 +1,8 @@
-//! Evicts unused inodes from the kernel's cache, with either loop.
+//! Evicts unused inodes from the kernel's cache. Works with both FUSE loops.
 //!
-//! Invalidating their names would work on older kernels too. But it detaches whatever is mounted on
-//! a file, and takes the name of a running program or a bind source. `FUSE_NOTIFY_PRUNE` skips
-//! everything that is in use.
+//! Invalidating their dentries would work on older kernels too, but it detaches anything mounted on
+//! the file and unhashes the dentry of a running executable or a bind-mount source.
+//! `FUSE_NOTIFY_PRUNE` skips inodes that are in use.
 
 use std::os::fd::OwnedFd;
 
@@ -11,10 +11,10 @@ use rustix::io::Errno;
 use crate::cache::NodeId;
 
 const NOTIFY_PRUNE: i32 = 9;
-/// The header, `fuse_notify_prune_out`, and one node id.
+/// Size of the notification: the header, `fuse_notify_prune_out`, and one node ID.
 const MESSAGE_BYTES: u32 = 16 + 16 + 8;
 
-/// Sends the notification until the kernel turns out not to know it.
+/// Sends `FUSE_NOTIFY_PRUNE`, and disables itself if the kernel does not support it.
 pub struct Pruner(Option<OwnedFd>);
 
 impl Pruner {
@@ -22,7 +22,7 @@ impl Pruner {
         Pruner(Some(device))
     }
 
-    #[allow(clippy::host_endian_bytes)] // FUSE speaks the host's byte order.
+    #[allow(clippy::host_endian_bytes)] // FUSE uses the host's byte order.
     pub fn evict(&mut self, node: NodeId) {
         let Some(device) = &self.0 else { return };
         let mut message = [0; MESSAGE_BYTES as usize];

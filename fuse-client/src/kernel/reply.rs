@@ -1,4 +1,4 @@
-//! What the kernel is answered, whatever loop takes it there.
+//! Replies to FUSE requests, independent of the loop that sends them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,62 +10,62 @@ use mortar_proto::data::{Lock, StatFs};
 use crate::cache::Attrs;
 use crate::fs::{DirSink, Entry, Interrupt, PageUse};
 
-/// Inodes are never used again for another object, so one generation is enough.
+/// The inode generation. Constant, because inode numbers are never reused for another object.
 pub const GENERATION: u64 = 0;
-/// What `st_blksize` shows: writes of this size and more cost one request each.
+/// The value of `st_blksize`. Writes of at least this size cost one request each.
 pub const BLOCK_BYTES: u32 = 128 << 10;
 
-/// One answer.
+/// The reply to one FUSE request.
 #[derive(Debug)]
 pub enum Reply {
-    /// It failed.
+    /// The request failed.
     Error(FsError),
-    /// There is no such control of ioctl(2).
+    /// The ioctl is not supported (ENOTTY).
     NoControl,
-    /// It is done.
+    /// Success, without a payload.
     Done,
-    /// What a name holds.
+    /// The inode that a directory entry refers to.
     Entry(Entry),
-    /// The name holds nothing, and that may be believed for so long.
+    /// A negative lookup result, which the kernel may cache for this TTL.
     Absent(Duration),
-    /// Attributes, and how long they may be believed.
+    /// Attributes and their TTL.
     Attrs(Attrs, Duration),
-    /// Bytes of a file, a link's text, a value.
+    /// File data, a symlink target, or an xattr value or list.
     Data(Bytes),
-    /// A file is open.
+    /// A file was opened.
     Opened { handle: u64, pages: PageUse },
-    /// A directory is open. The kernel keeps no listing: it would not ask whether that is still right.
+    /// A directory was opened. Readdir caching stays off: the kernel would not revalidate it.
     DirOpened { handle: u64 },
-    /// A file was made and is open.
+    /// A file was created and opened.
     Created {
         entry: Entry,
         handle: u64,
         pages: PageUse,
     },
-    /// So many bytes were written or copied.
+    /// Number of bytes written or copied.
     Written(u32),
-    /// A value or list has so many bytes.
+    /// Size in bytes of an xattr value or list.
     Len(u32),
-    /// Sizes of the file system.
+    /// File system statistics.
     StatFs(StatFs),
-    /// The lock that is in the way, or one that is none.
+    /// The conflicting lock, or a lock of type unlock if there is no conflict.
     Lock(Lock),
-    /// Where data or a hole begins.
+    /// Offset of the next data or hole.
     Offset(i64),
-    /// What [`Answerer::listing`] took.
+    /// The directory entries that were added to [`Answerer::listing`].
     Listing,
 }
 
-/// Takes the answer of one request to the kernel. If it is dropped without one, the request is
-/// answered EIO.
+/// Sends the reply to one request to the kernel. Replies EIO if dropped without a reply.
 pub trait Answerer: Send + 'static {
-    /// The kernel's buffer of a READDIR; of any other request it is full.
+    /// Returns the buffer that collects the entries of a READDIR reply. For any other request, the
+    /// buffer accepts no entries.
     fn listing(&mut self) -> &mut dyn DirSink;
 
-    /// Something that is set when the caller of this request is interrupted from now on, or was
-    /// before; `None` = this loop does not get to know.
+    /// Returns a flag that is set once the kernel interrupts this request, even if it did so before
+    /// this call. Returns `None` if this FUSE loop does not receive interrupts.
     fn interrupt(&mut self) -> Option<Arc<Interrupt>>;
 
-    /// Answers.
+    /// Sends `reply` to the kernel, completing the request.
     fn answer(self, reply: Reply);
 }

@@ -1,4 +1,4 @@
-//! What the kernel asks, whatever loop brought it.
+//! FUSE requests, independent of the loop that received them.
 
 use mortar_common::latency::OperationKind;
 use mortar_proto::data::Caller;
@@ -6,18 +6,18 @@ use mortar_proto::data::Caller;
 use crate::cache::NodeId;
 use crate::fs::{AttrChange, Detail, KillSetId, LockAsk, OpenHow, WriteHow};
 
-/// One request.
+/// A decoded FUSE request.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// On whose behalf; its umask is set for what makes an object.
+    /// The calling process. Its umask is set only for requests that create an inode.
     pub caller: Caller,
-    /// The inode it is about; of names, the directory.
+    /// The target inode; for operations on a directory entry, the parent directory.
     pub node: NodeId,
-    /// What is asked.
+    /// The operation and its arguments.
     pub op: Operation<'a>,
 }
 
-/// What is asked, named as the kernel names it.
+/// A FUSE operation and its arguments.
 #[derive(Debug)]
 pub enum Operation<'a> {
     Lookup {
@@ -33,11 +33,11 @@ pub enum Operation<'a> {
         name: &'a [u8],
         target: &'a [u8],
     },
-    /// Of mkdir(2) as well: then the mode says so.
+    /// Also used for mkdir(2), with `S_IFDIR` in the mode.
     MkNod {
         name: &'a [u8],
         mode: u32,
-        /// As `makedev` puts it together.
+        /// The device number, as built by `makedev`.
         rdev: u64,
     },
     Unlink {
@@ -50,10 +50,10 @@ pub enum Operation<'a> {
         name: &'a [u8],
         to: NodeId,
         to_name: &'a [u8],
-        /// As renameat2(2) has them.
+        /// The renameat2(2) flags.
         flags: u32,
     },
-    /// The request's node is the directory of the new name.
+    /// Creates a hard link to `of`. The request's node is the new entry's parent directory.
     Link {
         of: NodeId,
         name: &'a [u8],
@@ -64,7 +64,7 @@ pub enum Operation<'a> {
         mode: u32,
         how: OpenHow,
     },
-    /// A file without a name in the request's directory (O_TMPFILE).
+    /// Creates an unnamed file in the request's directory (O_TMPFILE).
     CreateUnnamed {
         mode: u32,
         how: OpenHow,
@@ -108,7 +108,7 @@ pub enum Operation<'a> {
     SetXattr {
         name: &'a [u8],
         value: &'a [u8],
-        /// As setxattr(2) has them.
+        /// The setxattr(2) flags.
         flags: u32,
         kill_sgid: KillSetId,
     },
@@ -130,7 +130,7 @@ pub enum Operation<'a> {
     },
     Fallocate {
         handle: u64,
-        /// As fallocate(2) has it.
+        /// The fallocate(2) mode.
         mode: u32,
         offset: u64,
         len: u64,
@@ -148,15 +148,16 @@ pub enum Operation<'a> {
         to_offset: u64,
         len: u64,
     },
-    /// There are no controls of ioctl(2).
+    /// ioctl(2). No ioctl is supported.
     Control,
-    /// Something this file system leaves to the kernel, which then does without and, as a rule,
-    /// does not ask again.
+    /// An operation that is not implemented (ENOSYS). The kernel falls back and usually does not
+    /// send it again.
     NotOffered,
 }
 
 impl Operation<'_> {
-    /// As it is counted; `None` = it waits for others, for as long as they like.
+    /// Returns the category under which this operation's latency is recorded. Returns `None` for
+    /// blocking lock requests, whose duration depends on other lock holders.
     pub fn kind(&self) -> Option<OperationKind> {
         Some(match self {
             Operation::Lookup { .. } => OperationKind::Lookup,
@@ -193,7 +194,7 @@ impl Operation<'_> {
         })
     }
 
-    /// As the kernel calls it.
+    /// Returns the FUSE opcode name of this operation, such as "LOOKUP", for log messages.
     pub fn name(&self) -> &'static str {
         match self {
             Operation::Lookup { .. } => "LOOKUP",
@@ -230,7 +231,7 @@ impl Operation<'_> {
             Operation::Seek { .. } => "LSEEK",
             Operation::CopyRange { .. } => "COPY_FILE_RANGE",
             Operation::Control => "IOCTL",
-            Operation::NotOffered => "request that is not offered",
+            Operation::NotOffered => "unsupported request",
         }
     }
 }

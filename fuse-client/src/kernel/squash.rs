@@ -1,8 +1,8 @@
-//! Root of this host as nobody (`root-squash`).
+//! Root squashing (`root-squash`): maps root on this client to the user `nobody`.
 //!
-//! The kernel judges permissions, but lets root do everything, and everybody whom root has given capabilities. So what
-//! is asked is judged here once more, by user and groups alone. Root counts as user and group 65534, and what he does is
-//! done in their name. Somebody who may run another client than this one is not held back.
+//! The kernel checks permissions, but exempts root and processes with capabilities. So every
+//! request is checked again here, by uid and groups alone. Root is checked as, and acts as, uid and
+//! gid 65534. This does not restrain anyone who can run a different client.
 
 use std::cell::OnceCell;
 
@@ -13,20 +13,22 @@ use super::request::{Operation, Request};
 use crate::cache::{Attrs, NodeId};
 use crate::fs::{AttrChange, Fs, FsResult, KillSetId, OpenHow, TimeChange, XattrAnswer};
 
-/// What the kernel says of a file that is opened to be run.
+/// Open flag that the kernel sets when it opens a file for execution.
 const FMODE_EXEC: i32 = 0x20;
-/// User and group of nobody.
+/// The uid and gid of `nobody`.
 const NOBODY: u32 = 65_534;
 
 const ACL: &[u8] = b"system.posix_acl_access";
-/// The largest value of an attribute.
+/// Maximum size of an xattr value.
 const ACL_ROOM: u32 = 64 << 10;
 
 const READ: u32 = 4;
 const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
 
-/// Refuses what the caller may not do by his user and groups. From here on root is nobody.
+/// Applies root squashing to `request`: maps uid 0 to `nobody`, checks permissions by uid and
+/// groups while ignoring capabilities, and makes the request clear setuid and setgid bits as for an
+/// unprivileged caller. Fails if permission is denied.
 pub fn squash(fs: &Fs, request: &mut Request<'_>) -> FsResult<()> {
     let caller = match request.caller.uid {
         0 => Caller {
@@ -50,7 +52,7 @@ pub fn squash(fs: &Fs, request: &mut Request<'_>) -> FsResult<()> {
 struct Judge<'a> {
     fs: &'a Fs,
     caller: Caller,
-    /// Beside the caller's own; read when they matter.
+    /// The caller's supplementary groups, loaded on first use.
     groups: OnceCell<Vec<u32>>,
 }
 
@@ -99,7 +101,7 @@ impl Judge<'_> {
             Operation::GetXattr { name, .. } if name.starts_with(b"trusted.") => {
                 Err(FsError::NoAttribute)
             }
-            // Everybody may, or it goes through what was opened.
+            // These need no permission, or go through a handle that was checked at open.
             Operation::GetAttr { .. }
             | Operation::ReadLink
             | Operation::Read { .. }
@@ -128,8 +130,9 @@ impl Judge<'_> {
         self.fs.getattr(self.caller, node).map(|(attrs, _)| attrs)
     }
 
-    /// Writes take setuid and setgid, and nobody gives a file the rights of a group that is not his. Of who has the
-    /// capability the kernel does not ask for that.
+    /// Modifies `op` to clear setuid and setgid bits as for an unprivileged caller: writes and
+    /// truncation clear both, and setgid is dropped from a new mode if the caller is not in the
+    /// file's group. The kernel does not request this for callers with CAP_FSETID.
     fn take_set_id(&self, node: NodeId, op: &mut Operation<'_>) -> FsResult<()> {
         match op {
             Operation::Write { how, .. } => how.kill_suidgid |= !how.from_page_cache,
@@ -156,7 +159,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// What is made in such a folder gets the folder's group.
+    /// Clears setgid in the `mode` of a new file if its parent directory is setgid and the caller
+    /// is not in that directory's group, which the file inherits.
     fn take_set_gid(&self, folder: NodeId, mode: &mut u32) -> FsResult<()> {
         let attrs = self.attrs(folder)?;
         if attrs.mode & libc::S_ISGID != 0 && !self.is_in(attrs.gid) {
@@ -165,7 +169,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// As the kernel has it with fs.protected_hardlinks.
+    /// Checks that the caller may create a hard link to the given inode, by the kernel's
+    /// `fs.protected_hardlinks` rules. Fails with EPERM otherwise.
     fn may_link(&self, of: NodeId) -> FsResult<()> {
         let attrs = self.attrs(of)?;
         let runs_as_group = libc::S_ISGID | libc::S_IXGRP;
@@ -178,7 +183,8 @@ impl Judge<'_> {
         }
     }
 
-    /// A folder that gets another parent is changed itself.
+    /// Checks that the caller may move the entry `name` to another parent directory. If the entry
+    /// is a directory, this needs write permission on it, because its `..` changes.
     fn may_leave(&self, folder: NodeId, name: &[u8]) -> FsResult<()> {
         let entry = self.fs.lookup(self.caller, folder, name)?;
         let is_folder = entry.attrs.mode & libc::S_IFMT == libc::S_IFDIR;
@@ -212,7 +218,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether the caller may take this name away, or have it lead elsewhere.
+    /// Checks that the caller may unlink or replace the entry `name`: this needs write and search
+    /// permission on the directory and, if that is sticky, ownership of the directory or the entry.
     fn may_remove(&self, folder: NodeId, name: &[u8]) -> FsResult<()> {
         self.may(folder, WRITE | SEARCH)?;
         let attrs = self.attrs(folder)?;
@@ -244,7 +251,7 @@ impl Judge<'_> {
         if times.iter().any(|it| matches!(it, Some(TimeChange::To(_)))) {
             return self.owns(node);
         }
-        // touch(1) may, where it may write.
+        // Setting the times to now, as touch(1) does, needs only write permission.
         let touches = change.size.is_none() && times.iter().any(|it| it.is_some());
         match touches && attrs.uid != self.caller.uid {
             true => self.may(node, WRITE),
@@ -254,7 +261,7 @@ impl Judge<'_> {
 }
 
 impl Judge<'_> {
-    /// What the mode allows the caller.
+    /// Returns the rwx bits (0 to 7) that the file mode in `attrs` grants the caller.
     fn by_mode(&self, attrs: &Attrs) -> u32 {
         let rights = |shift: u32| attrs.mode >> shift & 7;
         match attrs.uid == self.caller.uid {
@@ -264,7 +271,8 @@ impl Judge<'_> {
         }
     }
 
-    /// What the entries of an ACL allow the caller, who does not own the object; `None` = they cannot be read.
+    /// Returns the rwx bits that the POSIX access ACL `acl` (in xattr format) grants the caller,
+    /// who must not be the owner. Returns `None` if the ACL is malformed.
     fn by_acl(&self, attrs: &Attrs, acl: &[u8]) -> Option<u32> {
         const USER: u32 = 0x02;
         const GROUP_OWNER: u32 = 0x04;
@@ -296,7 +304,8 @@ impl Judge<'_> {
     }
 }
 
-/// The groups of a process beside its own; none if it cannot be seen from here.
+/// Returns the supplementary groups of process `pid` from /proc, or an empty list if the process is
+/// not visible.
 fn groups_of(pid: u32) -> Vec<u32> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let groups = status.lines().find_map(|line| line.strip_prefix("Groups:"));
@@ -312,7 +321,7 @@ fn wanted(how: OpenHow) -> u32 {
     };
     truncates
         | match how.flags & libc::O_ACCMODE {
-            // What is run need not be readable.
+            // Executing a file needs execute permission, not read permission.
             libc::O_RDONLY if how.flags & FMODE_EXEC != 0 => SEARCH,
             libc::O_RDONLY => READ,
             libc::O_WRONLY => WRITE,

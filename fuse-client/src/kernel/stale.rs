@@ -1,11 +1,11 @@
 //! Replaces ESTALE with EIO where the kernel will not resolve the path again.
 //!
-//! - A request through a file handle has no path to retry. Its file is gone because the session that held it open
-//!   was lost, or because a merge replaced it.
+//! - A request through a file handle has no path to retry. Its file is gone because the session
+//!   that held it open was lost, or because a split-brain merge replaced it.
 //! - A path retry that spans the loss of a session gets no third attempt ([`PathRetries`]).
 //!
-//! fstat(2), fchmod(2) and the like arrive without a handle. They cannot be told from path operations, which need
-//! ESTALE, so they keep it.
+//! fstat(2), fchmod(2) and similar calls arrive without a handle. They are indistinguishable from
+//! path operations, which need ESTALE, so they still return ESTALE.
 
 use std::sync::Arc;
 
@@ -15,14 +15,14 @@ use super::reply::{Answerer, Reply};
 use super::request::{Operation, Request};
 use crate::fs::{DirSink, Interrupt, PathRetries};
 
-/// How a request reaches its object.
+/// How a request addresses its inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Access {
-    /// Through an open file.
+    /// Through an open file handle.
     Handle,
-    /// It may be part of path resolution: a lookup, a permission check or a symlink.
+    /// Possibly as part of path resolution: a lookup, a permission check or a readlink.
     Resolution,
-    /// It is the operation that a path was resolved for.
+    /// By path, as the final operation after path resolution.
     Resolved,
 }
 
@@ -49,13 +49,13 @@ impl Access {
     }
 }
 
-/// Applies these rules to the reply to one request.
+/// Wraps a responder and replaces ESTALE with EIO where the kernel cannot retry the request.
 pub(super) struct StaleFilter<A> {
     inner: A,
     retries: Arc<PathRetries>,
     thread: u32,
     access: Access,
-    /// Session losses when the request arrived.
+    /// Number of sessions lost so far, sampled when the request arrived.
     session_losses: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Becoming a daemon that tells its parent whether the mount works.
+//! Daemonizes the client and reports the result of the mount to the parent process.
 
 use std::cell::RefCell;
 use std::fs::{File, OpenOptions};
@@ -8,26 +8,26 @@ use std::rc::Rc;
 
 use rustix::pipe::{PipeFlags, pipe_with};
 
-/// What the child writes when the mount works; anything else is the reason why not.
+/// Sent by the child when the mount has succeeded. Anything else is an error message.
 const MOUNTED: &[u8] = b"+";
-/// Longest reason taken from the child.
+/// Maximum length of an error message read from the child.
 const REASON_BYTES_MAX: u64 = 64 << 10;
 
-/// Runs `work` in a child process of its own session and returns in the parent when the work says
-/// it is mounted, or in words why it is not. In the child this does not return.
+/// Forks a daemon in a new session that runs `work`. The parent returns once `work` calls its
+/// callback to report a successful mount, or fails. The child never returns.
 ///
-/// To be called before any thread is started.
+/// Must be called before any thread is spawned.
 ///
 /// # Errors
-/// The child's, or the system's.
+/// The child's error message, or the failure of pipe(2) or fork(2).
 pub fn start(
     work: impl FnOnce(Box<dyn FnOnce() -> Result<(), String>>) -> Result<(), String>,
 ) -> Result<(), String> {
     let (read, write) =
-        pipe_with(PipeFlags::CLOEXEC).map_err(|error| format!("cannot make a pipe: {error}"))?;
-    // SAFETY: no thread has been started yet, so the child has all there is and no lock is held.
+        pipe_with(PipeFlags::CLOEXEC).map_err(|error| format!("cannot create a pipe to the mount daemon: {error}"))?;
+    // SAFETY: the process is still single-threaded, so the child inherits no held lock.
     match unsafe { libc::fork() } {
-        -1 => Err(format!("cannot fork: {}", std::io::Error::last_os_error())),
+        -1 => Err(format!("cannot fork the mount daemon: {}", std::io::Error::last_os_error())),
         0 => {
             drop(read);
             std::process::exit(child(write, work))
@@ -44,11 +44,11 @@ fn parent(read: OwnedFd) -> Result<(), String> {
     File::from(read)
         .take(REASON_BYTES_MAX)
         .read_to_end(&mut words)
-        .map_err(|error| format!("the mount's process cannot be heard: {error}"))?;
+        .map_err(|error| format!("cannot read the mount result from the mount daemon: {error}"))?;
     if words == MOUNTED {
         Ok(())
     } else if words.is_empty() {
-        Err("the mount's process ended before the mount was made; see its log".to_owned())
+        Err("the mount daemon exited before the mount completed; see its log file".to_owned())
     } else {
         Err(String::from_utf8_lossy(&words).into_owned())
     }
@@ -58,7 +58,7 @@ fn child(
     write: OwnedFd,
     work: impl FnOnce(Box<dyn FnOnce() -> Result<(), String>>) -> Result<(), String>,
 ) -> i32 {
-    // Taken by whoever has something to say; the parent waits until it is closed.
+    // Taken by whichever path reports the result. The parent reads until the pipe is closed.
     let to_parent = Rc::new(RefCell::new(Some(File::from(write))));
     let for_success = to_parent.clone();
     let mounted = Box::new(move || {
@@ -66,29 +66,29 @@ fn child(
             Some(mut parent) => parent.write_all(MOUNTED),
             None => Ok(()),
         });
-        told.map_err(|error| format!("cannot leave the terminal: {error}"))
+        told.map_err(|error| format!("cannot detach the mount daemon from the terminal: {error}"))
     });
     let outcome = match rustix::process::setsid() {
         Ok(_) => work(mounted),
-        Err(error) => Err(format!("cannot leave the terminal: {error}")),
+        Err(error) => Err(format!("cannot detach the mount daemon from the terminal: {error}")),
     };
     let Err(sentence) = outcome else { return 0 };
     match to_parent.take() {
-        // If the parent is gone there is nobody to tell.
+        // Ignore a write error: the parent has exited.
         Some(mut parent) => drop(parent.write_all(sentence.as_bytes())),
         None => tracing::error!("{sentence}"),
     }
     1
 }
 
-/// Standard input, output and error become /dev/null, the working folder the root.
+/// Redirects stdin, stdout and stderr to /dev/null and changes the working directory to `/`.
 fn leave_terminal() -> std::io::Result<()> {
     let null = OpenOptions::new()
         .read(true)
         .write(true)
         .open("/dev/null")?;
     for stdio in 0..=2 {
-        // SAFETY: both descriptors are open, and std's handles of 0 to 2 go on being valid.
+        // SAFETY: both descriptors are open, and std's handles for 0 to 2 remain valid.
         if unsafe { libc::dup2(null.as_raw_fd(), stdio) } < 0 {
             return Err(std::io::Error::last_os_error());
         }

@@ -1,5 +1,5 @@
-//! `mount -o remount`: other flags for a mount that is there. The client that serves it goes on and
-//! is not told: every flag is one the kernel acts on by itself.
+//! `mount -o remount`: changes the flags of an existing mount. The running client is not notified,
+//! because the kernel enforces all of these flags itself.
 
 use std::time::{Duration, Instant};
 
@@ -9,20 +9,20 @@ use rustix::mount::{MountFlags, mount_remount};
 use crate::mounts;
 use crate::options::MountOptions;
 
-/// The kernel tells the client of a close without waiting for it, and until that is answered an
-/// unlinked file counts as in use, although nobody has it open: that passes by itself.
+/// How long to retry on EBUSY. The kernel sends RELEASE asynchronously, and until the reply a
+/// closed, unlinked file still counts as in use.
 const BUSY_MAX: Duration = Duration::from_secs(2);
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
-/// Gives the mount at the mount point the flags of these options. What else the options say (hosts,
-/// timeouts, the log) stays as it was mounted.
+/// Applies the mount(2) flags in `options` to the existing mount at the mount point. All other
+/// options (hosts, timeouts, logging) keep their original values.
 ///
 /// # Errors
-/// One sentence, when no volume is mounted there or the kernel refuses.
+/// Fails if no Mortar volume is mounted there or the kernel rejects the remount.
 pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
     let at = options.mount_point.display();
     let found = mounts::at(&options.mount_point)
-        .map_err(|error| format!("the table of mounts cannot be read: {error}"))?;
+        .map_err(|error| format!("cannot read the mount table: {error}"))?;
     if found.is_none_or(|mount| mount.fs_type != mounts::FS_TYPE) {
         return Err(format!(
             "no Mortar volume is mounted on {at}; mount it without the option 'remount'"
@@ -36,12 +36,13 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
             Err(Errno::BUSY) if start.elapsed() < BUSY_MAX => std::thread::sleep(BUSY_PAUSE),
             Err(Errno::BUSY) => {
                 return Err(format!(
-                    "{at} is in use: close what is open for writing there first"
+                    "cannot remount {at}: the mount is in use; close the files that are open for \
+                     writing first"
                 ));
             }
             Err(error) => {
                 let reason = std::io::Error::from(error);
-                return Err(format!("the kernel does not remount {at}: {reason}"));
+                return Err(format!("cannot remount {at}: {reason}"));
             }
         }
     }
@@ -49,7 +50,7 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
 
 fn flags_of(options: &MountOptions) -> MountFlags {
     let set = options.mount_flags();
-    // Without any of these a remount keeps what the mount had, and 'atime' would change nothing.
+    // Without any atime flag, a remount keeps the old setting and 'atime' would have no effect.
     match set.intersects(MountFlags::NOATIME | MountFlags::NODIRATIME) {
         true => set,
         false => set | MountFlags::RELATIME,

@@ -1,11 +1,11 @@
-//! Asynchronous writes as libaio submits them.
+//! Asynchronous writes through Linux native AIO, as libaio submits them.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
 
 const IOCB_CMD_PWRITE: u16 = 1;
 
-/// What the kernel says of one that has ended (`struct io_event`).
+/// An AIO completion (`struct io_event`).
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Event {
@@ -15,20 +15,20 @@ struct Event {
     second_result: i64,
 }
 
-/// Memory as O_DIRECT wants it.
+/// A buffer aligned for O_DIRECT.
 #[repr(align(4096))]
 #[derive(Clone)]
 pub struct Block<const BYTES: usize>(pub [u8; BYTES]);
 
-/// Writes all of these at once, each at its offset, and waits for them; returns what each came to, as
-/// write(2) would: a length or a negative errno.
+/// Submits all `(data, offset)` writes in one io_submit(2) and waits for them. Returns each write's
+/// result, in order: the number of bytes written or a negative errno.
 pub fn write_together(file: &File, writes: &[(&[u8], u64)]) -> Vec<i64> {
     let mut context: libc::c_ulong = 0;
     let room = writes.len() as libc::c_long;
     let mut blocks: Vec<libc::iocb> = (0u64..)
         .zip(writes)
         .map(|(number, (bytes, offset))| {
-            // SAFETY: all of its fields are numbers.
+            // SAFETY: `iocb` has only integer fields, so all zeros is valid.
             let mut block: libc::iocb = unsafe { std::mem::zeroed() };
             block.aio_data = number;
             block.aio_lio_opcode = IOCB_CMD_PWRITE;
@@ -41,8 +41,8 @@ pub fn write_together(file: &File, writes: &[(&[u8], u64)]) -> Vec<i64> {
         .collect();
     let mut pointers: Vec<*mut libc::iocb> = blocks.iter_mut().map(|one| &raw mut *one).collect();
     let mut events = vec![Event::default(); writes.len()];
-    // SAFETY: the kernel reads the blocks and what they point to until the events have come, and all
-    // of it lives longer; it writes as many events as there is room for.
+    // SAFETY: the control blocks and their buffers outlive the wait for all completions, and the
+    // kernel writes no more events than `events` holds.
     let came = unsafe {
         assert_eq!(libc::syscall(libc::SYS_io_setup, room, &raw mut context), 0);
         let submitted = libc::syscall(libc::SYS_io_submit, context, room, pointers.as_mut_ptr());

@@ -1,4 +1,4 @@
-//! Promise 8: what operations cost in requests.
+//! Promise 8: the number of requests that each file operation sends to the brick.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use crate::{Mount, until};
 
-/// Promise 8: what an operation costs in requests.
+/// Promise 8: each common file operation sends exactly the expected requests to the brick.
 #[test_macros::needs_root]
 #[test]
 fn requests_per_operation() {
     let mount = Mount::new();
     let counts = |what: &str, expected: &[(&str, u64)], act: &dyn Fn()| {
-        // Names and attributes of what went before are out of date.
+        // Let the dentries and attributes cached by earlier steps expire.
         std::thread::sleep(Duration::from_millis(1_200));
         fs::metadata(mount.root()).unwrap();
         mount.fake.take_counts();
@@ -35,7 +35,7 @@ fn requests_per_operation() {
         drop(fs::read(path("a")).unwrap())
     });
     let again = [("requests", 2), ("lookup", 1), ("open", 1)];
-    counts("read again", &again, &|| drop(fs::read(path("a")).unwrap()));
+    counts("cached read", &again, &|| drop(fs::read(path("a")).unwrap()));
     let rename = [("requests", 3), ("lookup", 2), ("rename", 1)];
     counts("rename", &rename, &|| {
         fs::rename(path("a"), path("b")).unwrap()
@@ -45,14 +45,14 @@ fn requests_per_operation() {
     let unlink = [("requests", 2), ("lookup", 1), ("unlink", 1)];
     counts("unlink", &unlink, &|| fs::remove_file(path("b")).unwrap());
     let absent = [("requests", 1), ("lookup", 1)];
-    counts("lookup of nothing", &absent, &|| {
+    counts("negative lookup", &absent, &|| {
         assert!(!path("x").exists())
     });
     for n in 0..200 {
         File::create(path(&format!("d/{n:03}"))).unwrap();
     }
-    // One for the folder's name, one for its attributes and all entries with theirs: once more when
-    // the listing began too long after the open.
+    // One request looks up the directory, and one fetches its attributes and all entries with
+    // theirs. The latter is repeated if the readdir starts too long after the open.
     let ls = || {
         let output = Command::new("ls").arg("-l").arg(path("d")).output();
         let said = String::from_utf8(output.unwrap().stdout).unwrap();
@@ -85,6 +85,6 @@ fn closed_files_are_released_in_the_background() {
         .collect();
     assert_eq!(open(), 50);
     drop(files);
-    until("all are released", || open() == 0);
+    until("all files are released", || open() == 0);
     mount.assert_quiet();
 }

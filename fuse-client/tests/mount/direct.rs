@@ -1,4 +1,4 @@
-//! Writes past the page cache: O_DIRECT, O_APPEND, and the same asynchronously.
+//! Writes that bypass the page cache: O_DIRECT and O_APPEND, synchronous and asynchronous.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::fd::AsRawFd;
@@ -20,7 +20,7 @@ fn open(mount: &Mount, name: &str, flags: i32) -> File {
         .unwrap()
 }
 
-/// Every 8 bytes say where they belong.
+/// Returns `len` bytes in which every 8-byte word holds its own offset.
 fn numbered(len: usize) -> Vec<u8> {
     (0..len as u64)
         .step_by(8)
@@ -48,7 +48,8 @@ fn an_asynchronous_append_lies_in_one_piece() {
     }
 }
 
-/// Another process reads the file through the page cache all the while.
+/// Completed asynchronous direct writes are visible to a concurrent reader that uses the page
+/// cache.
 #[test_macros::needs_root]
 #[test]
 fn asynchronous_direct_writes_are_seen_when_they_are_done() {
@@ -80,7 +81,7 @@ fn asynchronous_direct_writes_are_seen_when_they_are_done() {
             let results = write_together(&file, &writes);
             assert_eq!(results, [BLOCK as i64; BLOCKS]);
             let old = (0..BLOCKS).find(|at| read(*at) != block.0);
-            old.map(|at| format!("block {at} is old after round {round}"))
+            old.map(|at| format!("block {at} is stale after round {round}"))
         });
         done.store(true, Ordering::Relaxed);
         assert_eq!(stale, None);
@@ -88,8 +89,8 @@ fn asynchronous_direct_writes_are_seen_when_they_are_done() {
     mount.assert_quiet();
 }
 
-/// The kernel of the mount whose write fails takes it back: it truncates the file to where it ended
-/// when it last looked.
+/// The kernel rolls back a failed write by truncating the file to its cached size. That must not
+/// discard data appended by another mount.
 #[test_macros::needs_root]
 #[test]
 fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
@@ -136,7 +137,8 @@ fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
     }
 }
 
-/// Memory that cannot be read fails a write before the kernel sends anything of it.
+/// A write from an unreadable buffer fails (EFAULT) before the kernel sends any data. Its rollback
+/// must not discard data appended by another mount either.
 #[test_macros::needs_root]
 #[test]
 fn a_write_from_nowhere_cuts_off_nothing_of_another_mount() {
@@ -149,7 +151,7 @@ fn a_write_from_nowhere_cuts_off_nothing_of_another_mount() {
         let others = OpenOptions::new().append(true).open(other.join("f"));
         std::io::Write::write_all(&mut others.unwrap(), &[2; 4096]).unwrap();
         let nowhere = std::ptr::without_provenance(4096);
-        // SAFETY: the kernel looks for itself whether it can read there.
+        // SAFETY: the kernel validates the pointer and fails with EFAULT.
         let wrote = unsafe { libc::pwrite(file.as_raw_fd(), nowhere, 4096, 4096) };
         let error = std::io::Error::last_os_error().raw_os_error();
         assert_eq!((wrote, error), (-1, Some(libc::EFAULT)));

@@ -1,4 +1,4 @@
-//! A brick that dies, freezes or forgets us is a pause.
+//! Failover: applications only pause when a brick dies, freezes or loses the client's session.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -62,7 +62,7 @@ fn a_killed_primary_is_followed_by_the_other_brick_at_once() {
 fn a_frozen_primary_is_left_when_another_answers() {
     let mount = Mount::new();
     fs::write(mount.path("f"), b"1").unwrap();
-    // Until then the kernel answers from what it was told.
+    // Wait for the kernel's cached attributes to expire.
     std::thread::sleep(Duration::from_millis(1_100));
     mount.fake.freeze(0);
     let path = mount.path("f");
@@ -118,7 +118,7 @@ fn a_client_that_was_put_out_goes_on_with_a_new_session() {
     assert_eq!(
         shared.tree.lock().unwrap().opens.len(),
         2,
-        "opens are taken again"
+        "open files are reopened in the new session"
     );
     let refusal = locked.write_all_at(b"no", 0).unwrap_err();
     assert_eq!(refusal.raw_os_error(), Some(libc::EIO));
@@ -128,8 +128,8 @@ fn a_client_that_was_put_out_goes_on_with_a_new_session() {
     assert!(mount.log().contains("1 locks are lost"));
 }
 
-/// A change whose answer is lost together with the session is not made a second time where that
-/// could be seen: not an append, and not a write when others may have written since.
+/// If a change's reply is lost together with the session, the change is not retried where a repeat
+/// would be visible: never an append, nor a write if other clients may have written since.
 #[test_macros::needs_root]
 #[test]
 fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
@@ -156,7 +156,7 @@ fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
     io_error(plain.write_all_at(b"ONE\n", 0));
     lose(ReplyFenced);
     io_error(plain.set_len(12));
-    // Nobody can have come between when no brick knew anybody.
+    // If the bricks lost all sessions, no other client can have written in between.
     lose(ReplyUnknownSession);
     plain.write_all_at(b"One\n", 0).unwrap();
     lose(ReplyFenced);
@@ -169,8 +169,8 @@ fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
     assert_eq!(told, 4);
 }
 
-/// Every brick was started anew while the mount was idle. What is asked for meanwhile was begun by
-/// nobody, and waits.
+/// All bricks restart while the mount is idle. A request issued during their startup was not
+/// executed by any brick, so it blocks and then runs once.
 #[test_macros::needs_root]
 #[test]
 fn what_comes_while_all_bricks_start_is_done_when_they_serve() {
@@ -193,8 +193,8 @@ fn what_comes_while_all_bricks_start_is_done_when_they_serve() {
     mount.assert_quiet();
 }
 
-/// Every host lost its power: what was written and not synced is gone, and no fsync may call it
-/// durable. Who opens the file afterwards knows what it finds.
+/// After a power loss on all hosts, unsynced writes are gone, so fsync must fail once on each file
+/// that was open. Files opened afterwards are unaffected.
 #[test_macros::needs_root]
 #[test]
 fn an_fsync_after_every_page_cache_was_lost_says_so_once() {
@@ -217,7 +217,7 @@ fn an_fsync_after_every_page_cache_was_lost_says_so_once() {
         assert_eq!(told.raw_os_error(), Some(libc::EIO));
         open.sync_all().unwrap();
     }
-    // Under way when it came to pass.
+    // The fsync is in flight when the page caches are lost.
     *shared.page_cache.lock().unwrap() = "of the one after";
     *shared.ends_session.lock().unwrap() = Some(ReplyStatus::ReplyUnknownSession);
     shared.swallow_answer.store(true, Ordering::SeqCst);
@@ -243,7 +243,7 @@ fn a_program_that_waits_for_a_lost_volume_can_be_killed() {
         "{:?}",
         began.elapsed()
     );
-    // Nothing else was hurt.
+    // The mount still works.
     mount.fake.restart(0);
     fs::write(mount.path("x"), b"1").unwrap();
 }

@@ -1,5 +1,5 @@
-//! A replica set of two bricks that share one tree in memory, each with a port that speaks both
-//! planes; it can lose a brick, freeze one, and move its primary.
+//! A fake replica set: two bricks that share one in-memory tree, each serving the data protocol and
+//! gRPC on one port. Tests can kill or freeze a brick and change the primary.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{Read, Write};
@@ -29,49 +29,49 @@ use tonic::Status;
 
 use crate::tree::Tree;
 
-/// Ids of the two bricks; their peers have the same.
+/// IDs of the two bricks, also used as the IDs of their peers.
 pub const BRICKS: [u64; 2] = [11, 12];
 const VOLUME_ID: [u8; 16] = [7; 16];
 
-/// What the bricks share.
+/// State shared by both bricks.
 pub struct Shared {
     pub tree: Mutex<Tree>,
-    /// (session, slot) to the last seq and its reply.
+    /// The reply cache: the last sequence number and reply of each (session, slot).
     records: Mutex<HashMap<(u64, u32), Record>>,
-    /// How often each operation was asked for, and how many requests there were, keep-alives and
-    /// resends that were answered from the record left out.
+    /// Counts per operation and of requests in total, excluding keepalives and retransmissions
+    /// served from the reply cache.
     counts: Mutex<BTreeMap<&'static str, u64>>,
-    /// Requests answered from the record.
+    /// Number of requests served from the reply cache.
     pub resent: AtomicU64,
     primary: AtomicU64,
     epoch: AtomicU64,
-    /// The next change is made, but its answer never leaves: the connection is cut.
+    /// If set, the next change is applied but the connection is closed instead of replying.
     pub swallow_answer: AtomicBool,
-    /// How the session of the swallowed answer is ended with it, if it is.
+    /// If set, dropping a reply also ends its session, with this status.
     pub ends_session: Mutex<Option<ReplyStatus>>,
-    /// What the bricks call their page cache.
+    /// The page cache identifier that the bricks report in their `Hello`.
     pub page_cache: Mutex<&'static str>,
-    /// Sessions that have been put out.
+    /// Evicted sessions.
     pub fenced: Mutex<Vec<u64>>,
-    /// The bricks are starting and serve nobody yet.
+    /// If set, the bricks are starting up and reply "not ready".
     pub starts: AtomicBool,
-    /// Sessions that no brick knows any more.
+    /// Sessions that are no longer known to any brick.
     pub forgotten: Mutex<Vec<u64>>,
     view: watch::Sender<View>,
     runtime: tokio::runtime::Runtime,
 }
 
-/// The last seq of a slot, its reply and the bytes beside it.
+/// A reply cache entry: sequence number, reply and payload.
 type Record = (u64, Reply, Bytes);
 
-/// One brick's port.
+/// One brick's listener state and connections.
 struct Port {
     alive: Arc<AtomicBool>,
     frozen: Arc<AtomicBool>,
     streams: Arc<Mutex<Vec<TcpStream>>>,
 }
 
-/// The set.
+/// The fake replica set.
 pub struct Fake {
     pub shared: Arc<Shared>,
     ports: Mutex<Vec<Port>>,
@@ -79,7 +79,7 @@ pub struct Fake {
 }
 
 impl Fake {
-    /// Starts both bricks; the first is primary.
+    /// Starts a fake replica set of two bricks on local ports, with the first as primary.
     pub fn start() -> Fake {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -123,23 +123,23 @@ impl Fake {
         fake
     }
 
-    /// Requests and operations since the last call; keep-alives left out.
+    /// Returns and resets the counts of requests and of each operation, excluding keepalives.
     pub fn take_counts(&self) -> BTreeMap<&'static str, u64> {
         std::mem::take(&mut self.shared.counts.lock().unwrap())
     }
 
-    /// The brick's process dies: its connections are reset, its port refuses.
+    /// Simulates a crash of the brick with index `at`: closes its connections and its listener.
     pub fn kill(&self, at: usize) {
         let port = &self.ports.lock().unwrap()[at];
         port.alive.store(false, Ordering::SeqCst);
-        // The listener's thread ends with this, and the port refuses.
+        // Wake the listener thread so that it exits and the port refuses connections.
         let _ = TcpStream::connect(("127.0.0.1", self.port_numbers[at]));
         for stream in port.streams.lock().unwrap().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
-    /// The brick's process starts again on the same port.
+    /// Restarts the killed brick with index `at` on its previous port.
     pub fn restart(&self, at: usize) {
         let number = self.port_numbers[at];
         let listener = (0..200)
@@ -147,25 +147,26 @@ impl Fake {
                 std::thread::sleep(Duration::from_millis(10));
                 TcpListener::bind(("127.0.0.1", number)).ok()
             })
-            .expect("the port is free again");
+            .expect("the brick's port should become free again");
         self.ports.lock().unwrap()[at] = self.open_port(listener, BRICKS[at]);
     }
 
-    /// The brick takes requests and answers nothing.
+    /// Freezes the brick with index `at`: it still accepts requests but never replies.
     pub fn freeze(&self, at: usize) {
         self.ports.lock().unwrap()[at]
             .frozen
             .store(true, Ordering::SeqCst);
     }
 
-    /// Another brick becomes primary, in a new epoch.
+    /// Makes the brick with index `at` primary in a new epoch and publishes the new registry view.
     pub fn set_primary(&self, at: usize) {
         self.shared.epoch.fetch_add(1, Ordering::SeqCst);
         self.shared.primary.store(BRICKS[at], Ordering::SeqCst);
         self.publish(VolumeStatus::VolumeStarted);
     }
 
-    /// The view says this of the volume.
+    /// Publishes a new registry view with the current epoch and primary and the given volume
+    /// `status`.
     pub fn publish(&self, status: VolumeStatus) {
         let peer = |at: usize| Peer {
             id: BRICKS[at],
@@ -242,7 +243,7 @@ impl Fake {
         port
     }
 
-    /// A gRPC server on a port of its own; returns its number.
+    /// Starts a gRPC server for the pool service on an ephemeral port and returns the port number.
     fn start_grpc(&self) -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -260,7 +261,8 @@ impl Fake {
     }
 }
 
-/// One connection: data is answered here, anything else is passed on to the gRPC server.
+/// Serves one client connection to `brick`: handles the data protocol directly and proxies anything
+/// else to the gRPC server on port `grpc`.
 fn serve(shared: &Shared, stream: TcpStream, brick: u64, frozen: &AtomicBool, grpc: u16) {
     let mut first = [0; 4];
     match stream.peek(&mut first) {
@@ -308,7 +310,7 @@ fn serve_data(
     } else {
         "no such volume".to_owned()
     };
-    // As release 0.1.0 greets: clients are newer than hosts at times.
+    // Send the `Hello` of release 0.1.0, since clients may be newer than servers.
     let answer = Hello {
         wire_version: 1,
         from_brick: brick,
@@ -380,7 +382,7 @@ impl Shared {
         if request.seq != 0
             && let Some((seq, reply, payload)) = self.records.lock().unwrap().get(&key)
         {
-            assert!(request.seq >= *seq, "a slot never counts back");
+            assert!(request.seq >= *seq, "a slot's sequence number must never decrease");
             if request.seq == *seq {
                 self.resent.fetch_add(1, Ordering::SeqCst);
                 return (reply.clone(), payload.clone());
@@ -431,7 +433,7 @@ impl Shared {
                 _ => "other",
             });
         }
-        // Releases that go by themselves do so in the background, whenever it suits.
+        // Release-only requests are sent in the background at arbitrary times, so skip them.
         if names.iter().any(|name| *name != "release") {
             *counts.entry("requests").or_default() += 1;
         }
@@ -448,7 +450,7 @@ struct Service {
 type Answer<T> = Result<tonic::Response<T>, Status>;
 
 fn not_here<T>() -> Answer<T> {
-    Err(Status::unimplemented("not in the fake"))
+    Err(Status::unimplemented("not implemented by the fake replica set"))
 }
 
 #[tonic::async_trait]

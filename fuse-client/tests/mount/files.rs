@@ -1,4 +1,4 @@
-//! Files, folders, attributes, as programs use them.
+//! File, directory and attribute operations as applications use them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -76,7 +76,7 @@ fn attributes_times_space_and_xattrs() {
         (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()),
         (0o640, 7, 8)
     );
-    // -1.2 s and a time far away.
+    // -1.2 s, and a time in the far future.
     for (secs, nanos) in [(-2, 800_000_000), (4_000_000_000, 5)] {
         let time = rustix::fs::Timespec {
             tv_sec: secs,
@@ -158,7 +158,7 @@ fn a_folder_of_1000_entries_is_listed_whole() {
         names
     };
     assert_eq!(list(&dir), names);
-    // Another name for the folder's content, read while entries go.
+    // Remove entries while the directory is being read.
     let mut left = names.clone();
     for (at, entry) in fs::read_dir(&dir).unwrap().enumerate() {
         let name = entry.unwrap().file_name().into_string().unwrap();
@@ -179,7 +179,7 @@ fn seekdir_goes_anywhere() {
     for n in 0..300 {
         File::create(mount.path(&format!("{n}"))).unwrap();
     }
-    // SAFETY: a directory stream of our own, closed at the end; names are copied out at once.
+    // SAFETY: the directory stream is private and closed at the end; names are copied immediately.
     unsafe {
         let path = std::ffi::CString::new(mount.root().to_str().unwrap()).unwrap();
         let stream = libc::opendir(path.as_ptr());

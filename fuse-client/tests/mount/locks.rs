@@ -1,4 +1,4 @@
-//! Two mounts of one volume.
+//! Locking and cache coherence between two mounts of one volume.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -41,11 +41,11 @@ fn appends_from_two_mounts_lose_nothing() {
 }
 
 pub fn fcntl_lock(file: &File, kind: i32, wait: bool) -> std::io::Result<()> {
-    // SAFETY: flock is plain data, for which zero is a value.
+    // SAFETY: `flock` is plain data, for which all zeros is valid.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = kind as i16;
     let command = if wait { libc::F_SETLKW } else { libc::F_SETLK };
-    // SAFETY: the descriptor is open and `lock` lives through the call.
+    // SAFETY: the descriptor is open and `lock` outlives the call.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &lock) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
@@ -111,14 +111,14 @@ fn locks_end_with_the_file_that_held_them_and_waiters_can_be_ended() {
         .unwrap();
     let refusal = fcntl_lock(&other, libc::F_WRLCK, false).unwrap_err();
     assert_eq!(refusal.raw_os_error(), Some(libc::EAGAIN));
-    // A waiter in the other mount that gives up after a second.
+    // A waiter on the other mount times out after one second.
     let status = Command::new("flock")
         .args(["-w", "1"])
         .arg(second.join("f"))
         .arg("true")
         .status();
     assert_eq!(status.unwrap().code(), Some(1));
-    // And one that is killed.
+    // Another waiter is killed.
     let mut waiter = Command::new("flock")
         .arg(second.join("f"))
         .arg("true")
@@ -137,7 +137,7 @@ fn locks_end_with_the_file_that_held_them_and_waiters_can_be_ended() {
     drop(held);
     fcntl_lock(&other, libc::F_WRLCK, true).unwrap();
     drop(other);
-    until("the last lock is gone", || {
+    until("the last lock is released", || {
         mount.fake.shared.tree.lock().unwrap().locks.is_empty()
     });
     mount.assert_quiet();
@@ -160,8 +160,8 @@ fn what_another_mount_wrote_is_seen_after_open() {
     assert_eq!(fs::read(&path).unwrap(), b"other");
 }
 
-/// Another mount has put another directory in the place of one that this mount's kernel knows: it is
-/// the other that is moved, and what is found below its new name is the other's.
+/// Another mount replaces a directory whose dentry this mount has cached. A rename must move the
+/// replacement, and the new path must show the replacement's contents at once.
 #[test_macros::needs_root]
 #[test]
 fn what_is_renamed_is_what_the_name_holds_and_found_so_at_once() {
@@ -182,7 +182,8 @@ fn what_is_renamed_is_what_the_name_holds_and_found_so_at_once() {
     mount.assert_quiet();
 }
 
-/// The same of the other side of an exchange, which the kernel does not look up for it either.
+/// RENAME_EXCHANGE must use the current target when another mount has replaced it, although the
+/// kernel does not look up the cached target dentry again.
 #[test_macros::needs_root]
 #[test]
 fn what_is_exchanged_is_what_both_names_hold() {

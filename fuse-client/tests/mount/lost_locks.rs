@@ -1,5 +1,5 @@
-//! A session is put out while it holds locks: through a descriptor that held one nothing is changed
-//! and nothing is read any more, however the program goes about it.
+//! Eviction of a session that holds locks: every read or modification through a descriptor that
+//! held a lock must fail, whichever system call is used.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,7 +12,7 @@ use crate::{Mount, until};
 
 const CONTENT: [u8; 4096] = [b'a'; 4096];
 
-/// A file that was read under a lock.
+/// Creates a file, write-locks it and reads it into the page cache. Returns the locked file.
 fn locked(mount: &Mount) -> File {
     let path = mount.path("locked");
     fs::write(&path, CONTENT).unwrap();
@@ -23,7 +23,7 @@ fn locked(mount: &Mount) -> File {
     file
 }
 
-/// The bricks know the session no more.
+/// Evicts the client's session on the fake bricks and discards all opens and locks.
 fn put_out(mount: &Mount) {
     let shared = &mount.fake.shared;
     let (session, _) = shared.tree.lock().unwrap().opens[0];
@@ -45,29 +45,30 @@ fn outcome(returned: i64) -> io::Result<()> {
     }
 }
 
-/// A page that the kernel maps.
+/// A shared, read-only mapping of one page.
 struct Mapped(*mut libc::c_void);
 
 impl Mapped {
     fn new(file: &File) -> Mapped {
         let (read, shared) = (libc::PROT_READ, libc::MAP_SHARED);
         let none = std::ptr::null_mut();
-        // SAFETY: a new mapping, at a place of the kernel's choice.
+        // SAFETY: creates a new mapping at an address that the kernel chooses.
         let at = unsafe { libc::mmap(none, CONTENT.len(), read, shared, file.as_raw_fd(), 0) };
         assert_ne!(at, libc::MAP_FAILED);
         Mapped(at)
     }
 
-    /// Has the kernel read it: that fails where a program would get SIGBUS.
+    /// Reads the mapped page by writing it to a pipe, so that a fault yields an error instead of
+    /// SIGBUS.
     fn read(&self) -> io::Result<()> {
         let mut pipe = [0; 2];
-        // SAFETY: two descriptors are written to `pipe`.
+        // SAFETY: `pipe` has space for the two descriptors.
         outcome(i64::from(unsafe { libc::pipe(pipe.as_mut_ptr()) })).unwrap();
-        // SAFETY: the mapping lives as long as `self`; that it may not be readable is the question.
+        // SAFETY: the mapping lives as long as `self`; if it is unreadable, write(2) fails.
         let wrote = unsafe { libc::write(pipe[1], self.0, CONTENT.len()) };
         let wrote = outcome(wrote as i64);
         for end in pipe {
-            // SAFETY: both are open and nobody else's.
+            // SAFETY: both descriptors are open and owned by this function.
             unsafe { libc::close(end) };
         }
         wrote
@@ -76,7 +77,7 @@ impl Mapped {
 
 impl Drop for Mapped {
     fn drop(&mut self) {
-        // SAFETY: it was mapped by `new`.
+        // SAFETY: `new` created this mapping.
         unsafe { libc::munmap(self.0, CONTENT.len()) };
     }
 }
@@ -100,22 +101,22 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
 
     let copied = |from: &File, to: &File| {
         let (mut at, mut to_at) = (0, 0);
-        // SAFETY: both offsets live through the call.
+        // SAFETY: both offsets outlive the call.
         outcome(unsafe {
             libc::copy_file_range(from.as_raw_fd(), &mut at, to.as_raw_fd(), &mut to_at, 4, 0)
         } as i64)
     };
-    // SAFETY: plain numbers.
+    // SAFETY: all arguments are integers.
     let allocated = outcome(unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, 8192) }.into());
-    // SAFETY: the same.
+    // SAFETY: all arguments are integers.
     let sought = outcome(unsafe { libc::lseek(file.as_raw_fd(), 0, libc::SEEK_DATA) });
     let refused = [
         ("write", file.write_all_at(b"no", 0)),
         ("write to another file", other.write_all_at(b"no", 0)),
         ("ftruncate", file.set_len(1)),
         ("fallocate", allocated),
-        ("copy_file_range to it", copied(&other, &file)),
-        ("copy_file_range from it", copied(&file, &other)),
+        ("copy_file_range to the locked file", copied(&other, &file)),
+        ("copy_file_range from the locked file", copied(&file, &other)),
         ("lseek", sought),
         ("fsync", file.sync_all()),
         ("lock", fcntl_lock(&file, libc::F_WRLCK, false)),
@@ -125,8 +126,8 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
         assert_eq!(errno, Some(libc::EIO), "{what}");
     }
     assert_eq!(content(&mount), CONTENT);
-    // What the kernel had cached it is told to drop, without waiting for it.
-    until("a read of a cached page answers EIO", || {
+    // The kernel's cached pages are invalidated asynchronously.
+    until("a read of a cached page fails with EIO", || {
         let read = file.read_exact_at(&mut [0; 4], 0);
         read.is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
     });
@@ -139,7 +140,7 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
     assert!(mount.log().contains("1 locks are lost"));
 }
 
-/// What is under way when the session is put out is sent again in the next one: not without its lock.
+/// A change in flight during the eviction must not be retried in the new session without its lock.
 #[test_macros::needs_root]
 #[test]
 fn a_change_under_way_is_not_made_when_its_lock_is_lost() {
@@ -148,7 +149,7 @@ fn a_change_under_way_is_not_made_when_its_lock_is_lost() {
         ("write", |file| file.write_all_at(b"no", 0)),
         ("ftruncate", |file| file.set_len(1)),
         ("fallocate", |file| {
-            // SAFETY: plain numbers.
+            // SAFETY: all arguments are integers.
             outcome(unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, 8192) }.into())
         }),
     ];
@@ -183,7 +184,8 @@ fn a_change_by_path_that_discovers_the_eviction_is_not_retried() {
     fs::remove_file(&journal).unwrap();
 }
 
-/// The kernel copies a write into the page cache before it learns that the write fails.
+/// The data of a failed write must not be readable, although the kernel copies it into the page
+/// cache before the write fails.
 #[test_macros::needs_root]
 #[test]
 fn the_bytes_of_a_refused_write_are_not_read() {
@@ -191,14 +193,14 @@ fn the_bytes_of_a_refused_write_are_not_read() {
     let file = locked(&mount);
     let reader = File::open(mount.path("locked")).unwrap();
     put_out(&mount);
-    until("the loss of the lock has dropped the pages", || {
+    until("the lock loss has invalidated the cached pages", || {
         file.sync_all().is_err() && file.read_exact_at(&mut [0; 4], 0).is_err()
     });
     for _ in 0..3 {
         assert_eq!(fs::read(mount.path("locked")).unwrap(), CONTENT);
         file.write_all_at(b"refused", 100).unwrap_err();
     }
-    until("an open descriptor reads what the bricks hold", || {
+    until("an open descriptor reads the data stored on the bricks", || {
         let mut read = [0; CONTENT.len()];
         reader.read_exact_at(&mut read, 0).unwrap();
         read == CONTENT

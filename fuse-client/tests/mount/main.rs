@@ -1,4 +1,5 @@
-//! The client as its users see it: the real program and a real mount, over a replica set in memory.
+//! Black-box tests of the client: the real binary and a real FUSE mount, backed by an in-memory
+//! replica set.
 
 mod aio;
 mod cost;
@@ -21,7 +22,7 @@ use fake::Fake;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_mount-mortar");
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A volume that is mounted until it is dropped.
+/// A mounted test volume, unmounted on drop.
 struct Mount {
     fake: Fake,
     folder: tempfile::TempDir,
@@ -64,7 +65,8 @@ impl Mount {
             .unwrap()
     }
 
-    /// A second mount of the same volume, as on another host.
+    /// Mounts the same volume a second time, simulating another client, and returns the mount
+    /// point.
     fn second(&mut self) -> PathBuf {
         let at = self.folder.path().join("second");
         fs::create_dir(&at).unwrap();
@@ -90,7 +92,7 @@ impl Mount {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
-    /// The log has nothing that a human must look at.
+    /// Asserts that the client's log contains no warnings or errors.
     fn assert_quiet(&self) {
         let log = self.log();
         let loud: Vec<_> = log
@@ -116,7 +118,7 @@ impl Drop for Mount {
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !done() {
-        assert!(Instant::now() < deadline, "{what} does not come true");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,4 +1,4 @@
-//! Mounting, refusals, unmounting.
+//! Mounting, mount failures and unmounting.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -25,7 +25,7 @@ fn unmounting_ends_the_session_and_the_process() {
     until("the session ends", || {
         mount.fake.take_counts().contains_key("session_close")
     });
-    // In the foreground, by SIGTERM.
+    // A foreground mount is unmounted by SIGTERM.
     let options = format!("port={}", mount.fake.port_numbers[1]);
     let mut process = Command::new(PROGRAM)
         .args(["--foreground", "127.0.0.1:/v01"])
@@ -35,7 +35,7 @@ fn unmounting_ends_the_session_and_the_process() {
         .stdout(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    until("it is mounted", || is_mounted(&mount.root()));
+    until("the volume is mounted", || is_mounted(&mount.root()));
     assert_eq!(fs::read(mount.path("f")).unwrap(), b"1");
     let pid = rustix::process::Pid::from_child(&process);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -153,7 +153,7 @@ fn the_library_serves_as_our_own_loop_does() {
         .map(|entry| entry.unwrap().file_name())
         .collect();
     assert_eq!(names, ["g"]);
-    // Several pages, listed again at once.
+    // List a directory of several readdir pages repeatedly, without a pause.
     const MANY: usize = 700;
     fs::create_dir(mount.path("many")).unwrap();
     for number in 0..MANY {

@@ -1,4 +1,4 @@
-//! An in-memory file tree that does what a replica set does for one request after the other.
+//! An in-memory file tree that executes operations sequentially, as a replica set would.
 
 mod locks;
 
@@ -23,14 +23,14 @@ struct Node {
     xattrs: BTreeMap<Vec<u8>, Bytes>,
 }
 
-/// The tree, and what sessions hold.
+/// The file tree, with the open files and locks of all sessions.
 pub struct Tree {
     nodes: HashMap<Gfid, Node>,
     clock: u64,
-    /// (session, gfid)
+    /// Open files, as (session, gfid).
     pub opens: Vec<(u64, Gfid)>,
     pub locks: Vec<(Gfid, Lock)>,
-    /// Every write is refused with ENOSPC.
+    /// If set, every write fails with ENOSPC.
     pub is_full: bool,
 }
 
@@ -63,7 +63,8 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Does one operation. `payload` holds the bytes of writes and takes those of reads.
+    /// Executes one operation on the tree; a failure is returned as the result's errno. Write data
+    /// is consumed from `input`, and read data is appended to `output`.
     pub fn apply(
         &mut self,
         session: u64,
@@ -82,13 +83,14 @@ impl Tree {
         })
     }
 
-    /// The bytes of a file, by path below the root.
+    /// Returns the contents of the file `name` in the root directory, or `None` if it does not
+    /// exist.
     pub fn bytes_of(&self, name: &[u8]) -> Option<Vec<u8>> {
         let gfid = self.nodes[&Gfid::ROOT].children.get(name)?;
         Some(self.nodes[gfid].data.clone())
     }
 
-    /// Somebody else changes a file.
+    /// Replaces the contents of the file `name` in the root directory, simulating another client.
     pub fn replace(&mut self, name: &[u8], bytes: &[u8]) {
         let gfid = self.nodes[&Gfid::ROOT].children[name];
         self.changed(gfid, true).unwrap().data = bytes.to_vec();

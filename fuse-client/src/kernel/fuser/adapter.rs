@@ -1,4 +1,4 @@
-//! fuser's calls become requests.
+//! Translates fuser's callbacks to requests for the handler.
 
 use std::ffi::OsStr;
 use std::io;
@@ -27,13 +27,13 @@ use crate::kernel::request::{Operation, Request};
 use crate::kernel::{MAX_BACKGROUND, MAX_WRITE_BYTES};
 use crate::options::ListingAttributes;
 
-/// fuser's view of the file system.
+/// Implements fuser's `Filesystem` trait on top of the request handler.
 pub struct Adapter {
-    /// What serves.
+    /// Serves the translated requests.
     pub handler: Handler,
-    /// Whether listings bring attributes.
+    /// Whether to enable READDIRPLUS.
     pub listing: ListingAttributes,
-    /// Writes that reads wait for.
+    /// In-flight buffered writes, which overlapping reads must wait for.
     pub page_writes: PageWrites,
 }
 
@@ -50,10 +50,10 @@ impl Adapter {
 }
 
 impl Filesystem for Adapter {
-    /// Asks the kernel for what the file system builds on; see `own/init.rs` for why.
+    /// Requests FUSE capabilities and sets size limits during FUSE_INIT (see `own/init.rs`).
     fn init(&mut self, _req: &fuser::Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Not FUSE_ASYNC_DIO: the pieces of one append would come side by side, and the library does
-        // not tell in which order.
+        // No FUSE_ASYNC_DIO: the chunks of one append would arrive concurrently, and fuser does not
+        // expose their order.
         let mut wanted = InitFlags::FUSE_ATOMIC_O_TRUNC
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_POSIX_LOCKS
@@ -69,11 +69,11 @@ impl Filesystem for Adapter {
             wanted |= InitFlags::FUSE_DO_READDIRPLUS;
         }
         if let Err(missing) = config.add_capabilities(wanted) {
-            tracing::info!("this kernel's FUSE lacks {missing:?}; the mount does without");
-            // What is left is offered by the kernel, so this cannot be refused.
+            tracing::info!("the kernel lacks the FUSE capabilities {missing:?}; continuing without them");
+            // Cannot fail: the kernel offers all remaining capabilities.
             let _ = config.add_capabilities(wanted & !missing);
         }
-        // Both refuse only zero and what is above fuser's own limits.
+        // Both setters reject only zero and values above fuser's own limits.
         let _ = config.set_max_write(MAX_WRITE_BYTES as u32);
         let _ = config.set_max_background(MAX_BACKGROUND);
         Ok(())
@@ -589,7 +589,7 @@ impl Filesystem for Adapter {
         _flags: PollFlags,
         reply: ReplyPoll,
     ) {
-        // The kernel then takes every file for ready, which they are, and does not ask again.
+        // On ENOSYS the kernel treats all files as ready, which they are, and stops sending POLL.
         reply.error(Errno::ENOSYS);
     }
 }

@@ -1,4 +1,4 @@
-//! Answers in fuser's forms.
+//! Sends replies through fuser's typed reply objects.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -19,7 +19,7 @@ use crate::fs::{DirSink, Entry, Interrupt, Listed, PageUse, Room};
 use crate::kernel::convert::{device_to_kernel, lock_type_to_kernel};
 use crate::kernel::reply::{Answerer, BLOCK_BYTES, GENERATION, Reply};
 
-/// The form in which fuser wants the answer of one request.
+/// The typed reply object that fuser supplied with a request.
 pub enum Form {
     Attr(ReplyAttr),
     Create(ReplyCreate),
@@ -89,7 +89,8 @@ impl Answerer for Form {
             (Form::Directory(to), Reply::Listing) => to.ok(),
             (Form::DirectoryPlus(to), Reply::Listing) => to.ok(),
             (form, reply) => {
-                tracing::error!("an answer of another form than the request's: {reply:?}");
+                tracing::error!("internal error: reply type does not match the FUSE request; returning EIO: \
+                     {reply:?}");
                 form.fail(Errno::EIO);
             }
         }
@@ -124,7 +125,7 @@ impl DirSink for Form {
         let full = match (self, entry.plus) {
             (Form::Directory(to), _) => to.add(ino, cookie, file_type(entry.kind), name),
             (Form::DirectoryPlus(to), plus) => {
-                // Node 0 says that the kernel is to look the name up.
+                // Node ID 0 makes the kernel look the entry up separately.
                 let named = Attrs {
                     mode: entry.kind,
                     ..Attrs::default()
@@ -142,7 +143,8 @@ impl DirSink for Form {
     }
 }
 
-/// fuser has one timeout for the name and the attributes of what was made.
+/// Sends the reply to a CREATE request. fuser takes a single TTL for both the dentry and the
+/// attributes, so the shorter of the two is used.
 fn created(to: ReplyCreate, entry: &Entry, handle: FileHandle, flags: FopenFlags) {
     to.created(
         &entry.attr_timeout.min(entry.entry_timeout),
@@ -184,7 +186,8 @@ fn errno(error: FsError) -> Errno {
     Errno::from_i32(error.errno())
 }
 
-/// `node` is both nodeid and `st_ino` of what the kernel is told: see [`NodeId`].
+/// Converts `attrs` to fuser's attribute type. `node` becomes both the FUSE node ID and `st_ino`
+/// (see [`NodeId`]).
 fn attr_of(node: NodeId, attrs: &Attrs) -> FileAttr {
     FileAttr {
         ino: INodeNo(node.0),

@@ -1,4 +1,4 @@
-//! From fuser's types to ours.
+//! Conversions from fuser's types to the client's.
 
 use std::time::UNIX_EPOCH;
 
@@ -9,7 +9,7 @@ use crate::cache::{NodeId, Timestamp};
 use crate::fs::{FsResult, KillSetId, LockAsk, LockRange, OpenHow, TimeChange};
 use crate::kernel::convert::lock_type_from_kernel;
 
-/// Who asks.
+/// Returns the uid, gid and pid of the process that issued `req`, with a umask of 0.
 pub fn caller_of(req: &fuser::Request) -> Caller {
     Caller {
         uid: req.uid(),
@@ -19,7 +19,8 @@ pub fn caller_of(req: &fuser::Request) -> Caller {
     }
 }
 
-/// Who makes something.
+/// Returns the uid, gid and pid of the process that issued `req`, together with its `umask`, for
+/// requests that create an inode.
 pub fn maker(req: &fuser::Request, umask: u32) -> Caller {
     Caller {
         umask,
@@ -27,16 +28,20 @@ pub fn maker(req: &fuser::Request, umask: u32) -> Caller {
     }
 }
 
-/// How to open.
+/// Builds the open options from open(2) `flags`. Whether to clear setuid and setgid is left
+/// unspecified, because fuser does not report it.
 pub fn open_how(flags: i32) -> OpenHow {
     let kill = KillSetId::NotTold;
     OpenHow { flags, kill }
 }
 
-/// All locks are asked for as POSIX locks of the kernel's owner: a flock's owner is its open file,
-/// so it behaves as flock does, but the two kinds exclude each other. Guessing the kind would be
-/// worse: two mounts that guess differently would both hold the lock. A lock on the whole file is
-/// marked, so that it also excludes the flocks of the other loop.
+/// Builds a lock request from the arguments of fuser's getlk or setlk callback.
+///
+/// fuser does not distinguish flock from fcntl locks, so every lock is requested as a POSIX lock of
+/// the kernel's lock owner. A flock is owned by its open file and so keeps its semantics, but the
+/// two kinds conflict. Guessing the kind would be worse: two mounts that guess differently would
+/// both hold the lock. A whole-file lock is flagged as a possible flock, so that it also conflicts
+/// with flocks taken through the built-in loop.
 pub fn lock_ask(
     ino: INodeNo,
     fh: FileHandle,
@@ -60,8 +65,11 @@ pub fn lock_ask(
     })
 }
 
-/// fuser 0.18 takes the nanoseconds of a time before 1970 from the seconds instead of adding them:
-/// -1.2 s (-2 s and 800 ms) comes as -2.8 s. So the parts of what it says are the kernel's own.
+/// Converts a setattr timestamp from fuser, correcting a bug with times before 1970.
+///
+/// fuser 0.18 subtracts the nanoseconds of such a time instead of adding them: -1.2 s (-2 s plus
+/// 800 ms) arrives as -2.8 s. Its seconds and nanoseconds are therefore the kernel's original
+/// fields and are used unchanged.
 pub fn time_change(time: TimeOrNow) -> TimeChange {
     match time {
         TimeOrNow::Now => TimeChange::Now,
@@ -92,7 +100,7 @@ mod tests {
 
     #[test]
     fn times_before_1970_are_what_the_kernel_said() {
-        // As fuser 0.18 makes it of -2 s and 800,000,000 ns.
+        // The value that fuser 0.18 produces for -2 s plus 800,000,000 ns.
         let from_fuser = UNIX_EPOCH - Duration::new(2, 800_000_000);
         let change = time_change(TimeOrNow::SpecificTime(from_fuser));
         assert_eq!(
@@ -107,7 +115,7 @@ mod tests {
             nanos: 800_000_000,
         });
         assert_eq!(shown, UNIX_EPOCH - Duration::new(1, 200_000_000));
-        // Out of what the system can hold: no panic.
+        // Out-of-range times must not panic.
         system_time(Timestamp {
             secs: i64::MAX,
             nanos: 999_999_999,

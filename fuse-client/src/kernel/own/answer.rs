@@ -1,4 +1,4 @@
-//! The answer of one request, on its way.
+//! The pending reply to one FUSE request of the built-in loop.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::order::Turn;
 use crate::fs::{DirSink, Interrupt};
 use crate::kernel::reply::{Answerer, Reply};
 
-/// Answers exactly once: with EIO when it is dropped instead.
+/// Sends exactly one reply to a request. Replies EIO if dropped without a reply.
 pub struct Answer {
     unique: u64,
     channel: Arc<Channel>,
@@ -24,7 +24,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// For the request `unique` that came on this channel.
+    /// Creates the pending reply to the request with ID `unique`, which arrived on `channel`.
     pub fn new(unique: u64, channel: &Arc<Channel>, interrupts: &Arc<Interrupts>) -> Self {
         Answer {
             unique,
@@ -37,15 +37,16 @@ impl Answer {
         }
     }
 
-    /// For a listing.
+    /// Attaches an empty READDIR or READDIRPLUS reply buffer of the size that the kernel requested.
     pub fn with_room(self, room: Room) -> Self {
-        // Answer has a Drop, so its fields cannot be moved out of it.
+        // This type implements Drop, so struct update syntax cannot move its fields.
         let mut this = self;
         this.listing = Listing::new(room);
         this
     }
 
-    /// For what others of its file wait for.
+    /// Attaches the ordering guard of an append chunk (`None` for other requests). The guard is
+    /// released when the reply is sent, which lets the file's next chunk run.
     pub fn in_turn(self, turn: Option<Turn>) -> Self {
         let mut this = self;
         this.turn = turn;
@@ -69,10 +70,10 @@ impl Answer {
         let message = encode::answer(self.unique, reply, listing);
         if let Err(error) = self.channel.send(&message) {
             match error.raw_os_error() {
-                // Nobody waits any more.
+                // The request was aborted or the volume is unmounted.
                 Some(libc::ENOENT | libc::ENODEV | libc::ECONNABORTED) => {}
                 _ => tracing::error!(
-                    "the kernel does not take an answer of {} bytes: {error}",
+                    "the kernel rejected a FUSE reply of {} bytes: {error}",
                     message.head.len() + message.data.len()
                 ),
             }

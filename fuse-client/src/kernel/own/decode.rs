@@ -1,8 +1,8 @@
-//! Bytes of the kernel become requests, or an error that says what is wrong with them.
+//! Decodes raw FUSE messages from the kernel into typed requests.
 //!
-//! As `linux/fuse.h` has it, protocol 7.28 to 7.45: a header of 40 bytes, fixed fields in the host's
-//! order, names that end with NUL, bytes. Nothing here trusts a length or panics, whatever comes,
-//! and nothing is unsafe.
+//! The format is that of `linux/fuse.h`, protocol 7.28 to 7.45: a 40-byte header, fixed fields in
+//! host byte order, NUL-terminated names, then data. The decoder validates every length, never
+//! panics on any input, and has no unsafe code.
 
 mod files;
 mod names;
@@ -12,69 +12,69 @@ use mortar_proto::data::Caller;
 use super::super::request::{Operation, Request};
 use crate::cache::NodeId;
 
-/// Bytes before a request's own fields.
+/// Size of the request header (`fuse_in_header`).
 pub const HEADER_BYTES: usize = 40;
-/// `total_extlen` counts in units of this.
+/// Unit of the header's `total_extlen` field.
 const EXTENSION_UNIT_BYTES: usize = 8;
 
-/// A message of the kernel.
+/// A decoded FUSE message from the kernel.
 #[derive(Debug)]
 pub struct Message<'a> {
-    /// Names the request in its answer, and in what interrupts it.
+    /// The request ID, which the reply and any INTERRUPT refer to.
     pub unique: u64,
-    /// What it says.
+    /// The operation and its arguments.
     pub body: Body<'a>,
 }
 
-/// What a message says.
+/// The content of a FUSE message, grouped by how the loop handles it.
 #[derive(Debug)]
 pub enum Body<'a> {
-    /// The first: which protocol and what the kernel offers.
+    /// FUSE_INIT, the first message: the kernel's protocol version and capabilities.
     Init(InitIn),
-    /// To be served and answered.
+    /// An ordinary request, which expects a reply.
     Request(Request<'a>),
-    /// A READDIR or READDIRPLUS, with the kernel's room for its answer.
+    /// A READDIR or READDIRPLUS request, with the size of the kernel's reply buffer.
     Listing(Request<'a>, Room),
-    /// The caller of that request got a signal. No answer.
+    /// FUSE_INTERRUPT: the caller of the request with this ID received a signal. No reply.
     Interrupt(u64),
-    /// The kernel lets go of an inode. No answer.
+    /// FUSE_FORGET: decrements an inode's lookup count by this amount. No reply.
     Forget(NodeId, u64),
-    /// The same of many.
+    /// FUSE_BATCH_FORGET: decrements the lookup counts of several inodes. No reply.
     ForgetMany(Forgets<'a>),
-    /// The last: the file system is unmounted.
+    /// FUSE_DESTROY, the last message: the file system is unmounted.
     Destroy,
 }
 
-/// The kernel's buffer for a listing.
+/// Size and format of the kernel's reply buffer for a READDIR or READDIRPLUS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Room {
-    /// Its size.
+    /// Buffer size in bytes.
     pub bytes: u32,
-    /// Whether entries go in with attributes.
+    /// Whether entries include attributes (READDIRPLUS).
     pub plus: bool,
 }
 
-/// Fields of INIT.
+/// The arguments of FUSE_INIT (`fuse_init_in`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InitIn {
-    /// 7 for as long as anybody remembers.
+    /// Major protocol version; always 7 in practice.
     pub major: u32,
-    /// The kernel's newest protocol.
+    /// Newest minor protocol version that the kernel supports.
     pub minor: u32,
-    /// Bytes it would read ahead.
+    /// The kernel's maximum read-ahead in bytes.
     pub max_readahead: u32,
-    /// What it offers, both halves.
+    /// Offered capabilities: `flags` in the low 32 bits, `flags2` in the high 32 bits.
     pub flags: u64,
 }
 
-/// (inode, lookups) pairs, as they lie in the message.
+/// The undecoded (node ID, lookup count) pairs of a BATCH_FORGET message.
 #[derive(Clone, Copy, Debug)]
 pub struct Forgets<'a>(&'a [u8]);
 
 impl Forgets<'_> {
     const PAIR_BYTES: usize = 16;
 
-    /// The pairs.
+    /// Iterates over the (node ID, lookup count) pairs of the BATCH_FORGET message.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.0.chunks_exact(Self::PAIR_BYTES).filter_map(|pair| {
             let mut fields = Fields(pair);
@@ -83,32 +83,33 @@ impl Forgets<'_> {
     }
 }
 
-/// Why bytes are no message.
+/// The reason why a FUSE message could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Not even a header, so nobody can be answered.
-    #[error("{0} bytes, which is no request")]
+    /// The message is shorter than a request header.
+    #[error("the message has only {0} bytes, less than a FUSE request header")]
     NoHeader(usize),
-    /// The header's own length is not that of what came.
-    #[error("{came} bytes came of a request of {said}")]
+    /// The length in the header differs from the number of bytes read.
+    #[error("read {came} bytes, but the FUSE request header gives a length of {said}")]
     Length {
-        /// Bytes read from the device.
+        /// Number of bytes read from the device.
         came: usize,
-        /// What the header says.
+        /// Length given in the header.
         said: u32,
     },
-    /// It ends within its fields.
-    #[error("the request is too short for its kind")]
+    /// The message ends in the middle of its fields.
+    #[error("the FUSE request is too short for its opcode")]
     Short,
-    /// A name without its NUL, or an empty one.
-    #[error("a name in the request is empty or has no end")]
+    /// A name is empty or not NUL-terminated.
+    #[error("a name in the FUSE request is empty or not NUL-terminated")]
     Name,
-    /// A field that must be one of a few values is none of them.
-    #[error("a field of the request has no meaning")]
+    /// An enumerated field has an invalid value.
+    #[error("a field of the FUSE request has an invalid value")]
     Field,
 }
 
-/// The `unique` of a message, if it has that much of a header: to refuse what cannot be decoded.
+/// Returns the request ID (`unique`) from a raw message's header, or `None` if `bytes` is too
+/// short. Allows an error reply to a request that cannot be decoded.
 pub fn unique_of(bytes: &[u8]) -> Option<u64> {
     let mut fields = Fields(bytes);
     fields.u32().ok()?;
@@ -116,22 +117,22 @@ pub fn unique_of(bytes: &[u8]) -> Option<u64> {
     fields.u64().ok()
 }
 
-/// The number of the operation, for the log.
+/// Returns the opcode from a raw message's header, or `None` if `bytes` is too short.
 pub fn opcode_of(bytes: &[u8]) -> Option<u32> {
     let mut fields = Fields(bytes);
     fields.u32().ok()?;
     fields.u32().ok()
 }
 
-/// Whether the kernel waits for an answer to this operation.
+/// Returns whether the kernel expects a reply to a request with this `opcode`.
 pub fn is_answered(opcode: u32) -> bool {
     !matches!(opcode, FORGET | BATCH_FORGET | INTERRUPT)
 }
 
-/// Reads one message; `bytes` is what one read from the device gave.
+/// Decodes one FUSE message. `bytes` is the result of a single read from /dev/fuse.
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the message is malformed.
 pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
     let no_header = DecodeError::NoHeader(bytes.len());
     if bytes.len() < HEADER_BYTES {
@@ -160,7 +161,7 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
     Ok(Message { unique, body })
 }
 
-/// What every request says of itself.
+/// The header fields common to all requests: the target inode and the caller.
 #[derive(Clone, Copy)]
 struct Head {
     node: NodeId,
@@ -173,7 +174,7 @@ impl Head {
         Request { caller, node, op }
     }
 
-    /// For what makes an object.
+    /// Returns the header with the caller's umask set, for requests that create an inode.
     fn with_umask(self, umask: u32) -> Head {
         let caller = Caller {
             umask,
@@ -223,7 +224,7 @@ fn forgets<'a>(fields: &mut Fields<'a>) -> Result<Forgets<'a>, DecodeError> {
     fields.bytes(bytes).map(Forgets)
 }
 
-/// What is left of a message.
+/// A cursor over the undecoded remainder of a message.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -251,7 +252,8 @@ impl<'a> Fields<'a> {
         self.array().map(u64::from_ne_bytes)
     }
 
-    /// Bytes up to a NUL, which is taken too.
+    /// Consumes a NUL-terminated name and returns it without the NUL. Fails if the name is empty or
+    /// unterminated.
     fn name(&mut self) -> Result<&'a [u8], DecodeError> {
         let end = self.0.iter().position(|byte| *byte == 0);
         let end = end.filter(|end| *end > 0).ok_or(DecodeError::Name)?;

@@ -1,8 +1,8 @@
-//! The way messages come and go: a descriptor of /dev/fuse, one message a read, one a writev.
+//! The FUSE transport: a /dev/fuse descriptor, with one message per read or writev.
 //!
-//! What the rest of the loop needs of a transport is in [`Channel`]: one message received into a
-//! buffer, one sent. FUSE over io_uring saves a third of the client's system calls, but neither its CPU
-//! time nor that of the programs. It also gives up the one order of messages that `order.rs` needs.
+//! [`Channel`] is all that the loop needs from a transport: receive one message, send one message.
+//! FUSE over io_uring saves a third of the client's system calls, but no CPU time in the client or
+//! in applications. It also loses the total order of messages that `order.rs` relies on.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,42 +13,44 @@ use super::decode::HEADER_BYTES;
 use super::encode::Outgoing;
 use crate::kernel::{DEVICE, MAX_WRITE_BYTES};
 
-/// Longest message of the kernel: a WRITE with its header and fields, and some room.
+/// Maximum size of a kernel message: a full WRITE with its header and arguments, plus slack.
 const MESSAGE_BYTES_MAX: usize = MAX_WRITE_BYTES + 4096;
 const _: () = assert!(MESSAGE_BYTES_MAX > MAX_WRITE_BYTES + HEADER_BYTES + 40);
 
-/// One thread's way to the kernel. An answer goes out on the channel on which its request came in.
+/// A worker thread's /dev/fuse descriptor. A reply must be sent on the channel on which its request
+/// arrived.
 #[derive(Debug)]
 pub struct Channel {
     device: OwnedFd,
 }
 
-/// What a read came to.
+/// The result of one read from /dev/fuse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Received {
-    /// A message of so many bytes.
+    /// A message of this length in bytes.
     Message(usize),
-    /// Nothing, for no lasting reason: read again.
+    /// A transient failure; retry the read.
     Again,
-    /// The file system is unmounted.
+    /// The file system has been unmounted.
     End,
 }
 
-/// A buffer that holds any message.
+/// Allocates a receive buffer large enough for any FUSE message.
 pub fn buffer() -> Vec<u8> {
     vec![0; MESSAGE_BYTES_MAX]
 }
 
 impl Channel {
-    /// A channel over this descriptor.
+    /// Wraps an open /dev/fuse descriptor.
     pub fn new(device: OwnedFd) -> Self {
         Channel { device }
     }
 
-    /// Another channel of the same mount, with a queue of its own in the kernel.
+    /// Opens another /dev/fuse descriptor for the same mount (FUSE_DEV_IOC_CLONE), with its own
+    /// queue in the kernel.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the open or the ioctl fails.
     pub fn another(&self) -> io::Result<Channel> {
         /// `_IOR(229, 0, uint32_t)`
         const FUSE_DEV_IOC_CLONE: u32 = 0x8004_e500;
@@ -57,8 +59,8 @@ impl Channel {
             .write(true)
             .open(DEVICE)?;
         let master = self.device.as_raw_fd();
-        // SAFETY: the argument is read as one u32, which lives through the call, and the kernel
-        // keeps no pointer to it. Both descriptors are open.
+        // SAFETY: the kernel reads the argument as one u32, which outlives the call, and keeps no
+        // pointer to it. Both descriptors are open.
         let outcome = unsafe {
             libc::ioctl(
                 device.as_raw_fd(),
@@ -72,25 +74,26 @@ impl Channel {
         }
     }
 
-    /// Waits for one message.
+    /// Blocks until the kernel sends a FUSE message and reads it into the given buffer. An unmount
+    /// and a transient failure are reported as [`Received`] variants.
     ///
     /// # Errors
-    /// When the device cannot be read any more although it is mounted.
+    /// Any other read error.
     pub fn receive(&self, into: &mut [u8]) -> io::Result<Received> {
         match rustix::io::read(&self.device, into) {
-            // A socket in a test ends like this.
+            // Tests use a socket, which signals EOF with a zero-length read.
             Ok(0) | Err(Errno::NODEV | Errno::CONNABORTED) => Ok(Received::End),
             Ok(len) => Ok(Received::Message(len)),
-            // NOENT: the request was taken back before it was read.
+            // ENOENT: the request was cancelled before it was read.
             Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => Ok(Received::Again),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Sends one message.
+    /// Writes one reply or notification to /dev/fuse.
     ///
     /// # Errors
-    /// The kernel's: ENOENT when nobody waits for that answer any more.
+    /// The error of writev(2); ENOENT if the kernel no longer waits for this reply.
     pub fn send(&self, message: &Outgoing) -> io::Result<()> {
         let parts = [IoSlice::new(&message.head), IoSlice::new(&message.data)];
         let parts = match message.data.is_empty() {

@@ -1,8 +1,8 @@
-//! Replies and notifications become bytes, as `linux/fuse.h` has them.
+//! Encodes replies and notifications in the format of `linux/fuse.h`.
 
 #![expect(
     clippy::host_endian_bytes,
-    reason = "the kernel of this host speaks in this host's order"
+    reason = "FUSE uses the host's byte order"
 )]
 
 use std::time::Duration;
@@ -18,28 +18,29 @@ use crate::fs::{DirSink, Entry, Listed, PageUse, Room};
 use crate::kernel::convert::{device_to_kernel, lock_type_to_kernel};
 use crate::kernel::reply::{BLOCK_BYTES, GENERATION, Reply};
 
-/// Bytes before an answer's own.
+/// Size of the reply header (`fuse_out_header`).
 const HEADER_BYTES: usize = 16;
-/// The longest answer but for its data: entry and open of CREATE.
+/// Maximum size of a reply without its data: the entry and open structures of CREATE.
 const FIXED_BYTES_MAX: usize = HEADER_BYTES + 128 + 16;
-/// Longest listing answered at a time, whatever the kernel has room for.
+/// Maximum size of one readdir reply, however large the kernel's buffer is.
 const LISTING_BYTES_MAX: usize = 1 << 20;
-/// Entries of a listing begin at multiples of this.
+/// Alignment of directory entries in a readdir reply.
 const ALIGN_BYTES: usize = 8;
-/// Fixed bytes of an entry of READDIR, and of the inode before it in READDIRPLUS.
+/// Sizes of a `fuse_dirent` without its name, and of the `fuse_entry_out` that precedes it in
+/// READDIRPLUS.
 const DIRENT_BYTES: usize = 24;
 const ENTRY_BYTES: usize = 128;
 
-/// A message to the kernel, in two pieces.
+/// An encoded message to the kernel, in two parts for writev.
 #[derive(Debug)]
 pub struct Outgoing {
-    /// Header and fixed fields.
+    /// The header and fixed-size fields.
     pub head: Vec<u8>,
-    /// Bytes after them.
+    /// The variable-length payload.
     pub data: Bytes,
 }
 
-/// The kernel's buffer for a listing, filled.
+/// The directory entries encoded so far for a READDIR or READDIRPLUS reply.
 #[derive(Debug)]
 pub struct Listing {
     room: ListingRoom,
@@ -47,13 +48,13 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// An empty one.
+    /// Creates an empty readdir reply with the size limit and format that the kernel requested.
     pub fn new(room: ListingRoom) -> Self {
         let bytes = Vec::with_capacity((room.bytes as usize).min(LISTING_BYTES_MAX));
         Listing { room, bytes }
     }
 
-    /// Of a request that is no listing: always full.
+    /// Returns a zero-capacity placeholder for requests other than readdir. It accepts no entries.
     pub fn none() -> Self {
         Listing::new(ListingRoom {
             bytes: 0,
@@ -72,7 +73,7 @@ impl DirSink for Listing {
         }
         let mut out = Out(&mut self.bytes);
         if self.room.plus {
-            // Node 0: the entry comes without its inode.
+            // Node ID 0 marks an entry without attributes.
             let (node, attrs) = entry.plus.unwrap_or((NodeId(0), Attrs::default()));
             out.entry(&Entry {
                 node,
@@ -91,7 +92,8 @@ impl DirSink for Listing {
     }
 }
 
-/// The answer of a request. `listing` is sent with [`Reply::Listing`].
+/// Encodes `reply` for the request with ID `unique`. The directory entries in `listing` are used
+/// only for [`Reply::Listing`].
 pub fn answer(unique: u64, reply: Reply, listing: Listing) -> Outgoing {
     let errno = match &reply {
         Reply::Error(error) => error.errno(),
@@ -140,9 +142,9 @@ pub fn answer(unique: u64, reply: Reply, listing: Listing) -> Outgoing {
     finished(head, data)
 }
 
-/// What INIT is answered.
+/// The reply to FUSE_INIT (`fuse_init_out`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs)] // As in fuse_init_out.
+#[allow(missing_docs)] // Named as in fuse_init_out.
 pub struct InitOut {
     pub major: u32,
     pub minor: u32,
@@ -155,9 +157,9 @@ pub struct InitOut {
     pub max_pages: u16,
 }
 
-/// The answer of INIT.
+/// Encodes the reply to the FUSE_INIT request with ID `unique`.
 pub fn init(unique: u64, init: &InitOut) -> Outgoing {
-    /// Fields this loop has no use for, at the end.
+    /// Trailing 32-bit words of `fuse_init_out` that this loop leaves zero.
     const UNUSED_WORDS: usize = 7;
     let mut head = Vec::with_capacity(FIXED_BYTES_MAX);
     let mut out = Out(&mut head);
@@ -179,19 +181,19 @@ pub fn init(unique: u64, init: &InitOut) -> Outgoing {
     finished(head, Bytes::new())
 }
 
-/// What the kernel is told without having asked.
+/// An unsolicited cache invalidation for the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Notification<'a> {
-    /// Attributes of this inode are out of date; with `pages` its pages too.
+    /// Invalidates an inode's attributes and, if `pages` is set, that range of its page cache.
     InvalidInode {
         node: NodeId,
         pages: Option<PageRange>,
     },
-    /// This name is out of date.
+    /// Invalidates the dentry `name` in the directory `parent`.
     InvalidName { parent: NodeId, name: &'a [u8] },
 }
 
-/// A notification's bytes.
+/// Encodes an inode or dentry invalidation as a FUSE notification.
 pub fn notification(note: &Notification<'_>) -> Outgoing {
     const INVAL_INODE: i32 = 2;
     const INVAL_ENTRY: i32 = 3;
@@ -201,7 +203,7 @@ pub fn notification(note: &Notification<'_>) -> Outgoing {
         Notification::InvalidInode { node, pages } => {
             out.header(INVAL_INODE, 0);
             out.u64(node.0);
-            // A negative offset: the pages stay.
+            // A negative offset invalidates only the attributes, not the pages.
             out.u64(pages.map_or(u64::MAX, |range| range.offset));
             out.u64(pages.map_or(0, |range| range.len));
             Bytes::new()
@@ -217,7 +219,7 @@ pub fn notification(note: &Notification<'_>) -> Outgoing {
     finished(head, data)
 }
 
-/// Puts the length of the whole into its header.
+/// Completes a message by writing its total length (`head` plus `data`) into the header.
 fn finished(mut head: Vec<u8>, data: Bytes) -> Outgoing {
     let len = (head.len() + data.len()) as u32;
     head[..4].copy_from_slice(&len.to_ne_bytes());
@@ -250,7 +252,8 @@ impl Out<'_> {
         self.0.extend_from_slice(&value.to_ne_bytes());
     }
 
-    /// The length comes last, see [`finished`].
+    /// Appends a `fuse_out_header` with a zero length, which [`finished`] fills in later. `error`
+    /// is a negated errno, 0 for success, or a notification code.
     fn header(&mut self, error: i32, unique: u64) {
         self.u32(0);
         self.0.extend_from_slice(&error.to_ne_bytes());
@@ -302,7 +305,7 @@ impl Out<'_> {
         self.u32(block_bytes);
         self.u32(NAME_BYTES_MAX as u32);
         self.u32(block_bytes);
-        // Padding and room for more.
+        // Padding and spare fields.
         for _ in 0..7 {
             self.u32(0);
         }

@@ -1,12 +1,12 @@
-//! The first exchange with the kernel: which protocol, and what each side asks for.
+//! The FUSE_INIT handshake: negotiates the protocol version and capabilities.
 
 use super::decode::InitIn;
 use super::encode::InitOut;
 use crate::kernel::{MAX_BACKGROUND, MAX_WRITE_BYTES};
 use crate::options::ListingAttributes;
 
-/// The protocol spoken here: the newest whose messages are known, and the oldest that tells what
-/// the file system must know (HANDLE_KILLPRIV_V2, SETXATTR_EXT): Linux 5.12.
+/// Supported protocol versions: from the oldest that has HANDLE_KILLPRIV_V2 and SETXATTR_EXT (Linux
+/// 5.12) to the newest whose messages this loop knows.
 const MAJOR: u32 = 7;
 const MINOR_MAX: u32 = 45;
 const MINOR_MIN: u32 = 33;
@@ -28,8 +28,8 @@ const SETXATTR_EXT: u64 = 1 << 29;
 const INIT_EXT: u64 = 1 << 30;
 const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
 
-/// What the file system builds on, with the kernel's names. Never WRITEBACK_CACHE: the kernel would
-/// then keep its own sizes and times and ignore ours.
+/// Optional capabilities to request, with their kernel names. WRITEBACK_CACHE must never be among
+/// them: the kernel would keep its own sizes and timestamps and ignore the server's.
 const WANTED: [(&str, u64); 15] = [
     ("ASYNC_READ", ASYNC_READ),
     ("POSIX_LOCKS", POSIX_LOCKS),
@@ -38,39 +38,40 @@ const WANTED: [(&str, u64); 15] = [
     ("DONT_MASK", DONT_MASK),
     ("FLOCK_LOCKS", FLOCK_LOCKS),
     ("AUTO_INVAL_DATA", AUTO_INVAL_DATA),
-    // Asynchronous reads and writes past the page cache, and the pieces of a long one, come side by
-    // side: see `order.rs`.
+    // Asynchronous direct reads and writes, and the chunks of a large one, arrive concurrently; see
+    // `order.rs`.
     ("ASYNC_DIO", ASYNC_DIO),
     ("PARALLEL_DIROPS", PARALLEL_DIROPS),
     ("POSIX_ACL", POSIX_ACL),
     ("MAX_PAGES", MAX_PAGES_FLAG),
     ("CACHE_SYMLINKS", CACHE_SYMLINKS),
-    // Carries the upper half of the flags.
+    // Enables the upper 32 capability bits.
     ("INIT_EXT", INIT_EXT),
     ("DIRECT_IO_ALLOW_MMAP", DIRECT_IO_ALLOW_MMAP),
-    // Not READDIRPLUS_AUTO: it leaves the attributes out after the first page unless something was
-    // looked up meanwhile, so each removal of a listed tree would ask for its name first. On the
-    // brick an entry with attributes costs a tenth of that request.
+    // No READDIRPLUS_AUTO: it omits attributes after the first page unless a lookup happened
+    // meanwhile, so removing a listed tree would need a LOOKUP per entry. On the brick, returning
+    // an entry with its attributes costs a tenth of such a request.
     ("DO_READDIRPLUS", DO_READDIRPLUS),
 ];
-/// Requests have another meaning, or another length, without these.
+/// Mandatory capabilities. Without them, requests have a different meaning or layout.
 const NEEDED: u64 = HANDLE_KILLPRIV_V2 | SETXATTR_EXT;
 
-/// This kernel cannot be served by this loop, in words.
+/// The kernel's FUSE protocol is too old for the built-in loop.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "this kernel's FUSE speaks {major}.{minor}, Mortar's own loop needs {MAJOR}.{MINOR_MIN} \
-     (Linux 5.12) or newer: mount with -o fuse-loop=fuser"
+    "the kernel's FUSE protocol version is {major}.{minor}, but the built-in FUSE loop needs \
+     {MAJOR}.{MINOR_MIN} (Linux 5.12) or newer; mount with -o fuse-loop=fuser"
 )]
 pub struct TooOld {
     major: u32,
     minor: u32,
 }
 
-/// What INIT is answered, on a machine with pages of so many bytes.
+/// Builds the FUSE_INIT reply (protocol version, capabilities, size limits) from the kernel's
+/// `offer`. `listing` selects whether to enable READDIRPLUS; `page_bytes` is the page size.
 ///
 /// # Errors
-/// [`TooOld`].
+/// [`TooOld`] if the kernel's protocol version is unsupported or lacks a mandatory capability.
 pub fn negotiate(
     offer: &InitIn,
     listing: ListingAttributes,
@@ -86,7 +87,7 @@ pub fn negotiate(
             continue;
         }
         if offer.flags & flag == 0 {
-            tracing::info!("this kernel's FUSE lacks {name}; the mount does without");
+            tracing::info!("the kernel lacks the FUSE capability {name}; continuing without it");
         }
         flags |= offer.flags & flag;
     }
@@ -103,8 +104,8 @@ pub fn negotiate(
     })
 }
 
-/// Pages of a request, so that one carries [`MAX_WRITE_BYTES`] from anywhere in a program's memory.
-/// Linux allows 256 unless its administrator does more.
+/// Returns the `max_pages` value that lets one request carry [`MAX_WRITE_BYTES`] from an unaligned
+/// application buffer. Linux caps it at 256 unless the administrator raises the limit.
 fn pages_of_a_request(page_bytes: usize) -> u16 {
     u16::try_from(MAX_WRITE_BYTES / page_bytes.max(1) + 1).unwrap_or(u16::MAX)
 }

@@ -1,18 +1,18 @@
-//! Requests that wait and can be interrupted, by their number.
+//! Routes FUSE_INTERRUPT to blocked requests by request ID.
 //!
-//! The kernel says once that a caller got a signal, and may say so before the thread that read the
-//! request has come to wait for anything: what comes too early is kept for a while.
+//! The kernel sends an interrupt only once, possibly before the thread that read the request has
+//! registered it here. Such early interrupts are kept for a while.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::fs::Interrupt;
 
-/// Interrupts of requests that do not wait (yet); beyond this the oldest go, whose requests have
-/// long been answered.
+/// Maximum number of interrupts kept for unregistered requests. Beyond it the oldest are dropped;
+/// their requests completed long ago.
 const EARLY_MAX: usize = 256;
 
-/// The table.
+/// The table of interruptible requests and early interrupts.
 #[derive(Debug, Default)]
 pub struct Interrupts {
     state: Mutex<State>,
@@ -25,7 +25,8 @@ struct State {
 }
 
 impl Interrupts {
-    /// From now on this request may be interrupted.
+    /// Registers request `unique` as interruptible and returns its interrupt flag. The flag is
+    /// already set if the FUSE_INTERRUPT arrived earlier.
     pub fn wait(&self, unique: u64) -> Arc<Interrupt> {
         let interrupt = Arc::new(Interrupt::default());
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -37,13 +38,14 @@ impl Interrupts {
         interrupt
     }
 
-    /// It is being answered.
+    /// Removes request `unique` from the table of interruptible requests, when its reply is sent.
     pub fn answered(&self, unique: u64) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.waiting.remove(&unique);
     }
 
-    /// The kernel says that its caller got a signal.
+    /// Handles a FUSE_INTERRUPT: sets the interrupt flag of request `unique`, or remembers the
+    /// interrupt if that request is not registered yet.
     pub fn interrupt(&self, unique: u64) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(interrupt) = state.waiting.get(&unique) {

@@ -1,4 +1,4 @@
-//! Tells the kernel what it is to drop.
+//! Sends cache invalidations to the kernel.
 
 use std::sync::Arc;
 
@@ -7,16 +7,16 @@ use super::encode::{self, Notification};
 use crate::cache::NodeId;
 use crate::fs::notes::{Kernel, PageRange};
 
-/// Over one of the loop's channels.
+/// Sends invalidations over one of the loop's channels.
 pub struct Notifier(pub Arc<Channel>);
 
 impl Notifier {
     fn tell(&self, note: Notification<'_>) {
         match self.0.send(&encode::notification(&note)) {
             Ok(()) => {}
-            // It does not have it.
+            // The kernel has not cached this inode or dentry.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
-            Err(error) => tracing::debug!("the kernel does not take {note:?}: {error}"),
+            Err(error) => tracing::debug!("the kernel rejected the cache invalidation {note:?}: {error}"),
         }
     }
 }

@@ -1,14 +1,14 @@
-//! The order of what the kernel sends side by side.
+//! Restores the kernel's order among requests that different threads read concurrently.
 //!
-//! An asynchronous append that is longer than one request comes as several, all at once (ASYNC_DIO).
-//! The primary puts each where the file ends, so they must reach it in the order of the kernel's
-//! offsets, although each is read from the device by another thread. While such an append is under
-//! way the kernel lets no other one of that file begin.
+//! With ASYNC_DIO, an asynchronous append larger than one request arrives as several chunks at
+//! once. The primary writes each chunk at the current end of file, so the chunks must reach it in
+//! offset order, although different threads read them. The kernel starts no other append to that
+//! file while one is in flight.
 //!
-//! The device gives messages out in the order in which they were queued. So when no other thread is
-//! on its way back from the device with an earlier message, all earlier pieces of an append are
-//! known here. That is seen from the messages' numbers, which have no gaps but for requests that were
-//! taken back before they were read; and where there is a gap, from the threads themselves.
+//! /dev/fuse delivers messages in queue order. So once no other thread holds an earlier message
+//! that it has not recorded here, all earlier chunks of an append are known. Request IDs show this:
+//! they are consecutive, except for requests cancelled before they were read. If there is a gap,
+//! the state of the reader threads is checked instead.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
@@ -19,31 +19,31 @@ use mortar_common::FsError;
 
 use crate::cache::NodeId;
 
-/// Ordinary messages have even numbers.
+/// Increment between request IDs; ordinary requests have even IDs.
 const STEP: u64 = 2;
-/// Missing numbers that are remembered: more than there are threads.
+/// Maximum number of missing request IDs to track. Must exceed the number of threads.
 const MISSING_MAX: usize = 256;
-/// A message that is on its way is here after this, as a rule.
+/// Time within which a message that another thread is reading is normally recorded.
 const ON_ITS_WAY: Duration = Duration::from_micros(200);
 const LOOK_EVERY: Duration = Duration::from_micros(50);
-/// What the kernel has queued is taken within this.
+/// Time within which the worker threads are assumed to drain the kernel's queue.
 const QUEUE_TAKEN_WITHIN: Duration = Duration::from_millis(100);
 
-/// One request of an append.
+/// One WRITE request of a direct append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Piece {
-    /// The file.
+    /// The file being appended to.
     pub node: NodeId,
-    /// Where the kernel believes it goes.
+    /// The file offset that the kernel assumes for this chunk.
     pub offset: u64,
-    /// Its bytes.
+    /// Length in bytes.
     pub len: u64,
 }
 
-/// Whether a thread sleeps in the device, and so has no message.
+/// Returns whether the thread with this ID is blocked reading /dev/fuse, and so holds no message.
 pub type IsAsleep = fn(i32) -> bool;
 
-/// Shared by the threads of a loop.
+/// Tracks received request IDs and serializes append chunks. Shared by the loop's threads.
 pub struct Order {
     readers: Vec<Reader>,
     is_asleep: IsAsleep,
@@ -51,30 +51,30 @@ pub struct Order {
     moved: Condvar,
 }
 
-/// A thread that reads the device.
+/// The state of one thread that reads /dev/fuse.
 #[derive(Default)]
 struct Reader {
     thread: AtomicI32,
-    /// Odd while the thread may have a message that is not known here yet.
+    /// Sequence counter; odd while the thread may hold a message that is not recorded yet.
     round: AtomicU64,
 }
 
 #[derive(Default)]
 struct State {
-    /// The highest number that came.
+    /// The highest request ID received.
     highest: u64,
-    /// Numbers below it that did not.
+    /// Request IDs below `highest` that have not been received.
     missing: BTreeSet<u64>,
     appends: HashMap<NodeId, Append>,
     waiting: usize,
 }
 
-/// An append that is under way.
+/// An in-flight append.
 #[derive(Default)]
 struct Append {
-    /// Its pieces by the kernel's offset and their numbers.
+    /// Its pending chunks, keyed by (offset, request ID).
     pieces: BTreeMap<(u64, u64), Progress>,
-    /// Where a piece failed, what would follow it begins here, and fails likewise.
+    /// End offset and error of a failed chunk. The chunk at that offset fails with the same error.
     failed: Option<(u64, FsError)>,
 }
 
@@ -84,7 +84,7 @@ enum Progress {
     Runs,
 }
 
-/// It is this piece's turn, until it ends.
+/// Guard that lets one append chunk run. Dropping it unblocks the file's next chunk.
 pub struct Turn {
     order: Arc<Order>,
     piece: Piece,
@@ -93,7 +93,8 @@ pub struct Turn {
 }
 
 impl Order {
-    /// For so many threads.
+    /// Creates a request order tracker for `threads` reader threads. `is_asleep` tests whether a
+    /// thread is blocked reading /dev/fuse.
     pub fn new(threads: usize, is_asleep: IsAsleep) -> Self {
         Order {
             readers: (0..threads).map(|_| Reader::default()).collect(),
@@ -103,7 +104,8 @@ impl Order {
         }
     }
 
-    /// This thread goes to read the device.
+    /// Records that the calling thread, with index `reader`, is about to read from /dev/fuse and
+    /// may from now on hold an unrecorded message.
     pub fn reads(&self, reader: usize) {
         let reader = &self.readers[reader];
         if reader.thread.load(Ordering::Relaxed) == 0 {
@@ -114,7 +116,8 @@ impl Order {
         reader.round.store((round + 1) | 1, Ordering::SeqCst);
     }
 
-    /// It is back, with this message or none.
+    /// Records that thread `reader` has returned from reading /dev/fuse. `message` is the request
+    /// ID with the append chunk, if the request is one; `None` means that no request was read.
     pub fn came(&self, reader: usize, message: Option<(u64, Option<Piece>)>) {
         if let Some((unique, piece)) = message {
             let mut state = self.lock();
@@ -134,10 +137,11 @@ impl Order {
         reader.round.store((round | 1) + 1, Ordering::SeqCst);
     }
 
-    /// Waits until a piece that came is the next of its file.
+    /// Blocks until all earlier append chunks of the same file have completed, then returns the
+    /// guard under which the already recorded chunk of request `unique` runs.
     ///
     /// # Errors
-    /// Those of the piece before it.
+    /// The error of the immediately preceding chunk, if that chunk failed.
     pub fn turn(self: &Arc<Self>, unique: u64, piece: Piece) -> Result<Turn, FsError> {
         let mut state = self.after_earlier(unique);
         loop {
@@ -160,7 +164,8 @@ impl Order {
         }
     }
 
-    /// Returns when every message that the kernel sent before this one is known here.
+    /// Blocks until every request that the kernel sent before request `unique` has been recorded by
+    /// its reader thread, or is known to be cancelled.
     pub fn wait_for_earlier(&self, unique: u64) {
         drop(self.after_earlier(unique));
     }
@@ -175,7 +180,7 @@ impl Order {
                 drop(state);
                 self.wait_for_readers();
                 state = self.lock();
-                // Whatever is still missing was taken back.
+                // Requests that are still missing were cancelled before they were read.
                 state.missing = state.missing.split_off(&unique);
             }
         }
@@ -196,7 +201,8 @@ impl Order {
         }
     }
 
-    /// Returns when every message that was taken from the device before is known here.
+    /// Blocks until every reader thread has recorded any message that it had already read from
+    /// /dev/fuse at the time of this call.
     pub fn wait_for_readers(&self) {
         for reader in &self.readers {
             let round = reader.round.load(Ordering::SeqCst);
@@ -210,11 +216,12 @@ impl Order {
         }
     }
 
-    /// Returns when every message that the kernel has queued is known here, as far as that can be seen.
+    /// Blocks until every request already queued in the kernel has been read and recorded (best
+    /// effort).
     ///
-    /// While one is on its way, some thread that reads the device is awake: the one that was woken for it, or
-    /// another one that took it first. Where threads come and go all the time this is not seen, but then the
-    /// queue is soon taken.
+    /// While a request is pending, some reader is awake: the one woken for it, or another that took
+    /// it first. So the queue is empty once all readers are asleep. Under constant load that may
+    /// never be observed, but then the queue drains quickly, so the wait is bounded by a timeout.
     pub fn wait_for_queued(&self) {
         let began = Instant::now();
         let rounds = || -> Vec<u64> {
@@ -233,7 +240,7 @@ impl Order {
                 .zip(&before)
                 .filter_map(reads)
                 .peekable();
-            // Without a reader nobody knows whether the queue is empty.
+            // Without any reader there is no evidence that the queue is empty.
             if asleep.peek().is_some() && asleep.all(|is_asleep| is_asleep) && rounds() == before {
                 return;
             }
@@ -276,7 +283,7 @@ enum Step {
 impl State {
     fn count(&mut self, unique: u64) {
         if !unique.is_multiple_of(STEP) {
-            // An interrupt has the number of what it interrupts.
+            // An odd ID is an INTERRUPT, whose ID derives from the interrupted request.
             return;
         }
         if unique < self.highest {
@@ -319,7 +326,8 @@ impl State {
 }
 
 impl Turn {
-    /// How the piece ended.
+    /// Releases the guard with the append chunk's result, unblocking the file's next chunk. An
+    /// error also fails the chunks that follow contiguously.
     pub fn ends(mut self, outcome: Result<(), FsError>) {
         self.outcome = outcome;
     }
@@ -331,16 +339,18 @@ impl Drop for Turn {
     }
 }
 
-/// As the kernel says. A thread that copies a message runs, or waits for memory uninterruptibly.
+/// Returns whether the thread with ID `thread` is in interruptible sleep (state S in /proc). A
+/// thread that is copying a FUSE message is either running or in uninterruptible sleep. Without
+/// /proc, waits 20 ms and returns `true`.
 pub fn is_asleep(thread: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat"));
     match stat {
-        // The name before it may have any characters.
+        // The thread name before the state may contain any character.
         Ok(stat) => stat
             .rsplit_once(") ")
             .is_some_and(|(_, rest)| rest.starts_with('S')),
         Err(_) => {
-            // Without /proc nobody knows; copying takes less than this.
+            // The state is unknown without /proc, but copying a message takes less than this.
             std::thread::sleep(Duration::from_millis(20));
             true
         }
@@ -365,7 +375,7 @@ mod tests {
         }
     }
 
-    /// Asks for a turn in a thread of its own; what comes out is how it was answered.
+    /// Acquires a chunk's guard on a new thread and returns a channel that receives the result.
     fn asks(order: &Arc<Order>, unique: u64, offset: u64) -> Receiver<Result<Turn, FsError>> {
         let (send, receive) = channel();
         let order = order.clone();
@@ -388,11 +398,11 @@ mod tests {
         std::thread::sleep(10 * ON_ITS_WAY);
         assert!(
             later.try_recv().is_err(),
-            "an earlier piece may be on its way"
+            "an earlier chunk may still be unrecorded"
         );
         order.came(0, Some((4, Some(piece(0)))));
         let first = asks(&order, 4, 0).recv_timeout(PATIENCE).unwrap();
-        assert!(later.try_recv().is_err(), "two pieces at once");
+        assert!(later.try_recv().is_err(), "two chunks ran concurrently");
         first.unwrap().ends(Ok(()));
         later.recv_timeout(PATIENCE).unwrap().unwrap().ends(Ok(()));
         assert!(order.lock().appends.is_empty());
@@ -407,13 +417,13 @@ mod tests {
         comes(&order, 1, 8, Some(piece(0)));
         let asked = asks(&order, 8, 0);
         std::thread::sleep(10 * ON_ITS_WAY);
-        assert!(asked.try_recv().is_err(), "the other thread may have it");
+        assert!(asked.try_recv().is_err(), "the other thread may hold the missing request");
         SLEEPS.store(true, Ordering::SeqCst);
         asked.recv_timeout(PATIENCE).unwrap().unwrap().ends(Ok(()));
         assert!(order.lock().missing.is_empty());
     }
 
-    /// The kernel wakes one thread for it, and another one that comes just then may be quicker.
+    /// The kernel wakes one thread for a request, but another reader may take the request first.
     #[test]
     fn what_another_thread_took_first_is_waited_for() {
         static AWAKE: AtomicI32 = AtomicI32::new(0);

@@ -1,21 +1,21 @@
-//! Who reads the device, and who rests.
+//! Limits how many worker threads block on /dev/fuse at once.
 //!
-//! The kernel wakes the thread that has waited longest. If all threads waited there, each request of a program
-//! would come to another one, which has to fetch everything into its CPU's cache again. So only a few read, and
-//! take turns. The others rest until all of those are at work.
+//! The kernel wakes the thread that has waited longest. If all threads waited on the device, each
+//! request of an application would go to a different thread with a cold CPU cache. So only a few
+//! threads read; the others stay parked until all readers are busy.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mortar_common::Signal;
 
-/// So many threads wait for messages at most.
+/// Maximum number of threads blocked on /dev/fuse at once.
 const READERS_MAX: usize = 2;
 
-/// The threads of a loop.
+/// Hands out reader slots to the loop's worker threads.
 #[derive(Default)]
 pub struct Readers {
     state: Mutex<State>,
-    /// Signalled when a thread that rests is to read.
+    /// Signalled when a parked thread should start reading.
     wanted: Signal,
 }
 
@@ -26,17 +26,18 @@ struct State {
     has_ended: bool,
 }
 
-/// What a thread is to do.
+/// The next action of a worker thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
-    /// Read one message, and say so with [`Readers::has_read`].
+    /// Read one message, then call [`Readers::has_read`].
     Read,
-    /// The file system is unmounted.
+    /// Exit: the file system has been unmounted.
     End,
 }
 
 impl Readers {
-    /// A thread has nothing to do. It returns when it is to read.
+    /// Parks an idle worker thread until it may read from /dev/fuse, and takes a reader slot for
+    /// it. Returns [`Turn::End`] instead after shutdown.
     pub fn come(&self) -> Turn {
         let mut state = self.lock();
         while state.reading >= READERS_MAX && !state.has_ended {
@@ -51,7 +52,8 @@ impl Readers {
         Turn::Read
     }
 
-    /// A thread is back from the device. If nobody else reads, another one begins to.
+    /// Releases the calling thread's reader slot after a read from /dev/fuse. Wakes a parked thread
+    /// if no reader is left.
     pub fn has_read(&self) {
         let mut state = self.lock();
         state.reading -= 1;
@@ -60,7 +62,7 @@ impl Readers {
         }
     }
 
-    /// Nothing more comes.
+    /// Signals shutdown after an unmount and wakes all parked worker threads.
     pub fn end(&self) {
         self.lock().has_ended = true;
         self.wanted.notify_all();

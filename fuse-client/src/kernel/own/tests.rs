@@ -1,8 +1,8 @@
-//! The loop over a socket pair in the kernel's place, and the decoder over whatever may come.
+//! Tests the loop against a fake kernel on a socket pair, and fuzzes the decoder.
 
 #![expect(
     clippy::host_endian_bytes,
-    reason = "the kernel of this host speaks in this host's order"
+    reason = "FUSE uses the host's byte order"
 )]
 
 mod requests;
@@ -25,7 +25,8 @@ use requests::{Raw, every_kind};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Answers lookups, panics at `panic`, and lets a lock wait until it is interrupted.
+/// A test handler: replies ENOENT to lookups, panics on the name `panic`, and keeps lock requests
+/// pending for the test to interrupt.
 #[derive(Default)]
 struct Odd {
     forgotten: Mutex<Vec<(u64, u64)>>,
@@ -38,7 +39,7 @@ type Waiter = (Arc<Interrupt>, Box<dyn FnOnce(Reply) + Send>);
 impl Serve for Arc<Odd> {
     fn serve(&self, request: Request<'_>, mut answer: impl Answerer) {
         match request.op {
-            Operation::Lookup { name: b"panic" } => panic!("as the test wants it"),
+            Operation::Lookup { name: b"panic" } => panic!("deliberate panic for the test"),
             Operation::Lookup { name: b"dropped" } => drop(answer),
             Operation::Lookup { .. } => answer.answer(Reply::Error(FsError::NotFound)),
             Operation::SetLock { .. } => {
@@ -68,12 +69,12 @@ impl Serve for Arc<Odd> {
     }
 
     fn forget(&self, node: NodeId, lookups: u64) {
-        assert_ne!(lookups, 13, "as the test wants it");
+        assert_ne!(lookups, 13, "deliberate panic for the test");
         self.forgotten.lock().unwrap().push((node.0, lookups));
     }
 }
 
-/// The other end of the loop, as the kernel has it.
+/// Plays the kernel's role on the other end of the loop's socket.
 struct KernelSide {
     socket: OwnedFd,
     odd: Arc<Odd>,
@@ -109,7 +110,7 @@ impl KernelSide {
         rustix::io::write(&self.socket, bytes).unwrap();
     }
 
-    /// (errno, unique, what follows)
+    /// Receives one reply from the loop and returns `(errno, request ID, body)`.
     fn hear(&self) -> (i32, u64, Vec<u8>) {
         let mut fds = [rustix::event::PollFd::new(
             &self.socket,
@@ -119,18 +120,19 @@ impl KernelSide {
         assert_eq!(
             rustix::event::poll(&mut fds, Some(&timeout)),
             Ok(1),
-            "no answer"
+            "timed out waiting for a reply"
         );
         let mut bytes = vec![0; 1 << 16];
         let len = rustix::io::read(&self.socket, &mut bytes).unwrap();
         bytes.truncate(len);
         let field = |at: usize| i32::from_ne_bytes(bytes[at..at + 4].try_into().unwrap());
-        assert_eq!(field(0) as usize, len, "the length in the header");
+        assert_eq!(field(0) as usize, len, "wrong length in the reply header");
         let unique = u64::from_ne_bytes(bytes[8..16].try_into().unwrap());
         (-field(4), unique, bytes.split_off(16))
     }
 
-    /// Passes over answers of other requests, which may come late from another thread.
+    /// Sends `raw` and returns the errno of its reply. Skips replies to other requests, which may
+    /// arrive late from another thread.
     fn until_answered(&self, raw: &Raw) -> i32 {
         self.say(&raw.bytes);
         loop {
@@ -162,7 +164,7 @@ impl Drop for KernelSide {
 #[test]
 fn a_panic_of_a_handler_is_eio_and_the_loop_goes_on() {
     let side = KernelSide::start();
-    // More often than there are threads.
+    // Panic more often than there are threads.
     for unique in 0..3 * THREADS as u64 {
         let panics = Raw::new(decode::LOOKUP, 100 + unique).name(b"panic");
         assert_eq!(side.ask(&panics).0, libc::EIO);
@@ -178,7 +180,7 @@ fn a_panic_of_a_handler_is_eio_and_the_loop_goes_on() {
 fn what_makes_no_sense_is_refused_and_the_loop_goes_on() {
     let side = KernelSide::start();
     for raw in every_kind() {
-        // Cut anywhere, with a header that says so or that does not.
+        // Truncate at every length, both with the original and with a corrected header length.
         for cut in 1..raw.bytes.len() {
             side.say(&raw.bytes[..cut]);
             side.say(&raw.cut(cut).bytes);
@@ -202,16 +204,16 @@ fn an_interrupted_waiter_is_told_and_answered_once() {
     let waiters = || side.odd.waiters.lock().unwrap();
     let began = Instant::now();
     while waiters().len() < 2 {
-        assert!(began.elapsed() < PATIENCE, "the locks are not asked for");
+        assert!(began.elapsed() < PATIENCE, "the lock requests did not reach the handler");
         std::thread::yield_now();
     }
     let set = || waiters().iter().filter(|(it, _)| it.is_set()).count();
     while set() < 1 {
-        assert!(began.elapsed() < PATIENCE, "what came early is lost");
+        assert!(began.elapsed() < PATIENCE, "an early interrupt was lost");
     }
     side.say(&Raw::new(decode::INTERRUPT, 23).u64(22).bytes);
     while set() < 2 {
-        assert!(began.elapsed() < PATIENCE, "an interrupt is lost");
+        assert!(began.elapsed() < PATIENCE, "an interrupt was lost");
     }
     for (_, answer) in std::mem::take(&mut *waiters()) {
         answer(Reply::Error(FsError::Interrupted));
@@ -245,7 +247,7 @@ fn a_listing_fills_the_kernels_room_and_no_more() {
         let raw = Raw::new(opcode, unique).u64(1).u64(0).u32(room);
         side.ask(&raw.u32(0).u64(0).u64(0))
     };
-    // 24 bytes and a name of 4, made even: 32. With the inode 160.
+    // A 24-byte dirent plus a 4-byte name, aligned: 32 bytes. With attributes: 160.
     assert_eq!(ask(decode::READDIR, 2, 100).1.len(), 96);
     let (errno, body) = ask(decode::READDIRPLUS, 4, 500);
     assert_eq!((errno, body.len()), (0, 480));
@@ -257,7 +259,7 @@ fn a_listing_fills_the_kernels_room_and_no_more() {
 fn requests_are_what_the_kernel_meant() {
     let set = requests::setattr(2, (1 << 4) | (1 << 5), i64::MIN, i64::MAX);
     let Body::Request(Request { op, .. }) = decode::decode(&set.bytes).unwrap().body else {
-        panic!("a SETATTR is a request");
+        panic!("SETATTR must decode to a request");
     };
     let Operation::SetAttr(change) = op else {
         panic!("{op:?}");
@@ -315,7 +317,7 @@ proptest! {
     #[test]
     fn no_bytes_harm_the_decoder(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         look_at(&bytes);
-        // With a header that is right, so that the fields are come to.
+        // Prepend a valid header, so that the decoder reaches the fields.
         for opcode in 0..60 {
             let mut raw = Raw::new(opcode, 2);
             raw.bytes.extend_from_slice(&bytes);
@@ -342,7 +344,7 @@ proptest! {
     }
 }
 
-/// All of a message, if it is one.
+/// Runs every decoder entry point on `bytes` and, if they decode, traverses the whole message.
 fn look_at(bytes: &[u8]) {
     let _ = (decode::unique_of(bytes), decode::opcode_of(bytes));
     if let Ok(message) = decode::decode(bytes) {

@@ -1,4 +1,4 @@
-//! Locks of the tree.
+//! Lock operations of the in-memory tree.
 
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Lock, LockType, Result as OpResult, op, result};

@@ -1,4 +1,4 @@
-//! Requests about open files and directories.
+//! Decoders for requests on open files and directories.
 
 use mortar_proto::data::LockKind;
 
@@ -13,7 +13,8 @@ use crate::fs::{Detail, LockAsk, LockRange, OpenHow};
 use crate::kernel::convert::{lock_type_from_kernel, write_how};
 use crate::kernel::request::{Operation, Request};
 
-/// Whatever is not known here is [`Operation::NotOffered`].
+/// Decodes a request that opens a file or directory or operates on an open handle. Any other opcode
+/// yields [`Operation::NotOffered`].
 pub(super) fn decode<'a>(
     opcode: u32,
     head: Head,
@@ -118,7 +119,7 @@ fn create<'a>(head: Head, fields: &mut Fields<'a>) -> Result<Request<'a>, Decode
     Ok(head.with_umask(umask).request(op))
 }
 
-/// As CREATE, with a name that says nothing.
+/// Decodes a TMPFILE (O_TMPFILE) request. Its layout is that of CREATE, but the name is ignored.
 fn create_unnamed<'a>(head: Head, fields: &mut Fields<'a>) -> Result<Request<'a>, DecodeError> {
     let (flags, mode) = (fields.u32()?, fields.u32()?);
     let (umask, more) = (fields.u32()?, fields.u32()?);
@@ -140,7 +141,8 @@ fn write<'a>(fields: &mut Fields<'a>) -> Result<Operation<'a>, DecodeError> {
     })
 }
 
-/// Handle, offset and length of what reads; the rest of the fields says nothing needed here.
+/// Decodes the arguments of READ or READDIR (`fuse_read_in`) and returns `(handle, offset,
+/// length)`. The remaining fields are skipped.
 fn place(fields: &mut Fields<'_>) -> Result<(u64, u64, u32), DecodeError> {
     let place = (fields.u64()?, fields.u64()?, fields.u32()?);
     let (_read_flags, _lock_owner) = (fields.u32()?, fields.u64()?);

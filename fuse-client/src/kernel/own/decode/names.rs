@@ -1,4 +1,4 @@
-//! Requests about names and attributes.
+//! Decoders for namespace, attribute and xattr requests.
 
 use super::{
     ACCESS, DecodeError, Fields, GETATTR, GETXATTR, Head, LINK, LISTXATTR, LOOKUP, MKDIR, MKNOD,
@@ -12,7 +12,8 @@ use crate::kernel::request::{Operation, Request};
 /// `FUSE_GETATTR_FH` in `getattr_flags`.
 const GETATTR_FH: u32 = 1;
 
-/// `None` = the operation is none of these.
+/// Decodes a namespace, attribute, xattr, statfs or access request. Returns `None` for any other
+/// opcode.
 pub(super) fn decode<'a>(
     opcode: u32,
     head: Head,
@@ -100,7 +101,7 @@ fn rename<'a>(opcode: u32, fields: &mut Fields<'a>) -> Result<Operation<'a>, Dec
     })
 }
 
-/// The longer form, which is asked for in INIT.
+/// Decodes a SETXATTR request in the extended layout (FUSE_SETXATTR_EXT) negotiated in INIT.
 fn set_xattr<'a>(fields: &mut Fields<'a>) -> Result<Operation<'a>, DecodeError> {
     const ACL_KILL_SGID: u32 = 1 << 0;
     let (len, flags, more) = (fields.u32()?, fields.u32()?, fields.u32()?);
@@ -119,7 +120,7 @@ fn room(fields: &mut Fields<'_>) -> Result<u32, DecodeError> {
     Ok(room)
 }
 
-/// SETATTR: which fields count is said first.
+/// Decodes the arguments of SETATTR. The leading `valid` mask selects the attributes to change.
 fn attr_change(fields: &mut Fields<'_>) -> Result<AttrChange, DecodeError> {
     const MODE: u32 = 1 << 0;
     const UID: u32 = 1 << 1;
@@ -146,14 +147,15 @@ fn attr_change(fields: &mut Fields<'_>) -> Result<AttrChange, DecodeError> {
             Some(TimeChange::Now)
         } else {
             Some(TimeChange::To(Timestamp {
-                // Of any value: before 1970 it is negative.
+                // Signed: times before 1970 are negative.
                 secs: secs as i64,
                 nanos: nanos.min(999_999_999),
             }))
         }
     };
-    // Of a size the kernel says whether bits go; of nothing at all, which it sends before a write
-    // to a file that has such bits or a capability, it does not.
+    // With a size change, the kernel's flag says whether to clear setuid and setgid. It does not
+    // say so for the empty SETATTR that precedes a write to a file with such bits or with file
+    // capabilities.
     let kill = match valid {
         valid if valid & KILL_SUIDGID != 0 => KillSetId::Yes,
         valid if valid & SIZE != 0 => KillSetId::No,

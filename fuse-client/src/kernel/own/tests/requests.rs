@@ -1,15 +1,15 @@
-//! Requests as the kernel writes them.
+//! Builders for raw FUSE requests in the kernel's wire format.
 
 use super::super::decode::*;
 
-/// The bytes of one request.
+/// The encoded bytes of one FUSE request.
 #[derive(Clone, Debug)]
 pub struct Raw {
     pub bytes: Vec<u8>,
 }
 
 impl Raw {
-    /// A header on inode 1, by root.
+    /// Creates a request that has only a header, addressed to inode 1 and issued by root.
     pub fn new(opcode: u32, unique: u64) -> Raw {
         let raw = Raw { bytes: vec![] };
         let raw = raw.u32(0).u32(opcode).u64(unique).u64(1);
@@ -41,13 +41,13 @@ impl Raw {
         unique_of(&self.bytes).unwrap()
     }
 
-    /// The first bytes of it, as if they were all.
+    /// Returns the request truncated to `len` bytes, with the header's length corrected to match.
     pub fn cut(&self, len: usize) -> Raw {
         let bytes = self.bytes[..len].to_vec();
         Raw { bytes }.fixed()
     }
 
-    /// With a header that says so many extensions follow.
+    /// Sets the header's `total_extlen` to `units`, without appending any extension.
     pub fn with_extensions(mut self, units: u16) -> Raw {
         if let Some(field) = self.bytes.get_mut(36..38) {
             field.copy_from_slice(&units.to_ne_bytes());
@@ -55,7 +55,7 @@ impl Raw {
         self
     }
 
-    /// The length in the header is right.
+    /// Sets the header's length field to the actual length of the request.
     pub fn fixed(mut self) -> Raw {
         let len = (self.bytes.len() as u32).to_ne_bytes();
         if let Some(field) = self.bytes.get_mut(..4) {
@@ -71,7 +71,8 @@ pub fn init(minor: u32, flags: u64) -> Raw {
     (0..11).fold(raw, |raw, _| raw.u32(0))
 }
 
-/// `valid`, and the times with 5 ns each.
+/// Builds a SETATTR request with the `valid` mask. `atime` and `mtime` are in seconds; each gets 5
+/// ns added.
 pub fn setattr(unique: u64, valid: u32, atime: i64, mtime: i64) -> Raw {
     let raw = Raw::new(SETATTR, unique).u32(valid).u32(0);
     let raw = raw.u64(1).u64(2).u64(3);
@@ -90,7 +91,7 @@ pub fn lock_with(opcode: u32, unique: u64, lk_flags: u32) -> Raw {
     raw.u32(lk_flags).u32(0)
 }
 
-/// One of each.
+/// Returns one well-formed sample request for each supported opcode.
 pub fn every_kind() -> Vec<Raw> {
     let new = |opcode: u32| Raw::new(opcode, 1_000 + 2 * u64::from(opcode));
     let place = |opcode| new(opcode).u64(1).u64(4096).u32(512).u32(0).u64(0).u64(0);

@@ -1,10 +1,11 @@
-//! One brick: a folder on a disk that holds a copy of a replica set as plain files.
+//! On-disk storage of one brick: a local directory that holds one replica as plain files.
 //!
-//! Knows ordered changes and reads; knows nothing of peers, epochs, sessions or the network.
+//! Applies ordered changes and serves reads. It knows nothing of peers, epochs, sessions or the
+//! network.
 //!
-//! A file is a plain file at the path it has in the volume; `.mortar/handle` holds a second link
-//! to it, named by its gfid, and for a directory the kernel's file handle, so that a gfid leads to
-//! its object without a walk. Times and counters are ahead of the disk in memory (`hot`).
+//! Each file is stored at its path in the volume. `.mortar/handle` holds a handle per object, named
+//! by gfid, so that a gfid resolves without a tree walk: a hard link for a file, the kernel file
+//! handle for a directory. Timestamps and change counters are kept in a write-back inode cache.
 
 mod applied;
 mod apply;
@@ -73,72 +74,81 @@ use streamed::Streamed;
 use touched::TouchedFile;
 pub use xattr::is_brick_xattr;
 
-/// Whose brick a folder is.
+/// Identifies the volume, replica set and brick that a brick directory belongs to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BrickIdentity {
-    /// The volume's id.
+    /// ID of the volume.
     pub volume: VolumeId,
-    /// Its name, for messages.
+    /// Name of the volume, used in messages.
     pub volume_name: String,
-    /// The brick's id.
+    /// ID of the brick.
     pub brick: BrickId,
-    /// Index of its replica set in the volume.
+    /// Index of the brick's replica set in the volume.
     pub set: u32,
 }
 
-/// One open brick. Dropping it writes everything back, syncs, and closes it in order.
+/// An open brick. Dropping it flushes cached metadata, syncs the file system and records a clean
+/// shutdown.
 pub struct Brick {
     inner: Arc<Inner>,
     threads: Vec<JoinHandle<()>>,
-    /// Goes last, when the folder is let go of.
+    /// Dropped last, once the brick directory has been released.
     hold: Arc<()>,
 }
 
 impl Brick {
-    /// Whether this folder can become a brick, and the limits of its disk. Changes nothing.
+    /// Validates that `path` can become a brick and returns the limits of its file system. Leaves
+    /// the directory unchanged.
     ///
-    /// `force` allows the root partition, a mount point, and a folder that is not empty.
+    /// `force` allows the root partition, a mount point, and a non-empty directory.
     pub fn check(path: &Path, force: bool) -> Result<Limits, BrickError> {
         prepare::check(path, force)
     }
 
-    /// Whether a folder that is yet to be made would lie on the disk of the brick `beside`.
+    /// Verifies that the directory `path`, once created, would be on the same file system as the
+    /// brick `beside`.
     pub fn check_beside(path: &Path, beside: &Path) -> Result<(), BrickError> {
         prepare::check_beside(path, beside)
     }
 
-    /// What a brick in this folder, which need not be there yet, could take on its disk.
+    /// Returns the free bytes and inodes, minus `reserve`, available to a brick at `path`, which
+    /// need not exist yet. Returns `None` if statvfs fails on both `path` and its parent.
     pub fn room(path: &Path, reserve: Reserve) -> Option<DiskSpace> {
         let home = [Some(path), path.parent()].into_iter().flatten();
         let disk = home.map(rustix::fs::statvfs).find_map(Result::ok)?;
         Some(reserve.room(&disk, RoomFor::Users))
     }
 
-    /// The latest clock in the gfids of the brick in this folder. It need not be open.
+    /// Returns the newest gfid creation timestamp on the brick at `path`, which need not be open.
+    /// Only objects whose placement depends on the timestamp count; `None` if there are none.
     pub fn newest_clock_us(path: &Path) -> Result<Option<u64>, BrickError> {
         newest::clock_us(path).map_err(|error| {
-            BrickError::NotThisBrick(format!("brick {} cannot be read: {error}", path.display()))
+            BrickError::NotThisBrick(format!("cannot read brick {}: {error}", path.display()))
         })
     }
 
-    /// Makes the folder a brick: itself if it is missing, `.mortar`, and the root's gfid.
+    /// Initializes `path` as a brick: creates the directory if it is missing, creates `.mortar`,
+    /// and sets the root gfid.
     pub fn make(path: &Path, identity: &BrickIdentity, force: bool) -> Result<(), BrickError> {
         prepare::make(path, identity, force)
     }
 
-    /// Whose brick this folder was made to be, if it was made `age` ago or earlier and nothing was ever changed in it.
+    /// Returns the identity of the brick at `path` if it was created at least `age` ago and has
+    /// never had an epoch or applied a change.
     pub fn unused(path: &Path, age: Duration) -> Option<BrickIdentity> {
         prepare::unused(path, age)
     }
 
-    /// Removes what `make` made; users' files stay. A folder that is no brick is left alone, one
-    /// that `make` made and no change has touched goes too. Refused while the brick is open. With
-    /// `force` it may be another brick of the same volume.
+    /// Removes the brick metadata from `path` and keeps user files.
+    ///
+    /// Does nothing if `path` is not a brick, and fails while the brick is open. The directory
+    /// itself is removed if it was created with the brick and no change was ever applied. With
+    /// `force`, `path` may hold another brick of the same volume.
     pub fn unmake(path: &Path, identity: &BrickIdentity, force: bool) -> Result<(), BrickError> {
         prepare::unmake(path, identity, force)
     }
 
-    /// Opens a brick and puts in order what a crash left.
+    /// Opens the brick at `path`, runs crash recovery and starts the background threads.
     pub fn open(
         path: &Path,
         identity: &BrickIdentity,
@@ -161,7 +171,7 @@ impl Brick {
             .and_then(|()| inner.recover_names())
             .map_err(|error| {
                 inner.error(error, || {
-                    format!("putting brick {} in order", path.display())
+                    format!("recovering brick {}", path.display())
                 })
             })?;
         let mut brick = Brick {
@@ -177,33 +187,34 @@ impl Brick {
         Ok(brick)
     }
 
-    /// What sorted listings may take of the memory.
+    /// Sets the memory limit of the cache of sorted directory listings.
     pub fn set_readdir_memory(&self, bytes: usize) {
         self.inner.listings.set_bytes_max(bytes);
     }
 
-    /// The folder.
+    /// Returns the path of the brick directory.
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
 
-    /// Its disk, on which other bricks may lie.
+    /// Returns the device that backs the brick, which other bricks may share.
     pub fn disk(&self) -> Arc<SharedDisk> {
         Arc::clone(&self.inner.disk)
     }
 
-    /// Gone when this brick has ended and its folder can be opened again, which is some time after
-    /// whoever used it last let it go: it writes everything back first.
+    /// Returns a weak reference that expires once the brick is fully closed and its directory can
+    /// be reopened. Closing flushes everything first, so it finishes some time after the last user
+    /// has dropped the brick.
     pub fn hold(&self) -> Weak<()> {
         Arc::downgrade(&self.hold)
     }
 
-    /// Why the brick's disk is given up, if it is.
+    /// Returns the reason why the brick has permanently failed, or `None` if it is healthy.
     pub fn failure(&self) -> Option<String> {
         self.inner.failed.get().map(ToString::to_string)
     }
 
-    /// Loses what memory is ahead of the disk by, as SIGKILL does.
+    /// Discards all dirty cached metadata, as SIGKILL would.
     #[cfg(test)]
     fn forget_everything(&self) {
         for hot in self.inner.hot.take_dirty() {
@@ -212,7 +223,7 @@ impl Brick {
         }
     }
 
-    /// One round of the thread that writes back what was left alone.
+    /// Runs one pass of the background write-back of idle inodes.
     #[cfg(test)]
     fn keep_house_once(&self) {
         self.inner.write_back_idle(self.inner.now_ms());
@@ -224,7 +235,7 @@ impl Brick {
             .name(name.to_owned())
             .spawn(move || body(&inner))
             .map_err(|error| {
-                BrickError::NotThisBrick(format!("no thread can be started: {error}"))
+                BrickError::NotThisBrick(format!("cannot spawn a brick thread: {error}"))
             })?;
         self.threads.push(thread);
         Ok(())
@@ -234,7 +245,8 @@ impl Brick {
         self.inner.error(error, || Tried::Object(what, gfid))
     }
 
-    /// EIO on the data of a file that can be opened is a bad block, not a failed disk.
+    /// Converts the errno of a data read. EIO on a file that can still be opened is a bad block,
+    /// not a disk failure.
     fn read_error(&self, error: Errno, gfid: Gfid) -> BrickError {
         match error == Errno::IO && self.inner.file(gfid).is_ok() {
             true => BrickError::Unreadable(gfid),
@@ -246,7 +258,8 @@ impl Brick {
         done.map_err(|error| self.inner.error(error, || what.to_owned()))
     }
 
-    /// Writes one of the brick's own notes, on a full disk too.
+    /// Runs `write`, an update of the brick's own metadata, releasing ballast files if the disk is
+    /// full. `what` describes the update in errors.
     fn note(&self, what: &str, write: impl FnMut() -> Result<(), Errno>) -> Result<(), BrickError> {
         self.inner.check_failed()?;
         self.in_private(what, self.inner.with_spare(SpareFor::Notes, write))
@@ -263,7 +276,7 @@ impl Drop for Brick {
         self.inner.streamed.wake();
         self.inner.freeing.wake();
         for thread in self.threads.drain(..) {
-            // A thread that panicked has printed why; what it left is written below.
+            // A panicked thread has already printed its message; its pending work is flushed below.
             let _ = thread.join();
         }
         if self.inner.sync_all().is_err() {
@@ -389,7 +402,7 @@ impl Store for Brick {
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError> {
         self.inner
             .parent_of_dir(gfid)
-            .map_err(|error| self.refusal(error, "parent of", gfid))
+            .map_err(|error| self.refusal(error, "looking up the parent of", gfid))
     }
 
     fn get_xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Bytes, BrickError> {
@@ -412,7 +425,7 @@ impl Store for Brick {
         self.inner
             .seek(gfid, offset, hole)
             .map_err(|error| match error {
-                // Here ENXIO says that there is nothing behind: not that the disk is gone.
+                // Here ENXIO means that nothing follows `offset`, not that the device is gone.
                 Errno::NXIO => BrickError::Refused {
                     what: Tried::Object("seek in", gfid),
                     error: mortar_common::FsError::NoDevice,
@@ -509,12 +522,12 @@ impl HealSource for Brick {
 
     fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError> {
         let labels = self.inner.host_labels(gfid);
-        labels.map_err(|error| self.refusal(error, "labels of", gfid))
+        labels.map_err(|error| self.refusal(error, "reading the security labels of", gfid))
     }
 
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError> {
         let found = self.inner.next_extent(gfid, offset);
-        found.map_err(|error| self.refusal(error, "extents of", gfid))
+        found.map_err(|error| self.refusal(error, "reading the extents of", gfid))
     }
 
     fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError> {
@@ -528,7 +541,7 @@ impl HealSource for Brick {
             Err(Errno::ISDIR | Errno::INVAL) => Ok(Vec::new()),
             file => file.and_then(|(_, fd)| reserved::ranges(&fd)),
         };
-        ranges.map_err(|error| self.refusal(error, "extents of", gfid))
+        ranges.map_err(|error| self.refusal(error, "reading the extents of", gfid))
     }
 
     fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {
@@ -556,7 +569,7 @@ impl HealSource for Brick {
         if self.room(RoomFor::Users).is_ok_and(|room| room.bytes > 0)
             && let Err(error) = self.inner.sums.store(self.inner.private.as_fd(), sums)
         {
-            tracing::warn!(brick = %self.path().display(), %error, "checksums could not be stored");
+            tracing::warn!(brick = %self.path().display(), %error, "cannot store scrub checksums");
         }
     }
 
@@ -573,10 +586,10 @@ impl HealSource for Brick {
         wanted: &dyn Fn(u32) -> bool,
         each: &mut dyn FnMut(Gfid) -> bool,
     ) -> Result<(), BrickError> {
-        self.in_private("listing handles", self.inner.each_handle(wanted, each))
+        self.in_private("listing .mortar/handle", self.inner.each_handle(wanted, each))
     }
 
     fn orphans(&self) -> Result<Vec<Gfid>, BrickError> {
-        self.in_private("listing orphans", self.inner.orphans())
+        self.in_private("listing .mortar/orphan", self.inner.orphans())
     }
 }

@@ -1,8 +1,8 @@
-//! What each kind of change does: the one table of them.
+//! The single table that describes the effects of each kind of change.
 //!
-//! Which changes keep their order, what a copy without a change lacks, what a resent request is told,
-//! what belongs to a file in conflict: all that is derived from here. So a new kind of change gets one
-//! entry in [`facts`], and the compiler asks for it.
+//! Ordering constraints, dirty records for offline replicas, replies to retransmitted requests and
+//! split-brain conflict checks are all derived from it. A new kind of change needs one entry in
+//! [`facts`], which the compiler enforces.
 
 use std::ops::Range;
 
@@ -12,121 +12,123 @@ use mortar_proto::data::{
     Change, CreateStep, DiskSpace, FallocateStep, HealNameStep, RenameMode, RenameStep, SetAttrStep,
 };
 
-/// To the end of a file, however long it is.
+/// Range end that stands for the end of the file, whatever its size.
 pub const TO_THE_END: u64 = u64::MAX;
-/// Most effects of one step: those of a rename.
+/// Maximum number of effects of one step, reached by a rename.
 const EFFECTS_MAX: usize = 8;
-/// What a new object takes of a disk's inodes: its own, and at times a folder of handles.
+/// Inodes that a new object may consume: its own and occasionally a handle bucket directory.
 pub const NEW_OBJECT: u64 = 2;
 
-/// What a step has to do with.
+/// The category of a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StepKind {
-    /// Names, and what they hold.
+    /// Creates, removes or renames directory entries.
     Names,
-    /// Mode, owner, times, size, xattrs.
+    /// Changes mode, owner, timestamps, size or xattrs.
     Attributes,
-    /// Bytes that came along.
+    /// Writes data carried in the change's payload.
     Write {
-        /// It is answered when it is durable.
+        /// The write is acknowledged only once it is durable.
         sync: bool,
     },
-    /// Ranges of bytes that the disk has.
+    /// Changes byte ranges without a payload: fallocate or a range copy.
     Ranges,
-    /// What was done to one object is made durable.
+    /// Makes one object durable.
     Fsync,
-    /// The end of an object without a name.
+    /// Frees an object that has no directory entry.
     Free,
-    /// Who has what open, which only memory holds; the primary waits for nobody.
+    /// Opens or releases a file. Affects only memory, and the primary does not wait for the
+    /// backups.
     Open,
-    /// Sessions, locks, results, which only memory holds.
+    /// Updates sessions, locks or the reply cache. Affects only memory.
     Memory,
-    /// What one copy lacks: it goes there alone.
+    /// Repairs one replica and is sent only to it.
     Heal,
-    /// Everything is made durable on the one copy that it goes to.
+    /// Makes everything durable on the one replica that it is sent to.
     Sync,
 }
 
-/// One thing that a step does.
+/// One effect of a step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect<'a> {
-    /// A name holds something else.
+    /// Creates, removes or retargets a directory entry.
     Name {
-        /// Its directory.
+        /// The directory that contains the entry.
         parent: Gfid,
-        /// The name.
+        /// The name of the entry.
         name: &'a [u8],
-        /// What it held; `None` = nothing.
+        /// The entry's object before the step; `None` if the entry did not exist.
         before: Option<Gfid>,
-        /// What it holds; `None` = nothing.
+        /// The entry's object after the step; `None` if the entry is removed.
         after: Option<Gfid>,
     },
-    /// Makes the object.
+    /// Creates the object.
     Makes(Gfid),
-    /// Changes its size, owner, mode or xattrs.
+    /// Changes the object's size, owner, mode or xattrs.
     Changes(Gfid),
-    /// Gives it a name, or another one: only its change time and its link count change.
+    /// Links or renames the object; only its ctime and link count change.
     Renames(Gfid),
-    /// Takes one of its names, perhaps the last.
+    /// Removes one of the object's entries, possibly the last.
     Unlinks(Gfid),
-    /// Takes its name: it is an empty directory, or something else takes its place.
+    /// Removes the object's entry by rmdir, or by a rename that replaces it.
     Removes(Gfid),
-    /// Frees it: it has no name any more.
+    /// Frees an object that has no entry left.
     Frees(Gfid),
-    /// Changes bytes.
+    /// Modifies a byte range of the file.
     Writes(Gfid, Range<u64>),
-    /// Reads bytes that go elsewhere.
+    /// Reads a byte range of the file as the source of a copy.
     Reads(Gfid, Range<u64>),
-    /// Makes it durable.
+    /// Makes the object durable.
     Syncs(Gfid),
-    /// Changes the times of a directory: a name in it is kept elsewhere.
+    /// Updates the timestamps of the directory in which clients see an entry that is stored in a
+    /// pointer directory.
     Shows(Gfid),
-    /// Needs it to be there.
+    /// Requires the object to exist.
     Needs(Gfid),
-    /// A directory changes its parent.
+    /// Moves a directory to another parent.
     MovesDirectory,
-    /// A session opens it.
+    /// Opens the object for the given session.
     Opens(SessionId, Gfid),
-    /// The session that the change is of opens it.
+    /// Opens the object for the session that requested the change.
     OpensForItself,
-    /// A session has closed it.
+    /// Closes the object for the given session.
     Closes(SessionId, Gfid),
-    /// A session takes locks on it, or gives them up.
+    /// Acquires or releases the given session's locks on the object.
     Locks(SessionId, Gfid),
-    /// A session begins or ends.
+    /// Opens or ends a session.
     Session(SessionId),
 }
 
-/// What the client is told of a step that it asked for.
+/// The result of a step, as reported to the client that requested it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Told {
-    /// The object that it is about.
+    /// The object that the step applied to.
     pub gfid: Option<Gfid>,
-    /// Where bytes were written.
+    /// Offset of the written data.
     pub offset: u64,
-    /// How many.
+    /// Number of bytes written.
     pub count: u64,
-    /// The object was made.
+    /// Whether the step created the object.
     pub created: bool,
-    /// It was refused with this.
+    /// The errno with which the request was rejected, or 0.
     pub errno: i32,
 }
 
-/// All that is to be known of a step.
+/// The properties and effects of a step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Facts<'a> {
-    /// For messages.
+    /// Name of the operation, used in messages.
     pub verb: &'static str,
-    /// What it has to do with.
+    /// The category of the step.
     pub kind: StepKind,
-    /// `None`: no client asks for it.
+    /// The result for the client; `None` for steps that no client requests.
     pub told: Option<Told>,
-    /// What it may take of a disk.
+    /// Disk space and inodes that the step may consume.
     pub takes: DiskSpace,
     effects: [Option<Effect<'a>>; EFFECTS_MAX],
 }
 
-/// The table.
+/// Returns the category, effects, client-visible result and space requirement of `step`.
 pub fn facts(step: &Step) -> Facts<'_> {
     let of = Facts::new;
     match step {
@@ -154,7 +156,7 @@ pub fn facts(step: &Step) -> Facts<'_> {
                 .taking(len, 0)
         }
         Step::Fallocate(step) => fallocate(step),
-        Step::CopyRange(step) => of("copy a range", StepKind::Ranges)
+        Step::CopyRange(step) => of("copy_file_range", StepKind::Ranges)
             .with(step.from, |from| {
                 Effect::Reads(from, span(step.from_offset, step.len))
             })
@@ -169,15 +171,15 @@ pub fn facts(step: &Step) -> Facts<'_> {
         Step::Fsync(step) => of("fsync", StepKind::Fsync)
             .about(step.gfid)
             .with(step.gfid, Effect::Syncs),
-        Step::TakeOver(step) => of("take over", StepKind::Attributes)
+        Step::TakeOver(step) => of("adopt migrated file", StepKind::Attributes)
             .about(step.object.and_then(|object| object.gfid))
             .with(step.object.and_then(|object| object.gfid), Effect::Changes),
         Step::Free(step) => of("free", StepKind::Free).with(step.gfid, Effect::Frees),
-        Step::SessionOpen(step) => of("begin a session", StepKind::Memory)
+        Step::SessionOpen(step) => of("open session", StepKind::Memory)
             .about(None)
             .and(Effect::Session(SessionId(step.session))),
         Step::SessionEnd(step) => {
-            of("end a session", StepKind::Memory).and(Effect::Session(SessionId(step.session)))
+            of("end session", StepKind::Memory).and(Effect::Session(SessionId(step.session)))
         }
         Step::Open(step) => of("open", StepKind::Open)
             .about(step.gfid)
@@ -293,7 +295,7 @@ fn fallocate(step: &FallocateStep) -> Facts<'_> {
 }
 
 fn heal_name(step: &HealNameStep) -> Facts<'_> {
-    let facts = Facts::new("heal name", StepKind::Heal)
+    let facts = Facts::new("heal entry", StepKind::Heal)
         .name(step.parent, &step.name, None, step.gfid)
         .with(step.gfid, Effect::Renames);
     match step.directory {
@@ -303,19 +305,19 @@ fn heal_name(step: &HealNameStep) -> Facts<'_> {
 }
 
 impl<'a> Facts<'a> {
-    /// Everything that the step does.
+    /// Returns all effects of the step.
     pub fn effects(&self) -> impl Iterator<Item = &Effect<'a>> {
         self.effects.iter().flatten()
     }
 
-    /// Whether a name in this directory changes.
+    /// Returns whether the step creates, removes or replaces an entry in `directory`.
     pub fn names_in(&self, directory: Gfid) -> bool {
         let is_there =
             |it: &Effect<'_>| matches!(it, Effect::Name { parent, .. } if *parent == directory);
         self.effects().any(is_there)
     }
 
-    /// Whether something is moved out of this directory.
+    /// Returns whether the step moves an object from `directory` to another directory.
     pub fn moves_out_of(&self, directory: Gfid) -> bool {
         self.effects().any(|effect| match effect {
             Effect::Name {
@@ -412,8 +414,9 @@ impl<'a> Facts<'a> {
     }
 }
 
-/// What a fallocate does to bytes: a plain reservation does nothing, punching and zeroing change
-/// their range, anything that shifts bytes (or is not known) changes all that follows.
+/// Returns the byte range whose content a fallocate with `mode` changes: `None` for plain
+/// preallocation, the given range for punching or zeroing, and everything from `offset` on for
+/// modes that shift data or are unknown.
 fn moved_by_fallocate(mode: u32, offset: u64, len: u64) -> Option<Range<u64>> {
     let in_place = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) as u32;
     let keep_size = libc::FALLOC_FL_KEEP_SIZE as u32;
@@ -428,12 +431,13 @@ fn span(offset: u64, len: u64) -> Range<u64> {
     offset..offset.saturating_add(len)
 }
 
-/// The kind of a step.
+/// Returns the category of `step`.
 pub fn kind_of(step: &Step) -> StepKind {
     facts(step).kind
 }
 
-/// Whether the disk has nothing to do with a step.
+/// Returns whether `step` affects only in-memory state (sessions, opens, locks, reply cache) and
+/// not the disk.
 pub fn is_memory_only(step: &Step) -> bool {
     match kind_of(step) {
         StepKind::Open | StepKind::Memory => true,
@@ -448,7 +452,8 @@ pub fn is_memory_only(step: &Step) -> bool {
     }
 }
 
-/// Whether a change is part of a heal: it goes to one copy and is noted for nobody.
+/// Returns whether `change` is part of a heal. Such a change goes to a single replica and is not
+/// recorded in any heal log.
 pub fn is_heal(change: &Change) -> bool {
     match change.step.as_ref().map(kind_of) {
         Some(StepKind::Heal | StepKind::Sync) => true,
@@ -466,11 +471,14 @@ pub fn is_heal(change: &Change) -> bool {
     }
 }
 
-/// The unit in which unreadable data is found and rewritten.
+/// The block size at which unreadable data is detected and rewritten.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// The blocks of a file that a disk must read to apply the step, because it changes only part of
-/// them. They end at the end of the file at the latest. `size_of` is the size before the step.
+/// Returns the file that `step` modifies and the blocks that it overwrites only partially, which
+/// the file system must read first. The ranges are clipped to the end of the file.
+///
+/// `size_of` returns a file's size before the step. Returns `None` if the step changes no file data
+/// or the size is unknown.
 pub fn partial_blocks(
     step: &Step,
     size_of: impl FnOnce(Gfid) -> Option<u64>,
@@ -504,7 +512,7 @@ pub fn partial_blocks(
         | Step::Settled(_) => return None,
     };
     let size = size_of(gfid?)?;
-    // A step beyond the end of the file zeroes the rest of its last block.
+    // A step beyond the end of the file zeroes the rest of the last block.
     let edges = [range.start.min(size), range.end].into_iter();
     let starts = edges.filter(|at| at % BLOCK_BYTES != 0);
     let starts = starts
@@ -515,7 +523,8 @@ pub fn partial_blocks(
     Some((gfid?, blocks))
 }
 
-/// Whether acknowledging the change promises that something is durable on every copy in sync.
+/// Returns whether `change` is an fsync or a synchronous write, whose acknowledgement guarantees
+/// durability on every in-sync replica.
 pub fn is_durable(change: &Change) -> bool {
     match change.step.as_ref().map(kind_of) {
         Some(StepKind::Fsync) => true,
@@ -557,7 +566,7 @@ mod tests {
         }
     }
 
-    /// The longest of all: every part that a rename can have.
+    /// A rename is the step with the most effects.
     #[test]
     fn a_rename_has_room_for_all_that_it_does() {
         let [moved, replaced, whiteout] = [5, 6, 7].map(|lo| Some(Gfid { hi: 0, lo }));

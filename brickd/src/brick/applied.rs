@@ -1,11 +1,12 @@
-//! `.mortar/applied`: the number of the newest change that this brick has applied.
+//! `.mortar/applied`: the highest change number that this brick has applied.
 //!
-//! After all replicas have stopped, the one with the highest number takes over. So a brick that was
-//! restored from a recent snapshot does not heal its partner backwards.
+//! After all replicas have stopped, the one with the highest number becomes primary. A brick
+//! restored from a recent snapshot therefore does not overwrite a newer replica in a heal.
 //!
 //! The file holds the number and its xxh3_64, both little-endian. It is overwritten after every
-//! change and never synced on its own. It is exact after a kill, and may lag after a power cut.
-//! Errors are ignored: a low number only makes this brick yield to another one in sync.
+//! change and never synced on its own, so it is exact after a process kill and may lag after a
+//! power failure. Errors are ignored: a low number only makes this brick yield to another in-sync
+//! replica.
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};

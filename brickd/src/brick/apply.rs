@@ -1,5 +1,5 @@
-//! Ordered changes: one file per family. Errors are plain errnos until [`Inner::apply`] says what
-//! was tried.
+//! Applies ordered changes to the disk, with one submodule per kind of change. Submodules return
+//! plain errnos; [`Inner::apply`] adds the context.
 
 mod bad_blocks;
 mod create;
@@ -30,14 +30,15 @@ use super::spare::SpareFor;
 use super::store::BrickError;
 use crate::steps::{Effect, facts, is_heal, is_memory_only};
 
-/// When and as what number a change was ordered.
+/// The timestamp and change number that the primary assigned to a change.
 #[derive(Clone, Copy)]
 pub(super) struct Stamp {
     pub time: Time,
     pub number: u64,
 }
 
-/// What stands in the way of a new name.
+/// The current occupant of a directory entry name: nothing, a volume object, or a stray without a
+/// gfid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Holder {
     Nothing,
@@ -46,7 +47,7 @@ enum Holder {
 }
 
 impl Inner {
-    /// See [`super::Store::apply`].
+    /// Applies one ordered change to the disk; see [`super::Store::apply`].
     pub fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError> {
         let Some(step) = &change.step else {
             return Ok(());
@@ -96,8 +97,8 @@ impl Inner {
             Step::TakeOver(step) => self.take_over(stamp, step),
             Step::HealData(step) => self.heal_data(step, payload),
             Step::HealName(step) => self.heal_name(stamp, step),
-            // A sync is asked of `Store::sync_all`, which the layer above calls for it; the rest
-            // lives in memory alone.
+            // The caller handles `Sync` by calling `Store::sync_all`. The other steps affect only
+            // in-memory state.
             Step::Sync(_)
             | Step::SessionOpen(_)
             | Step::SessionEnd(_)
@@ -117,8 +118,11 @@ impl Inner {
         }
     }
 
-    /// Runs what makes a name that must be free. A stray in its place is moved away; `gfid` in its
-    /// place means that this was done before.
+    /// Runs `make` to create the directory entry `name` for `gfid`, handling EEXIST.
+    ///
+    /// A stray (an entry without a gfid) is moved aside and `make` is retried. An entry that
+    /// already refers to `gfid` means that the change was applied before. Any other object fails
+    /// with EEXIST.
     fn make_name(
         &self,
         parent: Gfid,
@@ -143,7 +147,8 @@ impl Inner {
         }
     }
 
-    /// Moves everything without a gfid out of a directory that is to be removed.
+    /// Moves all entries without a gfid from the directory `gfid` to `.mortar/stray`, so that the
+    /// directory can be removed.
     fn move_strays_out(&self, gfid: Gfid) -> Result<(), Errno> {
         let (_, fd) = self.dir(gfid)?;
         let mut strays = Vec::new();
@@ -160,19 +165,21 @@ impl Inner {
     }
 }
 
-/// Whether a name was made now or had been made by the same change before.
+/// Whether a directory entry was just created or already existed from an earlier attempt at the
+/// same change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Made {
     Now,
     Before,
 }
 
-/// A field the protocol requires.
+/// Unwraps a gfid field that the protocol requires; fails with EINVAL if it is missing.
 fn some(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
     gfid.ok_or(Errno::INVAL)
 }
 
-/// What a change may take of the reserve when the disk is full. What a heal brings may come again.
+/// Returns which ballast files (preallocated emergency space) `step` may release when the disk is
+/// full. Returns `None` for healed objects and data, which can be sent again later.
 fn spare_for(step: &Step) -> Option<SpareFor> {
     match step {
         Step::HealObject(_) | Step::HealData(_) => None,
@@ -201,7 +208,7 @@ fn spare_for(step: &Step) -> Option<SpareFor> {
     }
 }
 
-/// For an error: the change, its kind, and the objects it names.
+/// Describes a change for an error message: its number, its operation and the objects involved.
 fn describe(number: u64, step: &Step) -> String {
     let facts = facts(step);
     let mut what = format!("change {number}, {}", facts.verb);

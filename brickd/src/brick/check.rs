@@ -1,8 +1,8 @@
-//! What `volume check` looks at that nobody else asks of a brick: handles in order, entries that
-//! are no objects, what is left in `.mortar`.
+//! Brick queries that only `volume check` needs: sorted handles, entries without a gfid, and
+//! leftovers in `.mortar`.
 //!
-//! A check asks for a thousand objects at a time. So a folder is not read anew for each thousand, what was
-//! listed is kept until the check comes to its end, or another one begins.
+//! A check requests a thousand objects at a time. To avoid rereading a handle directory (bucket)
+//! for each page, its listing is cached until the check reaches its end or another check starts.
 
 use std::collections::BinaryHeap;
 use std::os::fd::AsFd;
@@ -23,28 +23,29 @@ use super::inner::Inner;
 use super::read::gfid_of_name;
 use super::store::{BrickError, place_in};
 
-/// Entries that are no objects named of one directory.
+/// Maximum number of strays (entries without a gfid) reported per directory.
 const STRAYS_MAX: usize = 16;
-/// Leftovers named.
+/// Maximum number of leftovers reported.
 const LEFTOVERS_MAX: usize = 100;
-/// Handles kept of a folder, 16 bytes each. Of a fuller one the next are listed when these are told.
+/// Maximum handles cached per bucket, 16 bytes each. A larger bucket is listed again once these are
+/// consumed.
 const LISTED_MAX: usize = 262_144;
 
-/// What the check that runs has listed.
+/// Handle listings cached for the running check.
 #[derive(Default)]
 pub(super) struct Listed {
-    /// All folders of handles, in order.
+    /// All handle buckets, sorted.
     buckets: Option<Vec<u32>>,
     handles: Option<ListedHandles>,
 }
 
-/// The first handles of a folder after `after`, in `order`.
+/// The first handles of a bucket that follow `after`, sorted by `order`.
 struct ListedHandles {
     order: CheckOrder,
     bucket: u32,
     after: Gfid,
     gfids: Vec<Gfid>,
-    /// The folder has no more.
+    /// The listing extends to the end of the bucket.
     are_all: bool,
 }
 
@@ -56,7 +57,8 @@ impl ListedHandles {
         self.gfids[from..].iter().take(max).copied().collect()
     }
 
-    /// Whether these tell what comes after `after`.
+    /// Returns whether this cached listing can serve the page of `bucket` that follows the cursor
+    /// `after` in `order`.
     fn reach(&self, order: CheckOrder, bucket: u32, after: Gfid) -> bool {
         let place = |gfid| place_in(order, gfid);
         let ends_later = self
@@ -70,23 +72,25 @@ impl ListedHandles {
 }
 
 impl Brick {
-    /// A check begins: what an earlier one has listed may be out of date.
+    /// Clears the cached handle listings, which may be stale when a new `volume check` starts.
     pub fn forget_listed(&self) {
         *lock(&self.inner.listed) = Listed::default();
     }
 
-    /// The first folder of handles at or after this one.
+    /// Returns the number of the first existing handle bucket (subdirectory of `.mortar/handle`) at
+    /// or after `from`, or `None` if there is none.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk I/O error.
     pub fn bucket_from(&self, from: u32) -> Result<Option<u32>, BrickError> {
-        self.in_private("listing handles", self.inner.bucket_from(from))
+        self.in_private("listing .mortar/handle", self.inner.bucket_from(from))
     }
 
-    /// The first `max` gfids, in this order, of the handles in a folder after this one.
+    /// Returns up to `max` gfids from the handle directory `bucket` that follow the cursor `after`,
+    /// sorted by `order`.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk I/O error.
     pub fn handles_after(
         &self,
         order: CheckOrder,
@@ -95,41 +99,45 @@ impl Brick {
         max: usize,
     ) -> Result<Vec<Gfid>, BrickError> {
         let listed = self.inner.handles_after(order, bucket, after, max);
-        self.in_private("listing handles", listed)
+        self.in_private("listing .mortar/handle", listed)
     }
 
-    /// What the objects with handles in this folder take on the disk.
+    /// Estimates the bytes and inodes used by the objects whose handles are in the handle directory
+    /// `bucket`.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk I/O error.
     pub fn taken_by(&self, bucket: u32) -> Result<DiskSpace, BrickError> {
-        self.in_private("listing handles", self.inner.taken_by(bucket))
+        self.in_private("listing .mortar/handle", self.inner.taken_by(bucket))
     }
 
-    /// Names in a directory that lead to no object of the volume, a few of them. `listed`: how
-    /// many do.
+    /// Returns the names of up to 16 entries in the directory `gfid` that have no gfid. `listed` is
+    /// the number of valid entries; the search is skipped if it equals the on-disk count.
     ///
     /// # Errors
-    /// As reading the directory has them.
+    /// Fails if the directory cannot be read.
     pub fn strays_in(&self, gfid: Gfid, listed: u64) -> Result<Vec<String>, BrickError> {
         let found = self.inner.strays_in(gfid, listed);
-        found.map_err(|error| self.refusal(error, "names in", gfid))
+        found.map_err(|error| self.refusal(error, "listing the entries of", gfid))
     }
 
-    /// Whether the object is marked as having no name.
+    /// Returns whether the object is marked as an orphan, that is, retained without a directory
+    /// entry.
     pub fn is_marked_orphan(&self, gfid: Gfid) -> bool {
         self.inner.is_orphan(gfid)
     }
 
-    /// The time of modification that the disk has, when memory is not ahead of it.
+    /// Returns the object's on-disk mtime, or `None` if its cached metadata is dirty or it cannot
+    /// be read.
     pub fn settled_mtime(&self, gfid: Gfid) -> Option<Time> {
         self.inner.settled_mtime(gfid).ok().flatten()
     }
 
-    /// Steps that were begun and not ended, and notes of what other copies lack, in words.
+    /// Returns a description of each unfinished operation in `.mortar/txn` and each heal log in
+    /// `.mortar/heal`, up to a limit.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk I/O error.
     pub fn leftovers(&self) -> Result<Vec<String>, BrickError> {
         self.in_private("listing .mortar", self.inner.leftovers())
     }
@@ -148,7 +156,7 @@ impl Inner {
         Ok(found)
     }
 
-    /// All folders of handles, in order.
+    /// Returns the numbers of all handle buckets (subdirectories of `.mortar/handle`), sorted.
     pub fn buckets(&self) -> Result<Vec<u32>, Errno> {
         let mut buckets = Vec::new();
         each_entry(&self.handle, &mut |name, _| {
@@ -200,7 +208,7 @@ impl Inner {
             Err(error) => return Err(error),
         };
         let after = place_in(order, after);
-        // The last on top: it goes when there are too many.
+        // Max-heap: the last handle is dropped when there are too many.
         let mut first = BinaryHeap::new();
         each_entry(&dir, &mut |name, _| {
             let place = gfid_of_name(name).map(|gfid| place_in(order, gfid));
@@ -224,7 +232,7 @@ impl Inner {
             Err(Errno::NOENT) => return Ok(taken),
             Err(error) => return Err(error),
         };
-        // As many names as handles, somewhere in the tree.
+        // Doubled to account for the directory entries in the tree, about one per handle.
         taken.bytes = 2 * bytes_of(&rustix::fs::fstat(&dir)?);
         taken.objects = 1;
         each_entry(&dir, &mut |name, entry| {
@@ -235,7 +243,8 @@ impl Inner {
             };
             taken.bytes += bytes_of(&stat);
             taken.objects += 1;
-            // A directory's handle is a symlink; so is that of a symlink, which is counted too high.
+            // A directory's handle is a symlink, so add the directory itself. This overcounts user
+            // symlinks.
             if entry.file_type() == FileType::Symlink {
                 taken.bytes += stat.st_blksize.max(0).cast_unsigned();
                 taken.objects += 1;
@@ -287,15 +296,15 @@ impl Inner {
         let mut found = Vec::new();
         each_entry(&self.txn, &mut |name, _| {
             let name = name.to_string_lossy();
-            // What is big is freed in the background.
+            // Skip large files that are being freed in the background.
             if found.len() < LEFTOVERS_MAX && !name.starts_with(FREE_PREFIX) {
-                found.push(format!("a step that was not ended: .mortar/txn/{name}"));
+                found.push(format!("unfinished operation: .mortar/txn/{name}"));
             }
             Ok(())
         })?;
         for file in self.records.files()? {
             found.push(format!(
-                "a note of what another copy lacks: .mortar/heal/{file}"
+                "heal log for another replica: .mortar/heal/{file}"
             ));
         }
         found.sort();

@@ -1,4 +1,4 @@
-//! `.mortar/definition.json`: the volume's definition. The brick does not interpret it.
+//! `.mortar/definition.json`: a copy of the volume definition, opaque to the brick.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -9,10 +9,11 @@ use mortar_common::name::PRIVATE_DIR;
 use super::{Brick, SpareFor, durable};
 
 impl Brick {
-    /// Replaces the definition, durably, on a full disk too.
+    /// Atomically and durably replaces `.mortar/definition.json` with `bytes`, even if the disk is
+    /// full.
     ///
     /// # Errors
-    /// Those of the disk. They do not fail the brick.
+    /// Fails on a disk I/O error, which does not mark the brick as failed.
     pub fn store_definition(&self, bytes: &[u8]) -> io::Result<()> {
         let private = self.inner.private.as_fd();
         let replace =
@@ -20,10 +21,10 @@ impl Brick {
         Ok(self.inner.with_spare(SpareFor::Notes, replace)?)
     }
 
-    /// The definition of the brick in this folder. It need not be open.
+    /// Reads the volume definition stored on the brick at `path`, which need not be open.
     ///
     /// # Errors
-    /// Those of the disk; `NotFound` if no release has stored one.
+    /// Fails on a disk I/O error, or with `NotFound` if no definition was ever stored.
     pub fn stored_definition(path: &Path) -> io::Result<Vec<u8>> {
         std::fs::read(path.join(PRIVATE_DIR).join("definition.json"))
     }

@@ -1,4 +1,4 @@
-//! The one module that syncs, and that replaces a file so that a crash leaves the old or the new.
+//! Durability primitives: all sync calls of a brick, and crash-safe file replacement.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -8,38 +8,40 @@ use rustix::io::Errno;
 
 use super::inner::is_full;
 
-/// Flags of everything a brick opens: follows no link, never blocks on a fifo, leaves atime alone.
+/// Flags for every open on a brick: do not follow symlinks, block on a FIFO or update atime.
 pub(super) const OPEN: OFlags = OFlags::NOFOLLOW
     .union(OFlags::NONBLOCK)
     .union(OFlags::NOATIME)
     .union(OFlags::CLOEXEC);
-/// Flags of every directory a brick opens.
+/// Flags for opening a directory on a brick.
 pub(super) const OPEN_DIR: OFlags = OPEN.union(OFlags::DIRECTORY);
 
-/// Data and inode of an open file or directory. Its error is final: never retried.
+/// Flushes the data and metadata of a file or directory with fsync(2). A failure is permanent and
+/// must not be retried.
 pub(super) fn sync_file(fd: BorrowedFd<'_>) -> Result<(), Errno> {
     rustix::fs::fsync(fd)
 }
 
-/// Data, and of the inode what is needed to read it back.
+/// Flushes a file's data, and the metadata needed to read it back, with fdatasync(2).
 pub(super) fn sync_data(fd: BorrowedFd<'_>) -> Result<(), Errno> {
     rustix::fs::fdatasync(fd)
 }
 
-/// Asks the kernel to begin writing what it has of a file, and waits for none of it. Only a hint:
-/// an error is kept by the kernel for the next sync.
+/// Starts asynchronous writeback of a file's dirty pages. This is only a hint: the kernel reports
+/// any error at the next sync.
 pub(super) fn begin_to_write(fd: &OwnedFd) {
-    // SAFETY: takes a descriptor that is open and numbers; (0, 0) is the whole file.
+    // SAFETY: the call takes only an open descriptor and integers; (0, 0) means the whole file.
     let _ = unsafe { libc::sync_file_range(fd.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
-/// Everything on the disk that holds `fd`. Writeback errors since `fd` was opened are told once,
-/// so one descriptor is kept from the start.
+/// Flushes the file system that contains `fd` with syncfs(2). Writeback errors since `fd` was
+/// opened are reported once, so the brick keeps one descriptor open from the start.
 pub(super) fn sync_disk(fd: BorrowedFd<'_>) -> Result<(), Errno> {
     rustix::fs::syncfs(fd)
 }
 
-/// Makes `dir/name` hold `bytes`, durably: never a part of them, never nothing.
+/// Atomically and durably replaces the content of `dir/name` with `bytes`, by writing `temporary`
+/// and renaming it.
 pub(super) fn replace_file(
     dir: BorrowedFd<'_>,
     name: &CStr,
@@ -54,7 +56,7 @@ pub(super) fn replace_file(
     sync_file(dir)
 }
 
-/// Removes `dir/name`, durably; that there is none is no error.
+/// Durably removes `dir/name`. A missing file is not an error.
 pub(super) fn remove_file(dir: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno> {
     match rustix::fs::unlinkat(dir, name, AtFlags::empty()) {
         Ok(()) => sync_file(dir),
@@ -63,8 +65,9 @@ pub(super) fn remove_file(dir: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno>
     }
 }
 
-/// Writes all of `bytes` at `offset`. A write cut short in the middle is EIO: what the file holds
-/// then is neither the old nor the new. Only a full disk says so: it may be written again later.
+/// Writes all of `bytes` at `offset`. A failure after a partial write is reported as EIO, because
+/// the content is then neither old nor new. ENOSPC and EDQUOT are passed through, since the write
+/// can be retried later.
 pub(super) fn write_all(fd: &OwnedFd, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
     let mut done = 0;
     while done < bytes.len() {

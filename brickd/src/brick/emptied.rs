@@ -1,11 +1,13 @@
-//! Notices that somebody removed files from the brick's folder behind Mortar's back.
+//! Detects files that were deleted directly from the brick directory, bypassing Mortar.
 //!
-//! A file has its own name and its handle. Who removes a file in the volume also removes the handle, or marks it as an
-//! orphan. So a file that has a handle, no name and no mark was removed by somebody else, such as an administrator who
-//! emptied the wrong folder. A copy that served what is left would tell programs that their files are gone. It would
-//! even have the other copies remove theirs.
+//! Every file has a directory entry and a handle. An unlink through the volume also removes the
+//! handle or marks the file as an orphan. A file with a handle but no entry and no orphan marker
+//! was therefore deleted externally, for example by an administrator who emptied the wrong
+//! directory. A replica that kept serving would report those files as missing to applications, and
+//! would even make the other replicas delete theirs.
 //!
-//! A few files of all ages are looked at every second. Their attributes are in the kernel's memory then.
+//! A small sample of files of all ages is checked every second, which keeps their inodes in the
+//! kernel's cache.
 
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
@@ -23,27 +25,28 @@ use super::read::gfid_of_name;
 use super::spare::SpareFor;
 use super::store::{BrickError, Look};
 
-/// Files that are looked at.
+/// Number of files in the sample.
 const WATCHED_MAX: usize = 64;
-/// Others are chosen after this …
+/// Interval between resamplings.
 const CHOSEN_EVERY: Duration = Duration::from_secs(600);
-/// … or after this, while there are fewer than [`WATCHED_MAX`].
+/// Interval between resamplings while the sample has fewer than [`WATCHED_MAX`] files.
 const FEW_CHOSEN_EVERY: Duration = Duration::from_secs(2);
-/// … but to choose takes at most one part in so many of the time.
+/// The resampling interval is at least this multiple of the time that the last resampling took.
 const REST_FACTOR: u32 = 100;
-/// A file that loses its name in the volume loses its handle within this.
+/// Maximum time between the removal of a file's last entry and of its handle in a regular unlink.
 const HANDLE_WITHIN: Duration = Duration::from_millis(500);
-/// So many files without a name tell that the folder was emptied; of fewer files all of them.
+/// Number of sampled files without an entry that indicates external deletion. In a smaller sample,
+/// all files must lack one.
 const NAMELESS_MIN: usize = 2;
 
-/// The files that are looked at.
+/// The sample of files that is monitored for external deletion.
 #[derive(Default)]
 pub(super) struct Watched {
     chosen: Option<Instant>,
-    /// How long that took.
+    /// Duration of the last resampling.
     took: Duration,
     files: Vec<Gfid>,
-    /// Those that had no name at the last look.
+    /// Sampled files that had no directory entry at the last check.
     nameless: Vec<Gfid>,
 }
 
@@ -58,7 +61,8 @@ impl Watched {
     }
 }
 
-/// Whether so many files without a name tell that the folder was emptied.
+/// Returns whether `nameless` files without a directory entry, out of `looked_at` sampled files,
+/// are enough to conclude that files were deleted externally.
 fn tells_enough(nameless: usize, looked_at: usize) -> bool {
     looked_at > 0 && nameless >= NAMELESS_MIN.min(looked_at)
 }
@@ -68,8 +72,9 @@ fn is_file(stat: &Stat) -> bool {
 }
 
 impl Inner {
-    /// Refuses when somebody else has removed files of the volume from the folder. The brick remembers it, and is put
-    /// in order when it is opened again.
+    /// Checks a sample of files and fails with `BrickError::Emptied` if files were deleted directly
+    /// from the brick directory. The finding is persisted, and recovery runs when the brick is next
+    /// opened.
     pub fn check_names(&self, look: Look) -> Result<(), BrickError> {
         let mut watched = std::mem::take(&mut *lock(&self.watched));
         let lost = self.has_lost_names(&mut watched, look);
@@ -77,9 +82,9 @@ impl Inner {
         match lost {
             Ok(true) => {}
             Err(error) if is_disk_failure(error) => {
-                return Err(self.error(error, || "looking at names".to_owned()));
+                return Err(self.error(error, || "checking for externally deleted files".to_owned()));
             }
-            // What comes and goes meanwhile says nothing.
+            // Other errors come from concurrent creates and unlinks, and prove nothing.
             Ok(false) | Err(_) => return Ok(()),
         }
         let noted = self.with_spare(SpareFor::Notes, || {
@@ -102,13 +107,15 @@ impl Inner {
                 files.len(),
             ));
         }
-        // The sample includes files that have already lost their names, and a suspicious sample is
-        // kept for the second look. Otherwise a loss just before resampling would never be noticed.
+        // The sample includes files that have already lost their entries, and a suspicious sample
+        // is kept for the second check. Otherwise a deletion just before resampling would go
+        // unnoticed.
         if watched.is_old() && !tells_enough(watched.nameless.len(), watched.files.len()) {
             let began = Instant::now();
             watched.files = self.unmarked_files()?;
             if self.creating.try_write().is_err() {
-                // A create has no name yet either, and a slow disk can hold it for long.
+                // A file that is being created has no entry yet either, and a slow disk can prolong
+                // that.
                 let nameless = self.without_name(&watched.files)?;
                 watched.files.retain(|gfid| !nameless.contains(gfid));
             }
@@ -120,10 +127,11 @@ impl Inner {
         Ok(tells_enough(still.count(), watched.files.len()))
     }
 
-    /// For a brick that is being opened: if its folder was emptied, other copies have to compare everything.
+    /// Detects external deletion while the brick is being opened and, if found, flags the brick for
+    /// a full heal.
     ///
-    /// Files without a name become orphans. The heal gives them their names again, or they are freed. The handles of
-    /// directories that are gone go too: for each of them all directories would be walked.
+    /// Files without a directory entry become orphans, which the heal relinks or frees. Handles of
+    /// deleted directories are removed, because each would trigger a walk of all directories.
     pub fn recover_names(&self) -> Result<(), Errno> {
         if !lock(&self.state).is_emptied() && !self.was_emptied()? {
             return Ok(());
@@ -145,7 +153,8 @@ impl Inner {
         tracing::warn!(
             brick = %self.path.display(),
             nameless,
-            "files were removed from the brick's folder by something other than Mortar: it has to be healed"
+            "files were deleted from the brick directory outside of Mortar: the brick needs a \
+             full heal"
         );
         self.with_spare(SpareFor::Notes, || {
             lock(&self.state).note_emptied(self.private.as_fd())
@@ -157,14 +166,16 @@ impl Inner {
         Ok(tells_enough(self.without_name(&files)?.len(), files.len()))
     }
 
-    /// Up to [`WATCHED_MAX`] files that have a name, or should have one.
+    /// Samples about [`WATCHED_MAX`] regular files that are not orphans and so should have a
+    /// directory entry.
     fn unmarked_files(&self) -> Result<Vec<Gfid>, Errno> {
         let mut files = self.some_files()?;
         files.retain(|gfid| !self.is_orphan(*gfid));
         Ok(files)
     }
 
-    /// Up to [`WATCHED_MAX`] files, of all ages.
+    /// Samples about [`WATCHED_MAX`] regular files, spread over the handle buckets so that all ages
+    /// are covered.
     fn some_files(&self) -> Result<Vec<Gfid>, Errno> {
         let buckets = self.buckets()?;
         let step = buckets.len().div_ceil(WATCHED_MAX).max(1);
@@ -187,7 +198,7 @@ impl Inner {
         Ok(files)
     }
 
-    /// Handles in a folder of them, as they come.
+    /// Returns up to `max` gfids from the handle directory `bucket`, in readdir order.
     fn handles_in(&self, bucket: u32, max: usize) -> Result<Vec<Gfid>, Errno> {
         let folder = format!("{bucket:06x}");
         let folder = match rustix::fs::openat(&self.handle, &*folder, OPEN_DIR, Mode::empty()) {
@@ -215,7 +226,8 @@ impl Inner {
         Ok(without)
     }
 
-    /// Whether an object has nothing but its handle, and is no orphan. Directories have no other link.
+    /// Returns whether the handle is the object's only link although the object is not marked as an
+    /// orphan. Always false for a directory, whose handle is not a hard link.
     fn lacks_name(&self, gfid: Gfid) -> Result<bool, Errno> {
         let name = HandleName::of(gfid);
         let _names = self.last_names.of(gfid);
@@ -224,13 +236,14 @@ impl Inner {
             Ok(has_none && !self.is_of_dir(&name)?)
         });
         match looked {
-            // It was removed.
+            // The object was removed in the meantime.
             Err(Errno::NOENT) => Ok(false),
             other => other,
         }
     }
 
-    /// Whether this is a directory's handle: a symlink without a gfid, which those of users have.
+    /// Returns whether `name` is a directory's handle: a symlink that, unlike a user's symlink, has
+    /// no gfid xattr.
     fn is_of_dir(&self, name: &HandleName) -> Result<bool, Errno> {
         let stat = self.stat_handle(name)?;
         let is_symlink = stat.st_mode & libc::S_IFMT == libc::S_IFLNK;

@@ -1,11 +1,11 @@
-//! Gives the space of removed objects back to the disk in the background.
+//! Reclaims the space of removed objects in the background.
 //!
-//! A disk frees an object when its last descriptor is closed. For that it may have to read which blocks are free,
-//! and to tell the drive (`mount -o discard`): 100 µs for a small file on such a disk, 30 µs on others. So who
-//! removes an object leaves a descriptor of it here, and a thread closes it. The object has no name and no handle by
-//! then: after a crash the disk frees it by itself.
+//! The file system frees an inode when its last descriptor is closed. That may involve reading
+//! allocation bitmaps and issuing discards (`mount -o discard`): 100 µs for a small file on such a
+//! disk, 30 µs on others. An unlink therefore queues a descriptor here, and a thread closes it. The
+//! object has no entry and no handle by then, so after a crash the file system frees it on its own.
 //!
-//! What waits here counts as free. Who finds no room all the same waits until everything is freed.
+//! Queued space counts as free. An operation that still hits ENOSPC waits for the queue to drain.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
@@ -19,18 +19,18 @@ use super::hot::lock;
 use super::inner::Inner;
 use super::layout::HandleName;
 
-/// Removed objects that wait. Beyond that, who removes one frees it.
+/// Maximum queue length. Beyond it, the unlinking thread frees the object itself.
 const WAITING_MAX: usize = 256;
-/// The thread is woken for the first that comes, and waits for others this long.
+/// Time that the thread waits after its wakeup, to batch further objects.
 const GATHER: Duration = Duration::from_millis(2);
 
-/// A removed object that its disk still has.
+/// An unlinked object that an open descriptor keeps allocated.
 pub(super) struct Removed {
     descriptor: Arc<OwnedFd>,
     bytes: u64,
 }
 
-/// Removed objects on their way.
+/// Queue of unlinked objects whose space has yet to be reclaimed.
 #[derive(Default)]
 pub(super) struct Freeing {
     state: Mutex<State>,
@@ -41,9 +41,9 @@ pub(super) struct Freeing {
 #[derive(Default)]
 struct State {
     waiting: Vec<Removed>,
-    /// Threads that free objects at the moment.
+    /// Number of threads that are currently freeing objects.
     freeing: usize,
-    /// What is waiting or being freed takes on the disk.
+    /// Disk space used by the objects that are queued or being freed.
     taken: DiskSpace,
 }
 
@@ -63,12 +63,13 @@ impl Freeing {
         }
     }
 
-    /// What the disk will have free in a moment.
+    /// Returns the bytes and inodes of unlinked objects that are queued but not yet freed.
     pub fn taken(&self) -> DiskSpace {
         lock(&self.state).taken
     }
 
-    /// Returns when everything that was removed before is freed; says whether that made room.
+    /// Frees all queued objects and waits for concurrent frees to finish. Returns whether anything
+    /// was freed.
     pub fn finish(&self) -> bool {
         let made_room = self.free_waiting();
         let state = lock(&self.state);
@@ -96,7 +97,7 @@ impl Freeing {
         true
     }
 
-    /// Wakes the thread, so that it sees that the brick is closed.
+    /// Wakes the reclaim thread so that it notices that the brick is closing.
     pub fn wake(&self) {
         let _state = lock(&self.state);
         self.came.notify_all();
@@ -104,7 +105,9 @@ impl Freeing {
 }
 
 impl Inner {
-    /// Keeps a non-directory from being freed while its last name and its handle go.
+    /// Pins a non-directory with an open descriptor, so that its blocks are freed in the background
+    /// after its last link is removed. Returns `None` if it has no open descriptor and is not worth
+    /// opening, or cannot be opened.
     pub(super) fn keep_to_free(&self, gfid: Gfid, stat: &Stat) -> Option<Removed> {
         let bytes = stat.st_blocks.max(0).cast_unsigned() * 512;
         if let Some(descriptor) = self.hot.find(gfid).ok().and_then(|hot| hot.descriptor()) {
@@ -120,7 +123,8 @@ impl Inner {
         Some(Removed { descriptor, bytes })
     }
 
-    /// The same for a directory that has lost its name already.
+    /// Pins an already removed directory with its cached descriptor, so that its blocks are freed
+    /// in the background. Returns `None` if no descriptor is cached.
     pub(super) fn keep_dir_to_free(&self, gfid: Gfid) -> Option<Removed> {
         let descriptor = self.hot.find(gfid).ok()?.descriptor()?;
         let stat = rustix::fs::fstat(&descriptor).ok()?;
@@ -128,14 +132,16 @@ impl Inner {
         Some(Removed { descriptor, bytes })
     }
 
-    /// The object is gone but for what keeps it.
+    /// Queues an unlinked object's descriptor for the reclaim thread, which frees the object by
+    /// closing it.
     pub(super) fn free_soon(&self, removed: Option<Removed>) {
         if let Some(removed) = removed {
             self.freeing.take(removed);
         }
     }
 
-    /// Body of the thread that frees small objects.
+    /// Runs the background thread that frees small unlinked objects by closing their descriptors,
+    /// until the brick closes.
     pub(super) fn free_removed(&self) {
         loop {
             {

@@ -1,4 +1,4 @@
-//! From a gfid to an object on the disk: handles, and what is done when they are stale.
+//! Resolves a gfid to its on-disk object through `.mortar/handle`, and deals with stale handles.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -17,29 +17,31 @@ use super::layout::{self, EntryName, HandleName, Stored, XATTR_BYTES_MAX};
 use super::slot_bytes::counted;
 use super::xattr::{self, Of};
 
-/// Longest file handle a kernel makes (MAX_HANDLE_SZ).
+/// Maximum size of a kernel file handle (MAX_HANDLE_SZ).
 const KERNEL_HANDLE_BYTES_MAX: usize = 128;
-/// Bytes read from a directory at a time.
+/// Buffer size for reading directories.
 pub(super) const DIR_BUFFER_BYTES: usize = 32 * 1024;
-/// How often an object is read again because others came or went in memory meanwhile …
+/// Maximum attempts to load an inode while concurrent cache insertions and removals invalidate the
+/// load.
 const LOADS_MAX: usize = 1_000;
-/// … so often at once, and then with this between: whoever comes and goes gets a little slower too.
+/// Attempts made without a pause. Later ones sleep first, which also slows down the competing
+/// threads a little.
 const LOADS_AT_ONCE: usize = 16;
 const LOAD_PAUSE: Duration = Duration::from_millis(1);
-/// The disk's own ctime may be this much later than the write-back that made it.
+/// Maximum amount by which the on-disk ctime may be later than the write-back that caused it.
 const WRITE_BACK_SLACK_MS: u64 = 20;
 
-/// A handle is stale when it is so for this often, with this between.
+/// Attempts to open a directory handle, `STALE_PAUSE` apart, before it is considered stale.
 const STALE_TRIES: usize = 3;
 const STALE_PAUSE: Duration = Duration::from_millis(5);
 
-/// What calls that take a path are made on: an open descriptor, or a handle's name.
+/// How a system call addresses an object: by open descriptor or by the path of its handle.
 pub(super) enum Target {
     Fd(Arc<OwnedFd>),
     Handle(HandleName),
 }
 
-/// The kernel's own handle of a file, as `struct file_handle` lays it out.
+/// A kernel file handle, with the layout of `struct file_handle`.
 #[repr(C)]
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct KernelHandle {
@@ -49,7 +51,7 @@ pub(super) struct KernelHandle {
 }
 
 impl KernelHandle {
-    /// Of an open file or directory.
+    /// Returns the kernel file handle of an open file or directory, using name_to_handle_at(2).
     pub fn of(fd: BorrowedFd<'_>) -> Result<Self, Errno> {
         let mut handle = KernelHandle {
             len: KERNEL_HANDLE_BYTES_MAX as u32,
@@ -57,7 +59,7 @@ impl KernelHandle {
             bytes: [0; KERNEL_HANDLE_BYTES_MAX],
         };
         let mut mount_id = 0;
-        // SAFETY: the struct has the layout of file_handle with room for `len` bytes.
+        // SAFETY: the struct has the layout of file_handle with space for `len` bytes.
         let result = unsafe {
             libc::name_to_handle_at(
                 fd.as_raw_fd(),
@@ -74,21 +76,22 @@ impl KernelHandle {
         }
     }
 
-    /// Opens the directory it is of, wherever it is now. ESTALE when there is none.
+    /// Opens the directory that this handle refers to, even if it was renamed. `disk` is any
+    /// descriptor on the same file system. Fails with ESTALE if the directory no longer exists.
     pub fn open_dir(&self, disk: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
         let mut handle = self.clone();
         let flags = OPEN_DIR.bits().cast_signed();
-        // SAFETY: as in `of`; the kernel only reads it.
+        // SAFETY: the struct has the layout of file_handle; the kernel only reads it.
         let fd =
             unsafe { libc::open_by_handle_at(disk.as_raw_fd(), (&raw mut handle).cast(), flags) };
         if fd < 0 {
             return Err(xattr::last_errno());
         }
-        // SAFETY: just opened, owned by nobody else.
+        // SAFETY: the descriptor was just opened and has no other owner.
         Ok(unsafe { OwnedFd::from_raw_fd(fd) })
     }
 
-    /// As the text of a handle's symlink.
+    /// Encodes the handle in hex, the form stored as the target of a directory's handle symlink.
     pub fn to_text(&self) -> String {
         let mut text = format!("{:08x}", self.kind.cast_unsigned());
         for byte in self.bytes.iter().take(self.len as usize) {
@@ -97,7 +100,8 @@ impl KernelHandle {
         text
     }
 
-    /// The reverse of [`KernelHandle::to_text`].
+    /// Parses the hex form produced by [`KernelHandle::to_text`]; returns `None` if it is
+    /// malformed.
     pub fn from_text(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let (kind, hex) = text.split_at_checked(8)?;
@@ -116,7 +120,7 @@ impl KernelHandle {
     }
 }
 
-/// What the disk says of an object that is not in memory.
+/// The on-disk metadata of an object, read on a cache miss.
 struct Cold {
     stored: Stored,
     stat: Stat,
@@ -125,7 +129,8 @@ struct Cold {
 }
 
 impl Inner {
-    /// The object, read from the disk if it is not in memory. ENOENT when there is none.
+    /// Returns the cached inode of `gfid`, loading it from disk on a cache miss. Fails with ENOENT
+    /// if the object does not exist.
     pub fn hot(&self, gfid: Gfid) -> Result<Arc<Hot>, Errno> {
         for load in 0..LOADS_MAX {
             if load >= LOADS_AT_ONCE {
@@ -147,11 +152,12 @@ impl Inner {
                 return Ok(hot);
             }
         }
-        // Not EIO, which would put the disk out.
+        // Not EIO, which would mark the disk as failed.
         Err(Errno::AGAIN)
     }
 
-    /// A directory and its descriptor. ENOTDIR when it is something else.
+    /// Returns the cached inode and an open descriptor of the directory `gfid`. Fails with ENOTDIR
+    /// for other file types.
     pub fn dir(&self, gfid: Gfid) -> Result<(Arc<Hot>, Arc<OwnedFd>), Errno> {
         let hot = self.hot(gfid)?;
         if !hot.is_dir() {
@@ -161,7 +167,8 @@ impl Inner {
         Ok((hot, fd))
     }
 
-    /// A regular file and its descriptor, for reading and writing.
+    /// Returns the cached inode and a read-write descriptor of the regular file `gfid`. Fails with
+    /// EISDIR for a directory and EINVAL for other file types.
     pub fn file(&self, gfid: Gfid) -> Result<(Arc<Hot>, Arc<OwnedFd>), Errno> {
         let hot = self.hot(gfid)?;
         if hot.is_dir() {
@@ -174,7 +181,8 @@ impl Inner {
         Ok((hot, fd))
     }
 
-    /// The descriptor of a regular file or directory.
+    /// Returns the cached descriptor of a regular file or directory, opening and caching one if
+    /// needed.
     pub fn descriptor(&self, hot: &Hot) -> Result<Arc<OwnedFd>, Errno> {
         if let Some(fd) = hot.descriptor() {
             return Ok(fd);
@@ -193,7 +201,8 @@ impl Inner {
         Ok(self.hot.keep_descriptor(hot, opened))
     }
 
-    /// What attribute calls on this object are made on, without opening it for that.
+    /// Returns the target for attribute system calls on an object: its descriptor if it is a
+    /// directory or already open, otherwise its handle path, which avoids an open.
     pub fn target(&self, hot: &Hot) -> Result<Target, Errno> {
         if hot.is_dir() {
             return Ok(Target::Fd(self.descriptor(hot)?));
@@ -204,7 +213,7 @@ impl Inner {
         })
     }
 
-    /// Calls `then` with what xattr calls need.
+    /// Converts `target` to the form that the xattr functions take and passes it to `then`.
     pub fn with_of<T>(&self, target: &Target, then: impl FnOnce(Of<'_>) -> T) -> T {
         match target {
             Target::Fd(fd) => then(Of::Fd(fd.as_fd())),
@@ -212,7 +221,7 @@ impl Inner {
         }
     }
 
-    /// The disk's attributes.
+    /// Returns the on-disk attributes of `target`, without following symlinks.
     pub fn stat(&self, target: &Target) -> Result<Stat, Errno> {
         match target {
             Target::Fd(fd) => rustix::fs::fstat(fd),
@@ -220,17 +229,19 @@ impl Inner {
         }
     }
 
-    /// The disk's attributes of a handle.
+    /// Returns the lstat(2) attributes of the entry `name` under `.mortar/handle`.
     pub fn stat_handle(&self, name: &HandleName) -> Result<Stat, Errno> {
         rustix::fs::statat(&self.handle, name.c_str(), AtFlags::SYMLINK_NOFOLLOW)
     }
 
-    /// What an entry is: ENOENT when there is nothing, `None` when it is a stray.
+    /// Reads the gfid of the entry `name` in `dir`. Returns `None` if the entry has no valid gfid
+    /// xattr, and fails with ENOENT if it does not exist.
     pub fn gfid_at(&self, dir: BorrowedFd<'_>, name: &CStr) -> Result<Option<Gfid>, Errno> {
         let mut buffer = [0; XATTR_BYTES_MAX];
         match xattr::get(Of::Entry(dir, name), layout::XATTR, &mut buffer) {
             Ok(len) => Ok(Stored::gfid_in(&buffer[..len])),
-            // A handle of a future format is longer: a stray to this one.
+            // ERANGE: the xattr has a longer, future format. This release treats the entry as a
+            // stray.
             Err(Errno::NODATA | Errno::RANGE) => Ok(None),
             Err(error) => Err(error),
         }
@@ -247,7 +258,7 @@ impl Inner {
         let mut buffer = [0; XATTR_BYTES_MAX];
         let walk = self.walks();
         let told = match xattr::get(of, layout::XATTR, &mut buffer) {
-            // The handle of a directory, or a symlink that is being made.
+            // Either a directory's handle or a symlink that is still being created.
             Err(Errno::NODATA) => {
                 drop(self.new_symlinks.of(gfid));
                 xattr::get(of, layout::XATTR, &mut buffer)
@@ -312,7 +323,7 @@ impl Inner {
         };
         let lost = self.lost_counters(disk_ms);
         let mut state = match cold.stored.written {
-            // Later than the write-back: a change was lost from memory in a crash.
+            // Modified after the last write-back: a crash lost the cached metadata of a change.
             Some(written) if lost.is_some() && disk_ms > written.at_ms + WRITE_BACK_SLACK_MS => {
                 State::new(
                     disk_ctime,
@@ -340,7 +351,8 @@ impl Inner {
         Hot::new(gfid, stat.st_mode & libc::S_IFMT, state, cold.dir)
     }
 
-    /// Opens a directory by its handle. On a stale handle all directories are walked once.
+    /// Opens the directory `gfid` through its handle. If the handle is stale, rebuilds all handles
+    /// with one tree walk and retries.
     fn open_dir(&self, gfid: Gfid) -> Result<OwnedFd, Errno> {
         if gfid == Gfid::ROOT {
             return rustix::io::fcntl_dupfd_cloexec(&self.root, 0);
@@ -349,8 +361,8 @@ impl Inner {
         let mut last = Errno::STALE;
         for _ in 0..STALE_TRIES {
             match self.open_dir_once(gfid) {
-                // Perhaps it is just being removed, and its handle goes in a moment. ENOMEM is
-                // what ext4 answers while the inode number is being given to a new object.
+                // The directory may be in the middle of a removal, with its handle about to go.
+                // ext4 returns ENOMEM while the inode number is being reused.
                 Err(error @ (Errno::STALE | Errno::NOMEM)) => {
                     last = error;
                     std::thread::sleep(STALE_PAUSE);
@@ -359,13 +371,14 @@ impl Inner {
             }
         }
         if last == Errno::NOMEM {
-            // Memory may really be short: that says nothing of the directory.
+            // Memory may really be exhausted, which says nothing about the directory.
             return Err(last);
         }
         self.rewrite_handles(walk)?;
         match self.open_dir_once(gfid) {
             Err(Errno::STALE) => {
-                // It is nowhere: a crash came between its removal and its handle's.
+                // The directory is gone: a crash happened between its removal and that of its
+                // handle.
                 self.drop_handle(gfid)?;
                 Err(Errno::NOENT)
             }
@@ -377,7 +390,7 @@ impl Inner {
         let name = HandleName::of(gfid);
         let mut buffer = [0; 2 * KERNEL_HANDLE_BYTES_MAX + 8];
         let len = rustix::fs::readlinkat_raw(&self.handle, name.c_str(), &mut buffer[..])
-            // Not a symlink: a file that lost its gfid, which is no object any more.
+            // Not a symlink: a file that has lost its gfid and is no longer an object.
             .map_err(|error| {
                 if error == Errno::INVAL {
                     Errno::NOENT
@@ -386,7 +399,7 @@ impl Inner {
                 }
             })?;
         let handle = KernelHandle::from_text(&buffer[..len]).ok_or(Errno::STALE)?;
-        // A handle of another disk may be malformed to this one, or name something else there.
+        // A handle from another file system may be malformed here, or refer to another inode.
         let dir = handle
             .open_dir(self.root.as_fd())
             .map_err(|error| match error {
@@ -399,7 +412,8 @@ impl Inner {
         }
     }
 
-    /// Makes the handle of a directory. EEXIST when there is one.
+    /// Creates the handle symlink for the directory `gfid`, open as `dir`. Fails with EEXIST if the
+    /// handle exists.
     pub fn new_dir_handle(&self, gfid: Gfid, dir: BorrowedFd<'_>) -> Result<(), Errno> {
         let text = KernelHandle::of(dir)?.to_text();
         let name = HandleName::of(gfid);
@@ -408,7 +422,8 @@ impl Inner {
         })
     }
 
-    /// Makes the handle of a directory, replacing a stale one.
+    /// Creates the handle symlink for the directory `gfid`, open as `dir`, atomically replacing any
+    /// existing one.
     pub fn write_dir_handle(&self, gfid: Gfid, dir: BorrowedFd<'_>) -> Result<(), Errno> {
         match self.new_dir_handle(gfid, dir) {
             Err(Errno::EXIST) => {
@@ -424,7 +439,8 @@ impl Inner {
         }
     }
 
-    /// Runs what makes a handle; makes the handle's folder first if it is missing.
+    /// Runs `make` to create the handle `name`, creating its bucket directory and retrying on
+    /// ENOENT. Also removes the handle from the negative cache.
     pub fn in_bucket<T>(
         &self,
         name: &HandleName,
@@ -443,7 +459,8 @@ impl Inner {
         made
     }
 
-    /// Moves what has no gfid out of the way, to `.mortar/stray/<parent>-<clock>/<name>`.
+    /// Moves the entry `name`, which is not a volume object, from `dir` to
+    /// `.mortar/stray/<parent>-<timestamp>/<name>`.
     pub fn move_stray(
         &self,
         parent: Gfid,
@@ -458,19 +475,20 @@ impl Inner {
         tracing::info!(
             brick = %self.path.display(),
             name = %String::from_utf8_lossy(name.bytes()),
-            "a file that is not of the volume was in the way of a name: it is in .mortar/stray/{place}"
+            "moved a conflicting file that does not belong to the volume to .mortar/stray/{place}"
         );
         Ok(())
     }
 }
 
-/// The gfid of what is open; `None` when it has none that can be read.
+/// Reads the gfid of an open file or directory; returns `None` if it has no valid gfid xattr.
 pub(super) fn gfid_of(fd: BorrowedFd<'_>) -> Result<Option<Gfid>, Errno> {
     let mut buffer = [0; XATTR_BYTES_MAX];
     Ok(own_xattr(fd, &mut buffer)?.and_then(Stored::gfid_in))
 }
 
-/// `trusted.mortar` of what is open; `None` when it has none, or one of a future format.
+/// Reads the `trusted.mortar` xattr of `fd` into `buffer`. Returns `None` if it is missing or has a
+/// longer, future format.
 fn own_xattr<'b>(
     fd: BorrowedFd<'_>,
     buffer: &'b mut [u8; XATTR_BYTES_MAX],
@@ -482,12 +500,12 @@ fn own_xattr<'b>(
     }
 }
 
-/// Calls `each` with name and inode number of every entry but `.` and `..`.
+/// Calls `each` with the name and raw dirent of every entry of `dir` except `.` and `..`.
 pub(super) fn each_entry(
     dir: &OwnedFd,
     each: &mut dyn FnMut(&CStr, &rustix::fs::RawDirEntry<'_>) -> Result<(), Errno>,
 ) -> Result<(), Errno> {
-    // A descriptor of its own: the position of the shared one belongs to nobody.
+    // Open a private descriptor: the file position of the shared one cannot be relied on.
     let own = rustix::fs::openat(dir, c".", OPEN_DIR, Mode::empty())?;
     let mut buffer = Vec::with_capacity(DIR_BUFFER_BYTES);
     let mut entries = RawDir::new(own, buffer.spare_capacity_mut());
@@ -501,7 +519,7 @@ pub(super) fn each_entry(
     Ok(())
 }
 
-/// Milliseconds since 1970; 0 before.
+/// Converts `time` to milliseconds since the Unix epoch. Negative seconds count as 0.
 pub(super) fn millis(time: Time) -> u64 {
     u64::try_from(time.secs).unwrap_or(0) * 1000 + u64::from(time.nanos) / 1_000_000
 }

@@ -1,7 +1,7 @@
-//! Objects in memory: times, counters and presence bits that are ahead of the disk, and open descriptors. They
-//! are written back at an fsync, after a second without a change, and when the brick closes.
+//! Write-back inode cache: timestamps, change counters, xattr presence bits and open descriptors.
+//! Dirty inodes are written back on fsync, after one idle second, and when the brick closes.
 //!
-//! Lock order: an object's state, then a shard. A shard's holder only tries an object's locks.
+//! Lock order: inode state, then shard. A thread that holds a shard may only try-lock an inode.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
@@ -14,79 +14,79 @@ use mortar_proto::data::Time;
 use super::layout::{Stored, Written, clamp_time};
 use super::streamed::Stream;
 
-/// Objects kept in memory, per brick (about 300 bytes each).
+/// Maximum cached inodes per brick (about 300 bytes each).
 pub(super) const HOT_OBJECTS_MAX: usize = 65_536;
-/// Descriptors kept open, per brick; fewer where the process may open fewer.
+/// Maximum cached descriptors per brick; lower if RLIMIT_NOFILE is low.
 pub(super) const HOT_DESCRIPTORS_MAX: usize = 4_096;
-/// Fewest descriptors a brick keeps, whatever the process' limit.
+/// Lower bound of the descriptor cache size, regardless of RLIMIT_NOFILE.
 const HOT_DESCRIPTORS_MIN: usize = 64;
-/// A brick takes this share of the descriptors the process may open.
+/// A brick caches at most RLIMIT_NOFILE divided by this many descriptors.
 const DESCRIPTORS_SHARE: u64 = 8;
-/// Dirty objects handed back for write-back by one eviction.
+/// Maximum dirty inodes that one eviction pass returns for write-back.
 const EVICT_DIRTY_MAX: usize = 32;
 const SHARDS: usize = 64;
 const SHARD_OBJECTS_MAX: usize = HOT_OBJECTS_MAX / SHARDS;
 
-/// How much of an object's state the disk does not have yet.
+/// Which parts of a cached inode have yet to be written back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Dirty {
     Clean,
-    /// ctime and counters: `trusted.mortar`.
+    /// ctime and change counters, which are stored in `trusted.mortar`.
     Attributes,
-    /// mtime too.
+    /// mtime as well.
     Times,
 }
 
-/// One object in memory.
+/// A cached inode.
 pub(super) struct Hot {
     pub gfid: Gfid,
-    /// S_IFMT bits of the mode: never change.
+    /// S_IFMT bits of the mode; immutable.
     pub file_type: u32,
     state: Mutex<State>,
     descriptor: Mutex<Option<Arc<OwnedFd>>>,
     recent: AtomicBool,
     descriptor_recent: AtomicBool,
-    /// Where the last read ended.
+    /// End offset of the last read, for detecting sequential reads.
     read_end: AtomicU64,
     pub stream: Stream,
     pub losses: super::lost::LossCounter,
 }
 
-/// What is ahead of the disk.
+/// The mutable metadata of a cached inode, which may be newer than on disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct State {
     pub ctime: Time,
     pub mtime: Time,
-    /// Number of the change that set mtime: changes of one directory may be applied in any order.
+    /// Number of the change that set mtime. Changes to one directory may be applied in any order.
     mtime_by: u64,
     pub data_counter: u64,
     pub attr_counter: u64,
     pub rdev: Option<u64>,
-    /// Of a symlink: reading it changes the disk's.
+    /// Cached only for symlinks, because readlink updates the on-disk atime.
     pub atime: Option<Time>,
     pub presence: u32,
     pub dirty: Dirty,
-    /// When it was last changed, on the housekeeper's clock.
+    /// Time of the last update, in milliseconds since the brick was opened.
     pub touched_ms: u64,
-    /// In its shard's list of dirty objects.
+    /// The inode is on its shard's dirty list.
     pub listed: bool,
-    /// Freed: there is nothing to write back to.
+    /// The object was freed and must not be written back.
     pub gone: bool,
-    /// Made, named or otherwise changed but for its bytes since the last fsync known of it.
+    /// The object was created, linked or had a metadata change since its last known fsync.
     pub unsynced: bool,
-    /// Bytes that it counts for in its slot.
+    /// Bytes currently charged to the usage of the object's placement slot.
     pub counted: u64,
 }
 
-/// What a change does to an object's times and counters.
+/// Which timestamps and change counters a change updates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Touch {
-    /// Attributes only: ctime.
+    /// Metadata change: updates ctime.
     Attributes,
-    /// Room for content: mtime and ctime, though what is read stays as it was. The kernel stamps the
-    /// disk's mtime too.
+    /// Preallocation: updates mtime and ctime although the data is unchanged. The kernel updates
+    /// the on-disk mtime too.
     Room,
-    /// Content: mtime and ctime.
+    /// Data change: updates mtime and ctime.
     Content,
 }
 
@@ -110,7 +110,8 @@ impl State {
         }
     }
 
-    /// Takes over the time and number of a change.
+    /// Updates the timestamps and change counters selected by `what` from a change's `time` and
+    /// `number`, and marks the inode dirty.
     pub fn touch(&mut self, what: Touch, time: Time, number: u64) {
         let time = clamp_time(time);
         if (time.secs, time.nanos) > (self.ctime.secs, self.ctime.nanos) {
@@ -128,7 +129,7 @@ impl State {
         }
     }
 
-    /// Sets mtime, unless a later change has set it already.
+    /// Sets mtime to `time`, unless a change later than `number` has already set it.
     pub fn set_mtime(&mut self, time: Time, number: u64) {
         if number >= self.mtime_by {
             self.mtime = clamp_time(time);
@@ -137,12 +138,13 @@ impl State {
         self.soil(Dirty::Times);
     }
 
-    /// The disk lacks this much.
+    /// Raises the inode's dirty level to at least `how`.
     pub fn soil(&mut self, how: Dirty) {
         self.dirty = self.dirty.max(how);
     }
 
-    /// As `trusted.mortar` holds it.
+    /// Builds the value of the `trusted.mortar` xattr from this state. `at_ms` is the time of the
+    /// write-back.
     pub fn stored(&self, gfid: Gfid, at_ms: u64) -> Stored {
         let written = Written {
             ctime: self.ctime,
@@ -174,7 +176,8 @@ impl Hot {
         }
     }
 
-    /// A read of these bytes: whether it goes on where the last one ended.
+    /// Records a read of `len` bytes at `offset` and returns whether it starts where the previous
+    /// read ended.
     pub fn reads_on(&self, offset: u64, len: u64) -> bool {
         let end = offset.saturating_add(len);
         self.read_end.swap(end, Ordering::Relaxed) == offset
@@ -192,7 +195,7 @@ impl Hot {
         lock(&self.state)
     }
 
-    /// The descriptor, if it is open.
+    /// Returns the cached descriptor, if any, and marks it as recently used.
     pub fn descriptor(&self) -> Option<Arc<OwnedFd>> {
         let descriptor = lock(&self.descriptor).clone();
         if descriptor.is_some() {
@@ -205,15 +208,16 @@ impl Hot {
 #[derive(Default)]
 struct Shard {
     objects: HashMap<Gfid, Arc<Hot>>,
-    /// Grows when something leaves: what was read from the disk before may be older than that.
+    /// Incremented whenever an inode is removed or replaced. A disk read that started before may be
+    /// stale.
     departures: u64,
     dirty: Vec<Gfid>,
-    /// Those of `objects` that have a descriptor.
+    /// The cached inodes that have an open descriptor.
     open: HashSet<Gfid>,
 }
 
 impl Shard {
-    /// Takes the descriptors that were not used since the last time.
+    /// Detaches and returns the descriptors that have not been used since the previous sweep.
     fn spare_descriptors(&mut self) -> Vec<Arc<OwnedFd>> {
         let mut spare = Vec::new();
         let objects = &self.objects;
@@ -233,20 +237,20 @@ impl Shard {
     }
 }
 
-/// All objects of a brick that are in memory.
+/// The sharded inode cache of a brick.
 pub(super) struct HotTable {
     shards: Vec<Mutex<Shard>>,
-    /// How many are in the shards' `open`.
+    /// Total number of cached descriptors in all shards.
     descriptors: AtomicUsize,
     descriptors_max: usize,
     sweep_from: AtomicUsize,
 }
 
-/// Whether an object could be put in memory.
+/// The result of inserting a loaded inode into the cache.
 pub(super) enum Inserted {
-    /// This is the one in memory now: the one given, or one that was there before.
+    /// The inode that is now cached: the new one, or one that was already present.
     Here(Arc<Hot>),
-    /// The shard has lost an object since `departures` was read: read the disk again.
+    /// The shard's generation changed during the load: read the inode from disk again.
     Again,
 }
 
@@ -264,7 +268,8 @@ impl HotTable {
         }
     }
 
-    /// The object, or how many have left its shard so far, for [`HotTable::insert`].
+    /// Looks up `gfid` in the cache. On a miss, returns the shard's generation as the error, to be
+    /// passed to [`HotTable::insert`].
     pub fn find(&self, gfid: Gfid) -> Result<Arc<Hot>, u64> {
         let shard = self.shard(gfid);
         match shard.objects.get(&gfid) {
@@ -276,7 +281,9 @@ impl HotTable {
         }
     }
 
-    /// Puts in what was read from the disk. Write the objects in `to_write` back afterwards.
+    /// Inserts an inode loaded from disk, unless it is already cached or the shard's generation has
+    /// changed since the cache miss. The caller must write back the dirty eviction candidates added
+    /// to `to_write`.
     pub fn insert(&self, hot: Hot, departures: u64, to_write: &mut Vec<Arc<Hot>>) -> Inserted {
         let mut shard = self.shard(hot.gfid);
         if let Some(there) = shard.objects.get(&hot.gfid) {
@@ -288,7 +295,8 @@ impl HotTable {
         Inserted::Here(self.put(&mut shard, hot, to_write))
     }
 
-    /// Puts in an object that was made just now.
+    /// Inserts the inode of a newly created object, replacing any cached one. The caller must write
+    /// back the dirty eviction candidates added to `to_write`.
     pub fn insert_new(&self, hot: Hot, to_write: &mut Vec<Arc<Hot>>) -> Arc<Hot> {
         let mut shard = self.shard(hot.gfid);
         shard.departures += 1;
@@ -309,8 +317,8 @@ impl HotTable {
         hot
     }
 
-    /// The object is freed: nothing is written back any more. Returns the bytes that it counted for in its slot,
-    /// if it was in memory.
+    /// Removes a freed object from the cache and cancels its write-back. Returns the bytes charged
+    /// to its placement slot, or `None` if it was not cached.
     pub fn remove(&self, gfid: Gfid) -> Option<u64> {
         let removed = {
             let mut shard = self.shard(gfid);
@@ -318,7 +326,8 @@ impl HotTable {
             self.take(&mut shard, gfid)
         };
         let hot = removed?;
-        // Whoever still uses the object does not keep the file on the disk.
+        // Close the descriptor, so that remaining references to the inode do not keep the file
+        // allocated.
         let descriptor = lock(&hot.descriptor).take();
         drop(descriptor);
         let counted = {
@@ -329,7 +338,8 @@ impl HotTable {
         Some(counted)
     }
 
-    /// Keeps a descriptor that was just opened; returns the one to use.
+    /// Caches the descriptor `opened` in the inode and returns it, or returns the descriptor that
+    /// another thread cached first.
     pub fn keep_descriptor(&self, hot: &Hot, opened: OwnedFd) -> Arc<OwnedFd> {
         let kept = {
             let mut descriptor = lock(&hot.descriptor);
@@ -344,7 +354,8 @@ impl HotTable {
         {
             let mut shard = self.shard(hot.gfid);
             let there = shard.objects.get(&hot.gfid);
-            // The descriptor of one that has left goes with it.
+            // The descriptor of an inode that is no longer cached is closed when the inode is
+            // dropped.
             let is_there = there.is_some_and(|there| std::ptr::eq(&raw const **there, hot));
             if is_there && shard.open.insert(hot.gfid) {
                 self.descriptors.fetch_add(1, Ordering::Relaxed);
@@ -354,7 +365,7 @@ impl HotTable {
         kept
     }
 
-    /// Closes those not used since the last time, when there are too many.
+    /// Closes descriptors that have not been used recently, if the cache holds more than its limit.
     pub fn close_spare_descriptors(&self) {
         if self.descriptors.load(Ordering::Relaxed) <= self.descriptors_max {
             return;
@@ -362,7 +373,7 @@ impl HotTable {
         let enough = self.descriptors_max * 3 / 4;
         let from = self.sweep_from.fetch_add(7, Ordering::Relaxed);
         for step in 0..2 * SHARDS {
-            // They are closed when nobody waits for the shard.
+            // The descriptors are closed after the shard lock is released.
             let spare = lock(&self.shards[(from + step) % SHARDS]).spare_descriptors();
             self.descriptors.fetch_sub(spare.len(), Ordering::Relaxed);
             drop(spare);
@@ -372,7 +383,8 @@ impl HotTable {
         }
     }
 
-    /// Enters a dirty object in its shard's list. Called with the object's state locked.
+    /// Adds an inode to its shard's dirty list unless it is already on it. The caller holds the
+    /// inode's state lock.
     pub fn list_dirty(&self, gfid: Gfid, state: &mut State) {
         if !state.listed {
             state.listed = true;
@@ -380,7 +392,8 @@ impl HotTable {
         }
     }
 
-    /// Takes the dirty objects of all shards; each is to be written back or listed again.
+    /// Drains the dirty lists of all shards. The caller must write back or requeue each returned
+    /// inode.
     pub fn take_dirty(&self) -> Vec<Arc<Hot>> {
         let mut all = Vec::new();
         for shard in &self.shards {
@@ -395,7 +408,8 @@ impl HotTable {
         all
     }
 
-    /// Second chance: what was not used since the last time goes, if it is clean and nobody has it.
+    /// Evicts clean, unreferenced inodes from `shard` with the second-chance algorithm. Dirty
+    /// candidates stay cached and are added to `to_write`.
     fn evict(&self, shard: &mut Shard, to_write: &mut Vec<Arc<Hot>>) {
         let mut spare = SHARD_OBJECTS_MAX / 8;
         let mut left = Vec::new();
@@ -434,8 +448,8 @@ impl HotTable {
     }
 }
 
-/// A lock whose holder panicked still guards whole values: every update here is one assignment
-/// after another with no failure between.
+/// Locks `mutex`, ignoring poisoning. This is safe because every update under these locks is a
+/// series of assignments that cannot fail midway.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -521,7 +535,7 @@ mod tests {
         let table = HotTable::new();
         let gfid = Gfid { hi: 0, lo: 9 };
         let Err(departures) = table.find(gfid) else {
-            panic!("not there yet")
+            panic!("the inode should not be cached yet")
         };
         table.remove(gfid);
         let mut to_write = Vec::new();

@@ -1,4 +1,4 @@
-//! What all parts of a brick share, and how what is in memory gets to the disk.
+//! State shared by all parts of an open brick, failure handling, and write-back of cached metadata.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -30,25 +30,26 @@ use super::streamed::Streamed;
 use super::touched::TouchedFile;
 use super::xattr;
 
-/// What is changed in memory is written back when it was left alone for this long.
+/// A dirty inode is written back after it has been idle for this long.
 const WRITE_BACK_IDLE_MS: u64 = 1_000;
-/// How often the housekeeper looks.
+/// Wakeup interval of the housekeeping thread.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
-/// The file in `.mortar` that markers of orphans are links to.
+/// The file in `.mortar` that all orphan markers are hard links to.
 const MARKER: &CStr = c"marker";
-/// Objects share this many locks of [`ObjectLocks`].
+/// Number of lock stripes in [`ObjectLocks`].
 const OBJECT_LOCKS: usize = 32;
-/// How often the bytes of the slots are written down.
+/// Interval at which the per-slot usage is persisted.
 const SLOT_BYTES_WRITTEN_EVERY_MS: u64 = 60_000;
-/// A listing that nobody went on with for this long, or twice that, is dropped from memory.
+/// A cached directory listing is dropped after being unused for one to two times this interval.
 const LISTING_IDLE_MS: u64 = 10_000;
 
-/// One open brick.
+/// The shared state of an open brick.
 pub(super) struct Inner {
     pub path: PathBuf,
-    /// Also what syncfs is called on: open from the start, so that it hears of every error.
+    /// The brick directory. Also used for syncfs: it is open from the start, so it sees every
+    /// writeback error.
     pub root: OwnedFd,
-    /// `.mortar` itself, locked against a second brickd.
+    /// The `.mortar` directory, locked with flock against a second brickd.
     pub private: OwnedFd,
     pub handle: OwnedFd,
     pub txn: OwnedFd,
@@ -63,39 +64,42 @@ pub(super) struct Inner {
     pub slot_bytes: SlotBytes,
     pub state: Mutex<StateFile>,
     pub reserve: super::Reserve,
-    /// ext4 and XFS: one fsync of an object also commits its name and handle, made before it.
+    /// True on ext4 and XFS, where the fsync of an object also commits its earlier directory entry
+    /// and handle.
     pub ordered_journal: bool,
     pub spare: Spare,
     pub disk: Arc<SharedDisk>,
-    /// When crashes can have lost counters.
+    /// Time windows in which a crash may have lost change counters.
     pub crashes: Vec<Crash>,
-    /// No change that was applied before this brick was opened has a higher number.
+    /// Upper bound on the change numbers applied before the brick was opened.
     pub number_at_open: u64,
-    /// Change numbers up to this may be applied: it is durable.
+    /// Highest change number that may be applied; the value is persisted.
     pub number_ceiling: AtomicU64,
-    /// Highest change number applied in this life.
+    /// Highest change number applied since the brick was opened.
     pub last_applied: AtomicU64,
-    /// Held by whoever gives a file a name or takes one from it, while it looks whether that is the last
-    /// one, marks it and does it. Changes of one object hold its key, but a heal takes names from what
-    /// is in their way, which is in nobody's keys. Nothing else is locked in it.
+    /// Held while linking or unlinking a file, to make the last-link check, the orphan marker
+    /// update and the operation atomic. Conflict keys serialize the changes to one object, but a
+    /// heal displaces entries without holding the displaced object's key. No other lock is taken
+    /// under it.
     pub last_names: ObjectLocks,
-    /// Shared by every create while its file has a handle but no name yet. Nobody waits for it.
+    /// Read-locked by every create while its file has a handle but no directory entry yet. Never
+    /// waited for.
     pub creating: std::sync::RwLock<()>,
-    /// Held by whoever makes a symlink, until it bears its gfid. Before that it looks like the handle of a directory.
-    /// Nothing else is locked in it.
+    /// Held while creating a symlink, until its gfid is set: before that it looks like a
+    /// directory's handle. No other lock is taken under it.
     pub new_symlinks: ObjectLocks,
     pub streamed: Streamed,
     pub freeing: Freeing,
     pub listed: Mutex<Listed>,
     pub watched: Mutex<Watched>,
-    /// Held for reading by whoever has taken objects out of the table or off its list of dirty ones
-    /// and writes them back, so that a sync does not pass them by: what it confirms would be gone
-    /// with this process. Nothing is waited for in it but the disk.
+    /// Read-locked while inodes taken from the cache or its dirty lists are written back, so that a
+    /// sync cannot miss them and acknowledge state that a process crash would lose. Holders wait
+    /// only for the disk.
     pub writing_back: RwLock<()>,
-    /// Held by a sync while it writes back: another one would find nothing left to write and
-    /// confirm what the first has still in its hands. Comes before `writing_back`.
+    /// Serializes the write-back of syncs. Otherwise a second sync would find the dirty lists empty
+    /// and acknowledge inodes that the first has not written yet. Taken before `writing_back`.
     pub writing_back_all: Mutex<()>,
-    /// How often the directories were walked to renew handles.
+    /// Number of tree walks done to rebuild handles.
     pub walks: Mutex<u64>,
     pub missing: MissingHandles,
     pub failed: OnceLock<Failure>,
@@ -105,57 +109,59 @@ pub(super) struct Inner {
     pub started: Instant,
 }
 
-/// The disk of a brick, on which other bricks of the volume may lie.
+/// The device that backs a brick. Other bricks of the volume may share it.
 #[derive(Debug)]
 pub struct SharedDisk {
-    /// Its number, as the kernel has it.
+    /// Device number (`st_dev`).
     pub device: u64,
-    /// How many replica sets of the volume lie on it. Whoever opens the bricks counts them.
+    /// Number of the volume's replica sets on this device, maintained by the code that opens the
+    /// bricks.
     pub sets: AtomicU32,
 }
 
-/// Why a brick is given up for good.
+/// The reason why a brick has permanently failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Failure {
-    /// Its disk failed first so.
+    /// The first disk error.
     #[error("{0}")]
     Disk(String),
-    /// Another folder or none is at its place.
-    #[error("another folder or none is at its place")]
+    /// The brick directory was deleted, moved or replaced.
+    #[error("the brick directory is missing or was replaced")]
     NotInPlace,
 }
 
-/// A lock for each object, which some others share.
+/// Striped per-object locks.
 #[derive(Default)]
 pub(super) struct ObjectLocks([Mutex<()>; OBJECT_LOCKS]);
 
 impl ObjectLocks {
-    /// That of this object.
+    /// Locks the stripe that `gfid` maps to.
     pub fn of(&self, gfid: Gfid) -> MutexGuard<'_, ()> {
         lock(&self.0[gfid.lo as usize % OBJECT_LOCKS])
     }
 }
 
-/// What the background threads are woken for.
+/// Pending work for the background threads.
 #[derive(Default)]
 pub(super) struct Wake {
-    /// Something big waits in `txn/` to be freed.
+    /// A large file is waiting in `txn/` to be freed.
     pub free: bool,
 }
 
 impl Inner {
-    /// Whether the brick is being closed.
+    /// Returns whether the brick is closing.
     pub fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Acquire)
     }
 
-    /// Milliseconds since this brick was opened.
+    /// Returns the milliseconds elapsed since the brick was opened.
     pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// What the counters of an object last changed by the disk at this moment are at least,
-    /// because a crash can have lost newer ones.
+    /// Returns the lower bound for the change counters of an object whose on-disk ctime is
+    /// `disk_ms`, if a crash around that time may have lost its cached counters. Returns `None` if
+    /// no crash affects the object.
     pub fn lost_counters(&self, disk_ms: u64) -> Option<u64> {
         let within = |crash: &&Crash| (crash.from_ms..=crash.to_ms).contains(&disk_ms);
         self.crashes
@@ -165,7 +171,8 @@ impl Inner {
             .max()
     }
 
-    /// EIO and its like are the disk's failure: noted, and final for every later change.
+    /// Converts an errno to a [`BrickError`], with `what` describing the operation. EIO and similar
+    /// errors also mark the disk as failed, which rejects all later changes.
     pub fn error<T: Into<Tried>>(&self, error: Errno, what: impl FnOnce() -> T) -> BrickError {
         let what = what().into();
         if is_disk_failure(error) {
@@ -188,18 +195,18 @@ impl Inner {
         }
     }
 
-    /// Notes the first failure of the disk.
+    /// Marks the disk as permanently failed and logs the error. Only the first failure is recorded.
     pub fn fail(&self, what: &str, error: Errno) {
         if self
             .failed
             .set(Failure::Disk(format!("{what}: {error}")))
             .is_ok()
         {
-            tracing::error!(brick = %self.path.display(), %what, %error, "the disk failed");
+            tracing::error!(brick = %self.path.display(), %what, %error, "disk failure: the brick accepts no more changes");
         }
     }
 
-    /// Refuses once the disk has failed.
+    /// Returns the recorded error if the brick has permanently failed.
     pub fn check_failed(&self) -> Result<(), BrickError> {
         match self.failed.get() {
             None => Ok(()),
@@ -211,12 +218,13 @@ impl Inner {
         }
     }
 
-    /// Takes a change's time and number over into an object.
+    /// Updates the cached timestamps and change counters selected by `what` from a change's `time`
+    /// and `number`, and queues the inode for write-back.
     pub fn touch(&self, hot: &Hot, what: Touch, time: Time, number: u64) {
         self.update(hot, |state| state.touch(what, time, number));
     }
 
-    /// Changes an object's state in memory; it is written back later.
+    /// Runs `change` on an inode's cached state and queues the inode for write-back if it is dirty.
     pub fn update<T>(&self, hot: &Hot, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = hot.state();
         let out = change(&mut state);
@@ -227,8 +235,9 @@ impl Inner {
         out
     }
 
-    /// Refuses, from now on for good, when another folder or none is at the brick's place: what is
-    /// written to this one would not be found again, and what was deleted must not be served.
+    /// Verifies that the brick's path still refers to the open brick directory, and permanently
+    /// fails the brick otherwise. Data written to a detached directory would be lost, and deleted
+    /// data must not be served.
     pub fn check_place(&self) -> Result<(), BrickError> {
         let here = rustix::fs::fstat(&self.root);
         let there = rustix::fs::stat(&self.path);
@@ -236,7 +245,7 @@ impl Inner {
             (Ok(here), Ok(there)) => (here.st_dev, here.st_ino) == (there.st_dev, there.st_ino),
             (_, Err(Errno::NOENT | Errno::NOTDIR)) => false,
             (Err(error), _) | (_, Err(error)) => {
-                return Err(self.error(error, || "looking at the brick's folder".to_owned()));
+                return Err(self.error(error, || "checking the brick directory".to_owned()));
             }
         };
         if same {
@@ -244,7 +253,7 @@ impl Inner {
         }
         if self.failed.set(Failure::NotInPlace).is_ok() {
             let brick = self.path.display();
-            tracing::error!(%brick, "another folder or none is at the brick's place");
+            tracing::error!(%brick, "the brick directory is missing or was replaced");
         }
         Err(self.not_in_place())
     }
@@ -257,27 +266,28 @@ impl Inner {
         ))
     }
 
-    /// Refuses, from now on for good, when the kernel has made the disk read-only, as it does with
-    /// one that it finds damaged: a copy that takes nothing must not wait for the first change to
-    /// say so.
+    /// Permanently fails the brick if its file system has become read-only, as happens when the
+    /// kernel detects corruption. This reports the failure without waiting for the next change.
     pub fn check_writable(&self) -> Result<(), BrickError> {
         let is_read_only = rustix::fs::fstatvfs(&self.root)
             .map(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
-            .map_err(|error| self.error(error, || "looking at the brick's disk".to_owned()))?;
+            .map_err(|error| self.error(error, || "checking the brick's file system".to_owned()))?;
         match is_read_only {
             true => Err(self.error(Errno::ROFS, || format!("brick {}", self.path.display()))),
             false => Ok(()),
         }
     }
 
-    /// Before objects are taken to be written back; let go when they are.
+    /// Returns a guard that makes syncs wait for the caller's write-back. Acquire it before taking
+    /// inodes from the cache or dirty lists, and hold it until they are written.
     pub fn begin_write_back(&self) -> RwLockReadGuard<'_, ()> {
         self.writing_back
             .read()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts an object that was just made in memory.
+    /// Adds a newly created object to the inode cache and writes back any dirty eviction
+    /// candidates.
     pub fn insert_new(&self, hot: Hot) -> Arc<Hot> {
         let mut to_write = Vec::new();
         let _writing_back = self.begin_write_back();
@@ -287,7 +297,7 @@ impl Inner {
         hot
     }
 
-    /// Writes times and counters to the disk, so that a read of the disk gives what memory gives.
+    /// Writes an inode's dirty timestamps and change counters to the backing file, without syncing.
     pub fn write_back(&self, hot: &Hot) -> Result<(), Errno> {
         self.write_back_state(hot, &mut hot.state())
     }
@@ -308,7 +318,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Sets times on the disk; what is `None` stays.
+    /// Sets the on-disk atime and mtime of `target`; `None` leaves a timestamp unchanged.
     pub fn set_times(
         &self,
         target: &Target,
@@ -328,32 +338,34 @@ impl Inner {
         }
     }
 
-    /// For objects that are to leave memory, once they are clean.
+    /// Writes back dirty eviction candidates, so that a later pass can evict them from the inode
+    /// cache.
     pub fn write_back_evicted(&self, evicted: &[Arc<Hot>]) {
         for hot in evicted {
             let _listed_again = self.write_back_or_list(hot, &mut hot.state());
         }
     }
 
-    /// What finds no room on the disk is tried again later; any other failure is noted, and the next
-    /// change hears of it.
+    /// Writes back one inode. If space, descriptors or memory are exhausted, requeues the inode and
+    /// returns the error. Other errors except ENOENT mark the disk as failed and surface at the
+    /// next change.
     fn write_back_or_list(&self, hot: &Hot, state: &mut State) -> Result<(), Errno> {
         match self.write_back_state(hot, state) {
-            // Freed between the look at memory and the write.
+            // ENOENT: the object was freed between the cache lookup and the write.
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(error) if is_full(error) || is_exhausted(error) => {
                 self.hot.list_dirty(hot.gfid, state);
                 Err(error)
             }
             Err(error) => {
-                self.fail("writing back times and counters", error);
+                self.fail("writing back cached metadata", error);
                 Ok(())
             }
         }
     }
 
-    /// Writes back everything that is ahead of the disk, and waits for what others write back. The
-    /// error is that of a full disk; any other is noted.
+    /// Writes back all dirty inodes and waits for concurrent write-backs. Returns only out-of-space
+    /// and out-of-resource errors; other errors mark the disk as failed.
     pub fn write_back_all(&self) -> Result<(), Errno> {
         let _one_at_a_time = lock(&self.writing_back_all);
         let all = {
@@ -371,7 +383,8 @@ impl Inner {
         done
     }
 
-    /// Makes one object durable: data, inode, its names and handle.
+    /// Makes the object `gfid` durable, including its data, inode, directory entries and handle.
+    /// With `data_only`, uses fdatasync if only file data has changed since the last fsync.
     pub fn sync_object(&self, gfid: Gfid, data_only: bool) -> Result<(), Errno> {
         let hot = self.hot(gfid)?;
         if !self.ordered_journal || !(hot.is_dir() || hot.is_file()) {
@@ -381,7 +394,8 @@ impl Inner {
         let fd = self.descriptor(&hot)?;
         {
             let mut state = hot.state();
-            // Bytes alone: their counters are above the floor after a crash anyway.
+            // Only data changed. The counters need no write-back, because crash recovery raises
+            // them to the floor.
             if data_only && hot.is_file() && !state.unsynced {
                 drop(state);
                 return durable::sync_data(fd.as_fd()).map_err(|_| Errno::IO);
@@ -392,25 +406,28 @@ impl Inner {
         durable::sync_file(fd.as_fd()).map_err(|_| Errno::IO)
     }
 
-    /// syncfs; its error is final whatever it is.
+    /// Flushes the brick's file system with syncfs(2). Every error is reported as EIO, which is
+    /// fatal to the brick.
     pub fn sync_disk(&self) -> Result<(), Errno> {
         durable::sync_disk(self.root.as_fd()).map_err(|_| Errno::IO)
     }
 
-    /// Writes back, syncs, and notes from when on a crash could lose anything.
+    /// Writes back all dirty inodes, syncs the file system, and records the sync's start time,
+    /// before which a crash cannot have lost anything.
     pub fn sync_all(&self) -> Result<(), BrickError> {
         self.check_failed()?;
         let begun_ms = disk_clock_ms();
         self.write_back_all()
-            .map_err(|error| self.error(error, || "writing back times and counters".to_owned()))?;
+            .map_err(|error| self.error(error, || "writing back cached metadata".to_owned()))?;
         self.sync_disk()
-            .map_err(|error| self.error(error, || "syncing the disk".to_owned()))?;
+            .map_err(|error| self.error(error, || "syncing the file system".to_owned()))?;
         self.check_failed()?;
         lock(&self.state).note_sync(begun_ms);
         Ok(())
     }
 
-    /// Makes sure that no change number is used that a crash could make be used again.
+    /// Ensures that the change number `number` is within the range durably reserved in
+    /// `.mortar/volume`, extending the range if needed, so that no number is reused after a crash.
     pub fn reserve_number(&self, number: u64) -> Result<(), BrickError> {
         self.last_applied.fetch_max(number, Ordering::Relaxed);
         if number <= self.number_ceiling.load(Ordering::Acquire) {
@@ -429,8 +446,8 @@ impl Inner {
         Ok(())
     }
 
-    /// The handle's marker in `orphan/`. All markers are links to one file: a file that is in use
-    /// can be removed when no inode is free.
+    /// Creates the orphan marker for the handle `name` in `.mortar/orphan`. Markers are hard links
+    /// to one file, so that an open file can be unlinked even when no inode is free.
     pub fn mark_orphan(&self, name: &HandleName) -> Result<(), Errno> {
         let marker = name.gfid_c_str();
         let flags = AtFlags::empty();
@@ -440,19 +457,19 @@ impl Inner {
             other => other,
         };
         match linked {
-            // The file has as many links as its disk allows.
+            // The marker file has reached the file system's link limit.
             Err(Errno::MLINK) => make_empty(&self.orphan, marker),
             Err(Errno::EXIST) => Ok(()),
             other => other,
         }
     }
 
-    /// Makes the file that markers are links to, if it is missing.
+    /// Creates `.mortar/marker`, the file that orphan markers are hard links to, if it is missing.
     pub fn make_marker(&self) -> Result<(), Errno> {
         make_empty(&self.private, MARKER)
     }
 
-    /// Takes the marker away; that there is none is no error.
+    /// Removes the orphan marker for the handle `name`. A missing marker is not an error.
     pub fn unmark_orphan(&self, name: &HandleName) -> Result<(), Errno> {
         match rustix::fs::unlinkat(&self.orphan, name.gfid_c_str(), AtFlags::empty()) {
             Err(Errno::NOENT | Errno::ISDIR) => Ok(()),
@@ -460,7 +477,8 @@ impl Inner {
         }
     }
 
-    /// Body of the thread that writes back what was left alone.
+    /// Runs the housekeeping thread until the brick closes: writes back idle inodes, drops idle
+    /// directory listings and persists the per-slot usage.
     pub fn keep_house(&self) {
         let mut listings_from_ms = self.now_ms();
         let mut slot_bytes_from_ms = listings_from_ms;
@@ -480,8 +498,9 @@ impl Inner {
         }
     }
 
-    /// Runs what must not fail because the disk is full: with the room of what was removed a moment
-    /// ago, and with the room that is kept for that when there is no other.
+    /// Runs `work`, retrying on a full disk as long as space can be recovered: first by draining
+    /// pending deletions, then by releasing the ballast files (preallocated emergency space) that
+    /// `what_for` allows.
     pub fn with_spare<T>(
         &self,
         what_for: SpareFor,
@@ -498,7 +517,7 @@ impl Inner {
         }
     }
 
-    /// Writes back what was left alone for long enough.
+    /// Writes back the dirty inodes that have not changed for a second, and requeues the others.
     pub fn write_back_idle(&self, now_ms: u64) {
         let _writing_back = self.begin_write_back();
         for hot in self.hot.take_dirty() {
@@ -516,13 +535,13 @@ impl Inner {
             if state.dirty == Dirty::Clean {
                 continue;
             }
-            // A full disk has room later.
+            // On a full disk the inode is retried later.
             let _listed_again = self.write_back_or_list(&hot, &mut state);
         }
     }
 }
 
-/// Makes an empty file; that there is one is no error.
+/// Creates the empty file `name` in `dir`. An existing file is not an error.
 fn make_empty(dir: &OwnedFd, name: &CStr) -> Result<(), Errno> {
     let mode = rustix::fs::Mode::from_raw_mode(0o600);
     match rustix::fs::mknodat(dir, name, rustix::fs::FileType::RegularFile, mode, 0) {
@@ -531,26 +550,28 @@ fn make_empty(dir: &OwnedFd, name: &CStr) -> Result<(), Errno> {
     }
 }
 
-/// Whether the disk, or a quota on it, has no room left.
+/// Returns whether `error` is ENOSPC or EDQUOT.
 pub(super) fn is_full(error: Errno) -> bool {
     matches!(error, Errno::NOSPC | Errno::DQUOT)
 }
 
-/// Whether the process or the host is out of descriptors or memory.
+/// Returns whether `error` means that the process or host is out of descriptors or memory.
 fn is_exhausted(error: Errno) -> bool {
     matches!(error, Errno::MFILE | Errno::NFILE | Errno::NOMEM)
 }
 
-/// What cannot be blamed on the change: the copy is out.
+/// Returns whether `error` indicates a failed disk or file system rather than an invalid change.
+/// Such an error takes the replica out of service.
 pub(super) fn is_disk_failure(error: Errno) -> bool {
-    // EUCLEAN is what ext4 and XFS call a damaged structure.
+    // ext4 and XFS report corrupt metadata as EUCLEAN.
     matches!(
         error,
         Errno::IO | Errno::ROFS | Errno::UCLEAN | Errno::NXIO | Errno::NODEV | Errno::SHUTDOWN
     )
 }
 
-/// The clock disks take their times from, in ms since 1970.
+/// Returns the coarse real-time clock that file systems use for timestamps, in milliseconds since
+/// the Unix epoch.
 pub(super) fn disk_clock_ms() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
     super::handle::millis(Time {

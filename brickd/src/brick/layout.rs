@@ -1,27 +1,29 @@
-//! What a brick writes on its disk: names inside `.mortar`, and `trusted.mortar` byte for byte.
+//! On-disk format of a brick: handle names in `.mortar`, and the encoding of `trusted.mortar`.
 //!
-//! `trusted.mortar` is the one xattr of an object. It stays inside a 256-byte inode (64 bytes of
-//! value fit there); a second xattr would cost a 4 KiB block a file. Little-endian but the gfid:
+//! `trusted.mortar` is the only xattr that Mortar sets on every object. It fits inline in a
+//! 256-byte inode, which has space for a 64-byte value; a second xattr would cost a 4 KiB block per
+//! file. All fields except the gfid are little-endian:
 //!
-//! | offset | bytes | what |
+//! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | format version: 2; 1 in what release 0.1.0 wrote |
-//! | 1 | 16 | gfid, big-endian as it is written |
-//! | 17 | 1 | flags: which of the following parts there are, in this order |
-//! | | 30 | flag 1, what is written back: ctime (8, packed as below), data counter (8), attribute counter (8), the disk's clock when this was written in ms since 1970 (6) |
-//! | | 8 | flag 2: device number, as makedev gives it |
-//! | | 8 | flag 4: atime of a symlink, packed; the disk's own changes whenever the link is read |
+//! | 0 | 1 | format version: 2, or 1 if written by release 0.1.0 |
+//! | 1 | 16 | gfid, big-endian as in its text form |
+//! | 17 | 1 | flags: which of the following parts are present, in this order |
+//! | | 30 | flag 1, write-back fields: ctime (8, packed as below), data counter (8), attribute counter (8), time of the write-back in ms since 1970 (6) |
+//! | | 8 | flag 2: device number, as returned by makedev |
+//! | | 8 | flag 4: atime of a symlink, packed; the on-disk atime changes on every readlink |
 //!
 //! A packed time is (seconds since 1970 + 2^31) << 30 | nanoseconds.
 //!
-//! So it has 17 bytes (gfid alone), 48 as a rule, 56 for a device or a symlink. The counters are in it because
-//! they must survive an orderly restart of the brick. Else a client would keep pages that it must drop.
+//! The value has 17 bytes (gfid only), normally 48, or 56 for a device or symlink. The change
+//! counters are included because they must survive a clean restart of the brick; otherwise a client
+//! would keep stale cached pages.
 //!
-//! Version 1 differs in the counters: 6 bytes each, so it has 44 as a rule. Counters are numbers of
-//! changes, epoch << 40 and more: from epoch 256 on their upper bits are missing there. They are read as
-//! the highest number that ends in what is stored and that the brick can have used: the counter itself,
-//! or a later number of another change. A client then drops pages that it could have kept, but keeps
-//! none that it must drop. The next write-back of the object makes it version 2.
+//! Version 1 has 6-byte counters and so normally 44 bytes. Counters are change numbers, which start
+//! at epoch << 40, so version 1 loses their upper bits from epoch 256 on. They are decoded as the
+//! highest number that has the stored low bits and that the brick can have used: the original
+//! counter or a later change number. A client may then invalidate pages needlessly, but never keeps
+//! stale ones. The next write-back upgrades the object to version 2.
 
 use std::ffi::CStr;
 
@@ -32,15 +34,16 @@ use rustix::io::Errno;
 
 use super::store::handle_bucket;
 
-/// The xattr that makes a file an object of a volume.
+/// The xattr that marks a file as an object of a volume and holds its gfid.
 pub(super) const XATTR: &CStr = c"trusted.mortar";
-/// Most bytes `trusted.mortar` may ever have.
+/// Maximum size of `trusted.mortar` in any version.
 pub(super) const XATTR_BYTES_MAX: usize = 60;
-/// A device node of a user is kept with this number, so that a brick holds no working device.
+/// Device number stored on disk for users' device nodes, so that a brick never contains a working
+/// device.
 pub(super) const INERT_DEVICE: u64 = 0;
 
 const VERSION: u8 = 2;
-/// Of what has counters of [`SHORT_COUNTER_BITS`].
+/// Format version with counters of [`SHORT_COUNTER_BITS`] bits.
 const VERSION_SHORT: u8 = 1;
 const SHORT_COUNTER_BITS: u32 = 48;
 const GFID_END: usize = 17;
@@ -49,11 +52,12 @@ const FLAG_RDEV: u8 = 2;
 const FLAG_ATIME: u8 = 4;
 const NANOS_BITS: u32 = 30;
 
-/// Times the disks of all copies can hold: what is outside is cut to them, on every copy alike.
+/// Range of timestamps that every replica's file system can store. All replicas clamp times to it
+/// identically.
 const TIME_SECS_MIN: i64 = -(1 << 31);
 const TIME_SECS_MAX: i64 = 0x3_7fff_ffff;
 
-/// What `trusted.mortar` holds.
+/// The decoded value of `trusted.mortar`.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct Stored {
     pub gfid: Gfid,
@@ -62,13 +66,13 @@ pub(super) struct Stored {
     pub atime: Option<Time>,
 }
 
-/// The part that is written back from memory.
+/// The fields of `trusted.mortar` that are written back from the inode cache.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct Written {
     pub ctime: Time,
     pub data_counter: u64,
     pub attr_counter: u64,
-    /// The disk's clock at that moment.
+    /// Time of the write-back, by the file system's clock.
     pub at_ms: u64,
 }
 
@@ -120,8 +124,11 @@ impl Stored {
         out
     }
 
-    /// `None`: not a `trusted.mortar` that this release knows, so the entry is a stray.
-    /// `number_max`: the highest number of a change that can be in one of version 1.
+    /// Decodes a `trusted.mortar` value. Returns `None` if it is malformed or of an unknown
+    /// version, in which case the file is not treated as a volume object.
+    ///
+    /// `number_max` is the highest change number that the brick can have used; it restores the
+    /// truncated counters of version 1.
     pub fn decode(bytes: &[u8], number_max: u64) -> Option<Stored> {
         let counter = match *bytes.first()? {
             VERSION => |rest: &mut &[u8], _| take(rest, 8),
@@ -159,13 +166,15 @@ impl Stored {
         rest.is_empty().then_some(stored)
     }
 
-    /// The gfid alone, of any version.
+    /// Extracts the gfid from a `trusted.mortar` value of any supported version; `None` if the
+    /// value is invalid.
     pub fn gfid_in(bytes: &[u8]) -> Option<Gfid> {
         Self::decode(bytes, 0).map(|stored| stored.gfid)
     }
 }
 
-/// The highest number up to `number_max` that ends in these bits; without one, the bits themselves.
+/// Restores a truncated 48-bit counter: returns the highest number up to `number_max` whose low
+/// bits equal `short`, or `short` itself if there is none.
 fn whole_counter(short: u64, number_max: u64) -> u64 {
     let upper = number_max >> SHORT_COUNTER_BITS;
     let at = |upper: u64| upper << SHORT_COUNTER_BITS | short;
@@ -183,7 +192,8 @@ fn take(rest: &mut &[u8], len: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes))
 }
 
-/// 34 bits of seconds are exactly what [`clamp_time`] leaves.
+/// Packs a timestamp into 34 bits of seconds, exactly the range of [`clamp_time`], and 30 bits of
+/// nanoseconds.
 fn pack_time(time: Time) -> u64 {
     let time = clamp_time(time);
     ((time.secs - TIME_SECS_MIN).cast_unsigned() << NANOS_BITS) | u64::from(time.nanos)
@@ -197,7 +207,7 @@ fn unpack_time(packed: u64) -> Time {
     }
 }
 
-/// Cuts a time to what every copy's disk can hold.
+/// Clamps a timestamp to the range that every replica's file system can store.
 pub(super) fn clamp_time(time: Time) -> Time {
     if time.secs <= TIME_SECS_MIN {
         Time {
@@ -217,14 +227,15 @@ pub(super) fn clamp_time(time: Time) -> Time {
     }
 }
 
-/// A checked name of an entry, ready for system calls.
+/// A validated, NUL-terminated directory entry name.
 pub(super) struct EntryName {
     bytes: [u8; 256],
     len: usize,
 }
 
 impl EntryName {
-    /// EPERM for the brick's own folder.
+    /// Validates `name` as an entry of the directory `parent`. Fails with EPERM for `.mortar` in
+    /// the root directory.
     pub fn new(parent: Gfid, name: &[u8]) -> Result<Self, Errno> {
         check_entry_name(name).map_err(|error| Errno::from_raw_os_error(error.errno()))?;
         if parent == Gfid::ROOT && name == PRIVATE_DIR.as_bytes() {
@@ -233,7 +244,8 @@ impl EntryName {
         Ok(Self::unchecked(name))
     }
 
-    /// Of a name that came from the disk: at most 255 bytes, without NUL.
+    /// Wraps a name read from disk without validating it. The name must have at most 255 bytes and
+    /// no NUL.
     pub fn unchecked(name: &[u8]) -> Self {
         let len = name.len().min(255);
         let mut bytes = [0; 256];
@@ -252,7 +264,7 @@ impl EntryName {
 
 const HANDLE_NAME_LEN: usize = 6 + 1 + 36;
 
-/// The path of an object's handle below `.mortar/handle`: `<clock >> 28>/<gfid>`.
+/// The path of an object's handle relative to `.mortar/handle`: `<clock >> 28>/<gfid>`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct HandleName([u8; HANDLE_NAME_LEN + 1]);
 
@@ -282,12 +294,13 @@ impl HandleName {
         CStr::from_bytes_until_nul(&self.0).unwrap_or(c"")
     }
 
-    /// The folder that holds the handles made in the same 268 seconds.
+    /// Returns the name of the handle's bucket directory, shared by all objects created in the same
+    /// 268-second window.
     pub fn bucket(&self) -> &[u8] {
         &self.0[..6]
     }
 
-    /// The gfid as text: what the object is called in `txn/` and `orphan/`.
+    /// Returns the gfid as text, which is the object's name in `txn/` and `orphan/`.
     pub fn gfid_c_str(&self) -> &CStr {
         CStr::from_bytes_until_nul(&self.0[7..]).unwrap_or(c"")
     }
@@ -365,12 +378,12 @@ mod tests {
         assert_eq!(Stored::decode(&[], 0), None);
     }
 
-    /// As release 0.1.0 wrote it, for a symlink: every byte by hand.
+    /// The xattr of a symlink as release 0.1.0 wrote it, spelled out byte by byte.
     const OF_VERSION_1: [u8; 52] = [
         1, // version
         0x00, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, // gfid
         0x88, 0x99, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0xff, //
-        5,    // written back, and an atime
+        5,    // flags: write-back fields, atime
         0x07, 0, 0, 0x40, 0, 0, 0, 0x20, // ctime: 1 s and 7 ns after 1970
         0x05, 0, 0, 0, 0, 0x2c, // data counter: change 5 of epoch 0x2c, or 300
         0x06, 0, 0, 0, 0, 0x2c, // attribute counter
@@ -417,7 +430,7 @@ mod tests {
         assert_eq!(counters(at(300, 6)), (at(300, 5), at(300, 6)));
         assert_eq!(counters(at(555, u64::MAX >> 24)), (at(300, 5), at(300, 6)));
         assert_eq!(counters(at(556, 9)), (at(556, 5), at(556, 6)));
-        // More than the brick says it has used: as it is stored.
+        // The stored value exceeds the brick's highest used number: it is returned unchanged.
         assert_eq!(counters(0), (at(44, 5), at(44, 6)));
         for epoch in [1, 255, 256, 257, 300, 511, 512, 5000] {
             for used in [at(epoch, 1), at(epoch, 77)] {

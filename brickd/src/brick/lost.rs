@@ -1,12 +1,13 @@
-//! Ranges of a file whose content this replica has lost. They answer EIO until they are overwritten.
+//! Tracks the byte ranges of a file whose data this replica has lost. Reads of them return EIO
+//! until they are overwritten.
 //!
-//! A range is lost when the source of a heal or of a copy cannot read it, when a change covers part
-//! of an unreadable block, or when the replicas differ and none is known to be right. Other replicas
-//! may still have it; the primary repairs it like any bad block.
+//! A range is lost when the source of a heal or range copy cannot read it, when a change partially
+//! overwrites an unreadable block, or when the replicas differ and none is known to be correct.
+//! Other replicas may still have the data; the primary repairs it like any bad block.
 //!
-//! The xattr `trusted.mortar.lost` holds start and end of each range, in ascending order, as
-//! little-endian 64-bit numbers. A range is recorded durably before its bytes are touched, and
-//! cleared only after the new bytes are durable. So a crash never turns it into zeros.
+//! The xattr `trusted.mortar.lost` holds the start and end of each range, in ascending order, as
+//! little-endian 64-bit numbers. A range is recorded durably before its data is modified, and
+//! cleared only after the new data is durable, so a crash never turns it into zeros.
 
 use std::ffi::CStr;
 use std::ops::Range;
@@ -21,17 +22,18 @@ use super::hot::Hot;
 use super::xattr::{self, Of};
 
 pub(super) const XATTR: &CStr = c"trusted.mortar.lost";
-/// Ranges per file. Beyond this the two closest are joined: ext4 has one block for all xattrs.
+/// Maximum ranges per file, because ext4 stores all xattrs in one block. Beyond this the two
+/// closest ranges are merged.
 const RANGES_MAX: usize = 160;
 
 const NOT_LOADED: u64 = 0;
 const INTACT: u64 = 1;
 
-/// Caches that a file has no lost range. Above [`INTACT`] it grows with every loss.
+/// Caches whether a file has lost ranges. Above [`INTACT`], it is incremented for every new loss.
 #[derive(Default)]
 pub(super) struct LossCounter(AtomicU64);
 
-/// Sorted ranges that do not touch.
+/// Sorted, non-adjacent byte ranges.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct LostRanges(Vec<Range<u64>>);
 
@@ -49,7 +51,7 @@ impl LostRanges {
         numbers.flat_map(u64::to_le_bytes).collect()
     }
 
-    /// The first lost range that overlaps `range`.
+    /// Returns the first lost range that overlaps `range`.
     pub fn first_in(&self, range: &Range<u64>) -> Option<&Range<u64>> {
         let overlaps = |lost: &&Range<u64>| lost.start.max(range.start) < lost.end.min(range.end);
         self.0.iter().find(overlaps)
@@ -90,7 +92,7 @@ impl LostRanges {
     }
 }
 
-/// The lost ranges of one open file.
+/// Accessor for the lost ranges of one open file.
 #[derive(Clone, Copy)]
 pub(super) struct Losses<'a> {
     gfid: Gfid,
@@ -120,7 +122,8 @@ impl<'a> Losses<'a> {
         Ok(ranges)
     }
 
-    /// Runs a read of `range`. Fails with EIO if part of it is lost, or a loss races with the read.
+    /// Runs `read`, a read of `range`. Fails with EIO if part of the range is recorded as lost, or
+    /// if a loss is recorded during the read.
     pub fn guard<T>(
         self,
         range: Range<u64>,
@@ -140,9 +143,10 @@ impl<'a> Losses<'a> {
         }
     }
 
-    /// Records a range as lost, durably. Its bytes stay on the disk.
+    /// Durably records `range` as lost, so that reads of it fail. The data on disk is not modified.
     pub fn record(self, range: Range<u64>) -> Result<(), Errno> {
-        tracing::warn!(gfid = %self.gfid, ?range, "this replica has lost a range of a file");
+        tracing::warn!(gfid = %self.gfid, ?range, "data lost on this replica: reads of the range fail with EIO until it is repaired or \
+             overwritten");
         let mut ranges = self.ranges()?;
         ranges.insert(range);
         self.store(&ranges)?;
@@ -150,7 +154,8 @@ impl<'a> Losses<'a> {
         durable::sync_file(self.fd.as_fd())
     }
 
-    /// The range was overwritten or truncated.
+    /// Removes `range` from the lost ranges after it was overwritten or truncated, syncing the new
+    /// data first.
     pub fn clear(self, range: Range<u64>) -> Result<(), Errno> {
         let mut ranges = self.ranges()?;
         if ranges.first_in(&range).is_none() {

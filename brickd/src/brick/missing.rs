@@ -1,7 +1,7 @@
-//! Handles that are known to be missing, so that the disk is not asked again.
+//! Negative cache of handles, which avoids repeated disk lookups.
 //!
-//! In a volume of several replica sets every name is also looked up in its directory's folder of
-//! pointers. Most directories have none.
+//! In a volume with several replica sets, every name is also looked up in its parent's pointer
+//! directory, and most directories have none.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use super::hot::lock;
 use super::layout::HandleName;
 
-/// How many are remembered. When there are more, all are forgotten.
+/// Maximum number of entries. The cache is cleared when it is full.
 const REMEMBERED_MAX: usize = 16_384;
 
 #[derive(Default)]
@@ -18,22 +18,24 @@ pub(super) struct MissingHandles(Mutex<Known>);
 #[derive(Default)]
 struct Known {
     missing: HashSet<HandleName>,
-    /// How often a handle was made.
+    /// Incremented whenever a handle is created.
     made: u64,
 }
 
-/// How often a handle had been made when the disk was asked.
+/// The cache generation at the start of a disk lookup.
 #[derive(Clone, Copy)]
 pub(super) struct AskedAt(u64);
 
 impl MissingHandles {
-    /// `None` when the handle is missing. Otherwise the disk must be asked.
+    /// Returns `None` if the handle is cached as missing. Otherwise returns the current generation,
+    /// and the caller must look on disk.
     pub fn ask(&self, name: &HandleName) -> Option<AskedAt> {
         let known = lock(&self.0);
         (!known.missing.contains(name)).then_some(AskedAt(known.made))
     }
 
-    /// The disk did not have this handle. Nothing is remembered if one was made meanwhile.
+    /// Caches the handle `name` as missing, unless any handle was created since the disk lookup
+    /// began.
     pub fn remember(&self, name: &HandleName, asked: AskedAt) {
         let mut known = lock(&self.0);
         if known.made != asked.0 {
@@ -45,7 +47,8 @@ impl MissingHandles {
         known.missing.insert(*name);
     }
 
-    /// A handle was made.
+    /// Removes the newly created handle `name` from the negative cache and invalidates lookups in
+    /// flight.
     pub fn forget(&self, name: &HandleName) {
         let mut known = lock(&self.0);
         known.made += 1;

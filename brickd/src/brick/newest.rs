@@ -1,4 +1,4 @@
-//! The latest clock in the gfids of a brick, which may be open or not.
+//! Finds the newest gfid creation timestamp on a brick, which need not be open.
 
 use std::fs;
 use std::io;
@@ -10,7 +10,8 @@ use mortar_common::name::PRIVATE_DIR;
 
 use super::store::CLOCK_BITS_IN_BUCKET;
 
-/// Only objects whose home depends on their clock count. Lists the newest handle directories alone.
+/// Returns the newest gfid timestamp on `brick` among the objects whose home set depends on it, or
+/// `None` if there are none. Reads only the newest handle directories.
 pub(super) fn clock_us(brick: &Path) -> io::Result<Option<u64>> {
     let mut buckets = Vec::new();
     for entry in fs::read_dir(brick.join(PRIVATE_DIR).join("handle"))? {
@@ -21,7 +22,8 @@ pub(super) fn clock_us(brick: &Path) -> io::Result<Option<u64>> {
             .and_then(|name| u64::from_str_radix(name, 16).ok());
         buckets.extend(number.map(|number| (number << CLOCK_BITS_IN_BUCKET, entry.path())));
     }
-    // The clock wraps around. What is ahead of now and numerically lower is the latest.
+    // The gfid clock wraps around: a timestamp that is ahead of now but numerically lower is the
+    // newest.
     let now_us = GfidMaker::clock_us();
     let rank = |start_us: u64| (is_before(now_us, start_us), start_us < now_us, start_us);
     buckets.sort_by_key(|(start_us, _)| rank(*start_us));

@@ -1,4 +1,5 @@
-//! Making a folder a brick, undoing that, and opening one: every refusal in one sentence.
+//! Validates, initializes, deinitializes and opens brick directories. Every error is one sentence
+//! for the administrator.
 
 mod probe;
 mod undo;
@@ -24,27 +25,27 @@ pub(super) use probe::supports_acls;
 use undo::empty;
 pub(super) use undo::{unmake, unused};
 
-/// A brick that is locked is tried so often, …
+/// Attempts to lock a brick that is in use.
 const LOCK_TRIES: u32 = 20;
-/// … this far apart.
+/// Pause between lock attempts.
 const LOCK_PAUSE: std::time::Duration = std::time::Duration::from_millis(10);
-/// Free space a new brick needs beyond what is reserved.
+/// Free space that a new brick needs in addition to the reserve.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// Free inodes it needs beyond those.
+/// Free inodes that a new brick needs in addition to the reserve.
 const FREE_OBJECTS_MIN: u64 = 64;
-/// What a refused folder's content is looked through for.
+/// The xattr that identifies a GlusterFS brick.
 const FOREIGN_XATTR: &str = "trusted.glusterfs.volume-id";
-/// Folders inside `.mortar`.
+/// Subdirectories of `.mortar`.
 pub(super) const FOLDERS: [&str; 5] = ["handle", "heal", "txn", "orphan", "stray"];
 
 const EXT4_MAGIC: i64 = 0xef53;
 const XFS_MAGIC: i64 = 0x5846_5342;
-/// ext4 allows 65,000 links; one is the handle.
+/// ext4 allows 65,000 hard links, one of which is the handle.
 const EXT4_LINKS_MAX: u32 = 64_999;
-/// Of an ext4 file.
+/// Maximum number of blocks in an ext4 file.
 const EXT4_FILE_BLOCKS_MAX: u64 = u32::MAX as u64;
-/// ext4 keeps all xattrs of an object in one block, which ours share: half of a block, but never
-/// more than this.
+/// ext4 stores all xattrs of an inode, including Mortar's, in one block. Users get half a block, up
+/// to this limit.
 const EXT4_XATTR_BYTES_MAX: u64 = 2_048;
 
 type Refusal = BrickError;
@@ -57,28 +58,31 @@ fn failed(path: &Path, what: &str, error: Errno) -> Refusal {
     BrickError::NotThisBrick(format!("brick {}: {what}: {error}", path.display()))
 }
 
-/// Whether this folder can become a brick, and what its disk can hold.
+/// Validates that `path` can become a brick and returns the limits of its file system. `force`
+/// allows the root partition, a mount point, and a non-empty directory.
 pub(super) fn check(path: &Path, force: bool) -> Result<Limits, Refusal> {
     let shown = path.display();
     if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
         return refuse(format!(
-            "brick path {shown} is not an absolute path: write it from the root and without '..'"
+            "brick path {shown} is not an absolute path: specify it from the root directory and \
+             without '..'"
         ));
     }
     let Some(parent) = path.parent() else {
         return refuse(format!(
-            "brick path {shown} is the root directory: use a folder below it"
+            "brick path {shown} is the root directory: use a subdirectory"
         ));
     };
     let exists = match std::fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => true,
         Ok(_) => return refuse(format!("brick path {shown} exists and is not a directory")),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
-        Err(error) => return refuse(format!("brick path {shown} cannot be read: {error}")),
+        Err(error) => return refuse(format!("cannot access brick path {shown}: {error}")),
     };
     if !parent.is_dir() {
         return refuse(format!(
-            "the folder {} above brick path {shown} does not exist: mount the disk there, or make it, first",
+            "parent directory {} of brick path {shown} does not exist: mount the disk there or \
+             create the directory first",
             parent.display()
         ));
     }
@@ -88,13 +92,14 @@ pub(super) fn check(path: &Path, force: bool) -> Result<Limits, Refusal> {
         check_place(path, home, exists)?;
     }
     let dir = rustix::fs::open(home, OPEN_DIR, Mode::empty())
-        .map_err(|error| failed(path, "the folder cannot be opened", error))?;
+        .map_err(|error| failed(path, "cannot open the directory", error))?;
     probe::check_disk(path, &dir)?;
     check_space(path, &dir)?;
     limits_of(path, &dir)
 }
 
-/// No brick at, above or inside it; nothing inside at all unless it is forced.
+/// Verifies that there is no brick at, above or below `path`, and that `path` is empty unless
+/// `force` is set. `home` is `path` if it exists, otherwise its parent.
 fn check_unused(path: &Path, home: &Path, force: bool) -> Result<(), Refusal> {
     let shown = path.display();
     let real = home
@@ -104,9 +109,10 @@ fn check_unused(path: &Path, home: &Path, force: bool) -> Result<(), Refusal> {
         if above.join(PRIVATE_DIR).exists() || has_xattr(above, "trusted.mortar") {
             return refuse(if home == path && above == real {
                 format!(
-                    "{shown} is already part of a volume; if 'mortar volume info' lists it in none, the folder \
-                     left its volume while this host was down, or that volume is lost: copy the files that you \
-                     still need into another volume, and remove this folder"
+                    "{shown} is already part of a volume; if 'mortar volume info' does not list \
+                     it, the brick was removed while this host was down or its volume is lost: \
+                     copy any files you still need into another volume, then remove this \
+                     directory"
                 )
             } else {
                 format!(
@@ -135,12 +141,13 @@ fn check_unused(path: &Path, home: &Path, force: bool) -> Result<(), Refusal> {
             }
             if !force {
                 return refuse(format!(
-                    "brick path {shown} is not empty: what is in it would not be seen in the volume; use an empty folder, or 'force' at the end of the command"
+                    "brick path {shown} is not empty: its existing files would not be visible in \
+                     the volume; use an empty directory, or add 'force' at the end of the command"
                 ));
             }
             if entry.file_name() == PRIVATE_DIR {
                 return refuse(format!(
-                    "brick path {shown} holds another brick: {}",
+                    "brick path {shown} contains another brick: {}",
                     folder.display()
                 ));
             }
@@ -152,10 +159,11 @@ fn check_unused(path: &Path, home: &Path, force: bool) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// What gluster asks 'force' for.
+/// Rejects a brick path that is on the root partition or is a mount point, the cases for which
+/// GlusterFS requires 'force'.
 fn check_place(path: &Path, home: &Path, exists: bool) -> Result<(), Refusal> {
     let disk_of = |path: &Path| rustix::fs::stat(path).map(|stat| stat.st_dev);
-    let here = disk_of(home).map_err(|error| failed(path, "cannot be read", error))?;
+    let here = disk_of(home).map_err(|error| failed(path, "cannot stat the directory", error))?;
     if disk_of(Path::new("/")) == Ok(here) {
         return refuse(format!(
             "The brick {} is being created in the root partition. It is recommended that you don't use the system's root partition for storage backend. Or use 'force' at the end of the command if you want to override this behavior.",
@@ -172,12 +180,13 @@ fn check_place(path: &Path, home: &Path, exists: bool) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A folder beside one that is a mount point lies on another disk.
+/// Verifies that the parent of `path` is on the same file system as its sibling `beside`, which is
+/// not the case if `beside` is a mount point.
 pub(super) fn check_beside(path: &Path, beside: &Path) -> Result<(), Refusal> {
     let disk_of = |path: &Path| {
         let stat = rustix::fs::stat(path);
         stat.map(|stat| stat.st_dev)
-            .map_err(|error| failed(path, "cannot be read", error))
+            .map_err(|error| failed(path, "cannot stat the directory", error))
     };
     let parent = path.parent().unwrap_or(path);
     match disk_of(parent)? == disk_of(beside)? {
@@ -188,22 +197,24 @@ pub(super) fn check_beside(path: &Path, beside: &Path) -> Result<(), Refusal> {
 
 fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), Refusal> {
     let stat = rustix::fs::fstatvfs(dir)
-        .map_err(|error| failed(path, "its free space cannot be asked", error))?;
+        .map_err(|error| failed(path, "cannot query free space", error))?;
     let free = stat.f_bavail * stat.f_frsize;
     let needed = Reserve::default().bytes_of(stat.f_blocks * stat.f_frsize) + FREE_BYTES_MIN;
     if free < needed {
         return refuse(format!(
-            "brick {}: its disk has {} MiB free and needs {} MiB: free some space or use another disk",
+            "brick {}: its file system has {} MiB free but needs {} MiB: free some space or use \
+             another disk",
             path.display(),
             free >> 20,
             needed >> 20
         ));
     }
     let needed = Reserve::default().objects_of(stat.f_files) + FREE_OBJECTS_MIN;
-    // 0 in all: the disk (btrfs) does not count them.
+    // A total of 0 means that the file system (btrfs) does not count inodes.
     if stat.f_files != 0 && stat.f_ffree < needed {
         return refuse(format!(
-            "brick {}: its disk has {} free inodes and needs {needed}: remove some files or use another disk",
+            "brick {}: its file system has {} free inodes but needs {needed}: remove some files \
+             or use another disk",
             path.display(),
             stat.f_ffree
         ));
@@ -213,7 +224,7 @@ fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), Refusal> {
 
 fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, Refusal> {
     let magic =
-        file_system(dir).map_err(|error| failed(path, "its disk cannot be asked", error))?;
+        file_system(dir).map_err(|error| failed(path, "cannot query the file system", error))?;
     if magic == XFS_MAGIC {
         return Ok(Limits {
             links: i32::MAX.unsigned_abs() - 1,
@@ -221,9 +232,9 @@ fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, Refusal> {
             file_bytes: i64::MAX.unsigned_abs(),
         });
     }
-    // A disk that is not known is taken for the one with the narrowest limits.
+    // Assume the strictest limits, those of ext4, for an unknown file system.
     let block_bytes = rustix::fs::fstatvfs(dir)
-        .map_err(|error| failed(path, "its disk cannot be asked", error))?
+        .map_err(|error| failed(path, "cannot query the file system", error))?
         .f_bsize;
     Ok(Limits {
         links: EXT4_LINKS_MAX,
@@ -232,7 +243,8 @@ fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, Refusal> {
     })
 }
 
-/// Whether one fsync of an object commits its creation and names too.
+/// Returns whether `dir` is on ext4 or XFS, where the fsync of an object also commits its creation
+/// and directory entries.
 pub(super) fn has_ordered_journal(dir: &OwnedFd) -> Result<bool, Errno> {
     Ok(matches!(file_system(dir)?, EXT4_MAGIC | XFS_MAGIC))
 }
@@ -242,7 +254,7 @@ pub(super) fn is_xfs(fd: &OwnedFd) -> Result<bool, Errno> {
 }
 
 fn file_system(dir: &OwnedFd) -> Result<i64, Errno> {
-    #[allow(clippy::unnecessary_cast)] // Its width differs between architectures.
+    #[allow(clippy::unnecessary_cast)] // The type's width differs between architectures.
     rustix::fs::fstatfs(dir).map(|stat| stat.f_type as i64)
 }
 
@@ -250,21 +262,22 @@ fn has_xattr(path: &Path, name: &str) -> bool {
     rustix::fs::lgetxattr(path, name, &mut [0u8; 256][..]).is_ok()
 }
 
-/// Makes the brick; leaves nothing behind when it fails.
+/// Validates `path` and initializes it as a brick, creating the directory if needed. Rolls back on
+/// failure.
 pub(super) fn make(path: &Path, identity: &BrickIdentity, force: bool) -> Result<(), Refusal> {
     check(path, force)?;
     let made_folder = match rustix::fs::mkdir(path, Mode::from_raw_mode(0o755)) {
         Ok(()) => true,
         Err(Errno::EXIST) => false,
-        Err(error) => return Err(failed(path, "the folder cannot be made", error)),
+        Err(error) => return Err(failed(path, "cannot create the directory", error)),
     };
     let file = VolumeFile::new(identity, made_folder, disk_clock_ms());
     match fill(path, &file) {
         Ok(()) => Ok(()),
         Err(error) => {
-            // The first error is the one to tell.
+            // Report the original error, not that of the rollback.
             let _ = empty(path, made_folder);
-            Err(failed(path, "it cannot be made a brick", error))
+            Err(failed(path, "cannot initialize the brick", error))
         }
     }
 }
@@ -273,7 +286,8 @@ fn fill(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
     let root = rustix::fs::open(path, OPEN_DIR, Mode::empty())?;
     let private_mode = Mode::from_raw_mode(0o700);
     rustix::fs::mkdirat(&root, PRIVATE_DIR, private_mode)?;
-    // With 'force' there may be files here that once were of a volume: they are no more.
+    // With 'force', the directory may contain files of a former volume. Their gfids must not stay
+    // valid.
     strip_gfids(&root)?;
     let private = rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty())?;
     for folder in FOLDERS {
@@ -319,43 +333,44 @@ fn strip_gfids(root: &OwnedFd) -> Result<(), Errno> {
     Ok(())
 }
 
-/// The descriptors of a brick, and what its `volume` file says.
+/// The open directories of a brick and the content of `.mortar/volume`.
 pub(super) struct Opened {
     pub path: PathBuf,
     pub root: OwnedFd,
     pub private: OwnedFd,
     pub folders: [OwnedFd; 5],
     pub file: VolumeFile,
-    /// Of the root, as this disk has it.
+    /// The current kernel file handle of the brick's root directory.
     pub root_handle: String,
-    /// `handle/` was missing, or is of another disk: all handles are to be written anew.
+    /// `handle/` was missing or came from another file system, so all handles must be rebuilt.
     pub handles_lost: bool,
 }
 
-/// Opens the folder if it is the brick meant, whole and writable.
+/// Opens and locks the brick directory `path`, after verifying that it matches `identity` and is
+/// intact and writable.
 pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<Opened, Refusal> {
     let shown = path.display();
     let not_here = |why: &str| {
         BrickError::NotThisBrick(format!(
-            "{shown} is not the brick of volume '{}' it should be: {why}; is its disk mounted?",
+            "{shown} is not the expected brick of volume '{}': {why}; is its disk mounted?",
             identity.volume_name
         ))
     };
     let root = match rustix::fs::open(path, OPEN_DIR, Mode::empty()) {
         Ok(root) => root,
-        Err(Errno::NOENT) => return Err(not_here("there is no such folder")),
-        Err(error) => return Err(failed(path, "the folder cannot be opened", error)),
+        Err(Errno::NOENT) => return Err(not_here("the directory does not exist")),
+        Err(error) => return Err(failed(path, "cannot open the directory", error)),
     };
     let private = match rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty()) {
         Ok(private) => private,
         Err(Errno::NOENT) => return Err(not_here("it has no .mortar")),
-        Err(error) => return Err(failed(path, ".mortar cannot be opened", error)),
+        Err(error) => return Err(failed(path, "cannot open .mortar", error)),
     };
     let file = VolumeFile::read(private.as_fd()).map_err(|why| not_here(&why))?;
     if !file.is(identity) && file.volume == identity.volume.0 {
         return refuse(format!(
-            "{shown} holds a copy of another brick of volume '{}': mount the right disk there, or have \
-             it filled anew with 'mortar volume reset-brick'",
+            "{shown} contains a copy of another brick of volume '{}': mount the right disk \
+             there, or rebuild the brick with 'mortar volume reset-brick'",
             identity.volume_name
         ));
     }
@@ -371,17 +386,17 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<Opened, Refu
     lock_brick(path, &private)?;
     check_writable(path, &private)?;
     let root_handle = KernelHandle::of(root.as_fd())
-        .map_err(|error| failed(path, "its disk gives no file handles", error))?
+        .map_err(|error| failed(path, "the file system provides no file handles", error))?
         .to_text();
     let mut handles_lost = file.root_handle != root_handle;
     let mut folder = |name: &str| {
         match rustix::fs::mkdirat(&private, name, Mode::from_raw_mode(0o700)) {
             Ok(()) => handles_lost |= name == "handle",
             Err(Errno::EXIST) => {}
-            Err(error) => return Err(failed(path, ".mortar cannot be written", error)),
+            Err(error) => return Err(failed(path, "cannot write to .mortar", error)),
         }
         rustix::fs::openat(&private, name, OPEN_DIR, Mode::empty())
-            .map_err(|error| failed(path, ".mortar cannot be opened", error))
+            .map_err(|error| failed(path, "cannot open .mortar", error))
     };
     let [handle, heal, txn, orphan, stray] = FOLDERS;
     let folders = [
@@ -402,14 +417,14 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<Opened, Refu
     })
 }
 
-/// One process at a time. The lock goes with the descriptor; a child that is being started holds a
-/// copy of it until its exec, so that a lock given back this moment may still be seen for a little.
+/// Takes an exclusive flock on `.mortar`, so that only one process uses the brick. Retries briefly,
+/// because a forked child keeps a just-released lock alive until it calls exec.
 fn lock_brick(path: &Path, private: &OwnedFd) -> Result<(), Refusal> {
     for _ in 0..LOCK_TRIES {
         match rustix::fs::flock(private, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
             Err(Errno::WOULDBLOCK) => std::thread::sleep(LOCK_PAUSE),
-            Err(error) => return Err(failed(path, "it cannot be locked", error)),
+            Err(error) => return Err(failed(path, "cannot lock .mortar", error)),
         }
     }
     refuse(format!(
@@ -423,8 +438,8 @@ fn check_writable(path: &Path, private: &OwnedFd) -> Result<(), Refusal> {
     let tried = rustix::fs::openat(private, "writable", flags, Mode::from_raw_mode(0o600))
         .and_then(|_| rustix::fs::unlinkat(private, "writable", AtFlags::empty()));
     match tried {
-        // What is on a full disk can be read and removed.
-        Err(error) if !is_full(error) => Err(failed(path, "it cannot be written", error)),
+        // A full disk is acceptable: its files can still be read and removed.
+        Err(error) if !is_full(error) => Err(failed(path, "the directory is not writable", error)),
         _ => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! Reads: objects, names, bytes, attributes, and what healing compares.
+//! Read operations: attributes, lookups, data, xattrs, and the queries that heals use.
 
 use std::collections::HashMap;
 use std::num::NonZeroU64;
@@ -23,21 +23,23 @@ use super::lost::Losses;
 use super::xattr;
 use crate::steps::BLOCK_BYTES;
 
-/// A read of fewer bytes, or one that does not go on where the last one ended, is not read ahead.
+/// Minimum size of a sequential read that triggers readahead.
 const READ_AHEAD_BYTES_MIN: u32 = 256 << 10;
-/// Bytes summed at a time.
+/// Buffer size for computing checksums.
 const SUM_BYTES: usize = 256 * 1024;
-/// How often a name is read again because it changed between its gfid and its object.
+/// Maximum attempts to resolve an entry that changes between reading its gfid and loading its
+/// object.
 const NAME_TRIES_MAX: usize = 8;
 
 impl Inner {
     pub fn object(&self, gfid: Gfid) -> Result<Object, Errno> {
         let hot = self.hot(gfid)?;
-        // Memory first: what is then read of the disk is never older than the counters say.
+        // Read the cached state first, so that the on-disk attributes are never older than the
+        // counters.
         let state = *hot.state();
         let stat = self.stat(&self.target(&hot)?)?;
         let mut nlink = stat.st_nlink as u32;
-        // Not counted: a file's handle, and `.mortar` in the root.
+        // Exclude a file's handle, and `.mortar` in the root, from the link count.
         if !hot.is_dir() || (gfid == Gfid::ROOT && nlink > 2) {
             nlink = nlink.saturating_sub(1);
         }
@@ -75,7 +77,8 @@ impl Inner {
         self.object_at(&dir, &name)
     }
 
-    /// What a name holds. ENOENT when nothing, or a stray.
+    /// Returns the attributes of the object at the entry `name` in `dir`. Fails with ENOENT if the
+    /// entry is missing or has no gfid.
     pub fn object_at(&self, dir: &OwnedFd, name: &EntryName) -> Result<Object, Errno> {
         let named = || self.gfid_at(dir.as_fd(), name.c_str())?.ok_or(Errno::NOENT);
         let mut gfid = named()?;
@@ -87,7 +90,8 @@ impl Inner {
             }
             let again = named()?;
             if again == gfid {
-                // A name without a handle: the brick was restored from a copy that lost them.
+                // An entry without a handle: the brick was restored from a backup that lost the
+                // handles.
                 self.rewrite_handles(walk)?;
             }
             gfid = again;
@@ -110,21 +114,23 @@ impl Inner {
         let read = || read_into(&fd, offset, len as usize, into);
         Losses::of(&hot, &fd).guard(offset..offset.saturating_add(len.into()), read)?;
         if len >= READ_AHEAD_BYTES_MIN && hot.reads_on(offset, len.into()) {
-            // The disk fetches the next piece while this one travels. Only a hint.
+            // Hint the kernel to read the next chunk while this one is sent.
             let next = offset.saturating_add(len.into());
             let _ = rustix::fs::fadvise(&fd, next, NonZeroU64::new(len.into()), Advice::WillNeed);
         }
         Ok(())
     }
 
-    /// See [`super::HealSource::read_block`].
+    /// Reads one 4 KiB block at the aligned `offset`, bypassing the page cache. Fails with EIO if
+    /// the block overlaps a range recorded as lost.
     pub fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
         let (hot, fd) = self.file(gfid)?;
         let block = offset..offset.saturating_add(BLOCK_BYTES);
         Losses::of(&hot, &fd).guard(block, || self.read_direct(gfid, offset))
     }
 
-    /// The block as the disk has it, even if it is recorded as lost.
+    /// Reads one 4 KiB block at the aligned `offset` with O_DIRECT where supported, even if the
+    /// block is recorded as lost.
     pub fn read_direct(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
         #[repr(align(4096))]
         struct Aligned([u8; BLOCK_BYTES as usize]);
@@ -133,14 +139,14 @@ impl Inner {
         let (name, flags) = (HandleName::of(gfid), OPEN | OFlags::DIRECT);
         let direct = rustix::fs::openat(&self.handle, name.c_str(), flags, Mode::empty());
         let count = match direct.and_then(|fd| rustix::io::pread(fd, &mut block.0[..], offset)) {
-            // The file system has no direct I/O, or needs larger blocks for it.
+            // The file system does not support direct I/O, or needs a larger alignment.
             Err(Errno::INVAL) => rustix::io::pread(&cached, &mut block.0[..], offset)?,
             other => other?,
         };
         Ok(block.0[..count].to_vec())
     }
 
-    /// See [`super::Store::read_soon`].
+    /// Hints the kernel to read ahead the first `bytes` of the file `gfid`.
     pub fn read_soon(&self, gfid: Gfid, bytes: u64) {
         if let Ok((_, fd)) = self.file(gfid) {
             let _ = rustix::fs::fadvise(&fd, 0, NonZeroU64::new(bytes), Advice::WillNeed);
@@ -164,7 +170,7 @@ impl Inner {
 
     pub fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, Errno> {
         let (hot, fd) = self.file(gfid)?;
-        // A lost range counts as data, or it would be copied as zeros.
+        // A lost range counts as data; otherwise it would be copied as zeros.
         let lost = Losses::of(&hot, &fd).ranges()?;
         if hole {
             let mut at = seek(&fd, offset, true)?;
@@ -189,12 +195,13 @@ impl Inner {
             return Ok(gfid);
         }
         let (_, dir) = self.dir(gfid)?;
-        // In the brick's own folder: displaced, it has no parent for now.
+        // A parent without a gfid is inside `.mortar`: a heal has displaced the directory.
         self.gfid_at(dir.as_fd(), c"..")?.ok_or(Errno::NOENT)
     }
 
-    /// Sizes of the disk as `for_whom` has them. There is no room while the brick does not hold what
-    /// it needs itself.
+    /// Returns statfs figures with the part of the reserve that `for_whom` may not use subtracted,
+    /// counting pending deletions as free. Also recreates missing ballast files, and reports no
+    /// available blocks while that fails for lack of space.
     pub fn sizes(&self, for_whom: RoomFor) -> Result<StatFs, Errno> {
         let held = self.spare.restore(self.private.as_fd());
         let soon = self.freeing.taken();
@@ -275,7 +282,8 @@ impl Inner {
         Ok((hole > offset).then_some((offset, hole - offset, false)))
     }
 
-    /// Of the bytes there are: a range beyond the end is shorter.
+    /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`, stopping at the end
+    /// of the file.
     pub fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, Errno> {
         let (hot, fd) = self.file(gfid)?;
         let mut sum = Xxh3::new();
@@ -296,8 +304,8 @@ impl Inner {
         Ok(sum.digest())
     }
 
-    /// Drops what the kernel's page cache has of a range and the disk has too. A hint: what cannot be
-    /// dropped is read from the cache.
+    /// Drops the clean pages of a file range from the page cache. This is only a hint: pages that
+    /// cannot be dropped are still served from the cache.
     pub fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64) {
         if let (Ok((_, fd)), Some(len)) = (self.file(gfid), std::num::NonZeroU64::new(len)) {
             let advice = rustix::fs::Advice::DontNeed;
@@ -326,7 +334,9 @@ impl Inner {
         paths
     }
 
-    /// People know a pointer by its name in the directory. It lies in a folder of the brick's own.
+    /// Translates the on-brick path of a pointer (an entry whose object is in another replica set)
+    /// to the path that clients see. Returns `None` if `path` is not below the internal pointer
+    /// directory or cannot be resolved.
     fn path_of_pointer(&self, path: &str) -> Option<String> {
         let below = path.strip_prefix('/')?.strip_prefix(POINTERS_DIR)?;
         let below = below.strip_prefix('/')?;
@@ -339,7 +349,8 @@ impl Inner {
         })
     }
 
-    /// Looks for all of these files, by inode number, in one walk.
+    /// Searches the tree once for `files`, keyed by inode number, and adds the paths found to
+    /// `paths`. Examines at most `entries_max` entries.
     fn find_files(
         &self,
         mut files: HashMap<u64, Gfid>,
@@ -356,7 +367,7 @@ impl Inner {
                 continue;
             };
             let mut found = Vec::new();
-            // A directory that cannot be read to its end is searched as far as it can.
+            // Ignore errors: the directory is searched as far as it can be read.
             let _ = each_entry(&dir, &mut |name, entry| {
                 left = left.checked_sub(1).ok_or(Errno::TOOBIG)?;
                 if files.is_empty() {
@@ -436,19 +447,19 @@ impl Inner {
         Ok(orphans)
     }
 
-    /// Whether the open root still is the root of a volume.
+    /// Returns whether the directory `root` still has the root gfid in its `trusted.mortar` xattr.
     pub fn is_root(root: &OwnedFd) -> bool {
         matches!(gfid_of(root.as_fd()), Ok(Some(Gfid::ROOT)))
     }
 }
 
-/// The gfid that a file in `handle/`, `txn/` or `orphan/` is called by.
+/// Parses the name of an entry in `handle/`, `txn/` or `orphan/` as a gfid.
 pub(super) fn gfid_of_name(name: &std::ffi::CStr) -> Option<Gfid> {
     name.to_str().ok()?.parse().ok()
 }
 
 fn seek(fd: &OwnedFd, offset: u64, hole: bool) -> Result<u64, Errno> {
-    // The position of the shared descriptor is nobody's: everything else names its offset.
+    // Moving the shared descriptor's position is harmless: all other I/O uses explicit offsets.
     rustix::fs::seek(
         fd,
         if hole {

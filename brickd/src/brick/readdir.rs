@@ -1,8 +1,9 @@
-//! Listings of directories, in order of (name hash, name).
+//! Directory listings, sorted by (name hash, name).
 //!
-//! Readers of a directory share one sorted snapshot. It stays right while the directory changes:
-//! names that come are added to it, names that went are noticed when a page asks for their gfid.
-//! A directory too big for a snapshot is listed in passes, each holding the next range of hashes.
+//! Readers of a directory share one sorted snapshot. It stays valid while the directory changes:
+//! new entries are added to it, and removed entries are skipped when a page reads their gfid. A
+//! directory too large for one snapshot is listed in passes, each covering the next range of
+//! hashes.
 
 #[cfg(test)]
 mod tests;
@@ -23,38 +24,38 @@ use super::hot::lock;
 use super::inner::Inner;
 use super::layout::EntryName;
 
-/// Memory of all snapshots of a brick, unless `brick.readdir-memory` says otherwise.
+/// Default memory limit for all snapshots of a brick (`brick.readdir-memory`).
 const SNAPSHOTS_BYTES_MAX: usize = 64 << 20;
-/// Memory of one.
+/// Memory limit for one snapshot.
 const SNAPSHOT_BYTES_MAX: usize = 16 << 20;
-/// What a snapshot takes beside its names.
+/// Memory that a snapshot uses in addition to its entries.
 const SNAPSHOT_OVERHEAD_BYTES: usize = 512;
-/// Names added to a snapshot before it is made anew.
+/// Maximum entries added to a snapshot before it is discarded and rebuilt.
 const ADDED_MAX: usize = 8_192;
-/// What one takes beside the name itself.
+/// Memory that an added entry uses in addition to its name.
 const ADDED_OVERHEAD_BYTES: usize = 96;
-/// Longest page, whatever is asked for.
+/// Maximum page size, regardless of the request.
 const PAGE_BYTES_MAX: u32 = 4 << 20;
-/// Of a page when nothing is asked for.
+/// Page size if the request specifies none.
 const PAGE_BYTES_DEFAULT: u32 = 64 << 10;
-/// What an entry takes in a page beside its name, without and with the object.
+/// Size of a page entry excluding its name, without and with attributes (readdirplus).
 const ENTRY_BYTES: usize = 40;
 const ENTRY_PLUS_BYTES: usize = 160;
 
-/// All snapshots of a brick.
+/// The cache of directory snapshots of a brick.
 pub(super) struct Listings {
     all: Mutex<All>,
 }
 
 struct All {
-    /// Of all snapshots.
+    /// Memory limit for all snapshots.
     bytes_max: usize,
     snapshots: HashMap<Gfid, Arc<Snapshot>>,
-    /// Counts uses, to find the least recently used.
+    /// Logical clock for LRU ordering, incremented on every use.
     clock: u64,
     used: HashMap<Gfid, Use>,
     bytes: usize,
-    /// What was not used since the clock showed this is idle.
+    /// Snapshots not used since this clock value are idle.
     idle_before: u64,
 }
 
@@ -74,25 +75,26 @@ impl Default for All {
 #[derive(Default)]
 struct Use {
     clock: u64,
-    /// Of the scan, with the snapshot's own.
+    /// Memory of the scanned entries, including the snapshot overhead.
     scanned_bytes: usize,
-    /// Of the names that came since.
+    /// Memory of the entries added since the scan.
     added_bytes: usize,
 }
 
 struct Snapshot {
-    /// The directory by whose gfid the names are hashed: itself, or that whose pointers it holds.
+    /// The gfid that seeds the name hash: the directory's own or, for a pointer directory, that of
+    /// the directory it belongs to.
     named_as: Gfid,
-    /// Names that came since the scan began. Locked before `base` is.
+    /// Entries created since the scan began. Locked before `base`.
     added: Mutex<BTreeMap<(u64, Vec<u8>), u32>>,
     base: Mutex<Option<Arc<Base>>>,
 }
 
-/// A sorted range of a directory's entries.
+/// A sorted range of a directory's entries, from one scan.
 struct Base {
-    /// Holds everything after this.
+    /// Exclusive start of the range.
     after: (u64, Vec<u8>),
-    /// And up to this; `None` = to the end.
+    /// Inclusive end of the range; `None` means the end of the directory.
     upto: Option<(u64, Vec<u8>)>,
     entries: Vec<Entry>,
     names: Vec<u8>,
@@ -103,7 +105,7 @@ struct Entry {
     hash: u64,
     at: u32,
     len: u8,
-    /// S_IFMT bits >> 12; 0 = the disk does not say.
+    /// S_IFMT bits >> 12; 0 if the file system does not report the type.
     kind: u8,
 }
 
@@ -126,7 +128,7 @@ impl Base {
         self.entries.len() * size_of::<Entry>() + self.names.len()
     }
 
-    /// Keeps the lower half: the rest is for a later pass.
+    /// Keeps the lower half of the entries in sort order and leaves the rest for a later pass.
     fn halve(&mut self) {
         self.sort();
         self.entries.truncate(self.entries.len().div_ceil(2));
@@ -156,7 +158,8 @@ impl Base {
 }
 
 impl Listings {
-    /// What all snapshots together may take. More than that goes with the next one that is made.
+    /// Sets the memory limit for all directory snapshots. Any excess is evicted when the cache next
+    /// grows.
     pub fn set_bytes_max(&self, bytes_max: usize) {
         lock(&self.all).bytes_max = bytes_max;
     }
@@ -167,7 +170,8 @@ impl Listings {
         }
     }
 
-    /// A name was put into a directory, with this type (S_IFMT bits).
+    /// Adds the new entry `name` to the cached snapshot of `dir`, if there is one. `file_type`
+    /// holds the S_IFMT bits.
     pub fn added(&self, dir: Gfid, name: &[u8], file_type: u32) {
         let snapshot = {
             let mut all = lock(&self.all);
@@ -186,12 +190,12 @@ impl Listings {
         }
     }
 
-    /// The directory is gone, or its snapshot is not worth keeping.
+    /// Drops the cached snapshot of the directory `dir`, if there is one.
     pub fn forget(&self, dir: Gfid) {
         lock(&self.all).drop_one(dir);
     }
 
-    /// Drops what was not used since the last call.
+    /// Drops the snapshots that have not been used since the previous call.
     pub fn drop_idle(&self) {
         let mut all = lock(&self.all);
         let clock = all.clock;
@@ -230,7 +234,8 @@ impl Listings {
         snapshot
     }
 
-    /// Counts a scan that was put in its snapshot, making room for it.
+    /// Charges the `bytes` of a completed scan to `snapshot` if it is still cached, evicting other
+    /// snapshots as needed.
     fn keep(&self, dir: Gfid, snapshot: &Arc<Snapshot>, bytes: usize) {
         let mut all = lock(&self.all);
         if all
@@ -258,8 +263,8 @@ impl All {
         self.make_room(dir);
     }
 
-    /// Drops the least recently used but `keep`; some more than must go, so that this is not done
-    /// for each name.
+    /// Evicts the least recently used snapshots, except that of `keep`, when the memory limit is
+    /// exceeded. Evicts down to 75% of the limit so that this does not run for every entry.
     fn make_room(&mut self, keep: Gfid) {
         if self.bytes <= self.bytes_max {
             return;
@@ -287,7 +292,8 @@ impl All {
 }
 
 impl Inner {
-    /// See [`super::Store::read_dir`].
+    /// Returns one page of a directory listing, sorted by (name hash, name); see
+    /// [`super::Store::read_dir`].
     pub fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, Errno> {
         let gfid = page.gfid.ok_or(Errno::INVAL)?;
         let (_, dir) = self.dir(gfid)?;
@@ -332,7 +338,7 @@ impl Inner {
         }
     }
 
-    /// Whether a directory holds no entry with a gfid.
+    /// Returns whether the directory `gfid` is empty, ignoring entries without a gfid.
     pub fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, Errno> {
         let (_, dir) = self.dir(gfid)?;
         let found = each_entry(&dir, &mut |name, _| match self.gfid_at(dir.as_fd(), name) {
@@ -384,7 +390,9 @@ impl Inner {
         Ok(Some(entry))
     }
 
-    /// The next names after a position, at most `count` (or a few more), in order.
+    /// Returns up to `count` names that follow the cursor `after` in listing order, scanning the
+    /// directory if its snapshot does not cover the cursor. `named_as` is the gfid that seeds the
+    /// name hash.
     fn next_names(
         &self,
         (gfid, named_as): (Gfid, Gfid),
@@ -394,7 +402,7 @@ impl Inner {
     ) -> Result<Batch, Errno> {
         let snapshot = self.listings.get(gfid, named_as);
         let base = {
-            // One scans, the others wait for it.
+            // One reader scans while the others wait on this lock.
             let mut slot = lock(&snapshot.base);
             match &*slot {
                 Some(base) if base.covers(after) => Arc::clone(base),
@@ -411,7 +419,7 @@ impl Inner {
     }
 }
 
-/// `None` when it has just gone.
+/// Maps ENOENT, from an entry that was removed concurrently, to `None`.
 fn present<T>(found: Result<T, Errno>) -> Result<Option<T>, Errno> {
     match found {
         Ok(found) => Ok(Some(found)),
@@ -420,16 +428,18 @@ fn present<T>(found: Result<T, Errno>) -> Result<Option<T>, Errno> {
     }
 }
 
-/// Names of a part of a listing.
+/// A run of consecutive names from a listing.
 struct Batch {
     names: Vec<((u64, Vec<u8>), u32)>,
-    /// There is nothing after them.
+    /// The batch reaches the end of the directory.
     end: bool,
-    /// Everything up to this is in `names` or gone: the next batch goes on after it.
+    /// Every entry up to this position is in `names` or was removed; the next batch resumes after
+    /// it.
     covered: Option<(u64, Vec<u8>)>,
 }
 
-/// Both in order; a name added later than the scan wins over the scanned one.
+/// Merges the scanned entries in `base` with those `added` since, and returns up to `count` that
+/// follow `after`, in order. An added entry overrides a scanned one of the same name.
 fn merge(
     base: &Base,
     added: &BTreeMap<(u64, Vec<u8>), u32>,
@@ -482,7 +492,8 @@ fn merge(
     }
 }
 
-/// Reads a directory; keeps what comes after a position, as much of it as a snapshot may hold.
+/// Reads the directory `dir` and returns its sorted entries that follow the cursor `after`, as many
+/// as fit in one snapshot. `named_as` is the gfid that seeds the name hash.
 fn scan((gfid, named_as): (Gfid, Gfid), dir: &OwnedFd, after: Position<'_>) -> Result<Base, Errno> {
     let mut base = Base {
         after: (after.0, after.1.to_vec()),

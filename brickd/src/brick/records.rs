@@ -1,7 +1,9 @@
-//! A directory of record files: the marks in `.mortar/heal`, or the checksums in `.mortar/sums`.
+//! A directory of append-only record files: the heal logs in `.mortar/heal` or the checksums in
+//! `.mortar/sums`.
 //!
-//! A record is its length, the low 32 bits of its xxh3_64 (4 bytes each, little-endian), and its
-//! bytes. What a crash tore off at the end is cut when the file is next read or appended to.
+//! A record consists of its length, the low 32 bits of its xxh3_64 (4 bytes each, little-endian),
+//! and its payload. A torn tail left by a crash is truncated when the file is next read or appended
+//! to.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,18 +17,18 @@ use super::durable::{self, OPEN};
 use super::handle::each_entry;
 use super::hot::lock;
 
-/// Record files kept open for appending.
+/// Maximum number of record files kept open for appending.
 const OPEN_FILES_MAX: usize = 16;
-/// Longest record.
+/// Maximum size of a record.
 pub(super) const RECORD_BYTES_MAX: usize = 16 << 20;
 const HEADER_BYTES: usize = 8;
-/// Replacements are written under this prefix first.
+/// Name prefix of the temporary file used to replace a record file.
 const TEMPORARY: &str = ".new-";
 
-/// The folder and its open files.
+/// A directory of record files, with a cache of open descriptors.
 pub(super) struct Records {
     dir: OwnedFd,
-    /// Open files with the length of their whole records.
+    /// Open files, each with the total length of its complete records.
     open: Mutex<HashMap<String, (OwnedFd, u64)>>,
 }
 
@@ -128,7 +130,8 @@ fn framed(record: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// All whole records, and the length they take; what follows is cut off.
+/// Returns all intact records of `file` and their total length in bytes, and truncates any torn
+/// tail.
 fn read_and_cut(file: &OwnedFd) -> Result<(Vec<Vec<u8>>, u64), Errno> {
     let size = rustix::fs::fstat(file)?.st_size.max(0) as usize;
     let mut bytes = vec![0; size];
@@ -158,7 +161,8 @@ fn next_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let len = u32::from_le_bytes(header[..4].try_into().ok()?) as usize;
     let sum = u32::from_le_bytes(header[4..].try_into().ok()?);
     let (record, after) = rest.split_at_checked(len)?;
-    // Zeros, as a crash leaves them, are no record: an empty one has a sum that is not 0.
+    // Zeros left by a crash do not parse as a record, because an empty record has a non-zero
+    // checksum.
     (xxh3_64(record) as u32 == sum).then_some((record, after))
 }
 

@@ -1,4 +1,4 @@
-//! What is put in order when a brick is opened: steps a crash cut in two.
+//! Crash recovery: completes or rolls back interrupted operations when a brick is opened.
 
 use std::ffi::CString;
 use std::os::fd::AsFd;
@@ -18,24 +18,31 @@ use super::spare::SpareFor;
 use super::{durable, touched};
 use mortar_proto::data::Time;
 
-/// A folder of handles changed this long before the last sync cannot hold a half-made one.
+/// A handle bucket last modified this long before the last sync cannot contain a partially created
+/// object.
 const SWEEP_SLACK_MS: u64 = 60_000;
 
 impl Inner {
-    /// Everything that is to be done before the brick is used. `new_handles`: the root's handle on
-    /// a disk that the others are not of. `swept_from_ms`: half-made objects can be this old.
+    /// Recovers the brick before use: rebuilds handles if needed, resolves interrupted operations
+    /// and frees partially created objects.
+    ///
+    /// `new_handles` is the root's current kernel file handle if the stored handles are invalid, as
+    /// after a restore. `swept_from_ms` is the earliest time from which partially created objects
+    /// can date; `None` skips the sweep.
     pub fn recover(
         &self,
         new_handles: Option<String>,
         swept_from_ms: Option<u64>,
     ) -> Result<(), Errno> {
         if new_handles.is_some() {
-            // Copied or restored: what was touched since is on nobody's list.
+            // The brick was copied or restored, so its dirty time spans do not cover the changes
+            // made since.
             durable::remove_file(self.private.as_fd(), touched::NAME)?;
             self.rewrite_handles(self.walks())?;
         }
         match self.make_marker() {
-            // Made when it is needed; until then something may be removed.
+            // On a full disk the marker file is created on demand; space may have been freed by
+            // then.
             Err(error) if !is_full(error) => return Err(error),
             _ => {}
         }
@@ -53,7 +60,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Finishes or removes what waits in `txn/`.
+    /// Completes or rolls back the interrupted operations in `.mortar/txn`, and schedules pending
+    /// frees of large files.
     fn recover_txn(&self) -> Result<(), Errno> {
         for name in names_in(&self.txn)? {
             let bytes = name.to_bytes();
@@ -64,7 +72,7 @@ impl Inner {
                 self.finish_pending(text.as_bytes())?;
                 rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?;
             } else if let Some(gfid) = gfid_of_name(&name) {
-                // A directory that never got its name: it is empty.
+                // A staged directory that was never renamed into place. It is empty.
                 match rustix::fs::unlinkat(&self.txn, &*name, AtFlags::REMOVEDIR) {
                     Ok(()) => self.drop_handle(gfid)?,
                     Err(Errno::NOTDIR) => {
@@ -79,7 +87,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Handles without a name that are no orphans, and markers of no orphan.
+    /// Frees files that have a handle but neither a directory entry nor an orphan marker, and
+    /// removes stale orphan markers. Skips handle buckets last modified well before `synced_ms`.
     fn sweep(&self, synced_ms: u64) -> Result<(), Errno> {
         let mut freed = 0;
         for bucket in names_in(&self.handle)? {
@@ -103,7 +112,7 @@ impl Inner {
             self.sweep_marker(gfid)?;
         }
         if freed > 0 {
-            tracing::info!(brick = %self.path.display(), freed, "removed half-made files after a crash");
+            tracing::info!(brick = %self.path.display(), freed, "crash recovery removed partially created files");
         }
         Ok(())
     }

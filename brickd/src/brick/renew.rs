@@ -1,5 +1,5 @@
-//! Handles that lead nowhere: the brick was restored from a backup, or a crash came between two steps. All directories
-//! are walked, and every handle is made anew.
+//! Rebuilds all handles by walking the directory tree. Handles become stale when a brick is
+//! restored from a backup or a crash interrupts an operation.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,19 +15,20 @@ use super::inner::Inner;
 use super::layout::HandleName;
 
 impl Inner {
-    /// How many walks there have been, for [`Inner::rewrite_handles`].
+    /// Returns the number of completed handle rebuilds, to be passed to [`Inner::rewrite_handles`].
     pub fn walks(&self) -> u64 {
         *lock(&self.walks)
     }
 
-    /// Walks all directories and writes their handles anew, unless somebody has done so since
-    /// `walks_before` was read. Files without a handle get theirs too.
+    /// Walks the directory tree and recreates the handles of all directories and any missing or
+    /// stale file handles. Does nothing if another rebuild has completed since the count
+    /// `walks_before` was read.
     pub fn rewrite_handles(&self, walks_before: u64) -> Result<(), Errno> {
         let mut walks = lock(&self.walks);
         if *walks != walks_before {
             return Ok(());
         }
-        tracing::info!(brick = %self.path.display(), "walking all directories to renew their handles");
+        tracing::info!(brick = %self.path.display(), "scanning the brick's directory tree to rebuild its gfid handles");
         let mut pending = vec![KernelHandle::of(self.root.as_fd())?];
         pending.push(KernelHandle::of(self.orphan.as_fd())?);
         while let Some(handle) = pending.pop() {
@@ -62,7 +63,8 @@ impl Inner {
         })
     }
 
-    /// Makes a file's handle a link to it, whatever it was. Names come and go meanwhile.
+    /// Makes the handle of `gfid` a hard link to the entry `name` in `dir`, replacing a handle that
+    /// refers to another inode. Tolerates concurrent links and unlinks.
     fn renew_handle(&self, dir: &OwnedFd, name: &CStr, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let flags = AtFlags::empty();
@@ -74,7 +76,8 @@ impl Inner {
         };
         let renewed = match self.stat_handle(&handle) {
             Ok(stat) if stat.st_ino == entry.st_ino => Ok(()),
-            // A copy: the brick was restored by something that does not keep hard links.
+            // The handle is a separate copy: the brick was restored by a tool that does not
+            // preserve hard links.
             Ok(_) => {
                 let temporary = format!("handle-{gfid}");
                 let _ = rustix::fs::unlinkat(&self.txn, &*temporary, flags);
@@ -88,7 +91,7 @@ impl Inner {
             Err(error) => Err(error),
         };
         match renewed {
-            // It has lost its name in this moment, or got its handle.
+            // The entry was removed, or the handle created, concurrently.
             Err(Errno::NOENT | Errno::EXIST) => Ok(()),
             other => other,
         }

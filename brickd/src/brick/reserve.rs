@@ -1,33 +1,35 @@
-//! What of a disk is kept free, and for whom.
+//! The free-space reserve of a brick, and how much of it each kind of writer may use.
 
 use mortar_proto::data::{DiskSpace, StatFs};
 use rustix::fs::StatVfs;
 
-/// Inodes that are reserved at least, …
+/// Minimum number of reserved inodes.
 const OBJECTS_MIN: u64 = 1_024;
-/// … but on a disk with few of them no more than this share.
+/// On a small file system, the minimum is capped at the total inode count divided by this.
 const OBJECTS_SHARE: u64 = 16;
-/// The reserve is given away in parts of this size.
+/// The reserve is apportioned in quarters.
 const QUARTERS: u64 = 4;
 
-/// Space of the disk that is never given to users (`storage.reserve`).
+/// Disk space that is never available to users (`storage.reserve`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reserve {
-    /// Share of the disk, of its bytes and of its inodes, in percent.
+    /// Percentage of the file system's bytes and inodes to reserve.
     pub percent: u8,
-    /// But at least this many bytes.
+    /// Minimum number of bytes to reserve.
     pub bytes_min: u64,
 }
 
-/// Who asks for room: each leaves a part of the reserve to those after it.
+/// The kind of writer that needs space. Each variant may use more of the reserve than the previous
+/// one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoomFor {
-    /// What users add: it leaves the whole reserve.
+    /// User writes, which may not use the reserve.
     Users,
-    /// A heal, which leaves three quarters: of the same files copies take a little more or less, and
-    /// what was replaced goes after the new one has its name.
+    /// Heals, which may use a quarter of the reserve: the same files take slightly different space
+    /// on each replica, and a replaced file is freed only after its replacement is linked.
     Heal,
-    /// Whatever comes to a copy that is not in sync. The last quarter is for its own notes.
+    /// Changes sent to an out-of-sync replica. They leave the last quarter for the brick's own
+    /// metadata.
     Following,
 }
 
@@ -51,20 +53,22 @@ impl Default for Reserve {
 }
 
 impl Reserve {
-    /// Bytes reserved on a disk of this size.
+    /// Returns the number of bytes to reserve on a file system of `disk_bytes`.
     pub fn bytes_of(&self, disk_bytes: u64) -> u64 {
         (disk_bytes / 100 * u64::from(self.percent)).max(self.bytes_min)
     }
 
-    /// Inodes reserved on a disk that has so many in all: for handles, for what is healed before its
-    /// old version goes, and for the files of `.mortar`.
+    /// Returns the number of inodes to reserve on a file system with `disk_objects` inodes. They
+    /// serve handles, the files in `.mortar`, and healed objects whose old version is not yet
+    /// freed.
     pub fn objects_of(&self, disk_objects: u64) -> u64 {
         let least = OBJECTS_MIN.min(disk_objects / OBJECTS_SHARE);
         (disk_objects / 100 * u64::from(self.percent)).max(least)
     }
 
-    /// A disk's sizes, with what is left of the reserve taken off what is free. `held`: the part of the
-    /// reserve that is not free, as the brick holds it.
+    /// Converts `disk` to statfs figures, subtracting from the free counts the part of the reserve
+    /// that `for_whom` may not use. `held` is the part of the reserve already allocated as ballast
+    /// files, which is not subtracted again.
     pub(super) fn sizes(&self, disk: &StatVfs, held: DiskSpace, for_whom: RoomFor) -> StatFs {
         let block_size = disk.f_frsize.max(1);
         let left = |reserved: u64| reserved / QUARTERS * for_whom.quarters_left();
@@ -82,18 +86,19 @@ impl Reserve {
         }
     }
 
-    /// What a brick that is yet to be made could take on such a disk.
+    /// Returns the bytes and inodes that `for_whom` could use on a new brick on the file system
+    /// `disk`.
     pub(super) fn room(&self, disk: &StatVfs, for_whom: RoomFor) -> DiskSpace {
         room_on(&self.sizes(disk, DiskSpace::default(), for_whom))
     }
 }
 
-/// What a disk of these sizes can still take.
+/// Returns the available bytes and inodes according to the statfs figures `disk`.
 pub fn room_on(disk: &StatFs) -> DiskSpace {
     DiskSpace {
         bytes: disk.blocks_available.saturating_mul(disk.block_size),
         objects: match disk.files {
-            // Not counted, as on btrfs: no limit.
+            // The file system (btrfs, for example) does not count inodes: no limit.
             0 => u64::MAX,
             _ => disk.files_free,
         },

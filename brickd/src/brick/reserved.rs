@@ -1,5 +1,5 @@
-//! Space that fallocate(2) has reserved in a file. SEEK_HOLE reports it as a hole, so a copy of the
-//! file would lose it.
+//! Finds and recreates the space that fallocate(2) has preallocated in a file. SEEK_HOLE reports it
+//! as a hole, so a plain copy would lose it.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -7,9 +7,9 @@ use mortar_proto::data::Extent;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-/// Ranges that are reported of one file. The last one covers all that follow.
+/// Maximum ranges reported per file. The last one is extended to cover all the rest.
 const RANGES_MAX: usize = 1024;
-/// Extents that one ioctl returns.
+/// Extents fetched per FIEMAP call.
 const BATCH: usize = 64;
 
 // From <linux/fiemap.h> and <linux/fs.h>.
@@ -40,10 +40,11 @@ struct FiemapExtent {
     reserved: [u32; 3],
 }
 
-/// The runs of allocated blocks that contain unwritten ones. None where the disk has no FIEMAP.
+/// Returns the preallocated ranges of a file: its unwritten extents, merged within each run of
+/// allocated blocks. The result is empty if the file system does not support FIEMAP.
 pub(super) fn ranges(fd: &OwnedFd) -> Result<Vec<Extent>, Errno> {
     if super::prepare::is_xfs(fd)? && !has_prealloc_flag(fd) {
-        // Its unwritten extents are XFS's own speculation.
+        // Without the flag, unwritten extents come from XFS's speculative preallocation.
         return Ok(Vec::new());
     }
     let mut ranges: Vec<Extent> = Vec::new();
@@ -51,7 +52,7 @@ pub(super) fn ranges(fd: &OwnedFd) -> Result<Vec<Extent>, Errno> {
     loop {
         let extents = match fiemap(fd, end) {
             Ok(extents) if !extents.is_empty() => extents,
-            // EFBIG or EINVAL: the last extent ends at the largest offset.
+            // EFBIG or EINVAL: the last extent ends at the maximum file offset.
             Ok(_) | Err(Errno::OPNOTSUPP | Errno::NOTTY | Errno::FBIG | Errno::INVAL) => {
                 return Ok(ranges);
             }
@@ -77,11 +78,12 @@ pub(super) fn ranges(fd: &OwnedFd) -> Result<Vec<Extent>, Errno> {
     }
 }
 
-/// Reserves these ranges. Size and content stay as they are.
+/// Preallocates `ranges` in the file `fd` without changing its size or content. Ranges that the
+/// file system cannot preallocate (EOPNOTSUPP, EFBIG) are skipped.
 pub(super) fn reserve(fd: &OwnedFd, ranges: &[Extent]) -> Result<(), Errno> {
     for range in ranges {
         match rustix::fs::fallocate(fd, FallocateFlags::KEEP_SIZE, range.offset, range.len) {
-            // The source's disk may allow larger offsets than this one.
+            // The source's file system may allow larger offsets than this one.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::FBIG) => {}
             Err(error) => return Err(error),
         }
@@ -99,7 +101,7 @@ fn fiemap(fd: &OwnedFd, start: u64) -> Result<Vec<FiemapExtent>, Errno> {
         reserved: 0,
         extents: [FiemapExtent::default(); BATCH],
     };
-    // SAFETY: `map` has the kernel's layout, and room for the `count` extents that it announces.
+    // SAFETY: `map` has the kernel's layout, and space for the `count` extents that it announces.
     if unsafe { libc::ioctl(fd.as_raw_fd(), FS_IOC_FIEMAP as _, &raw mut map) } != 0 {
         return Err(Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO));
     }

@@ -1,12 +1,12 @@
-//! `.mortar/slots`: how many bytes the files of each slot take on this disk. Who decides where new things begin
-//! asks for it.
+//! `.mortar/slots`: the disk usage of each placement slot on this brick, an input to the placement
+//! of new objects.
 //!
-//! It is counted in memory: a file that has changed is looked at when it is written back. The counts are on the
-//! disk as they were a minute ago, or at the last orderly close. So a crash makes them wrong by what came since,
-//! and a damaged file begins at zero. Then new things are placed less well, and nothing else happens.
+//! Usage is counted in memory; a changed file is re-measured at write-back. The counts are
+//! persisted every minute and on a clean shutdown. A crash loses the updates since then, and a
+//! corrupt file resets them to zero. The only consequence is less balanced placement.
 //!
-//! The file is a magic, 8 bytes for each slot and the xxh3_64 of all that; numbers are little-endian. There is
-//! none in a volume of one replica set.
+//! The file holds a magic number, 8 bytes per slot, and the xxh3_64 of both; numbers are
+//! little-endian. It does not exist in a volume with one replica set.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -29,27 +29,28 @@ const TEMPORARY: &CStr = c"slots.new";
 const NUMBER_BYTES: usize = 8;
 const FILE_BYTES: usize = (SLOTS as usize + 2) * NUMBER_BYTES;
 
-/// The counts of a brick.
+/// The per-slot usage counters of a brick.
 #[derive(Default)]
 pub(super) struct SlotBytes {
-    /// Made with the first file that is counted.
+    /// Allocated when the first file is counted.
     counts: OnceLock<Box<[AtomicU64]>>,
-    /// The disk has older ones.
+    /// The counters have changed since they were last persisted.
     is_ahead: AtomicBool,
 }
 
 impl SlotBytes {
-    /// As they were written last; zeros if they cannot be read.
+    /// Loads the counters from `.mortar/slots`, or starts at zero if the file is missing or
+    /// corrupt. `private` is the `.mortar` directory.
     pub fn read(private: BorrowedFd<'_>) -> Self {
         let read = SlotBytes::default();
         if let Some(counts) = read_counts(private) {
-            // Nobody else has it yet.
+            // Cannot fail: the value is not shared yet.
             let _ = read.counts.set(counts);
         }
         read
     }
 
-    /// Bytes in a slot.
+    /// Returns the bytes used by the files in `slot`.
     pub fn of(&self, slot: Slot) -> u64 {
         let counts = self.counts.get();
         counts.map_or(0, |counts| {
@@ -57,7 +58,8 @@ impl SlotBytes {
         })
     }
 
-    /// A file that took `before` takes `after` now.
+    /// Adjusts the usage of `slot` for a file whose allocation changed from `before` to `after`
+    /// bytes.
     pub fn change(&self, slot: Slot, before: u64, after: u64) {
         if before == after {
             return;
@@ -69,7 +71,7 @@ impl SlotBytes {
         self.is_ahead.store(true, Ordering::Relaxed);
     }
 
-    /// Writes them down if they have changed.
+    /// Durably writes the counters to `.mortar/slots` if they have changed.
     pub fn write(&self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let Some(counts) = self.counts.get() else {
             return Ok(());
@@ -103,8 +105,9 @@ fn read_counts(private: BorrowedFd<'_>) -> Option<Box<[AtomicU64]>> {
     Some(counts_of(|slot| u64::from_le_bytes(numbers[slot])))
 }
 
-/// What an object counts for in its slot: a file's blocks, so that holes are nothing. Objects whose slot says
-/// nothing, as in a volume of one replica set, are not counted.
+/// Returns the bytes to charge to an object's placement slot: the allocated blocks of a regular
+/// file, excluding holes. Returns 0 for other file types and for objects not placed by slot, as in
+/// a volume with one replica set.
 pub(super) fn counted(gfid: Gfid, stat: &Stat) -> u64 {
     match stat.st_mode & libc::S_IFMT {
         libc::S_IFREG if gfid.is_placed() => stat.st_blocks.max(0).cast_unsigned() * 512,
@@ -113,12 +116,12 @@ pub(super) fn counted(gfid: Gfid, stat: &Stat) -> u64 {
 }
 
 impl Inner {
-    /// A file may have grown or shrunk since it was counted.
+    /// Re-measures a file's allocated size and updates the usage of its placement slot.
     pub fn count_again(&self, hot: &Hot, state: &mut State) {
         if state.gone || !hot.is_file() || !hot.gfid.is_placed() {
             return;
         }
-        // What cannot be looked at now is counted the next time.
+        // If stat fails, the file is counted at its next write-back.
         if let Ok(stat) = self.target(hot).and_then(|target| self.stat(&target)) {
             let bytes = counted(hot.gfid, &stat);
             self.slot_bytes
@@ -127,10 +130,10 @@ impl Inner {
         }
     }
 
-    /// Writes the counts down. They can be lost, so nobody hears of a failure.
+    /// Persists the per-slot usage counters. They are advisory, so a failure is only logged.
     pub fn write_slot_bytes(&self) {
         if let Err(error) = self.slot_bytes.write(self.private.as_fd()) {
-            tracing::debug!(brick = %self.path.display(), %error, "the bytes of the slots are not written");
+            tracing::debug!(brick = %self.path.display(), %error, "cannot write the per-slot usage to .mortar/slots");
         }
     }
 }

@@ -1,8 +1,10 @@
-//! A part of the reserve that a brick really holds: `.mortar/spare` has a few files of nothing, 32 MiB in all.
-//! One after the other they are given up, with their blocks and inodes, when a change or a note finds the disk
-//! full although it seemed to have room: others write to it too, and a quota is not seen from outside. The last
-//! 8 are given up for notes alone. While one is missing, users have no room. They are made again as soon as the
-//! disk has room.
+//! Ballast files: a part of the reserve that the brick actually allocates, as 32 MiB of dummy files
+//! in `.mortar/spare`.
+//!
+//! They are deleted one at a time, freeing blocks and inodes, when a change or a metadata update
+//! unexpectedly hits a full disk: other programs may write to the same file system, and quotas are
+//! not visible in advance. The last 8 are released only for metadata. While any is missing, users
+//! see no free space. They are recreated as soon as space is available.
 
 use std::os::fd::BorrowedFd;
 use std::sync::Mutex;
@@ -15,38 +17,39 @@ use super::durable::OPEN;
 use super::hot::lock;
 use super::inner::is_full;
 
-/// Files that are held: so many inodes too.
+/// Number of ballast files, and thus of inodes held.
 const FILES: u64 = 32;
 const FILE_BYTES: u64 = 1 << 20;
-/// So many of the files are never given up for what users add.
+/// Number of ballast files that are never released for user data.
 const FILES_FOR_NOTES: u64 = 8;
 
-/// For what a part is given up.
+/// The purpose for which a ballast file is released.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SpareFor {
-    /// A change that was ordered when there seemed to be room.
+    /// A change that adds data and was ordered while there appeared to be free space.
     Additions,
-    /// The brick's own notes, and changes that make room: without them nothing could be removed.
+    /// The brick's own metadata and changes that free space. Without these nothing could be
+    /// deleted.
     Notes,
 }
 
-/// What is known of the files; held while they are made or given up.
+/// The state of the ballast files. The lock is held while they are created or released.
 #[derive(Default)]
 pub(super) struct Spare(Mutex<State>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum State {
-    /// Some are missing, or may be.
+    /// Some files are or may be missing.
     #[default]
     Lacking,
     Whole,
-    /// This disk does not let them be made, for another reason than that it is full.
+    /// The files cannot be created for a reason other than a full disk.
     Impossible,
 }
 
 impl Spare {
-    /// Makes the files that are missing in this `.mortar`, if the disk has room. Returns what is
-    /// held; `None`: there was none.
+    /// Recreates the missing ballast files in the `.mortar` directory `private`. Returns the space
+    /// that they hold, or `None` if the disk is too full to create them all.
     pub fn restore(&self, private: BorrowedFd<'_>) -> Option<DiskSpace> {
         let mut state = lock(&self.0);
         if *state == State::Lacking {
@@ -54,7 +57,8 @@ impl Spare {
                 Ok(()) => State::Whole,
                 Err(error) if is_full(error) => State::Lacking,
                 Err(error) => {
-                    tracing::info!(%error, "nothing of the disk can be kept for notes");
+                    tracing::info!(%error, "cannot create the ballast files in .mortar/spare: no emergency space is \
+                         held for a full disk");
                     State::Impossible
                 }
             };
@@ -69,7 +73,8 @@ impl Spare {
         }
     }
 
-    /// Gives one of the files up; whether there was one for this.
+    /// Deletes one ballast file to free space. Returns false if none is left that may be used for
+    /// `what_for`.
     pub fn give(&self, private: BorrowedFd<'_>, what_for: SpareFor) -> bool {
         let files = match what_for {
             SpareFor::Additions => FILES - FILES_FOR_NOTES,
@@ -78,7 +83,7 @@ impl Spare {
         let mut state = lock(&self.0);
         let given = (0..files).any(|number| give(private, number));
         if given && *state == State::Whole {
-            tracing::info!("the disk is full: what the brick keeps for that is used");
+            tracing::info!("the disk is full: releasing emergency space from .mortar/spare");
             *state = State::Lacking;
         }
         given
@@ -94,7 +99,7 @@ fn fill(private: BorrowedFd<'_>) -> Result<(), Errno> {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error),
     }
-    // Those for notes first.
+    // Create the files reserved for metadata first.
     for number in (0..FILES).rev() {
         let flags = OPEN | OFlags::WRONLY | OFlags::CREATE;
         let file = rustix::fs::openat(private, name(number), flags, Mode::from_raw_mode(0o600))?;
@@ -111,7 +116,8 @@ fn give(private: BorrowedFd<'_>, number: u64) -> bool {
     let Ok(file) = rustix::fs::openat(private, name(number), flags, Mode::empty()) else {
         return false;
     };
-    // The inode may be freed later, the blocks are wanted now. Where that fails the next may do.
+    // Truncate to free the blocks now; the inode may be freed later. If that fails, the next file
+    // may help.
     let _ = rustix::fs::ftruncate(&file, 0);
     rustix::fs::unlinkat(private, name(number), AtFlags::empty()).is_ok()
 }
@@ -135,7 +141,7 @@ mod tests {
         };
         let give = |what_for| spare.give(private, what_for);
         let held = || spare.restore(private).map(|held| held.bytes);
-        assert!(!give(SpareFor::Notes), "there is nothing yet");
+        assert!(!give(SpareFor::Notes), "no ballast file exists yet");
         assert_eq!(held(), Some(FILES * FILE_BYTES));
         assert_eq!(files(), FILES);
         while give(SpareFor::Additions) {}

@@ -1,11 +1,13 @@
-//! `.mortar/volume`: whose brick this is, the set's history, and what a crash can have lost.
+//! `.mortar/volume`: the brick's identity, the epoch history of its replica set, and crash recovery
+//! state.
 //!
-//! Layout: `MORTARBK`, format version and length of the message (4 bytes each, little-endian),
-//! xxh3_64 of the message (8 bytes), the message. Replaced as a whole.
+//! Format: `MORTARBK`, the format version and the message length (4 bytes each, little-endian), the
+//! xxh3_64 of the message (8 bytes), and the message. The file is replaced atomically.
 //!
-//! The format version is that of the whole brick. 1: release 0.1.0. 2: `trusted.mortar` may be of version
-//! 2 ([`super::layout`]); 0.1.0 would take such files for strays, and so refuses the brick. The file is
-//! written before the first change of a life, so a brick of version 1 becomes one of 2 by itself.
+//! The format version applies to the whole brick. Version 1 is that of release 0.1.0. In version 2,
+//! `trusted.mortar` may be of version 2 ([`super::layout`]); 0.1.0 would treat such files as
+//! strays, and therefore rejects the brick. The file is rewritten before the first change of each
+//! incarnation, which upgrades a version 1 brick automatically.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -22,21 +24,21 @@ use super::durable;
 use super::store::StoredState;
 
 const MAGIC: &[u8; 8] = b"MORTARBK";
-/// What is written.
+/// Format version that this release writes.
 const VERSION: u32 = 2;
-/// What is read as well.
+/// Oldest format version that this release reads.
 const VERSION_OLDEST: u32 = 1;
 const HEADER_BYTES: usize = 24;
-/// A longer file is not ours: histories are bounded by the registry.
+/// Maximum valid file size. The registry bounds the length of the epoch history.
 const STATE_BYTES_MAX: usize = 1 << 20;
-/// Change numbers are made usable this many at a time: one fsync for so many changes.
+/// Change numbers reserved at a time, at the cost of one fsync.
 const NUMBERS_RESERVED: u64 = 1 << 20;
-/// Crashes told apart; older ones are taken together.
+/// Maximum number of crash windows recorded. Older ones are merged.
 const CRASHES_MAX: usize = 64;
-/// The clock files get their times from may differ this much from the one that is read.
+/// Maximum difference between file timestamps and the clock that the brick reads.
 const CRASH_SLACK_MS: u64 = 2_000;
 
-/// What the file holds.
+/// The content of `.mortar/volume`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct VolumeFile {
     #[prost(bytes = "vec", tag = "1")]
@@ -57,23 +59,23 @@ pub(super) struct VolumeFile {
     pub synced: u64,
     #[prost(uint64, tag = "9")]
     pub last_number: u64,
-    /// No change number above this was applied in the life that wrote it.
+    /// Upper bound on the change numbers applied by the incarnation that wrote the file.
     #[prost(uint64, tag = "10")]
     pub number_ceiling: u64,
-    /// That life goes on, or ended in a crash.
+    /// That incarnation is still running, or crashed.
     #[prost(bool, tag = "11")]
     pub running: bool,
-    /// When the last whole sync began, on the disk's clock.
+    /// Start of the last full sync, by the file system's clock.
     #[prost(uint64, tag = "12")]
     pub synced_at_ms: u64,
-    /// The brick's folder was made with the brick and may be removed with it.
+    /// The brick directory was created with the brick and may be removed with it.
     #[prost(bool, tag = "13")]
     pub made_folder: bool,
-    /// The kernel's handle of the root: another one means that the brick was copied or restored,
-    /// and that its handles lead elsewhere.
+    /// Kernel file handle of the root directory. A mismatch means that the brick was copied or
+    /// restored and its handles are invalid.
     #[prost(string, tag = "15")]
     pub root_handle: String,
-    /// When crashes can have lost counters that were in memory, oldest first.
+    /// Time windows in which a crash may have lost cached change counters, oldest first.
     #[prost(message, repeated, tag = "14")]
     pub crashes: Vec<Crash>,
     /// See [`StoredState::recorded`].
@@ -82,28 +84,30 @@ pub(super) struct VolumeFile {
     /// See [`StoredState::emptied`].
     #[prost(bool, tag = "17")]
     pub emptied: bool,
-    /// The kernel's handle of `.mortar` when the brick was last known to be whole. Any other one
-    /// means [`StoredState::copied`].
+    /// Kernel file handle of `.mortar` when the brick was last known to be consistent. A mismatch
+    /// sets [`StoredState::copied`].
     #[prost(string, tag = "18")]
     pub private_handle: String,
 }
 
-/// What the disk last changed within this time can have been ahead of what was written back.
+/// A crash window: objects modified on disk within it may have lost their cached metadata.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(super) struct Crash {
-    /// When the last whole sync before it began, on the disk's clock.
+    /// Start of the last full sync before the crash, by the file system's clock.
     #[prost(uint64, tag = "1")]
     pub from_ms: u64,
-    /// When the brick was opened after it.
+    /// Time at which the brick was reopened.
     #[prost(uint64, tag = "2")]
     pub to_ms: u64,
-    /// Above every change number used before: the counters of such an object are at least this.
+    /// Upper bound on the change numbers used before the crash. The counters of affected objects
+    /// are raised to it.
     #[prost(uint64, tag = "3")]
     pub number_floor: u64,
 }
 
 impl VolumeFile {
-    /// Of a brick that has just been made.
+    /// Returns the initial content for a new brick. `made_folder` records that the brick directory
+    /// was created along with it.
     pub fn new(identity: &BrickIdentity, made_folder: bool, now_ms: u64) -> Self {
         VolumeFile {
             volume: identity.volume.0.to_vec(),
@@ -116,14 +120,16 @@ impl VolumeFile {
         }
     }
 
-    /// Whether it is the brick meant. Names may change, ids do not.
+    /// Returns whether the volume ID, brick ID and replica set index match `identity`. The volume
+    /// name is ignored because it may change.
     pub fn is(&self, identity: &BrickIdentity) -> bool {
         VolumeId::from_slice(&self.volume) == Some(identity.volume)
             && BrickId(self.brick) == identity.brick
             && self.set == identity.set
     }
 
-    /// If the last life did not end in order: what it can have lost, and numbers beyond it.
+    /// Records a crash window ending at `now_ms` and advances the last change number past all
+    /// reserved ones. Does nothing if the brick was shut down cleanly.
     pub fn recover(&mut self, now_ms: u64) {
         if !self.running {
             return;
@@ -132,7 +138,7 @@ impl VolumeFile {
         let from_ms = self.synced_at_ms.saturating_sub(CRASH_SLACK_MS);
         self.crashes.push(Crash {
             from_ms,
-            // What is changed from now on has numbers above the floor: the slack does it no harm.
+            // The slack is harmless: changes from now on have numbers above the floor.
             to_ms: now_ms + CRASH_SLACK_MS,
             number_floor,
         });
@@ -156,18 +162,19 @@ impl VolumeFile {
         durable::replace_file(private, c"volume", c"volume.new", &bytes)
     }
 
-    /// The error is a sentence without the brick's path.
+    /// Reads and validates `.mortar/volume`. The error is a message for the administrator, without
+    /// the brick's path.
     pub fn read(private: BorrowedFd<'_>) -> Result<Self, String> {
         let flags = durable::OPEN | rustix::fs::OFlags::RDONLY;
         let file = match rustix::fs::openat(private, c"volume", flags, Mode::empty()) {
             Ok(file) => file,
             Err(Errno::NOENT) => return Err("it has no .mortar/volume".to_owned()),
-            Err(error) => return Err(format!(".mortar/volume cannot be opened: {error}")),
+            Err(error) => return Err(format!("cannot open .mortar/volume: {error}")),
         };
         let bytes =
-            read_whole(&file).map_err(|error| format!(".mortar/volume cannot be read: {error}"))?;
+            read_whole(&file).map_err(|error| format!("cannot read .mortar/volume: {error}"))?;
         Self::parse(&bytes)
-            .ok_or_else(|| ".mortar/volume is damaged or of another version of Mortar".to_owned())
+            .ok_or_else(|| ".mortar/volume is corrupt or was written by an incompatible version of Mortar".to_owned())
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
@@ -205,10 +212,10 @@ fn read_whole(file: &OwnedFd) -> Result<Vec<u8>, Errno> {
     Ok(bytes)
 }
 
-/// The file's contents in memory; every method that writes keeps the old ones when it fails.
+/// The in-memory copy of `.mortar/volume`. A failed write leaves it unchanged.
 pub(super) struct StateFile {
     file: VolumeFile,
-    /// The kernel's present handle of `.mortar`.
+    /// The current kernel file handle of `.mortar`.
     private_handle: String,
 }
 
@@ -220,8 +227,9 @@ impl StateFile {
         }
     }
 
-    /// What the layers above keep here. After a crash `last_number` is above every number that
-    /// can have been applied.
+    /// Returns the replication state stored in `.mortar/volume`, with `last_number` raised to at
+    /// least `last_applied`. After a crash, `last_number` covers every number that may have been
+    /// applied.
     pub fn stored(&self, last_applied: u64) -> StoredState {
         StoredState {
             epoch: self.file.epoch.clone(),
@@ -254,7 +262,8 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Makes numbers up to and beyond `number` usable; returns the last.
+    /// Durably reserves a batch of change numbers beyond `number` and marks the brick as running.
+    /// Returns the highest reserved number.
     pub fn reserve_numbers(&mut self, private: BorrowedFd<'_>, number: u64) -> Result<u64, Errno> {
         let number_ceiling = number.saturating_add(NUMBERS_RESERVED);
         let next = VolumeFile {
@@ -266,7 +275,8 @@ impl StateFile {
         Ok(number_ceiling)
     }
 
-    /// All handles are those of this disk now.
+    /// Persists the root directory's kernel file handle, to record that all handles are valid for
+    /// this file system.
     pub fn set_root_handle(
         &mut self,
         private: BorrowedFd<'_>,
@@ -279,12 +289,14 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Whether somebody has removed files from the folder, and it was not healed since.
+    /// Returns whether files were deleted externally from the brick directory and the brick has not
+    /// been healed since.
     pub fn is_emptied(&self) -> bool {
         self.file.emptied
     }
 
-    /// Somebody has removed files from the folder: nothing here counts as durable any more.
+    /// Durably records that files were deleted externally from the brick directory, and resets the
+    /// synced change number to 0.
     pub fn note_emptied(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let next = VolumeFile {
             emptied: true,
@@ -294,12 +306,14 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Written with the next write of the file; until then a crash is judged by the older one.
+    /// Records the start time of a completed full sync in memory. It is persisted with the next
+    /// write of the file; until then, crash recovery uses the previous value.
     pub fn note_sync(&mut self, begun_ms: u64) {
         self.file.synced_at_ms = begun_ms;
     }
 
-    /// This life ends, and everything is on the disk.
+    /// Records a clean shutdown and the last applied change number. The caller must have synced
+    /// everything first.
     pub fn close(&mut self, private: BorrowedFd<'_>, last_applied: u64) -> Result<(), Errno> {
         if !self.file.running {
             return Ok(());

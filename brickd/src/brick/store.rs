@@ -1,4 +1,5 @@
-//! What the layers above ask of a brick. The real one is [`super::Brick`]; simulators have doubles.
+//! The storage interface that upper layers use. [`super::Brick`] implements it; simulators provide
+//! test doubles.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -16,67 +17,71 @@ use mortar_proto::registry::Epoch;
 use super::reserve::{RoomFor, room_on};
 use crate::steps::BLOCK_BYTES;
 
-/// Entries looked at for the path of one object, which may be written down.
+/// Maximum directory entries searched for the path of one object, which may be recorded.
 const ENTRIES_FOR_ONE_MAX: usize = 1_000_000;
-/// The same for a list: whoever asked for it waits.
+/// Maximum directory entries searched for the paths of a list, for which a caller is waiting.
 const ENTRIES_FOR_A_LIST_MAX: usize = 200_000;
 
-/// Why a brick could not do what it was told.
+/// The error of a brick operation.
 #[derive(Debug, thiserror::Error)]
 pub enum BrickError {
-    /// The change or read is not valid on this brick's state. On a copy that applies an ordered
-    /// change this is a difference between copies: the copy is out.
+    /// The change or read is not valid in this brick's state. For an ordered change this means that
+    /// the replicas have diverged, and the replica is evicted.
     #[error("{what}: {error}")]
     Refused {
-        /// What was tried.
+        /// The operation that failed.
         what: Tried,
-        /// What an application would see.
+        /// The error that an application would see.
         error: FsError,
     },
-    /// The disk failed (EIO, EROFS, a short write, a writeback error): final, the copy is out.
-    #[error("{what}: the disk failed: {source}")]
+    /// The disk failed (EIO, EROFS, a short write, a writeback error). This is permanent, and the
+    /// replica is evicted.
+    #[error("{what}: disk failure: {source}")]
     Disk {
-        /// What was tried.
+        /// The operation that failed.
         what: String,
-        /// The system's error.
+        /// The underlying OS error.
         source: std::io::Error,
     },
-    /// File data cannot be read. This concerns that range alone; the brick stays in service.
-    #[error("the data of {0} cannot be read: Input/output error")]
+    /// File data cannot be read. Only that range is affected; the brick stays in service.
+    #[error("cannot read the data of file {0}: Input/output error")]
     Unreadable(Gfid),
-    /// The process or the host is out of descriptors or memory. Like a full disk, this passes.
+    /// The process or host is out of descriptors or memory. Like a full disk, this is transient.
     #[error("{what}: {source}")]
     Exhausted {
-        /// What was tried.
+        /// The operation that failed.
         what: String,
-        /// The system's error.
+        /// The underlying OS error.
         source: std::io::Error,
     },
-    /// The folder is not (or no longer) the brick it should be, in words for an administrator.
+    /// The directory is not, or is no longer, usable as the expected brick. Holds a message for the
+    /// administrator.
     #[error("{0}")]
     NotThisBrick(String),
-    /// Somebody else has removed files of the volume from the folder.
-    #[error("files were removed from the folder of brick {0} by something other than Mortar")]
+    /// Files of the volume were deleted directly from the brick directory.
+    #[error("files were deleted from brick directory {0} outside of Mortar")]
     Emptied(PathBuf),
 }
 
-/// How names are looked at.
+/// How to check for externally deleted files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Look {
-    /// Every second: what was missing at the last look too is missing.
+    /// The check that runs every second. A file counts as deleted only if it was also missing at
+    /// the previous check.
     Again,
-    /// The answer is needed now.
+    /// A check that must give its result in a single call.
     Now,
 }
 
-/// What a brick was told to do. Most refusals are answers that nobody reads as text.
+/// The operation that failed, formatted lazily because most errors are returned as an errno and
+/// never displayed.
 #[derive(Debug)]
 pub enum Tried {
-    /// In words.
+    /// A preformatted description.
     Text(String),
-    /// Something with this object.
+    /// The name of an operation and the object it was applied to.
     Object(&'static str, Gfid),
-    /// To find a name in a directory.
+    /// A lookup, with the parent directory and the name.
     Lookup(Gfid, Box<[u8]>),
 }
 
@@ -103,8 +108,7 @@ impl From<String> for Tried {
 }
 
 impl BrickError {
-    /// Whether the disk has no room for what was tried, or a quota on it has none, or the
-    /// process lacks a resource for it.
+    /// Returns whether the error is a lack of disk space, quota, descriptors or memory.
     pub fn is_for_room(&self) -> bool {
         matches!(
             self,
@@ -115,7 +119,8 @@ impl BrickError {
         )
     }
 
-    /// What an application sees of it.
+    /// Returns the error that an application sees: the errno of a rejected operation, otherwise
+    /// EIO.
     pub fn fs_error(&self) -> FsError {
         match self {
             BrickError::Refused { error, .. } => *error,
@@ -128,21 +133,21 @@ impl BrickError {
     }
 }
 
-/// Entries that `.mortar/touched` has room for.
+/// Capacity of `.mortar/touched`, in dirty time spans.
 pub const TOUCHED_MAX: u32 = 511;
-/// Bits of a gfid's clock that its folder of handles does not tell.
+/// Low bits of a gfid's timestamp that are not part of its handle bucket number.
 pub(super) const CLOCK_BITS_IN_BUCKET: u32 = 28;
-/// Bits of [`handle_bucket`].
+/// Width in bits of a bucket number from [`handle_bucket`].
 pub const HANDLE_BUCKET_BITS: u32 = 50 - CLOCK_BITS_IN_BUCKET;
 
-/// Which folder of `.mortar/handle` an object's handle is in: those made in the same 268 seconds
-/// share one.
+/// Returns the bucket (subdirectory of `.mortar/handle`) that holds the handle of `gfid`. Objects
+/// created in the same 268-second window share a bucket.
 pub fn handle_bucket(gfid: Gfid) -> u32 {
     (gfid.clock_us() >> CLOCK_BITS_IN_BUCKET) as u32
 }
 
-/// Where an object stands when a brick tells of all its objects: folder by folder of handles, and
-/// in this order within a folder.
+/// Returns the sort key of `gfid` for enumerating a brick's objects: by handle bucket, then by gfid
+/// or creation time according to `order`.
 pub fn place_in(order: CheckOrder, gfid: Gfid) -> (u32, u64, Gfid) {
     let age = match order {
         CheckOrder::CheckByGfid => 0,
@@ -151,171 +156,199 @@ pub fn place_in(order: CheckOrder, gfid: Gfid) -> (u32, u64, Gfid) {
     (handle_bucket(gfid), age, gfid)
 }
 
-/// What `.mortar/volume` keeps of the replica set's history, replaced atomically and fsynced.
+/// The replication state kept in `.mortar/volume`, which is replaced atomically and fsynced.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StoredState {
-    /// The newest epoch this copy has been part of or has learned of.
+    /// The newest epoch that this replica has been part of or has learned of.
     pub epoch: Option<Epoch>,
-    /// Epochs before it, newest last.
+    /// Earlier epochs, newest last.
     pub history: Vec<EpochRef>,
-    /// Set while this copy has gone alone without the registry's word: the epoch it made.
+    /// The epoch that this replica created while standalone, if the registry has not committed it.
     pub alone: Option<EpochRef>,
-    /// Every change up to this number is durable here.
+    /// Every change up to this number is durable on this replica.
     pub synced: u64,
-    /// Highest change number known to be used in the set.
+    /// Highest change number known to be used in the replica set.
     pub last_number: u64,
-    /// What the other copies said they had recorded as `synced`: one that comes back with less was
-    /// rolled back.
+    /// The `synced` values that the other replicas reported as recorded. A replica that returns
+    /// with a lower value was rolled back.
     pub recorded: Vec<CopySynced>,
-    /// Somebody removed files from the folder, and the copy was not healed since: everything is to be compared. It is
-    /// forgotten when a sync is recorded, which no copy does before it is in sync.
+    /// Files were deleted externally and the replica has not been healed since, so a full
+    /// comparison is needed. Cleared when a sync is recorded, which happens only once the replica
+    /// is in sync.
     pub emptied: bool,
-    /// The brick was copied file by file, and has not been in sync since. Such a copy need not be of
-    /// one moment: everything is compared, and an original takes over first.
+    /// The brick was copied file by file and has not been in sync since. Such a copy may not be a
+    /// point-in-time image, so it needs a full comparison, and an original is preferred as primary.
     pub copied: bool,
-    /// The newest change applied here, heals aside. The brick maintains it; storing it has no effect.
+    /// The highest change number applied here, excluding heals. The brick maintains it; storing it
+    /// has no effect.
     pub applied: u64,
 }
 
-/// One copy of a replica set on a local disk. All calls block; all may be made from any thread.
+/// The local storage of one replica. All calls block and may be made from any thread.
 ///
-/// The caller keeps changes that share an object or a (directory, name) in number order.
+/// The caller must apply changes that share an object or a (directory, name) pair in change number
+/// order.
 pub trait Store: Send + Sync {
-    /// Applies one ordered change, with its payload (a write's or heal block's bytes).
+    /// Applies one ordered change. `payload` holds the data of a write or of a healed block.
     ///
-    /// When it returns, every read sees the change; it is durable only after a sync. Steps that
-    /// live in memory alone (sessions, opens, locks) are accepted and do nothing here.
-    /// Applying again a create, link, unlink, rmdir, rename that is already in place succeeds.
+    /// On return the change is visible to all reads, but durable only after a sync. Steps that
+    /// affect only memory (sessions, opens, locks) are no-ops. Create, link, unlink, rmdir and
+    /// rename are idempotent.
     fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError>;
 
-    /// The object, with times, counters and presence bits as clients are to see them.
+    /// Returns the attributes of `gfid` as clients see them, including cached timestamps, change
+    /// counters and xattr presence bits.
     fn object(&self, gfid: Gfid) -> Result<Object, BrickError>;
-    /// What a name holds. ENOENT when nothing, or something without a gfid.
+    /// Returns the attributes of the entry `name` in the directory `parent`. Fails with ENOENT if
+    /// the entry is missing or has no gfid.
     fn lookup(&self, parent: Gfid, name: &[u8]) -> Result<Object, BrickError>;
-    /// A symlink's text.
+    /// Returns the target of the symlink `gfid`.
     fn read_link(&self, gfid: Gfid) -> Result<Bytes, BrickError>;
-    /// Up to `len` bytes from `offset`, appended to `into`; fewer only at the end of the file.
+    /// Appends `len` bytes of the file `gfid` at `offset` to `into`. The read is short only at the
+    /// end of the file.
     fn read(&self, gfid: Gfid, offset: u64, len: u32, into: &mut Vec<u8>)
     -> Result<(), BrickError>;
-    /// A file's first `bytes` will be read soon: the disk may fetch them meanwhile. Only a hint.
+    /// Hints that the first `bytes` of the file `gfid` will be read soon, so that readahead can
+    /// start.
     fn read_soon(&self, gfid: Gfid, bytes: u64);
-    /// A page of a directory in order of (name hash, name), `.mortar` and strays left out.
+    /// Returns one page of a directory listing, sorted by (name hash, name). Omits `.mortar` and
+    /// entries without a gfid.
     fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, BrickError>;
-    /// Whether a directory holds nothing (but `.mortar` and strays).
+    /// Returns whether the directory `gfid` is empty, ignoring `.mortar` and entries without a
+    /// gfid.
     fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, BrickError>;
-    /// The parent of a directory; the root's is the root.
+    /// Returns the parent of the directory `gfid`. The root is its own parent.
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError>;
-    /// One xattr's value; `trusted.mortar` does not exist for callers.
+    /// Returns the value of the xattr `name`. Internal xattrs such as `trusted.mortar` are reported
+    /// as missing.
     fn get_xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Bytes, BrickError>;
-    /// Names of all xattrs, each ended by NUL; `trusted.mortar` left out.
+    /// Returns the object's xattr names, each NUL-terminated, omitting internal ones such as
+    /// `trusted.mortar`.
     fn list_xattr(&self, gfid: Gfid) -> Result<Bytes, BrickError>;
-    /// Whether the disk stores POSIX ACLs. Releases up to 0.2.0 made bricks on disks that do not.
+    /// Returns whether the brick's file system supports POSIX ACLs. Releases up to 0.2.0 created
+    /// bricks on file systems that do not.
     fn supports_acls(&self) -> bool {
         true
     }
-    /// SEEK_DATA or (hole) SEEK_HOLE.
+    /// Returns the offset of the next hole (SEEK_HOLE) if `hole` is set, otherwise of the next data
+    /// (SEEK_DATA), at or after `offset`.
     fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, BrickError>;
-    /// Sizes of the disk below, what is reserved taken off.
+    /// Returns the statfs figures of the brick's file system, with the reserve subtracted from the
+    /// free counts.
     fn stat_fs(&self) -> Result<StatFs, BrickError>;
-    /// What the disk can still take, with what is left of the reserve taken off.
+    /// Returns the free bytes and inodes, minus the part of the reserve that the given kind of
+    /// writer may not use.
     fn room(&self, _for_whom: RoomFor) -> Result<DiskSpace, BrickError> {
         Ok(room_on(&self.stat_fs()?))
     }
-    /// What the files of a slot take here, roughly: changes of the last seconds may be missing, and more after a
-    /// crash. Always 0 in a volume of one replica set.
+    /// Returns the approximate bytes used on this brick by the files of a placement slot. The last
+    /// few seconds of changes may be missing, and more after a crash. Always 0 in a volume with one
+    /// replica set.
     fn slot_bytes(&self, _slot: Slot) -> u64 {
         0
     }
-    /// Makes everything applied so far durable (syncfs). An error is final.
+    /// Makes all applied changes durable (syncfs). A disk error is permanent.
     fn sync_all(&self) -> Result<(), BrickError>;
-    /// Whether the brick can still be used: its disk has not failed, and its folder is still at its
-    /// place. An error is final.
+    /// Verifies that the brick is still usable: its disk has not failed and its directory is still
+    /// at its path. An error is permanent.
     fn check(&self) -> Result<(), BrickError>;
-    /// Whether the files of the volume still have their names. An error is final: the brick is to be opened again, and
-    /// another copy has to heal it.
+    /// Checks a sample of files and fails if files were deleted directly from the brick directory.
+    /// After an error the brick must be reopened and healed from another replica.
     fn check_names(&self, _look: Look) -> Result<(), BrickError> {
         Ok(())
     }
 
-    /// What `.mortar/volume` holds.
+    /// Returns the replication state kept in `.mortar/volume`.
     fn stored_state(&self) -> StoredState;
-    /// Replaces it, durably.
+    /// Atomically and durably replaces the replication state in `.mortar/volume`.
     fn store_state(&self, state: &StoredState) -> Result<(), BrickError>;
 
-    /// Appends one record to `.mortar/heal/<name>` (length and checksum are added here).
-    /// `durable` also fdatasyncs. Read back by [`Store::read_records`].
+    /// Appends one record, framed with its length and checksum, to the heal log
+    /// `.mortar/heal/<name>`. With `durable`, also calls fdatasync.
     fn append_record(&self, name: &str, record: &[u8], durable: bool) -> Result<(), BrickError>;
-    /// All whole records of `.mortar/heal/<name>`; a torn tail is cut off.
+    /// Returns all intact records of the heal log `.mortar/heal/<name>` and truncates any torn
+    /// tail.
     fn read_records(&self, name: &str) -> Result<Vec<Vec<u8>>, BrickError>;
-    /// Replaces the file by these records, atomically and durably; none removes it.
+    /// Atomically and durably replaces the heal log `.mortar/heal/<name>` with `records`. An empty
+    /// list removes the file.
     fn replace_records(&self, name: &str, records: &[Vec<u8>]) -> Result<(), BrickError>;
-    /// Names of the files in `.mortar/heal`.
+    /// Returns the names of the heal logs in `.mortar/heal`.
     fn record_files(&self) -> Result<Vec<String>, BrickError>;
 
-    /// The entries of `.mortar/touched`, (slot, code) each; `None` when there is no whole file.
+    /// Returns the dirty time spans in `.mortar/touched` as (index, encoded span) pairs, or `None`
+    /// if the file is missing or corrupt.
     fn read_touched(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError>;
-    /// Sets the entry in a slot (below [`TOUCHED_MAX`]), durably, or clears it, which a crash may
-    /// undo. The file must be there.
+    /// Durably stores the encoded dirty time span `code` at index `slot` (below [`TOUCHED_MAX`]) of
+    /// `.mortar/touched`, which must exist. `None` clears the entry without a sync, so a crash may
+    /// undo that.
     fn write_touched(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError>;
-    /// Replaces the file by one that holds these codes from slot 0 on, atomically and durably.
+    /// Atomically and durably replaces `.mortar/touched` with the encoded dirty time spans `codes`,
+    /// stored from index 0.
     fn replace_touched(&self, codes: &[u32]) -> Result<(), BrickError>;
 }
 
-/// What healing reads from a source and compares on a target.
+/// The reads that a heal performs on its source, and on its target for comparison.
 pub trait HealSource: Store {
-    /// The object whole: attributes, xattrs, symlink text.
+    /// Returns a heal step that carries the attributes, xattrs and symlink target of `gfid`.
     fn heal_object(&self, gfid: Gfid) -> Result<HealObjectStep, BrickError>;
-    /// The xattrs that are the host's and so left out of all others: see [`mortar_common::labels`].
+    /// Returns the object's host-local security labels, which all other xattr calls omit; see
+    /// [`mortar_common::labels`].
     fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError>;
-    /// The next extent at or after `offset`: (offset, len, is a hole); `None` at the end.
+    /// Returns the data extent or hole at `offset` as (offset, length, is_hole), or `None` at the
+    /// end of the file.
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError>;
-    /// The ranges of a file that fallocate(2) has reserved.
+    /// Returns the ranges of a file that were preallocated with fallocate(2).
     fn reserved(&self, _gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
         Ok(Vec::new())
     }
-    /// The [`BLOCK_BYTES`] at an aligned offset, or fewer at the end of the file. Bypasses the page
-    /// cache, where one bad block makes its whole folio unreadable.
+    /// Reads one block of [`BLOCK_BYTES`] at the aligned `offset`, or less at the end of the file.
+    /// Bypasses the page cache, where one bad block makes its whole folio unreadable.
     fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {
         let mut block = Vec::new();
         self.read(gfid, offset, BLOCK_BYTES as u32, &mut block)?;
         Ok(block)
     }
-    /// Whether this replica has recorded part of this range as lost.
+    /// Returns whether this replica has recorded any part of the given byte range as lost
+    /// (unrecoverable locally).
     fn has_lost(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> bool {
         false
     }
-    /// xxh3 of the bytes of a range.
+    /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`.
     fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;
-    /// The directories of handles ([`handle_bucket`]) for which checksums are stored.
+    /// Returns the handle buckets ([`handle_bucket`]) for which scrub checksums are stored.
     fn sum_buckets(&self) -> Vec<u32> {
         Vec::new()
     }
-    /// The checksums of one of them, oldest first; none if they cannot be read.
+    /// Returns the scrub checksums stored for one handle bucket, oldest first, or an empty list if
+    /// they cannot be read.
     fn load_sums(&self, _bucket: u32) -> Vec<FileSums> {
         Vec::new()
     }
-    /// Stores checksums if the disk has room. A failure is only logged.
+    /// Stores scrub checksums if the disk has free space. A failure is only logged.
     fn store_sums(&self, _sums: &StoreSums) {}
-    /// The next read of this range comes from the disk, as far as it has been written there.
+    /// Drops the clean pages of a file range from the page cache, so that the next read comes from
+    /// the disk.
     fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64);
-    /// The paths from the root at which these objects are found, for people to read. At most
-    /// `entries_max` entries are looked at: a file does not know its names.
+    /// Resolves `gfids` to volume paths for display, omitting those not found. Files have no back
+    /// pointers to their names, so this walks the tree, examining at most `entries_max` entries.
     fn find_paths(&self, gfids: &[Gfid], entries_max: usize) -> HashMap<Gfid, String>;
-    /// The path of one object.
+    /// Returns a volume path of `gfid` for display, or `None` if a bounded tree walk does not find
+    /// it.
     fn path_of(&self, gfid: Gfid) -> Option<String> {
         self.find_paths(&[gfid], ENTRIES_FOR_ONE_MAX).remove(&gfid)
     }
-    /// The paths of all that a list shows, in one walk over the brick.
+    /// Resolves `gfids` to volume paths for display in one bounded tree walk, omitting those not
+    /// found.
     fn paths_of(&self, gfids: &[Gfid]) -> HashMap<Gfid, String> {
         self.find_paths(gfids, ENTRIES_FOR_A_LIST_MAX)
     }
-    /// Every gfid this brick has a handle of in the `wanted` folders ([`handle_bucket`]), in no
-    /// order, handed to `each` until it says stop.
+    /// Calls `each` with every gfid, in no particular order, in the handle buckets
+    /// ([`handle_bucket`]) that `wanted` accepts. Stops when `each` returns false.
     fn each_handle(
         &self,
         wanted: &dyn Fn(u32) -> bool,
         each: &mut dyn FnMut(Gfid) -> bool,
     ) -> Result<(), BrickError>;
-    /// Gfids of orphans: handles with no name left.
+    /// Returns the gfids of all orphans: objects that are retained without a directory entry.
     fn orphans(&self) -> Result<Vec<Gfid>, BrickError>;
 }

@@ -1,7 +1,7 @@
-//! Files that are written from front to end go to the disk while they are written. The kernel by
-//! itself would begin 30 s later, or with the fsync at the end, which then waits for all of it.
+//! Starts writeback early for files that are written sequentially. The kernel would otherwise start
+//! after 30 s, or at the final fsync, which would then wait for all the data.
 //!
-//! What is written here and there is left to the kernel: it may be written again soon.
+//! Random writes are left to the kernel, since they may be overwritten soon.
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -14,23 +14,24 @@ use super::durable;
 use super::hot::lock;
 use super::inner::Inner;
 
-/// So much is written before the disk is asked to begin with it.
+/// Sequential bytes written before writeback is started.
 const PIECE_BYTES: u64 = 8 << 20;
-/// Files that wait for their turn. Beyond that, one is left to the kernel.
+/// Maximum number of queued files. Beyond it, writeback is left to the kernel.
 const WAITING_MAX: usize = 64;
 
-/// How one file is being written.
+/// Detects sequential writes to one file.
 #[derive(Default)]
 pub(super) struct Stream {
-    /// Where the last write ended.
+    /// End offset of the last write.
     end: AtomicU64,
-    /// Written in a row since the disk was last asked.
+    /// Bytes written sequentially since writeback was last started.
     bytes: AtomicU64,
 }
 
 impl Stream {
-    /// Bytes were written at `offset`: whether another piece is complete. Two writes at once may
-    /// be taken for none in a row, which costs nothing but time.
+    /// Records a write and returns whether it completes a chunk of sequential data that is due for
+    /// writeback. Concurrent writes may be mistaken for non-sequential ones, which only delays
+    /// writeback.
     fn is_piece_complete(&self, offset: u64, len: u64) -> bool {
         let in_a_row = self.end.swap(offset.saturating_add(len), Ordering::Relaxed) == offset;
         let before = match in_a_row {
@@ -45,7 +46,7 @@ impl Stream {
     }
 }
 
-/// Files whose bytes are to go to the disk now.
+/// Queue of files whose writeback is due.
 #[derive(Default)]
 pub(super) struct Streamed {
     waiting: Mutex<VecDeque<Arc<OwnedFd>>>,
@@ -53,7 +54,7 @@ pub(super) struct Streamed {
 }
 
 impl Streamed {
-    /// Wakes the thread that writes, so that it sees that the brick is closed.
+    /// Wakes the write-behind thread so that it notices that the brick is closing.
     pub fn wake(&self) {
         let _waiting = lock(&self.waiting);
         self.came.notify_all();
@@ -61,7 +62,8 @@ impl Streamed {
 }
 
 impl Inner {
-    /// Bytes of a file were written.
+    /// Records a write of `len` bytes at `offset`, and queues the file for writeback once enough
+    /// sequential data has accumulated.
     pub(super) fn streamed(&self, stream: &Stream, fd: &Arc<OwnedFd>, offset: u64, len: u64) {
         if stream.is_piece_complete(offset, len) {
             let mut waiting = lock(&self.streamed.waiting);
@@ -72,7 +74,8 @@ impl Inner {
         }
     }
 
-    /// Body of the thread that writes: the disk may be slow to take it.
+    /// Runs the thread that starts writeback of the queued files, until the brick closes. It is a
+    /// separate thread because a slow disk can block the call.
     pub(super) fn write_streamed(&self) {
         loop {
             let next = {

@@ -1,6 +1,6 @@
-//! `.mortar/sums`: the checksums of scrubs, in one record file per directory of handles.
+//! `.mortar/sums`: scrub checksums, in one record file per handle bucket.
 //!
-//! They are advisory. No error here fails the brick, and they never use its reserve.
+//! They are advisory: errors here never fail the brick, and they never use its reserve.
 
 use std::os::fd::BorrowedFd;
 use std::sync::OnceLock;
@@ -13,7 +13,8 @@ use rustix::io::Errno;
 use super::durable::OPEN_DIR;
 use super::records::Records;
 
-/// The directory is made by the first store. Until then, reads fail with ENOENT.
+/// The checksum store. Its directory is created on the first write; until then, reads fail with
+/// ENOENT.
 #[derive(Default)]
 pub(super) struct Sums(OnceLock<Records>);
 

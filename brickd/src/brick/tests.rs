@@ -1,4 +1,4 @@
-//! Tests of whole bricks on a real disk, one file per family.
+//! Tests of complete bricks on a real file system, with one module per topic.
 
 mod attrs;
 mod data;
@@ -21,10 +21,10 @@ use mortar_proto::data::{Change, CreateStep, Object, RmDirStep, Time, UnlinkStep
 
 use super::{Brick, BrickError, BrickIdentity, Reserve, Store};
 
-/// The set's time of change 0.
+/// Timestamp of change 0.
 const EPOCH_SECS: i64 = 1_600_000_000;
 
-/// A brick in a folder of its own, and what orders its changes.
+/// A brick in a temporary directory, with generators for change numbers and gfids.
 struct Fixture {
     folder: tempfile::TempDir,
     brick: Option<Brick>,
@@ -68,7 +68,7 @@ impl Fixture {
         self.open();
     }
 
-    /// As SIGKILL would leave the folder: nothing is written back, no orderly close.
+    /// Simulates SIGKILL, with no write-back and no clean shutdown, and reopens the brick.
     fn crash(&mut self) {
         self.crash_then(|| ());
     }
@@ -76,8 +76,8 @@ impl Fixture {
     fn crash_then(&mut self, meanwhile: impl FnOnce()) {
         let copy = self.folder.path().join("crashed");
         let root = self.root();
-        // Hard links cannot be copied apart from their folder, so the folder itself is kept and
-        // only the file that says how the last life ended is put back after the close.
+        // Copying the directory would break its hard links. It is kept in place instead, and only
+        // the file that records the clean shutdown is rolled back after the close.
         std::fs::copy(root.join(".mortar/volume"), &copy).unwrap();
         let brick = self.brick.take().unwrap();
         brick.forget_everything();
@@ -121,7 +121,7 @@ impl Fixture {
     fn refused(&self, step: Step) -> FsError {
         match self.try_apply(step, &[]) {
             Err(BrickError::Refused { error, .. }) => error,
-            other => panic!("not refused: {other:?}"),
+            other => panic!("expected the change to be rejected: {other:?}"),
         }
     }
 

@@ -1,8 +1,8 @@
-//! `.mortar/touched`: a small file of fixed size, written in place, so that making one entry of it
-//! durable waits for no commit of the disk's journal.
+//! `.mortar/touched`: the brick's dirty time spans. The file has a fixed size and is overwritten in
+//! place, so that syncing an entry does not wait for a journal commit.
 //!
-//! 512 entries of 8 bytes. The first is the magic. Each other is a code and the low 32 bits of its
-//! xxh3_64 (4 bytes each, little-endian), or zeros.
+//! It has 512 entries of 8 bytes. The first is the magic number. Each of the others is either zero
+//! or an encoded span followed by the low 32 bits of its xxh3_64 (4 bytes each, little-endian).
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -15,20 +15,21 @@ use super::durable::{self, OPEN};
 use super::store::TOUCHED_MAX;
 
 const MAGIC: &[u8; ENTRY_BYTES] = b"MORTART1";
-/// Its name in `.mortar`.
+/// File name in `.mortar`.
 pub(super) const NAME: &CStr = c"touched";
 const TEMPORARY: &CStr = c"touched.new";
 const ENTRY_BYTES: usize = 8;
 const FILE_BYTES: usize = (TOUCHED_MAX as usize + 1) * ENTRY_BYTES;
 
-/// The open file.
+/// The dirty time span file, opened on first use.
 #[derive(Default)]
 pub(super) struct TouchedFile {
     file: Option<OwnedFd>,
 }
 
 impl TouchedFile {
-    /// All entries with their slots; `None` when there is no whole file.
+    /// Returns all dirty time spans as (index, encoded span) pairs, or `None` if the file is
+    /// missing or corrupt.
     pub fn read(&mut self, private: BorrowedFd<'_>) -> Result<Option<Vec<(u32, u32)>>, Errno> {
         let Some(file) = self.open(private)? else {
             return Ok(None);
@@ -59,7 +60,8 @@ impl TouchedFile {
         Ok(Some(codes))
     }
 
-    /// Sets an entry, durably, or clears it, which a crash may undo.
+    /// Durably stores the encoded span `code` at index `slot`. `None` clears the entry without a
+    /// sync, so a crash may undo that.
     pub fn write(
         &mut self,
         private: BorrowedFd<'_>,
@@ -76,7 +78,8 @@ impl TouchedFile {
         Ok(())
     }
 
-    /// Replaces the file by one with these entries, from the first slot on; durably.
+    /// Atomically and durably replaces the file with the encoded spans `codes`, stored from index
+    /// 0.
     pub fn replace(&mut self, private: BorrowedFd<'_>, codes: &[u32]) -> Result<(), Errno> {
         self.file = None;
         replace(private, codes)
@@ -94,7 +97,8 @@ impl TouchedFile {
     }
 }
 
-/// Makes the file of a brick, see [`TouchedFile::replace`].
+/// Atomically and durably creates or replaces `.mortar/touched` with the encoded spans `codes`.
+/// `private` is the `.mortar` directory.
 pub(super) fn replace(private: BorrowedFd<'_>, codes: &[u32]) -> Result<(), Errno> {
     let mut bytes = MAGIC.to_vec();
     for code in codes.iter().take(TOUCHED_MAX as usize) {

@@ -1,6 +1,7 @@
-//! Extended attributes of an open file or of an entry of an open directory, following no link.
+//! Accesses the extended attributes of an open file or of a directory entry, without following
+//! symlinks.
 //!
-//! Uses the `*xattrat` calls where the kernel has them (6.13), else `/proc/self/fd/N/name`.
+//! Uses the `*xattrat` system calls where available (Linux 6.13), otherwise `/proc/self/fd/N/name`.
 
 use std::ffi::{CStr, CString, c_void};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -12,24 +13,24 @@ use rustix::io::Errno;
 
 use super::layout;
 
-/// What an attribute is of.
+/// The file whose xattrs are accessed.
 #[derive(Clone, Copy)]
 pub(super) enum Of<'a> {
     /// An open file or directory.
     Fd(BorrowedFd<'a>),
-    /// An entry below an open directory; not followed when it is a symlink.
+    /// An entry of an open directory. Symlinks are not followed.
     Entry(BorrowedFd<'a>, &'a CStr),
 }
 
-/// The largest value or list of names Linux hands out.
+/// Maximum size of an xattr value or name list on Linux.
 pub(super) const XATTR_SIZE_MAX: usize = 65536;
-/// What removes a file's capabilities.
+/// The xattr that holds file capabilities.
 pub(super) const CAPABILITY: &CStr = c"security.capability";
-/// POSIX ACL of an object, and what a directory gives to new entries.
+/// The xattrs that hold the POSIX access ACL and a directory's default ACL.
 pub(super) const ACL_ACCESS: &CStr = c"system.posix_acl_access";
 pub(super) const ACL_DEFAULT: &CStr = c"system.posix_acl_default";
 
-// The same on every architecture: they are newer than the unified table.
+// These numbers are the same on all architectures, because they postdate the unified syscall table.
 const SYS_SETXATTRAT: libc::c_long = 463;
 const SYS_GETXATTRAT: libc::c_long = 464;
 const SYS_LISTXATTRAT: libc::c_long = 465;
@@ -42,8 +43,8 @@ struct XattrArgs {
     flags: u32,
 }
 
-/// Reads a value into `buffer`; returns its length. ENODATA when there is none, ERANGE when it
-/// does not fit.
+/// Reads the xattr `name` into `buffer` and returns its length. Fails with ENODATA if it does not
+/// exist, and with ERANGE if it does not fit.
 pub(super) fn get(of: Of<'_>, name: &CStr, buffer: &mut [u8]) -> Result<usize, Errno> {
     match of {
         Of::Fd(fd) => rustix::fs::fgetxattr(fd, name, buffer),
@@ -53,7 +54,8 @@ pub(super) fn get(of: Of<'_>, name: &CStr, buffer: &mut [u8]) -> Result<usize, E
                 size: buffer.len() as u32,
                 flags: 0,
             };
-            // SAFETY: the strings end with NUL; `args` names `buffer` with its own length.
+            // SAFETY: the strings are NUL-terminated; `args` holds the address and length of
+            // `buffer`.
             check(unsafe {
                 libc::syscall(
                     SYS_GETXATTRAT,
@@ -70,7 +72,7 @@ pub(super) fn get(of: Of<'_>, name: &CStr, buffer: &mut [u8]) -> Result<usize, E
     }
 }
 
-/// Sets a value, whether there was one or not.
+/// Creates or replaces the xattr `name`.
 pub(super) fn set(of: Of<'_>, name: &CStr, value: &[u8]) -> Result<(), Errno> {
     let flags = rustix::fs::XattrFlags::empty();
     match of {
@@ -81,7 +83,8 @@ pub(super) fn set(of: Of<'_>, name: &CStr, value: &[u8]) -> Result<(), Errno> {
                 size: value.len() as u32,
                 flags: 0,
             };
-            // SAFETY: the strings end with NUL; `args` names `value` with its own length.
+            // SAFETY: the strings are NUL-terminated; `args` holds the address and length of
+            // `value`.
             check(unsafe {
                 libc::syscall(
                     SYS_SETXATTRAT,
@@ -99,12 +102,12 @@ pub(super) fn set(of: Of<'_>, name: &CStr, value: &[u8]) -> Result<(), Errno> {
     }
 }
 
-/// Removes a value; that there is none is no error.
+/// Removes the xattr `name`. A missing xattr is not an error.
 pub(super) fn remove(of: Of<'_>, name: &CStr) -> Result<(), Errno> {
     let done = match of {
         Of::Fd(fd) => rustix::fs::fremovexattr(fd, name),
         Of::Entry(dir, entry) if has_at_calls() => {
-            // SAFETY: the strings end with NUL.
+            // SAFETY: the strings are NUL-terminated.
             check(unsafe {
                 libc::syscall(
                     SYS_REMOVEXATTRAT,
@@ -124,12 +127,14 @@ pub(super) fn remove(of: Of<'_>, name: &CStr) -> Result<(), Errno> {
     }
 }
 
-/// Names of all attributes, each ended by NUL, without what is the brick's or its host's own.
+/// Returns the NUL-terminated xattr names, omitting the brick's internal xattrs and host-local
+/// security labels.
 pub(super) fn list(of: Of<'_>) -> Result<Vec<u8>, Errno> {
     list_but(of, is_hidden)
 }
 
-/// What the host's security modules keep of it.
+/// Returns the names and values of the xattrs that the host's security modules maintain, such as
+/// SELinux labels.
 pub(super) fn host_labels(of: Of<'_>) -> Result<Vec<Xattr>, Errno> {
     let mut labels = Vec::new();
     for name in names(&list_but(of, |name| !is_host_label(name))?) {
@@ -155,7 +160,8 @@ fn list_but(of: Of<'_>, left_out: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>, Err
     }
 }
 
-/// Which kinds of attributes there are, as PRESENCE_* bits.
+/// Returns a bitmask of the kinds of client-visible xattrs that the file has (user, trusted,
+/// security, capability, ACLs), as `Presence` bits.
 pub(super) fn presence(of: Of<'_>) -> Result<u32, Errno> {
     let mut small = [0; 512];
     match list_into(of, &mut small) {
@@ -165,7 +171,7 @@ pub(super) fn presence(of: Of<'_>) -> Result<u32, Errno> {
     }
 }
 
-/// A whole value, whatever its length.
+/// Returns the complete value of the xattr `name`, whatever its length.
 pub(super) fn get_all(of: Of<'_>, name: &CStr) -> Result<Vec<u8>, Errno> {
     let mut small = [0; 512];
     match get(of, name, &mut small) {
@@ -180,8 +186,8 @@ pub(super) fn get_all(of: Of<'_>, name: &CStr) -> Result<Vec<u8>, Errno> {
     }
 }
 
-/// A name from a client, ready for system calls. One of the brick's or its host's own is refused with
-/// EPERM.
+/// Validates a client-supplied xattr name and converts it to a C string. Fails with EPERM for the
+/// brick's internal xattrs and host-local security labels.
 pub(super) fn client_name(name: &[u8]) -> Result<CString, Errno> {
     let name = CString::new(name).map_err(|_| Errno::INVAL)?;
     if name.is_empty() || name.as_bytes().len() > 255 {
@@ -193,14 +199,14 @@ pub(super) fn client_name(name: &[u8]) -> Result<CString, Errno> {
     Ok(name)
 }
 
-/// Names in a list as the kernel gives it.
+/// Splits a listxattr(2) result into names.
 pub(super) fn names(list: &[u8]) -> impl Iterator<Item = &[u8]> {
     list.split(|byte| *byte == 0)
         .filter(|name| !name.is_empty())
 }
 
-/// Whether an xattr belongs to the brick: ours, and the names under which XFS shows root its ACLs
-/// again. A change that names one fails, so it must not be ordered.
+/// Returns whether the xattr `name` is internal to the brick: Mortar's own, or an alias under which
+/// XFS exposes ACLs to root. A change to such an xattr fails, so the primary must not order it.
 pub fn is_brick_xattr(name: &[u8]) -> bool {
     name == layout::XATTR.to_bytes()
         || name == super::lost::XATTR.to_bytes()
@@ -247,7 +253,7 @@ fn list_into(of: Of<'_>, buffer: &mut [u8]) -> Result<usize, Errno> {
     match of {
         Of::Fd(fd) => rustix::fs::flistxattr(fd, buffer),
         Of::Entry(dir, entry) if has_at_calls() => {
-            // SAFETY: the string ends with NUL; the kernel writes at most buffer.len() bytes.
+            // SAFETY: the string is NUL-terminated; the kernel writes at most buffer.len() bytes.
             check(unsafe {
                 libc::syscall(
                     SYS_LISTXATTRAT,
@@ -267,7 +273,7 @@ fn check(result: libc::c_long) -> Result<usize, Errno> {
     usize::try_from(result).map_err(|_| last_errno())
 }
 
-/// The errno of the libc call just made on this thread.
+/// Returns the errno of this thread's last libc call.
 pub(super) fn last_errno() -> Errno {
     Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO)
 }
@@ -278,7 +284,8 @@ fn proc_path(dir: BorrowedFd<'_>, entry: &CStr) -> Vec<u8> {
     path
 }
 
-/// Asked once: an older kernel says ENOSYS, a container's filter perhaps EPERM.
+/// Returns whether the `*xattrat` system calls are available, probing once. Older kernels return
+/// ENOSYS, and a container's seccomp filter may return EPERM.
 fn has_at_calls() -> bool {
     static HAS: OnceLock<bool> = OnceLock::new();
     *HAS.get_or_init(|| {
@@ -287,7 +294,7 @@ fn has_at_calls() -> bool {
             size: 0,
             flags: 0,
         };
-        // SAFETY: constant strings; a size of 0 asks for the length alone.
+        // SAFETY: the strings are constants; a size of 0 queries only the length.
         let asked = check(unsafe {
             libc::syscall(
                 SYS_GETXATTRAT,

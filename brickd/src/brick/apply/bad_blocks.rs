@@ -1,6 +1,7 @@
-//! Changes that run into an unreadable block. The brick records what it loses, and stays in service.
+//! Handles changes that hit an unreadable block. The brick records the lost range and stays in
+//! service.
 //!
-//! The primary does not order such a change unless some replica can read the block.
+//! The primary orders such a change only if some replica can read the block.
 
 use std::ops::Range;
 
@@ -16,12 +17,14 @@ use crate::brick::inner::Inner;
 use crate::brick::lost::Losses;
 use crate::steps::{BLOCK_BYTES, partial_blocks};
 
-/// A source with more bad blocks than this in one change is taken for a failed disk.
+/// Maximum bad source blocks in one range copy. Beyond this the disk is considered failed.
 const COPIED_BAD_BLOCKS_MAX: usize = 128;
 
 impl Inner {
-    /// After EIO: discards the unreadable blocks that the step overwrites in part, since the kernel
-    /// must read those first. Returns whether there was one.
+    /// Punches out the unreadable blocks that `step` partially overwrites and records them as lost.
+    /// Returns whether any block was discarded.
+    ///
+    /// Called after EIO: the kernel must read a block before it can overwrite part of it.
     pub(super) fn discard_bad_blocks(&self, step: &Step) -> Result<bool, Errno> {
         let size_of = |gfid| self.object(gfid).ok().map(|object| object.size);
         let Some((gfid, blocks)) = partial_blocks(step, size_of) else {
@@ -39,7 +42,8 @@ impl Inner {
         Ok(has_discarded)
     }
 
-    /// Copies block by block. What the source cannot read is lost in the destination.
+    /// Copies a range block by block. Unreadable source blocks are zero-filled and recorded as lost
+    /// in the destination.
     pub(super) fn copy_readable(&self, step: &CopyRangeStep) -> Result<(), Errno> {
         let from = some(step.from)?;
         let (hot, to) = self.file(some(step.to)?)?;
@@ -71,7 +75,7 @@ impl Inner {
         let read = || self.read_direct(gfid, range.start - skipped);
         let block = Losses::of(&hot, &fd).guard(range.clone(), read)?;
         let wanted = block.get(skipped as usize..(skipped + range.end - range.start) as usize);
-        // The source is shorter than where the change was ordered.
+        // The source file is shorter here than on the primary.
         wanted.map(<[u8]>::to_vec).ok_or(Errno::RANGE)
     }
 }

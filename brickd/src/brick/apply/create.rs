@@ -1,4 +1,4 @@
-//! Making files, directories, symlinks and special files.
+//! Creates files, directories, symlinks and special files.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -18,21 +18,21 @@ use crate::brick::inner::{Inner, disk_clock_ms};
 use crate::brick::layout::{self, EntryName, HandleName, INERT_DEVICE, clamp_time};
 use crate::brick::xattr::{self, ACL_ACCESS, ACL_DEFAULT};
 
-/// What an object is to be before it gets a name.
+/// The attributes that a new object receives before it is linked into a directory.
 pub(in crate::brick) struct NewObject<'a> {
     pub gfid: Gfid,
-    /// With the type bits.
+    /// Includes the file type bits.
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
     pub rdev: u64,
-    /// Of a symlink.
+    /// Symlink target.
     pub target: &'a [u8],
     pub acl_access: &'a [u8],
     pub acl_default: &'a [u8],
-    /// Value of [`Wish::XATTR`].
+    /// Value of the placement policy xattr, [`Wish::XATTR`].
     pub placement: &'a [u8],
-    /// Times and counters.
+    /// Initial timestamps and change counters.
     pub state: State,
     pub atime: Time,
 }
@@ -46,7 +46,8 @@ impl NewObject<'_> {
         matches!(self.file_type(), libc::S_IFCHR | libc::S_IFBLK)
     }
 
-    /// With what only some types have.
+    /// Returns the initial cached state, including the device number of a device, the atime of a
+    /// symlink, and the xattr `presence` bits.
     fn whole_state(&self, presence: u32) -> State {
         let mut state = self.state;
         state.rdev = self.is_device().then_some(self.rdev);
@@ -110,7 +111,7 @@ impl Inner {
                 if self.stat_handle(&handle)?.st_nlink != 1 {
                     return Err(Errno::EXIST);
                 }
-                // Left by an attempt that failed half-way.
+                // The handle is left over from an interrupted attempt.
                 self.drop_handle(new.gfid)?;
                 self.make_node(new)?
             }
@@ -133,8 +134,10 @@ impl Inner {
         }
     }
 
-    /// Makes a file that has no name yet. Its marker comes last: a crash before it leaves what is
-    /// swept, and with it this was done before.
+    /// Creates a file without a directory entry (as for O_TMPFILE) and marks it as an orphan.
+    ///
+    /// The orphan marker is created last. Without it, crash recovery frees the file; with it, a
+    /// repeated create is a no-op.
     fn create_unnamed(&self, new: &NewObject<'_>) -> Result<(), Errno> {
         let _creating = self.creating.read();
         let hot = match self.make_node(new) {
@@ -158,7 +161,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Makes a non-directory in its handle, complete. EEXIST when the handle is there.
+    /// Creates a non-directory under `.mortar/handle` with all its attributes, without linking it
+    /// into a directory. Fails with EEXIST if the handle exists.
     pub(in crate::brick) fn make_node(&self, new: &NewObject<'_>) -> Result<Hot, Errno> {
         let handle = HandleName::of(new.gfid);
         let is_symlink = new.file_type() == libc::S_IFLNK;
@@ -200,8 +204,8 @@ impl Inner {
         Ok(Hot::new(new.gfid, new.file_type(), state, descriptor))
     }
 
-    /// Owner, mode, ACLs, `trusted.mortar` and times of what was just made; returns the presence
-    /// bits.
+    /// Sets the owner, mode, ACLs, `trusted.mortar` and timestamps of a newly created object.
+    /// Returns the bitmask of the xattr kinds it now has.
     fn complete(&self, new: &NewObject<'_>, target: &Target) -> Result<u32, Errno> {
         if (new.uid, new.gid) != (0, 0) {
             self.set_owner(target, Some(new.uid), Some(new.gid))?;
@@ -224,7 +228,7 @@ impl Inner {
             }
             let given = [new.acl_access, new.acl_default, new.placement];
             if given.iter().all(|value| value.is_empty()) {
-                // A security module may have labelled it: that is all there can be.
+                // The only other possible xattrs are security module labels, which are not counted.
                 return Ok(0);
             }
             xattr::presence(of)
@@ -242,7 +246,7 @@ impl Inner {
     ) -> Result<(), Errno> {
         let handle = HandleName::of(new.gfid);
         let hot = match self.make_first_dir(new) {
-            // This was done before, or begun.
+            // An earlier attempt at this change has completed or started.
             Err(Errno::EXIST) => {
                 if self.gfid_at(dir.as_fd(), name.c_str()) == Ok(Some(new.gfid)) {
                     return Ok(());
@@ -270,17 +274,19 @@ impl Inner {
         }
     }
 
-    /// Makes a directory in `txn/`, complete and with its handle.
+    /// Creates a directory in the staging area `.mortar/txn` with its attributes and handle,
+    /// reusing the leftovers of an interrupted attempt.
     pub(in crate::brick) fn make_dir(&self, new: &NewObject<'_>) -> Result<Hot, Errno> {
         match self.make_dir_in_txn(new) {
-            // Left by an attempt that failed half-way: complete it.
+            // Left over from an interrupted attempt: finish it.
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error),
         }
         self.complete_dir(new, |fd| self.write_dir_handle(new.gfid, fd))
     }
 
-    /// The same for one of which nothing is there: EEXIST if something is, which stays as it was.
+    /// Creates a directory in the staging area `.mortar/txn` with its attributes and handle. Fails
+    /// with EEXIST, changing nothing, if the staged directory or the handle already exists.
     fn make_first_dir(&self, new: &NewObject<'_>) -> Result<Hot, Errno> {
         self.make_dir_in_txn(new)?;
         let made = self.complete_dir(new, |fd| self.new_dir_handle(new.gfid, fd));
@@ -317,7 +323,7 @@ impl Inner {
         ))
     }
 
-    /// Renames to a name that must be free.
+    /// Renames an entry with RENAME_NOREPLACE: fails with EEXIST if `to_name` exists.
     pub(in crate::brick) fn rename_new(
         &self,
         from: &OwnedFd,
@@ -344,7 +350,8 @@ impl Inner {
         }
     }
 
-    /// Never called for a symlink, which has no permissions of its own: chmod would follow it.
+    /// Sets the permission bits of `target`. Must not be called for a symlink, because chmod would
+    /// follow it.
     pub(in crate::brick) fn set_permissions(
         &self,
         target: &Target,

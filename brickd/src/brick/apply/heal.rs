@@ -1,4 +1,4 @@
-//! Heal changes of objects and their bytes: what the source has, as it has it.
+//! Applies heal steps that make an object's metadata and data match the heal source.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -61,8 +61,9 @@ impl Inner {
         Ok(())
     }
 
-    /// A file that comes from another replica set gets all that it had there but its counters: those are of
-    /// changes of one set.
+    /// Sets the attributes and xattrs of a file migrated from another replica set to its original
+    /// values. The change counters are set to this change's number instead, because they are
+    /// meaningful only within one replica set.
     pub(super) fn take_over(&self, stamp: Stamp, step: &HealObjectStep) -> Result<(), Errno> {
         let gfid = step.object.and_then(|object| object.gfid);
         self.hot(some(gfid)?)?;
@@ -99,12 +100,14 @@ impl Inner {
             return Err(Errno::INVAL);
         }
         losses.clear(step.offset..end)?;
-        // The disk's times are of now; memory's are the source's.
+        // The write updated the on-disk timestamps; the cached ones are the source's and must be
+        // written back.
         self.update(&hot, |state| state.soil(Dirty::Times));
         Ok(())
     }
 
-    /// An object without a name: what its names will be is healed apart.
+    /// Creates `object` as an orphan, without a directory entry; its entries are healed separately.
+    /// `target` is the symlink target, if any.
     fn make_unnamed(
         &self,
         stamp: Stamp,
@@ -144,8 +147,8 @@ impl Inner {
         Ok(self.insert_new(hot))
     }
 
-    /// A symlink cannot be rewritten, and its gfid never gets another text: a difference can only
-    /// come from outside, and is refused.
+    /// Verifies that a symlink's target equals `text`, and fails with ESTALE otherwise. A symlink's
+    /// target never changes for a given gfid, so a mismatch means external modification.
     fn heal_link_text(&self, hot: &Hot, text: &[u8]) -> Result<(), Errno> {
         let name = HandleName::of(hot.gfid);
         let there = rustix::fs::readlinkat(&self.handle, name.c_str(), Vec::new())?;
@@ -164,7 +167,8 @@ impl Inner {
                     xattr::remove(of, &xattr::client_name(name)?)?;
                 }
             }
-            // The source's host has labels of its own, which came along for copies of older releases.
+            // Skip the source host's security labels, which are sent only for replicas of older
+            // releases.
             for kept in xattrs.iter().filter(|it| !is_host_label(&it.name)) {
                 xattr::set(of, &xattr::client_name(&kept.name)?, &kept.value)?;
             }
@@ -172,8 +176,8 @@ impl Inner {
         })
     }
 
-    /// Takes the gfid from what bears it and is of another type: it becomes a stray, and is moved
-    /// away when its name is healed.
+    /// Strips the gfid and handle from an object whose file type differs from the heal source's.
+    /// The object becomes a stray and is moved aside when its directory entry is healed.
     fn make_stray(&self, hot: &Hot) -> Result<(), Errno> {
         let target = self.target(hot)?;
         self.with_of(&target, |of| xattr::remove(of, layout::XATTR))?;
@@ -182,7 +186,7 @@ impl Inner {
         self.unmark_orphan(&HandleName::of(hot.gfid))
     }
 
-    /// The gfid of the directory that holds this one, and its name there.
+    /// Returns the parent of the directory `gfid` and the directory's name in that parent.
     pub(super) fn place_of_dir(&self, gfid: Gfid) -> Result<Place, Errno> {
         let (_, dir) = self.dir(gfid)?;
         let ino = rustix::fs::fstat(&dir)?.st_ino;
@@ -204,17 +208,18 @@ impl Inner {
         })
     }
 
-    /// Whether an object has a marker, or its place, in `orphan/`.
+    /// Returns whether `gfid` has an entry in `.mortar/orphan`: an orphan marker, or a displaced
+    /// directory.
     pub(in crate::brick) fn is_orphan(&self, gfid: Gfid) -> bool {
         let handle = HandleName::of(gfid);
         rustix::fs::statat(&self.orphan, handle.gfid_c_str(), AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 }
 
-/// Where a directory is.
+/// The parent and entry name of a directory.
 pub(super) struct Place {
     pub parent: std::os::fd::OwnedFd,
-    /// `None`: in the brick's own folder.
+    /// `None` if the parent is inside `.mortar`.
     pub parent_gfid: Option<Gfid>,
     pub name: layout::EntryName,
 }

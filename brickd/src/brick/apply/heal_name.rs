@@ -1,7 +1,8 @@
-//! Heal changes of names: by moving, never by deleting.
+//! Applies heal steps for directory entries. Objects are moved, never deleted.
 //!
-//! What is displaced goes to `.mortar/orphan/<gfid>` (a directory with all it holds, anything else
-//! as a marker, its handle being its place) and is taken from there when its new name is healed.
+//! A displaced object is kept as `.mortar/orphan/<gfid>` until its new entry is healed. A directory
+//! moves there with its contents; any other object gets a marker there and survives through its
+//! handle.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::brick::hot::{Dirty, Hot};
 use crate::brick::inner::{Inner, is_full};
 use crate::brick::layout::{EntryName, HandleName};
 
-/// How often a directory in the way of a move is itself moved away first.
+/// Maximum attempts to move a directory. A failed attempt displaces the directory that blocks the
+/// move.
 const DISPLACE_TRIES_MAX: usize = 2;
 
 impl Inner {
@@ -28,7 +30,7 @@ impl Inner {
             Holder::Object(there) if !self.is_name_of(there, dir.as_fd(), &name)? => {
                 match self.move_stray(parent, dir.as_fd(), &name) {
                     Ok(()) => Holder::Nothing,
-                    // A full disk has no room to keep it apart.
+                    // A full disk has no space to move the entry to `.mortar/stray`.
                     Err(error) if is_full(error) => Holder::Object(there),
                     Err(error) => return Err(error),
                 }
@@ -38,7 +40,7 @@ impl Inner {
         match holder {
             Holder::Nothing => {}
             Holder::Stray => self.move_stray(parent, dir.as_fd(), &name)?,
-            // Perhaps a crash kept the marker from being taken away.
+            // A crash may have prevented the removal of the orphan marker.
             Holder::Object(there) if Some(there) == step.gfid => {
                 let _names = self.last_names.of(there);
                 return self.unmark_orphan(&HandleName::of(there));
@@ -62,14 +64,15 @@ impl Inner {
             rustix::fs::linkat(&self.handle, handle.c_str(), &dir, name.c_str(), flags)?;
             self.unmark_orphan(&handle)?;
         }
-        // The source's times come with the objects; this changed the disk's alone.
+        // This changed only the on-disk timestamps. The source's timestamps arrive with the object
+        // heal.
         self.disk_times_changed(&parent_hot);
         self.listings.added(parent, name.bytes(), hot.file_type);
         Ok(())
     }
 
-    /// Whether an entry that bears this gfid is what its handle leads to. It is not when the handle was lost: then no
-    /// other change of the object would reach what is under the name.
+    /// Returns whether the entry `name` in `dir` is the same inode that the handle of `gfid` refers
+    /// to. It is not if the handle was lost; changes to the object would then miss this entry.
     fn is_name_of(&self, gfid: Gfid, dir: BorrowedFd<'_>, name: &EntryName) -> Result<bool, Errno> {
         let entry = rustix::fs::statat(dir, name.c_str(), AtFlags::SYMLINK_NOFOLLOW)?;
         let object = match FileType::from_raw_mode(entry.st_mode) {
@@ -87,7 +90,8 @@ impl Inner {
         self.update(hot, |state| state.soil(Dirty::Times));
     }
 
-    /// Takes what a name holds out of the tree and keeps it.
+    /// Removes the entry `name` from `dir` without freeing the object `gfid`. A directory moves to
+    /// `.mortar/orphan`; a file that loses its last entry is marked as an orphan.
     fn displace(&self, gfid: Gfid, dir: BorrowedFd<'_>, name: &EntryName) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         if self.hot(gfid)?.is_dir() {
@@ -102,15 +106,16 @@ impl Inner {
         rustix::fs::unlinkat(dir, name.c_str(), AtFlags::empty())
     }
 
-    /// Moves a directory from wherever it is, `orphan/` or another name, to its healed name.
+    /// Moves the directory `gfid` from its current location, which may be `.mortar/orphan`, to
+    /// `name` in `parent`.
     fn put_dir(&self, gfid: Gfid, parent: Gfid, name: &EntryName) -> Result<(), Errno> {
         for _ in 0..DISPLACE_TRIES_MAX {
             let (_, dir) = self.dir(parent)?;
             let place = self.place_of_dir(gfid)?;
             let from = &place.parent;
             match self.rename_new(from, place.name.c_str(), &dir, name.c_str()) {
-                // The new parent lies below it here: that one's own name is healed too, so it may
-                // wait in orphan/ until then.
+                // On this replica the new parent is a descendant of the directory. The parent's own
+                // entry is healed too, so it can wait in `orphan/` until then.
                 Err(Errno::INVAL) => {
                     let above = self.place_of_dir(parent)?;
                     self.displace(parent, above.parent.as_fd(), &above.name)?;

@@ -1,4 +1,4 @@
-//! Hard links.
+//! Creates hard links.
 
 use std::os::fd::AsFd;
 
@@ -22,7 +22,8 @@ impl Inner {
         }
         let handle = HandleName::of(gfid);
         let names = self.last_names.of(gfid);
-        // A heal may have taken its last name here a moment before: it has others where this was ordered.
+        // A heal may have just removed the file's last entry on this replica, while it still has
+        // others on the primary.
         let has_marker = step.orphan || self.stat_handle(&handle)?.st_nlink <= 1;
         self.make_name(parent, dir.as_fd(), &name, gfid, || {
             let flags = AtFlags::empty();

@@ -1,4 +1,4 @@
-//! Renaming: replacing, to a free name, exchanging two names, and leaving a whiteout.
+//! Applies renames: plain, no-replace, exchange and whiteout.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -16,10 +16,11 @@ use crate::brick::hot::{Hot, State, Touch};
 use crate::brick::inner::Inner;
 use crate::brick::layout::{EntryName, HandleName};
 
-/// What waits in `txn/` to be finished after a crash: a symlink whose text is the change in hex.
+/// Name prefix of a pending change in `txn/`, which crash recovery completes. The entry is a
+/// symlink whose target is the hex-encoded change.
 pub(in crate::brick) const PENDING_PREFIX: &str = "change-";
 
-/// One side of a rename.
+/// The source or destination of a rename.
 struct Side {
     parent: Gfid,
     hot: Arc<Hot>,
@@ -79,7 +80,8 @@ impl Inner {
         self.touch_shown(stamp, step.to_shown_in)
     }
 
-    /// To a name that is free or is replaced.
+    /// Renames the object `moved` from `from` to `to`, replacing the destination if `step` names it
+    /// as replaced. Succeeds if the rename was already applied.
     fn rename_one(
         &self,
         stamp: Stamp,
@@ -96,13 +98,13 @@ impl Inner {
                     .replaced
                     .map_or(Ok(()), |gone| self.finish_removal(gone));
             }
-            // A whiteout stands where the object was: the first attempt came this far.
+            // The source entry is already the whiteout: an earlier attempt got this far.
             Holder::Object(source) if Some(source) == step.whiteout => return Ok(()),
             Holder::Nothing => return Err(Errno::NOENT),
             Holder::Object(_) | Holder::Stray => return Err(Errno::STALE),
         }
         match there {
-            // Two names of one object: rename(2) does nothing.
+            // Both entries are hard links to one object: rename(2) does nothing.
             Holder::Object(same) if same == moved => Ok(()),
             Holder::Object(target) if Some(target) == step.replaced => {
                 self.replace(stamp, step, from, to, target)
@@ -170,8 +172,11 @@ impl Inner {
         )
     }
 
-    /// The whiteout is made complete in its handle; then it takes two steps, so the change is
-    /// noted in `txn/` until both are done. (The disk's own whiteout would have no gfid.)
+    /// Renames `moved` and leaves a whiteout at the source entry.
+    ///
+    /// The kernel's RENAME_WHITEOUT would create a whiteout without a gfid, so the whiteout is
+    /// created under its handle first. Renaming and linking are two steps; the change is recorded
+    /// in `txn/` until both are done.
     fn rename_whiteout(
         &self,
         stamp: Stamp,
@@ -214,7 +219,7 @@ impl Inner {
         Ok(())
     }
 
-    /// `None`: it was there.
+    /// Creates the whiteout device `gfid` under its handle. Returns `None` if it already exists.
     fn make_whiteout(
         &self,
         stamp: Stamp,
@@ -242,7 +247,8 @@ impl Inner {
         }
     }
 
-    /// Finishes what a crash cut in two. `text` is that of the symlink in `txn/`.
+    /// Completes a whiteout rename that a crash interrupted. `text` is the hex-encoded change, read
+    /// from its symlink in `txn/`.
     pub(in crate::brick) fn finish_pending(&self, text: &[u8]) -> Result<(), Errno> {
         let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
         let bytes: Option<Vec<u8>> = text
@@ -262,12 +268,12 @@ impl Inner {
                     number,
                 };
                 match self.rename(stamp, &step) {
-                    // It had not begun, or a later change has gone over it: nothing to finish.
+                    // The rename had not started, or a later change has superseded it.
                     Err(Errno::NOENT | Errno::STALE | Errno::EXIST) => Ok(()),
                     other => other,
                 }
             }
-            // Not whole: the crash came before the first step.
+            // Incomplete record: the crash happened before the first step.
             _ => Ok(()),
         }
     }

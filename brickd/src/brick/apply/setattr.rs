@@ -1,4 +1,4 @@
-//! Owner, mode, size and times.
+//! Applies changes of owner, mode, size and timestamps.
 
 use std::os::fd::OwnedFd;
 
@@ -25,7 +25,7 @@ impl Inner {
             self.capability_is_gone(&hot);
         }
         let target = self.target(&hot)?;
-        // Owner first: the kernel clears setuid, setgid and capabilities with it.
+        // Change the owner first: chown clears setuid, setgid and file capabilities.
         if step.uid.is_some() || step.gid.is_some() {
             self.set_owner(&target, step.uid, step.gid)?;
             if !hot.is_dir() {
@@ -62,7 +62,8 @@ impl Inner {
         Ok(())
     }
 
-    /// What clearing setuid, setgid and capabilities came to, with a change of content.
+    /// Clears a file's privileges after a data change, as the primary decided: sets `new_mode`
+    /// (without setuid or setgid) and removes `security.capability` if `drop_capability` is set.
     pub(super) fn clear_privileges(
         &self,
         hot: &Hot,
@@ -77,7 +78,7 @@ impl Inner {
         if drop_capability {
             self.drop_capability(hot, &Target::Fd(std::sync::Arc::clone(fd)))?;
         }
-        // The kernel takes capabilities away itself whenever content changes.
+        // The kernel removes file capabilities on every data change.
         self.capability_is_gone(hot);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Removing names, and freeing what has none left.
+//! Removes directory entries and frees objects that have none left.
 
 use std::os::fd::AsFd;
 
@@ -15,17 +15,18 @@ use crate::brick::inner::{Inner, is_full};
 use crate::brick::layout::{EntryName, HandleName};
 use crate::brick::slot_bytes::counted;
 
-/// Bigger files are freed step by step, smaller ones as a whole ([`crate::brick::freeing`]).
+/// Largest file that is freed in one go ([`crate::brick::freeing`]). Larger files are truncated
+/// incrementally.
 pub(in crate::brick) const FREE_WHOLE_BYTES_MAX: u64 = 64 << 20;
-/// A file is given back in steps of this, so that other work on the disk comes between.
+/// Bytes truncated at a time when freeing a large file, so that other disk I/O can interleave.
 const FREE_STEP_BYTES: u64 = 256 << 20;
-/// What waits in `txn/` to be freed has this before its gfid.
+/// Name prefix, followed by the gfid, of a large file that waits in `txn/` to be freed.
 pub(in crate::brick) const FREE_PREFIX: &str = "free-";
 
-/// What becomes of an object whose last name goes.
+/// The action to take when an object's last directory entry is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LastName {
-    /// Somebody has it open.
+    /// The object is still open.
     KeepAsOrphan,
     Free,
 }
@@ -56,14 +57,16 @@ impl Inner {
             Holder::Nothing | Holder::Stray => self.finish_removal(gfid)?,
         }
         match step.unseen {
-            // The disk has changed its time.
+            // The unlink changed the on-disk mtime, which write-back must restore.
             true => self.update(&parent_hot, |state| state.soil(Dirty::Times)),
             false => self.touch(&parent_hot, Touch::Content, stamp.time, stamp.number),
         }
         self.touch_shown(stamp, step.shown_in)
     }
 
-    /// A name of this directory has changed that is kept elsewhere. It may be gone: its removal waits for nobody.
+    /// Updates the timestamps and change counters of `directory`, in which clients see a changed
+    /// entry that is stored in an internal pointer directory. Does nothing if `directory` is `None`
+    /// or was removed, since rmdir does not wait for such changes.
     pub(super) fn touch_shown(&self, stamp: Stamp, directory: Option<Gfid>) -> Result<(), Errno> {
         match directory.map(|directory| self.hot(directory)) {
             Some(Ok(hot)) => self.touch(&hot, Touch::Content, stamp.time, stamp.number),
@@ -73,8 +76,8 @@ impl Inner {
         Ok(())
     }
 
-    /// The name is gone already: a first attempt, cut short by a full disk, may have come no
-    /// further. Who has neither a name nor a marker is nobody's.
+    /// Completes an unlink whose directory entry is already gone, for example after a first attempt
+    /// hit ENOSPC. Frees the object if it has neither an entry nor an orphan marker.
     pub(super) fn finish_removal(&self, gfid: Gfid) -> Result<(), Errno> {
         match self.is_orphan(gfid) {
             true => Ok(()),
@@ -82,7 +85,8 @@ impl Inner {
         }
     }
 
-    /// Runs what takes a non-directory's name away, and does what follows from it.
+    /// Runs `remove` to delete a directory entry of the non-directory `gfid`. If that was the last
+    /// entry, frees the object or marks it as an orphan, according to `last`.
     pub(super) fn remove_name(
         &self,
         stamp: Stamp,
@@ -93,7 +97,7 @@ impl Inner {
         let handle = HandleName::of(gfid);
         let is_last = {
             let _names = self.last_names.of(gfid);
-            // The name and the handle: it is the last name.
+            // Two links, the entry and the handle, mean that this is the last entry.
             let is_last = self.stat_handle(&handle)?.st_nlink <= 2;
             if is_last && last == LastName::KeepAsOrphan {
                 self.mark_orphan(&handle)?;
@@ -115,7 +119,8 @@ impl Inner {
         let (parent_hot, dir) = self.dir(parent)?;
         match self.holder(dir.as_fd(), &name)? {
             Holder::Object(there) if there == gfid => {
-                // Kept open: whoever writes its times back meanwhile must not find it stale.
+                // Keep the directory open, so that a concurrent write-back does not find its handle
+                // stale.
                 let _open = self.dir(gfid)?;
                 let remove = || rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::REMOVEDIR);
                 if let Err(error) = remove() {
@@ -134,7 +139,7 @@ impl Inner {
         Ok(())
     }
 
-    /// A directory is gone from the tree: its handle goes too.
+    /// Drops the handle, cached inode and cached listing of a removed directory.
     pub(super) fn forget_dir(&self, gfid: Gfid) -> Result<(), Errno> {
         self.listings.forget(gfid);
         let kept = self.keep_dir_to_free(gfid);
@@ -143,7 +148,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Removes the handle, and the object from memory. That there is none is no error.
+    /// Unlinks the handle of `gfid` and drops the object from the inode cache. A missing handle is
+    /// not an error.
     pub(in crate::brick) fn drop_handle(&self, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         self.forget_while(gfid, || {
@@ -154,11 +160,11 @@ impl Inner {
         })
     }
 
-    /// Removes an object from memory while its handle goes.
+    /// Runs `remove_handle`, dropping `gfid` from the inode cache both before and after.
     ///
-    /// Before: nothing is written back to what is gone. After: a read may have found the handle in between, and the
-    /// object is open as long as it is being freed. It would stay in memory, and a later change would be planned
-    /// on it.
+    /// The first drop prevents write-back to a removed object. The second covers a concurrent read
+    /// that reloaded the object, which stays open while it is being freed: it would remain cached,
+    /// and a later change could be planned against it.
     fn forget_while(
         &self,
         gfid: Gfid,
@@ -170,7 +176,8 @@ impl Inner {
         removed
     }
 
-    /// Frees a non-directory that has no name left.
+    /// Frees a non-directory that has no directory entry left. Its blocks are normally released in
+    /// the background.
     pub(in crate::brick) fn free(&self, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let stat = match self.stat_handle(&handle) {
@@ -199,7 +206,7 @@ impl Inner {
             rustix::fs::renameat(&self.handle, handle.c_str(), &self.txn, &*waiting)
         });
         match set_aside {
-            // Its name is gone already: nobody would come back for it.
+            // The entry is already gone, so nothing would retry this.
             Err(error) if is_full(error) => return self.drop_handle(gfid),
             other => other?,
         }
@@ -208,7 +215,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Frees an orphan nobody needs any more: a file without names, or what healing displaced.
+    /// Frees an orphan that is no longer needed: an unlinked file, or a directory tree displaced by
+    /// a heal. An object that has an entry again only loses its orphan marker.
     pub(in crate::brick) fn free_orphan(&self, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let place = handle.gfid_c_str();
@@ -222,8 +230,8 @@ impl Inner {
             Err(error) => return Err(error),
         }
         let has_name = {
-            // A heal displaces names without the key of what bears them: it must not find a marker
-            // that is about to go.
+            // A heal displaces entries without holding the object's conflict key. It must not see a
+            // marker that is about to be removed.
             let _names = self.last_names.of(gfid);
             match self.stat_handle(&handle) {
                 Ok(stat) if stat.st_nlink == 1 => false,
@@ -239,14 +247,15 @@ impl Inner {
         }
         match self.hot(gfid) {
             Ok(hot) if hot.is_dir() => {}
-            // Also what has lost its gfid: it has neither name nor use.
+            // ENOENT: a file that has lost its gfid. It has no entry and is of no use.
             Ok(_) | Err(Errno::NOENT) => self.free(gfid)?,
             Err(error) => return Err(error),
         }
         self.unmark_orphan(&handle)
     }
 
-    /// Empties a displaced directory: directories below it first, whatever the depth.
+    /// Recursively removes the contents of the displaced directory `top`, deepest directories
+    /// first.
     fn free_tree(&self, top: Gfid) -> Result<(), Errno> {
         let mut pending = vec![top];
         while let Some(&gfid) = pending.last() {
@@ -297,7 +306,8 @@ impl Inner {
         if is_free { self.free(gfid) } else { Ok(()) }
     }
 
-    /// Body of the thread that frees big files.
+    /// Runs the background thread that incrementally frees large unlinked files, until the brick
+    /// closes.
     pub(in crate::brick) fn free_big_files(&self) {
         while !self.is_stopped() {
             {
@@ -311,7 +321,7 @@ impl Inner {
                 wake.free = false;
             }
             if let Err(error) = self.free_waiting() {
-                tracing::info!(brick = %self.path.display(), %error, "freeing big files stopped");
+                tracing::info!(brick = %self.path.display(), %error, "background deletion of large unlinked files stopped on an error");
             }
         }
     }

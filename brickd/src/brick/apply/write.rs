@@ -1,4 +1,4 @@
-//! Content: writes, holes and space, copies between files.
+//! Applies data changes: write, fallocate and copy_file_range.
 
 use std::os::fd::OwnedFd;
 
@@ -12,7 +12,7 @@ use crate::brick::hot::Touch;
 use crate::brick::inner::{Inner, is_full};
 use crate::brick::lost::Losses;
 
-/// Written at a time where the disk cannot make zeros, or copy, by itself.
+/// Buffer size for emulating fallocate and copy_file_range where the file system lacks them.
 const COPY_BYTES: usize = 256 * 1024;
 
 impl Inner {
@@ -109,7 +109,7 @@ fn copy(from: &OwnedFd, to: &OwnedFd, step: &CopyRangeStep) -> Result<(), Errno>
             Err(_) => return Err(Errno::IO),
         };
         if count == 0 {
-            // The source is shorter than where the change was ordered.
+            // The source file is shorter here than on the primary.
             return Err(Errno::RANGE);
         }
         left -= count;
@@ -117,7 +117,8 @@ fn copy(from: &OwnedFd, to: &OwnedFd, step: &CopyRangeStep) -> Result<(), Errno>
     Ok(())
 }
 
-/// Makes a hole, or writes zeros where the disk has no holes. The size stays.
+/// Punches a hole without changing the file size, or writes zeros if the file system does not
+/// support holes.
 pub(in crate::brick) fn punch(fd: &OwnedFd, offset: u64, len: u64) -> Result<(), Errno> {
     let mode = FallocateFlags::KEEP_SIZE | FallocateFlags::PUNCH_HOLE;
     match rustix::fs::fallocate(fd, mode, offset, len) {
@@ -126,7 +127,8 @@ pub(in crate::brick) fn punch(fd: &OwnedFd, offset: u64, len: u64) -> Result<(),
     }
 }
 
-/// The same content as fallocate would leave; space is not reserved.
+/// Emulates fallocate(2) by writing zeros and extending the file. The content is the same, but no
+/// space is preallocated.
 fn fallocate_by_hand(
     fd: &OwnedFd,
     mode: FallocateFlags,
@@ -176,7 +178,7 @@ fn copy_by_hand(
 mod tests {
     use super::*;
 
-    /// It needs the sandbox's ext4: tmpfs lacks `FALLOC_FL_ZERO_RANGE`.
+    /// Needs the sandbox's ext4: tmpfs lacks `FALLOC_FL_ZERO_RANGE`.
     #[test_macros::needs_root]
     #[test]
     fn by_hand_gives_the_content_the_kernel_gives() {

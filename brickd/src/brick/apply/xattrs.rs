@@ -1,4 +1,4 @@
-//! Extended attributes and ACLs.
+//! Applies changes to extended attributes and ACLs.
 
 use mortar_common::labels::is_host_label;
 use mortar_proto::data::{RemoveXattrStep, SetXattrStep};
@@ -14,7 +14,8 @@ impl Inner {
     pub(super) fn set_xattr(&self, stamp: Stamp, step: &SetXattrStep) -> Result<(), Errno> {
         let hot = self.hot(some(step.gfid)?)?;
         let target = self.target(&hot)?;
-        // A primary of an older release orders labels of hosts too: each host keeps its own.
+        // Primaries of older releases also replicate security labels. Ignore them: each host keeps
+        // its own.
         if !is_host_label(&step.name) {
             let name = xattr::client_name(&step.name)?;
             self.with_of(&target, |of| xattr::set(of, &name, &step.value))?;
@@ -38,7 +39,8 @@ impl Inner {
     }
 
     fn xattrs_changed(&self, stamp: Stamp, hot: &Hot) -> Result<(), Errno> {
-        // Asked of the disk: an ACL that says no more than the mode is not kept.
+        // Re-read the xattr list: the file system does not store an ACL that is equivalent to the
+        // mode.
         let target = self.target(hot)?;
         let presence = self.with_of(&target, xattr::presence)?;
         self.update(hot, |state| {

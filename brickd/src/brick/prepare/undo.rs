@@ -1,4 +1,4 @@
-//! A brick becomes a plain folder again, as it was before.
+//! Turns a brick back into a plain directory.
 
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
@@ -18,8 +18,8 @@ use crate::brick::store::BrickError;
 use crate::brick::xattr::{self, Of};
 use crate::brick::{BrickIdentity, layout};
 
-/// Removes what [`super::make`] made. A folder that is no brick is left alone. With `force` another brick of
-/// the same volume may be there too: somebody copied it here.
+/// Removes the brick metadata from `path` and keeps user files. Does nothing if `path` is not a
+/// brick. With `force`, also accepts another brick of the same volume that was copied to `path`.
 pub(in crate::brick) fn unmake(
     path: &Path,
     identity: &BrickIdentity,
@@ -28,28 +28,28 @@ pub(in crate::brick) fn unmake(
     let root = match rustix::fs::open(path, OPEN_DIR, Mode::empty()) {
         Ok(root) => root,
         Err(Errno::NOENT) => return Ok(()),
-        Err(error) => return Err(failed(path, "the folder cannot be opened", error)),
+        Err(error) => return Err(failed(path, "cannot open the directory", error)),
     };
     let private = match rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty()) {
         Ok(private) => private,
-        // Who emptied the folder of a brick left the mark of its root.
+        // The brick directory was emptied externally, which leaves the root's xattr behind.
         Err(Errno::NOENT) if Inner::is_root(&root) => {
             return xattr::remove(Of::Fd(root.as_fd()), layout::XATTR)
-                .map_err(|error| failed(path, "trusted.mortar cannot be removed", error));
+                .map_err(|error| failed(path, "cannot remove the xattr trusted.mortar", error));
         }
         Err(Errno::NOENT) => return Ok(()),
-        Err(error) => return Err(failed(path, ".mortar cannot be opened", error)),
+        Err(error) => return Err(failed(path, "cannot open .mortar", error)),
     };
     let file = VolumeFile::read(private.as_fd()).map_err(|why| {
         BrickError::NotThisBrick(format!(
-            "brick {}: {why}; it was left as it is",
+            "brick {}: {why}; the directory was left unchanged",
             path.display()
         ))
     })?;
     let is_copied = force && file.volume == identity.volume.0;
     if !file.is(identity) && !is_copied {
         return refuse(format!(
-            "{} is a brick of volume '{}', not of '{}': it was left as it is",
+            "{} is a brick of volume '{}', not of '{}': the directory was left unchanged",
             path.display(),
             file.volume_name,
             identity.volume_name
@@ -58,10 +58,11 @@ pub(in crate::brick) fn unmake(
     lock_brick(path, &private)?;
     let unused = file.last_number == 0 && file.number_ceiling == 0;
     empty(path, file.made_folder && unused)
-        .map_err(|error| failed(path, ".mortar cannot be removed", error))
+        .map_err(|error| failed(path, "cannot remove .mortar", error))
 }
 
-/// Whose brick this folder was made to be, if it was made `age` ago or earlier and nothing was ever changed in it.
+/// Returns the identity of the brick at `path` if it was created at least `age` ago and has never
+/// had an epoch or applied a change.
 pub(in crate::brick) fn unused(path: &Path, age: Duration) -> Option<BrickIdentity> {
     let root = rustix::fs::open(path, OPEN_DIR, Mode::empty()).ok()?;
     let private = rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty()).ok()?;
@@ -76,7 +77,11 @@ pub(in crate::brick) fn unused(path: &Path, age: Duration) -> Option<BrickIdenti
     })
 }
 
-/// `volume` goes last: until then it can be told whose brick it was, and this be done again.
+/// Removes `.mortar` and the root's gfid xattr from `path`, and with `remove_folder` also `path`
+/// itself if it is then empty.
+///
+/// `.mortar/volume` outlives the handles and the xattr, so that an interrupted removal can identify
+/// the brick and be repeated.
 pub(super) fn empty(path: &Path, remove_folder: bool) -> Result<(), Errno> {
     let plain = |error: std::io::Error| Errno::from_io_error(&error).unwrap_or(Errno::IO);
     let private = path.join(PRIVATE_DIR);
@@ -96,7 +101,7 @@ pub(super) fn empty(path: &Path, remove_folder: bool) -> Result<(), Errno> {
     }
     durable::sync_file(root.as_fd())?;
     if remove_folder {
-        // Somebody may have put a file there: it stays, with its folder.
+        // Keep the directory if it contains files.
         match rustix::fs::rmdir(path) {
             Ok(()) | Err(Errno::NOTEMPTY | Errno::EXIST) => {}
             Err(error) => return Err(error),
@@ -105,7 +110,8 @@ pub(super) fn empty(path: &Path, remove_folder: bool) -> Result<(), Errno> {
     Ok(())
 }
 
-/// The folders for what concerns other replica sets go if there is nothing in them: nobody made them.
+/// Removes the internal directories for pointers and for objects of other replica sets from the
+/// brick root `path`, if they are empty. No user created them.
 fn remove_empty_folders(path: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
@@ -135,8 +141,8 @@ fn remove_if_empty(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Files that were in the folder before it became a brick, and were in the way of a name since, are put beside
-/// the others: nobody has another copy of them.
+/// Moves a non-empty `.mortar/stray` to `mortar-stray-<id>` in the brick root. It holds
+/// pre-existing files that conflicted with volume entries, of which no other copy exists.
 fn give_strays_back(path: &Path, private: &Path) -> std::io::Result<()> {
     let strays = private.join("stray");
     let is_empty = match std::fs::read_dir(&strays) {
@@ -153,7 +159,7 @@ fn give_strays_back(path: &Path, private: &Path) -> std::io::Result<()> {
     ));
     std::fs::rename(&strays, &place)?;
     tracing::warn!(
-        "files that were in the way of names of the volume are in {}",
+        "pre-existing files that conflicted with entries of the volume were saved in {}",
         place.display()
     );
     Ok(())

@@ -1,4 +1,4 @@
-//! Attributes, times, xattrs and ACLs.
+//! Tests of attributes, timestamps, xattrs and ACLs.
 
 use mortar_proto::data::{Presence, RemoveXattrStep, SetAttrStep, SetXattrStep};
 
@@ -21,7 +21,8 @@ fn remove_xattr(gfid: Gfid, name: &str) -> Step {
     })
 }
 
-/// An ACL as the kernel takes it: version 2, then (tag, permissions, id) for each entry.
+/// Encodes an ACL in the kernel's xattr format: version 2, then (tag, permissions, id) for each
+/// entry.
 fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
     let mut value = 2u32.to_le_bytes().to_vec();
     for (tag, permissions, id) in entries {

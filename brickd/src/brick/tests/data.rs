@@ -1,4 +1,4 @@
-//! Bytes: writes, holes, copies, syncs, failures.
+//! Tests of file data: writes, holes, range copies, syncs and failures.
 
 use mortar_proto::data::{CopyRangeStep, FallocateStep, FsyncStep};
 
@@ -93,7 +93,7 @@ fn holes_extents_and_sums() {
     assert_eq!(fix.object(file).size, (1 << 20) + 4096);
     assert_eq!(fix.object(file).data_counter, change.number);
     assert_eq!(fix.object(file).mtime, reserved.time);
-    // The disk stamped it with a time of its own, which the other copy's disk does not have.
+    // The file system set its own mtime, which would differ from that on the other replicas.
     brick.sync_all().unwrap();
     assert_eq!(brick.settled_mtime(file), reserved.time);
     let collapse = FallocateStep {
@@ -217,7 +217,7 @@ fn a_brick_that_is_not_at_its_place_any_more_is_given_up() {
     std::fs::create_dir(fix.root()).unwrap();
     let refused = fix.brick().check().unwrap_err().to_string();
     assert!(refused.contains("deleted, moved or unmounted"), "{refused}");
-    // For good: what came between is not known.
+    // The failure is permanent, because the directory may have been modified in between.
     std::fs::remove_dir(fix.root()).unwrap();
     std::fs::rename(&away, fix.root()).unwrap();
     let step = WriteStep {

@@ -1,11 +1,11 @@
-//! Files that somebody removes from the brick's folder behind Mortar's back.
+//! Tests of files deleted directly from the brick directory, bypassing Mortar.
 
 use super::super::{HealSource, Look, StoredState};
 use super::*;
 
 const FILES: usize = 100;
 
-/// A brick of some files in a directory, all synced.
+/// Creates a brick with one directory of files and a recorded sync.
 fn filled() -> (Fixture, Gfid, Vec<Gfid>) {
     let fix = Fixture::new();
     let dir = fix.dir(Gfid::ROOT, "d");
@@ -53,7 +53,8 @@ fn a_brick_that_is_emptied_while_it_is_open_is_given_up_and_then_healed() {
         fix.brick().check_names(look).unwrap();
         empty(&fix);
         if look == Look::Again {
-            // One look does not tell: a name may have gone just now, and its handle go next.
+            // One check is not conclusive: an unlink may have removed the entry but not yet the
+            // handle.
             fix.brick().check_names(look).unwrap();
         }
         let refused = fix.brick().check_names(look).unwrap_err();
@@ -108,7 +109,7 @@ fn what_is_removed_in_the_volume_is_not_missed() {
     assert_eq!(fix.brick().stored_state().synced, 12);
 }
 
-/// Their handles are symlinks too. That of a directory that is gone leads nowhere, and goes.
+/// The handles of both are symlinks. The handle of a deleted directory is stale and is removed.
 #[test_macros::needs_root]
 #[test]
 fn symlinks_and_directories_are_told_apart() {

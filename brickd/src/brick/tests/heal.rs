@@ -1,4 +1,4 @@
-//! Heal changes: one brick is made into what another is.
+//! Tests of heal steps, which make one brick identical to another.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ fn heal_name(from: &Fixture, to: &Fixture, parent: Gfid, name: &str) {
     }));
 }
 
-/// The tree: what each path is, with everything an application can see.
+/// Returns every path on the brick with its attributes, content checksum and xattr names.
 fn tree(fix: &Fixture) -> BTreeMap<String, (Object, u64, Vec<u8>)> {
     let mut tree = BTreeMap::new();
     let mut pending = vec![(String::new(), Gfid::ROOT)];
@@ -63,7 +63,7 @@ fn tree(fix: &Fixture) -> BTreeMap<String, (Object, u64, Vec<u8>)> {
             let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
             let gfid = entry.gfid.unwrap();
             let mut object = entry.object.unwrap();
-            // Not promised to be alike.
+            // Block counts may differ between replicas.
             object.blocks = 0;
             let content = match object.mode & libc::S_IFMT {
                 libc::S_IFREG => fix.read_all(gfid),
@@ -82,7 +82,8 @@ fn tree(fix: &Fixture) -> BTreeMap<String, (Object, u64, Vec<u8>)> {
     tree
 }
 
-/// A name without a handle: nothing that is done to the object reaches it. It is in the way of what the source has.
+/// Changes to an object cannot reach an entry whose handle was lost, so the heal must replace that
+/// entry.
 #[test_macros::needs_root]
 #[test]
 fn a_name_whose_handle_was_lost_is_healed() {
@@ -121,7 +122,7 @@ fn a_name_whose_handle_was_lost_is_healed() {
     make_all(&to);
     assert_eq!(tree(&to), tree(&from));
     assert!(to.brick().orphans().unwrap().is_empty());
-    // Another object has the name since.
+    // The entry now refers to another object on the source.
     let handles = to.root().join(".mortar/handle");
     let folder = format!("{:06x}", super::super::store::handle_bucket(other));
     to.reopen();
@@ -175,7 +176,7 @@ fn an_empty_brick_becomes_a_copy() {
         name: "hard".into(),
         ..Default::default()
     }));
-    // Objects in any order, then names, then directories once more for their times.
+    // Heal the objects in any order, then the entries.
     for gfid in [file, dir, link, device] {
         heal_object(&from, &to, gfid);
     }
@@ -216,7 +217,7 @@ fn what_differs_is_displaced_and_taken_from_there() {
     for (name, gfid) in [("x", ids[3]), ("y", ids[4]), ("gone", ids[5])] {
         apply_both(create(c, name, gfid, libc::S_IFREG | 0o644));
     }
-    // Turned upside down at the source: /b/a/c, with x and y exchanged and one file removed.
+    // The source inverts the hierarchy to /b/a/c, exchanges x and y, and removes one file.
     let mv = |from_parent, from_name: &str, gfid, to_parent, to_name: &str| {
         Step::Rename(RenameStep {
             from_parent: Some(from_parent),
@@ -247,7 +248,7 @@ fn what_differs_is_displaced_and_taken_from_there() {
         (c, "gone"),
     ];
     for turn in 0..names.len() {
-        // Any order does.
+        // The order does not matter.
         let (parent, name) = names[(turn * 7 + 3) % names.len()];
         heal_name(&from, &to, parent, name);
     }
@@ -304,8 +305,9 @@ fn an_object_of_another_type_is_replaced_only_when_told() {
     assert_eq!(tree(&to), tree(&from));
 }
 
-/// The names that a heal takes away are in its keys, what they hold is not: two names of one file go
-/// at once, by two heals or by a heal and a removal, and the last of them leaves the mark.
+/// A heal's conflict keys cover the entries it removes, but not their objects. Two entries of one
+/// file can thus be removed concurrently, by two heals or by a heal and an unlink. The last removal
+/// must create the orphan marker.
 #[test_macros::needs_root]
 #[test]
 fn a_file_whose_names_go_at_once_is_marked_by_the_last() {
@@ -348,8 +350,9 @@ fn a_file_whose_names_go_at_once_is_marked_by_the_last() {
     }
 }
 
-/// A heal takes the name that a file had, and the file gets another one by a change that was made where it had both. It
-/// was taken for removed when this copy became the primary.
+/// A heal removes a file's only entry, and a link ordered on the primary then adds another. A
+/// leftover orphan marker would make this replica treat the file as deleted once it becomes
+/// primary.
 #[test_macros::needs_root]
 #[test]
 fn a_file_that_gets_another_name_while_it_is_healed_is_not_removed() {
@@ -370,8 +373,8 @@ fn a_file_that_gets_another_name_while_it_is_healed_is_not_removed() {
     assert!(fix.brick().orphans().unwrap().is_empty());
 }
 
-/// A file is freed while a heal takes its last name: it is gone, or waits with its mark. Without a mark
-/// nobody would ever free it.
+/// A free races with a heal that removes the file's last entry. The file must end up freed or
+/// marked as an orphan; without a marker it would leak.
 #[test_macros::needs_root]
 #[test]
 fn a_file_that_is_freed_while_it_loses_its_name_keeps_its_mark() {

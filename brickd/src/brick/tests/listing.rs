@@ -1,4 +1,4 @@
-//! Listings.
+//! Tests of directory listings.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use mortar_proto::data::{DirEntry, ReadDir};
 
 use super::*;
 
-/// All pages of a listing; `between` runs after the first.
+/// Reads all pages of a directory listing, running `between` after the first page.
 fn list(
     fix: &Fixture,
     dir: Gfid,
@@ -100,7 +100,7 @@ fn changes_during_a_listing_show_and_nothing_is_lost_or_doubled() {
     }
     let again = list(&fix, dir, 0, true, || ());
     assert_eq!(again.len(), 200);
-    // A name that came back as another type.
+    // An entry that is recreated with another file type.
     let (name, gfid) = &made[60];
     fix.apply(unlink(dir, name, *gfid, false));
     fix.dir(dir, name);

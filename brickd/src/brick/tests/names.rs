@@ -1,4 +1,4 @@
-//! Making, linking, removing and renaming.
+//! Tests of create, link, unlink and rename.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -33,7 +33,7 @@ fn rename(from: (Gfid, &str), gfid: Gfid, to: (Gfid, &str), replaced: Option<Gfi
     }
 }
 
-/// One of every type, with modes that a umask or an owner would change.
+/// One mode per file type, with bits that a umask or a chown would clear.
 const TYPES: [u32; 7] = [
     libc::S_IFREG | 0o4755,
     libc::S_IFDIR | 0o2770,
@@ -81,7 +81,7 @@ fn every_type_is_made_complete_and_found_again() {
             assert_eq!(
                 (object.gfid, object.mode),
                 (Some(*gfid), *mode),
-                "life {life}"
+                "incarnation {life}"
             );
             assert_eq!((object.uid, object.gid, object.rdev), (1000, 1001, *rdev));
             assert_eq!(
@@ -98,7 +98,7 @@ fn every_type_is_made_complete_and_found_again() {
                 1
             };
             assert_eq!(object.nlink, nlink);
-            // Applied again: nothing to do.
+            // Reapplying the change is a no-op.
             fix.brick().apply(change, &[]).unwrap();
         }
         let last = made.last().unwrap();
@@ -121,9 +121,9 @@ fn a_file_without_a_name_is_an_orphan_until_it_gets_one() {
     let root = fix.object(Gfid::ROOT);
     for life in 0..2 {
         let object = fix.object(named);
-        assert_eq!((object.nlink, object.size), (0, 7), "life {life}");
+        assert_eq!((object.nlink, object.size), (0, 7), "incarnation {life}");
         assert_eq!(fix.brick().orphans().unwrap().len(), 2);
-        // Applied again: nothing to do.
+        // Reapplying the changes is a no-op.
         for change in &made {
             fix.brick().apply(change, &[]).unwrap();
         }
@@ -243,7 +243,8 @@ fn the_last_name_frees_unless_somebody_has_it_open() {
     assert!(fix.handles().is_empty());
 }
 
-/// A full disk may let the name go and not what follows: the change is then applied once more.
+/// On a full disk, the entry may be removed while the following steps fail. The change is then
+/// reapplied.
 #[test_macros::needs_root]
 #[test]
 fn a_removal_that_was_cut_in_two_is_finished() {
@@ -283,7 +284,7 @@ fn a_big_file_is_freed_in_the_background() {
     let txn = fix.root().join(".mortar/txn");
     let until = std::time::Instant::now() + std::time::Duration::from_secs(20);
     while std::fs::read_dir(&txn).unwrap().count() > 0 {
-        assert!(std::time::Instant::now() < until, "not freed");
+        assert!(std::time::Instant::now() < until, "the large file was not freed in time");
         std::thread::yield_now();
     }
 }
@@ -309,14 +310,14 @@ fn renames_move_replace_and_are_done_once() {
     assert_eq!(fix.object(a).ctime, change.time);
     assert_ne!(fix.object(a).mtime, change.time);
 
-    // Replaced and open: an orphan.
+    // A replaced file that is open becomes an orphan.
     let c = fix.file(two, "c");
     let mut step = rename((two, "c"), c, (two, "b"), Some(a));
     step.replaced_orphan = true;
     fix.apply(Step::Rename(step));
     assert_eq!(fix.brick().orphans().unwrap(), [a]);
 
-    // A directory over an empty one; its handle goes.
+    // A directory replaces an empty one, whose handle is removed.
     let (sub, old) = (fix.dir(one, "sub"), fix.dir(two, "old"));
     fix.file(sub, "inside");
     fix.apply(Step::Rename(rename(
@@ -333,7 +334,7 @@ fn renames_move_replace_and_are_done_once() {
     );
     assert_eq!((fix.object(one).nlink, fix.object(two).nlink), (2, 3));
 
-    // Taken, and not to be replaced.
+    // The destination exists and must not be replaced.
     let mut step = rename((two, "b"), c, (two, "old"), None);
     step.how = RenameMode::RenameNoreplace as i32;
     assert_eq!(fix.refused(Step::Rename(step)), FsError::Exists);
@@ -415,7 +416,7 @@ fn paths_are_found_for_people() {
     let mut paths: Vec<_> = fix.brick().paths_of(&asked).into_values().collect();
     paths.sort();
     assert_eq!(paths, ["/", "/d/f", "/d/sub", "/d/sub/deep", "/other"]);
-    // A name whose object lives in another replica set is shown where clients see it.
+    // An entry whose object is in another replica set resolves to the path that clients see.
     let pointers = fix.dir(Gfid::ROOT, POINTERS_DIR);
     let (of_sub, of_root) = (
         fix.dir(pointers, &sub.to_string()),
@@ -433,8 +434,8 @@ fn paths_are_found_for_people() {
     );
 }
 
-/// A heal reads what is being made. Until a symlink bears its gfid, it looks like the handle of a directory, and one that
-/// leads nowhere is taken away.
+/// A heal may read an object during its creation. Until a symlink has its gfid, it looks like a
+/// stale directory handle, which would be removed.
 #[test_macros::needs_root]
 #[test]
 fn a_symlink_stays_although_somebody_looks_while_it_is_made() {
@@ -446,7 +447,7 @@ fn a_symlink_stays_although_somebody_looks_while_it_is_made() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while let Some(next) = links.get(made.load(Ordering::Acquire)) {
-                // It is there, or not yet.
+                // The object may not exist yet.
                 let _ = fix.brick().object(*next);
             }
         });
@@ -468,7 +469,7 @@ fn a_symlink_stays_although_somebody_looks_while_it_is_made() {
     }
 }
 
-/// Primaries look for such folders all the time, and the brick remembers which are missing.
+/// Primaries look up pointer directories constantly, so the brick caches which ones are missing.
 #[test_macros::needs_root]
 #[test]
 fn a_folder_of_pointers_is_found_as_soon_as_it_is_made() {
@@ -480,7 +481,7 @@ fn a_folder_of_pointers_is_found_as_soon_as_it_is_made() {
             assert_eq!(missing.fs_error(), FsError::NotFound);
         }
         fix.apply(create(Gfid::ROOT, "folder", folder, libc::S_IFDIR | 0o700));
-        // As when others have taken its place in memory: the disk is asked.
+        // Simulate a cache eviction to force a disk lookup.
         fix.brick().inner.hot.remove(folder);
         assert_eq!(fix.object(folder).gfid, Some(folder));
         fix.apply(rmdir(Gfid::ROOT, "folder", folder));
@@ -528,7 +529,7 @@ fn what_was_removed_is_freed_soon_and_before_the_brick_is_closed() {
     assert_eq!(open_and_removed(&fix), 0);
 }
 
-/// Each page of a check goes on in what was listed for the first one.
+/// Later pages of a check are served from the listing cached for the first page.
 #[test_macros::needs_root]
 #[test]
 fn handles_are_told_in_order_page_by_page() {
@@ -556,7 +557,7 @@ fn handles_are_told_in_order_page_by_page() {
     for order in [CheckOrder::CheckByGfid, CheckOrder::CheckByAge] {
         made.sort_by_key(|gfid| place_in(order, *gfid));
         assert_eq!(all_pages(order, &|| ()), made);
-        // Another check that begins in between takes nothing away from this one.
+        // A concurrent check that clears the cache does not affect this one's result.
         assert_eq!(all_pages(order, &|| fix.brick().forget_listed()), made);
         made.push(fix.file(Gfid::ROOT, &format!("{order:?}")));
         made.sort_by_key(|gfid| place_in(order, *gfid));

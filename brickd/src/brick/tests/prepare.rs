@@ -1,4 +1,4 @@
-//! Which folders become bricks, and which are served.
+//! Tests of brick validation, initialization, opening and teardown.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn refusal<T: std::fmt::Debug>(done: Result<T, BrickError>) -> String {
             );
             sentence
         }
-        Ok(done) => panic!("not refused: {done:?}"),
+        Ok(done) => panic!("expected an error: {done:?}"),
     }
 }
 
@@ -137,7 +137,7 @@ fn unmake_takes_back_what_make_made() {
     assert_eq!(std::fs::read_dir(&path).unwrap().count(), 0);
 }
 
-/// Files that were there before the brick are nobody else's to remove.
+/// Files that predate the brick must not be deleted with it.
 #[test_macros::needs_root]
 #[test]
 fn what_was_in_the_way_of_a_name_outlives_the_brick() {
@@ -161,7 +161,8 @@ fn what_was_in_the_way_of_a_name_outlives_the_brick() {
     assert_eq!(text, "text");
 }
 
-/// Whoever fills a brick anew emptied its folder, or put a copy of another brick there.
+/// Before a brick is rebuilt, its directory may have been emptied or replaced with a copy of
+/// another brick.
 #[test_macros::needs_root]
 #[test]
 fn a_folder_that_was_a_brick_is_freed_to_be_one_again() {

@@ -1,4 +1,4 @@
-//! What survives: an orderly close, a crash, a restore to another disk.
+//! Tests of persistence across a clean shutdown, a crash, and a restore to another disk.
 
 use mortar_proto::data::{CopySynced, EpochRef, FsyncStep};
 use mortar_proto::registry::{Copy, Epoch};
@@ -96,18 +96,18 @@ fn counters_after_a_crash_are_never_those_of_other_content() {
         );
         let floor = fix.brick().stored_state().last_number;
         assert!(floor >= before.attr_counter);
-        // As the layers above do: numbers go on beyond what can have been used.
+        // Like the upper layers, continue above every change number that may have been used.
         fix.next.store(floor + 1, Ordering::Relaxed);
         fix.write(changed, 0, b"new");
-        assert!(seen.insert(fix.object(changed).data_counter), "life {life}");
+        assert!(seen.insert(fix.object(changed).data_counter), "incarnation {life}");
     }
     let counter = fix.object(synced).data_counter;
     fix.reopen();
     assert_eq!(fix.object(synced).data_counter, counter);
 }
 
-/// A counter is epoch << 40 and more. What was stored had 48 bits of it: from epoch 256 on an object that
-/// was read from the disk again seemed older than before.
+/// Counters start at epoch << 40. If only 48 bits were stored, an object reloaded from disk would
+/// appear older from epoch 256 on.
 #[test_macros::needs_root]
 #[test]
 fn counters_of_a_late_epoch_are_stored_whole() {
@@ -146,7 +146,8 @@ fn a_brick_of_release_0_1_0_is_read_and_becomes_one_of_this() {
     };
     for name in ["changed", "left"] {
         let whole = xattr_of(name);
-        // Version, gfid, flags, ctime; counters without their upper 16 bits; when it was written.
+        // Version; gfid, flags and ctime; the counters without their upper 16 bits; the write-back
+        // time.
         let short = [
             &[1],
             &whole[1..26],
@@ -205,7 +206,7 @@ fn a_crash_leaves_no_half_made_object() {
         )
         .unwrap();
         std::fs::write(root.join(format!(".mortar/orphan/{file}")), "").unwrap();
-        // Its handle is there, its marker is not yet.
+        // The handle exists, but the orphan marker does not yet.
         std::fs::remove_file(root.join(format!(".mortar/orphan/{unnamed}"))).unwrap();
     });
     let mut expected = vec![file, orphan, dir];
@@ -231,8 +232,8 @@ fn a_brick_restored_elsewhere_finds_its_directories_again() {
     let file = fix.file(inner, "f");
     fix.write(file, 0, b"text");
     fix.brick = None;
-    // Handles of another disk: those of directories lead nowhere or elsewhere, those of files
-    // are lost.
+    // Simulate handles from another disk: directory handles are stale or refer to the wrong inode,
+    // and file handles are missing.
     let handle = |gfid: Gfid| {
         let bucket = format!("{:06x}", gfid.clock_us() >> 28);
         fix.root()
@@ -282,8 +283,8 @@ fn a_brick_copied_without_its_hard_links_is_made_whole() {
     assert_eq!(*fix.brick().inner.walks.lock().unwrap(), 0);
 }
 
-/// The housekeeper takes the list of what is dirty and puts back what was changed lately. A sync in
-/// that moment found nothing to write, and confirmed what was in memory alone.
+/// The housekeeping thread drains the dirty list and requeues recently changed inodes. A sync in
+/// that window must not find the list empty and acknowledge metadata that is only in memory.
 #[test_macros::needs_root]
 #[test]
 fn a_sync_passes_by_nothing_that_others_have_in_their_hands() {
@@ -302,7 +303,7 @@ fn a_sync_passes_by_nothing_that_others_have_in_their_hands() {
                 }
             });
         }
-        // Also when the test fails: the scope waits for them.
+        // Stop the threads even if the test fails, because the scope joins them.
         let _end = Sets(&stop);
         for _ in 0..300 {
             fix.write(file, 0, b"changed");

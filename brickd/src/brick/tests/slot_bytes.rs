@@ -1,4 +1,4 @@
-//! The bytes of each slot are counted.
+//! Tests of per-slot usage accounting.
 
 use mortar_common::placement::Slot;
 use mortar_proto::data::{FallocateStep, FreeStep};
@@ -6,10 +6,10 @@ use mortar_proto::data::{FallocateStep, FreeStep};
 use super::*;
 
 const MIB: u64 = 1 << 20;
-/// A file's last block, and what a disk keeps for itself.
+/// Allowance for a file's last block and file system overhead.
 const SLACK: u64 = MIB / 8;
 
-/// A file in this slot, with so many bytes.
+/// Creates a file in `slot` with `bytes` preallocated.
 fn filled(fix: &Fixture, name: &str, slot: Slot, bytes: u64) -> Gfid {
     let gfid = fix.maker.make_placed(slot);
     fix.apply(create(Gfid::ROOT, name, gfid, libc::S_IFREG | 0o644));
@@ -53,7 +53,7 @@ fn a_slot_holds_what_its_files_take() {
     holds(&fix, one, 3 * MIB);
     fix.reopen();
     holds(&fix, one, 3 * MIB);
-    // Not in memory any more, and one that is.
+    // Unlink one file that is not cached and one that is.
     fix.apply(unlink(Gfid::ROOT, "removed", removed, false));
     fix.apply(fallocate(grown, 0, 4 * MIB));
     fix.apply(unlink(Gfid::ROOT, "grown", grown, false));

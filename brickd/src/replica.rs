@@ -1,11 +1,12 @@
-//! Replication of one set: order, apply, sessions, leases, failover.
+//! Replication within one replica set: ordering and applying changes, sessions, leases and
+//! failover.
 //!
-//! [`core`] decides and knows neither clock, disk nor network; this module's threads tell it what
-//! happened and do what it says. [`plan`] turns a client's operation into an ordered change;
-//! [`memory`] is what every copy remembers of sessions, opens, locks and results.
+//! [`core`] is a state machine without clock, disk or network access; this module's threads feed it
+//! events and execute its commands. [`plan`] turns a client operation into an ordered change.
+//! [`memory`] holds the sessions, opens, locks and reply cache that every replica keeps.
 //!
-//! Lock order: order lock ([`streams`]), core, memory, absent copies; the key gate's lock is taken
-//! alone.
+//! Lock order: order lock ([`streams`]), core, session state, heal tracker. The conflict
+//! scheduler's lock is never held together with another lock.
 
 pub mod absent;
 mod background;
@@ -60,34 +61,34 @@ use self::split::{Conflicts, Returning};
 use crate::brick::{BrickError, HealSource};
 use crate::link::Stop;
 
-/// What clients have asked of a copy that stops is answered within this, or not at all.
+/// How long a halting replica waits for in-flight client requests to get their replies.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
 
-/// What is fixed for the life of a replica.
+/// Identity and configuration of a replica, fixed for as long as it runs.
 pub struct Setting {
-    /// This copy.
+    /// The id of this replica's brick.
     pub me: BrickId,
-    /// This life of it.
+    /// The brick's current incarnation.
     pub incarnation: Incarnation,
-    /// The volume.
+    /// The id of the volume that the brick belongs to.
     pub volume: VolumeId,
-    /// Its name.
+    /// The volume's name, for logs, messages and thread names.
     pub volume_name: String,
-    /// Which of its replica sets.
+    /// The index of the replica set within the volume.
     pub set: u32,
-    /// The brick's folder.
+    /// The brick's root directory.
     pub folder: std::path::PathBuf,
-    /// The volume's times.
+    /// The volume's heartbeat interval, lease duration and timeouts.
     pub timing: Timing,
 }
 
-/// One copy of a replica set, running.
+/// A running replica: one brick in its role as a member of a replica set.
 pub struct Replica {
     setting: Setting,
     store: Arc<dyn HealSource>,
     ports: Arc<dyn Ports>,
     core: Mutex<Core>,
-    /// Signalled after every event that may let a waiting request go on.
+    /// Signalled after every event that may unblock a waiting request.
     moved: Signal,
     memory: Mutex<Memory>,
     primary_since_ms: AtomicU64,
@@ -105,47 +106,53 @@ pub struct Replica {
     tail: Tail,
     follower: Follower,
     healing: Healing,
-    /// The comparison of in-sync copies that runs, or ran last. Taken alone.
+    /// The running or most recent scrub. Never locked together with another lock.
     scrub: Mutex<Option<Arc<crate::heal::scrub::Scrub>>>,
     bad_blocks: primary::scrub::BadBlocks,
     damaged: primary::scrub::DamagedFiles,
     conflicts: Conflicts,
-    /// Taken alone.
+    /// Never locked together with another lock.
     returning: Mutex<Returning>,
-    /// The epoch up to which a merge has begun to read what this copy did alone.
+    /// The epoch in which a merge last started reading this replica's standalone changes.
     read_epoch: AtomicU64,
     postponed: Postponed,
     times: Mutex<SetTime>,
-    /// Id of the last query that each copy has answered.
+    /// For each partner replica, the id of the newest state query that it has replied to.
     answered_queries: Mutex<HashMap<BrickId, u64>>,
-    /// Newest epoch handed to the disk; stores are made one at a time and never go back.
+    /// The newest epoch submitted to disk. The lock serializes stores, so the stored epoch never
+    /// regresses.
     stored_epoch: Mutex<u64>,
-    /// The highest number that `.mortar/volume` says is durable here.
+    /// The highest change number that `.mortar/volume` records as durable on this replica.
     recorded_sync: AtomicU64,
     disks: Disks,
-    /// The volume's limits: a brick that takes another's place may narrow them. Taken alone.
+    /// The volume's limits, which a replacement brick may lower. Never locked together with another
+    /// lock.
     limits: Mutex<Limits>,
     begins: Begins,
     debts: Debts,
     quarantine: primary::quarantine::Quarantine,
-    /// Where objects live; `None` in a volume of one replica set. Taken alone.
+    /// Maps slots to replica sets; `None` in a volume with one replica set. No other lock is
+    /// acquired while this one is held.
     layout: Mutex<Option<Arc<Layout>>>,
     layout_version: AtomicU64,
-    /// Taken before `layout`.
+    /// Locked before `layout`.
     newest_create: primary::serve::NewestCreate,
     usage: Usage,
     relocations: Relocations,
     stop: Arc<Stop>,
 }
 
-/// ms of CLOCK_BOOTTIME: goes on while the machine sleeps, never steps.
+/// Returns `CLOCK_BOOTTIME` in milliseconds. This clock is monotonic and keeps running during
+/// suspend.
 pub fn now_ms() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000
 }
 
 impl Replica {
-    /// Starts a copy on an opened brick: it finds out by itself what it is and may do.
+    /// Starts a replica and its timer threads on an opened brick. The replica determines its own
+    /// role from the brick's stored state, the registry `view` (if one is available yet) and its
+    /// partners.
     pub fn start(
         setting: Setting,
         limits: Limits,
@@ -221,19 +228,22 @@ impl Replica {
         replica
     }
 
-    /// What is fixed.
+    /// Returns the replica's identity and fixed configuration.
     pub fn setting(&self) -> &Setting {
         &self.setting
     }
 
-    /// Its present role and epoch.
+    /// Returns the replica's current role and epoch.
     pub fn role(&self) -> (Role, Epoch) {
         let core = self.lock_core();
         (core.role().clone(), core.epoch().clone())
     }
 
-    /// Why this copy waits: for `volume status`, and for commands that decide by it. A registry that
-    /// was recovered may not know of the brick that was last in sync with this one.
+    /// Returns why this replica is waiting for `awaited` instead of serving, as a reason code for
+    /// admin commands and a text for `volume status`.
+    ///
+    /// If the registry does not know the awaited brick, which can happen after `registry recover`,
+    /// the text includes the command to continue without that brick.
     pub fn why_it_waits(&self, awaited: Awaited) -> (CopyReason, String) {
         let name_of = |brick| self.ports.name_of(brick);
         let known = |brick: &BrickId| self.ports.bricks().contains(brick);
@@ -244,8 +254,8 @@ impl Replica {
                     format!("a brick that the registry does not know (any more), {brick}");
                 let waits = awaited.words(&unknown);
                 let words = format!(
-                    "{waits}. If it is lost for good, 'mortar volume heal {volume} split-brain \
-                     source-brick {me}' goes on with what this brick has"
+                    "{waits}. If that brick is permanently lost, run 'mortar volume heal \
+                     {volume} split-brain source-brick {me}' to continue with this brick's data"
                 );
                 (CopyReason::ReasonUnknownBrick, words)
             }
@@ -256,40 +266,44 @@ impl Replica {
         }
     }
 
-    /// The brick below.
+    /// Returns the storage backend of this replica's brick.
     pub fn store(&self) -> &Arc<dyn HealSource> {
         &self.store
     }
 
-    /// Whether somebody has an object open, or may have: sessions tell a new primary at first.
+    /// Returns whether any session has object `gfid` open. Always `true` while sessions are still
+    /// reclaiming their opens on a new primary.
     pub fn is_open(&self, gfid: Gfid) -> bool {
         self.lock_memory().is_open(gfid)
     }
 
-    /// Whether this copy is primary and frees files without a name, or will soon.
+    /// Returns whether this replica is primary and has orphans (unlinked files) that it expects to
+    /// free soon, without any client closing them first.
     pub fn frees_soon(&self) -> bool {
         self.role().0 == Role::Primary && self.lock_memory().frees_soon()
     }
 
-    /// The highest change number known, and up to which all copies in sync are known to have applied
-    /// them.
+    /// Returns the highest known change number, and the number up to which all in-sync replicas are
+    /// known to have applied every change.
     pub fn progress(&self) -> (u64, u64) {
         let core = self.lock_core();
         (core.last_number(), core.complete())
     }
 
-    /// The registry's applied state changed.
+    /// Passes an updated registry view to the core state machine and executes the resulting
+    /// commands.
     pub fn view(self: &Arc<Self>, view: RegistryView) {
         self.event(|core, now| core.view(view, now));
     }
 
-    /// What every copy of the volume can hold, from now on.
+    /// Updates the volume's limits: the maxima that every replica of the volume supports.
     pub fn set_limits(&self, limits: Limits) {
         *lock(&self.limits) = limits;
     }
 
-    /// Where objects of the volume live, from now on; no layout when it has one replica set. `version` is the
-    /// layout's.
+    /// Adopts version `version` of the volume's layout (the slot-to-replica-set map), and wakes
+    /// waiting requests if the version changed. `layout` is `None` for a volume with one replica
+    /// set.
     pub fn set_layout(&self, layout: Option<Layout>, version: u64) {
         let mut known = lock(&self.layout);
         if known.as_deref() != layout.as_ref() {
@@ -305,40 +319,46 @@ impl Replica {
         lock(&self.layout).clone()
     }
 
-    /// The version of the layout that this replica has adopted.
+    /// Returns the version of the volume layout that this replica has adopted.
     pub fn layout_version(&self) -> u64 {
         self.layout_version.load(Ordering::Acquire)
     }
 
-    /// Another copy's peer cannot be reached; no proof of anything. The stream to it is broken and
-    /// opened again: its own thread tells the core when it is down and when it is up. Telling the
-    /// core here would have it wait for a stream that, being whole, never comes up again.
+    /// Disconnects the replication stream to `brick`, whose peer is unreachable but not proven
+    /// dead. The stream's thread then reconnects.
+    ///
+    /// Only that thread reports to the core that the stream is down or up. Reporting it down from
+    /// here would leave the core waiting for a reconnect of a stream that never broke.
     pub fn unreachable(&self, brick: BrickId) {
         self.streams.shut(brick);
     }
 
-    /// Another copy is gone for certain.
+    /// Notifies the core state machine that `incarnation` of the partner replica `brick` is proven
+    /// dead; `gone` is the cause.
     pub fn gone(self: &Arc<Self>, brick: BrickId, incarnation: Incarnation, gone: Gone) {
         self.event(|core, now| core.gone(brick, incarnation, gone, now));
     }
 
-    /// The process in which another copy lived is gone for certain.
+    /// Notifies the core state machine that the brickd `process` that hosted the partner replica
+    /// `brick` is proven dead; `gone` is the cause.
     pub fn process_gone(self: &Arc<Self>, brick: BrickId, process: Incarnation, gone: Gone) {
         self.event(|core, now| core.process_gone(brick, process, gone, now));
     }
 
-    /// The operator says that this copy is the one to trust (`volume start V force BRICK`).
+    /// Makes this replica the authoritative one on the administrator's request (`volume start V
+    /// force BRICK`).
     pub fn trust(self: &Arc<Self>) {
         self.event(|core, now| core.operator_trusts_me(now));
     }
 
-    /// From here on this copy answers nothing and proposes nothing: its place is taken by whoever
-    /// hears its goodbye, which is said only now. It does not hand its place over itself, because
-    /// with two voters the other goes alone at the goodbye, and two epochs of one number would be
-    /// a split.
+    /// Stops serving requests and proposing epochs, and closes all streams and connections.
+    /// In-flight client requests first get a short time to complete, because their outcome could
+    /// not be reported later.
     ///
-    /// What clients have asked is answered first, if that is soon: nobody could tell them later
-    /// whether it was done.
+    /// A partner takes over when it receives this replica's goodbye message, which must be sent
+    /// only after the halt. The replica does not hand over by itself: with two voters the partner
+    /// continues standalone on the goodbye, and two epochs with the same number would be a
+    /// split-brain.
     pub fn halt(self: &Arc<Self>) {
         self.connections.shut(ANSWERED_WITHIN);
         self.stop.stop();
@@ -348,31 +368,35 @@ impl Replica {
         self.connections.close_all();
     }
 
-    /// The rest of an orderly stop, after [`Replica::halt`]: everything on disk.
+    /// Completes a clean shutdown after [`Replica::halt`]: stops the apply threads, syncs the brick
+    /// and persists the partners' sync progress. Failures are only logged.
     pub fn finish_stop(&self) {
         self.lanes.stop();
         if let Err(error) = self.store.sync_all() {
-            warn!(%error, "the brick could not be synced at its stop");
+            warn!(%error, "cannot sync the brick at shutdown");
             return;
         }
-        // No newer sync of its own, but what it has heard of the others' since the last.
+        // Leave this replica's own sync point unchanged; persist only the partners' progress
+        // received since the last store.
         if let Err(error) = self.store_synced(0) {
-            warn!(%error, "what the other copies have synced could not be written down");
+            warn!(%error, "cannot persist the sync progress of the other replicas at shutdown");
         }
     }
 
-    /// Whether [`Replica::halt`] was called.
+    /// Returns whether [`Replica::halt`] has been called.
     pub fn is_stopped(&self) -> bool {
         self.stop.is_stopped()
     }
 
-    /// Tells the core that something happened and does what it says.
+    /// Delivers an event by calling `happened` with the locked core state machine and the current
+    /// time, then executes the returned commands outside the lock.
     fn event(self: &Arc<Self>, happened: impl FnOnce(&mut Core, u64) -> Vec<Command>) {
         let commands = happened(&mut self.lock_core(), now_ms());
         self.run(commands);
     }
 
-    /// Carries out commands in their order, then wakes whoever waits for the core to move.
+    /// Executes the core's `commands` in order, then wakes the threads that wait for a core state
+    /// change.
     fn run(self: &Arc<Self>, commands: Vec<Command>) {
         if commands.is_empty() {
             return;
@@ -461,7 +485,7 @@ impl Replica {
         match role {
             Role::Stopped(_) if self.stop.is_stopped() => info!(volume, brick, "halted"),
             Role::Split | Role::Stopped(_) => {
-                warn!(volume, brick, epoch = number, ?role, "this copy is closed");
+                warn!(volume, brick, epoch = number, ?role, "replica is fenced and does not serve clients");
             }
             _ => info!(volume, brick, epoch = number, in_sync, ?role, "role"),
         }
@@ -471,19 +495,22 @@ impl Replica {
             return self.disk_failed(&failure);
         }
         self.conflicts.forget();
-        // Nothing of what this side names is to be answered for by the other one.
+        // Notify this host's replicas of the volume's other sets, so that objects referenced from
+        // this side of a partition are never served by the other side.
         self.ports.tell_siblings();
         if *role == Role::Primary {
             self.begin_as_primary();
         }
     }
 
-    /// What this copy is to those of other sets on this host.
+    /// Returns this replica's pairing state (such as paired, standalone or fenced), by which this
+    /// host's replicas of the volume's other sets pick the same side of a network partition.
     pub fn pairing(&self) -> Pairing {
         self.lock_core().pairing()
     }
 
-    /// Hears what this host's copies of other sets are.
+    /// Reads the pairing state of this host's replicas of the volume's other sets and passes it to
+    /// the core state machine.
     pub fn look_at_siblings(self: &Arc<Self>) {
         let siblings = self.ports.siblings();
         self.event(|core, now| core.siblings(siblings, now));
@@ -494,14 +521,14 @@ impl Replica {
         tracing::error!(
             brick = self.ports.name_of(self.setting.me),
             reason,
-            "the brick failed"
+            "brick failed: taking its replica offline"
         );
-        // What failed first says whether it is started by itself.
+        // The first failure determines whether the brick restarts automatically.
         if !matches!(self.role().0, Role::Stopped(_)) {
             self.disks.closes(failure);
         }
         self.event(|core, now| core.disk_failed(reason, now));
-        // The others need not wait until its silence is long enough.
+        // Send a goodbye so that the partners need not wait for the heartbeat timeout.
         for brick in self.ports.bricks() {
             if brick != self.setting.me {
                 let goodbye = Goodbye {
@@ -525,7 +552,7 @@ impl Replica {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sleeps until the core moved, or for a while; says whether it is worth trying again.
+    /// Blocks until the core's state changes or `time` elapses.
     fn wait_for_move(&self, time: Duration) {
         let core = self.lock_core();
         drop(self.moved.wait_timeout(core, time));
@@ -537,7 +564,8 @@ impl Replica {
         lock(&self.times).next(now_ns)
     }
 
-    /// A copy saw a change of this time: the next one here is later.
+    /// Records the timestamp of a replicated change, so that the next timestamp assigned by this
+    /// replica is later.
     fn saw_time(&self, time: data::Time) {
         lock(&self.times).saw(time);
     }

@@ -1,14 +1,17 @@
-//! What the other copies of the set may lack, kept on every in-sync copy.
+//! Tracks which changes each partner replica may be missing. Every in-sync replica does this.
 //!
-//! While a partner is in sync, [`Recent`] lists what changed since its last confirmed sync. When it goes out,
-//! that list becomes its marks, and from then on every change is marked before it is acknowledged. While this
-//! primary heals it, [`PartnerMarks::judge`] decides change by change.
+//! While a partner is in sync, [`Recent`] lists the changes since its last confirmed sync. When the
+//! partner is evicted, that list becomes its heal log, and from then on every change is logged
+//! before it is acknowledged. While this primary heals the partner, [`PartnerMarks::judge`] decides
+//! for each change whether to send or log it.
 //!
-//! What a copy noted of others is void once it has been healed itself: it missed changes.
+//! A replica that is itself being healed has missed changes, so it discards its records about
+//! others.
 //!
-//! With two voters the partner may have gone on alone too. Then it counts what this copy changed since, and not
-//! what the partner merely may lack: that is kept beside the marks ([`alone`]). Only a partner that was started
-//! anew meanwhile may truly lack what it may lack.
+//! With two voters the partner may have continued standalone too. A merge then needs the changes
+//! that this replica made since the eviction, without those that the partner is only possibly
+//! missing. A standalone log next to the heal log holds them ([`alone`]). Only a partner that has
+//! restarted in the meantime can really have lost the possibly missing changes.
 
 mod alone;
 mod doubt;
@@ -35,13 +38,13 @@ use crate::brick::{BrickError, HealSource, Store, StoredState};
 use crate::heal::{Marks, PartnerMarks, Recent, Scope, Touched, Trust, Verdict, Writer};
 use crate::steps::{is_durable, is_heal};
 
-/// Notes about every other copy.
+/// Tracks the sync progress, heal log and standalone log of every partner replica.
 pub struct Absent {
     me: BrickId,
     store: Arc<dyn HealSource>,
     writer: Writer,
     touched: Touched,
-    /// What people call a copy.
+    /// Returns a brick's display name for log messages.
     name_of: NameOf,
     inner: Mutex<Inner>,
 }
@@ -53,42 +56,48 @@ struct Inner {
     recent: Recent,
     partners: HashMap<BrickId, Partner>,
     synced_here: u64,
-    /// Sessions that bring what the other side of a split changed.
+    /// Sessions that merge in the changes of the fenced replica of a split-brain.
     merging: HashSet<u64>,
-    /// The last change when this copy first was in sync in this life.
+    /// The newest change number when this incarnation first came in sync.
     in_sync_from: Option<u64>,
-    /// Nothing is left of copies that are none of the set's.
+    /// Whether the on-disk logs of bricks that left the replica set have been removed.
     has_tidied: bool,
 }
 
-/// One other copy.
+/// The tracking state for one partner replica.
 #[derive(Default)]
 struct Partner {
-    /// It has confirmed that everything up to this number is durable there.
+    /// The partner has confirmed that all changes up to this number are durable on its disk.
     synced: u64,
-    /// The highest number it has itself recorded as durable, as it confirmed.
+    /// The highest change number that the partner has confirmed as recorded durable in its
+    /// `.mortar/volume`.
     recorded: u64,
-    /// Everything after this number has been noted here; `None` = nothing has.
+    /// All changes after this number are tracked for the partner; `None` if none are tracked.
     noted_after: Option<u64>,
-    /// What it lacks; `None` = it is in sync, as far as this copy knows.
+    /// The changes that the partner is missing; `None` if it is in sync as far as this replica
+    /// knows.
     marks: Option<Arc<PartnerMarks>>,
-    /// What was changed here, and cannot have been there, since it went out; with two voters only.
+    /// The changes made here since the partner's eviction, which it cannot have. Used only with two
+    /// voters.
     alone: Option<Arc<PartnerMarks>>,
-    /// Which of these changes it may have made too.
+    /// Identifies the standalone changes that the partner may have applied too.
     resent: Resent,
-    /// Being healed from here: changes numbered after this one are judged as they are numbered.
+    /// Set while this replica heals the partner: each change after this number is either sent or
+    /// logged when it is assigned its number.
     judged_after: Option<u64>,
-    /// It may hold what was never received here.
+    /// Set if the partner may hold changes that this replica never received.
     doubt: Option<Doubt>,
-    /// Its incarnation and page cache on the last stream between it and this replica.
+    /// The partner's incarnation and page cache id, from the last stream between it and this
+    /// replica.
     page_cache: Option<(Incarnation, u64)>,
 }
 
 impl Absent {
-    /// Notes of the copy `me`, whose brick is in `folder`.
+    /// Creates the tracker for replica `me`, whose brick is in the directory `folder`.
     pub fn new(store: Arc<dyn HealSource>, me: BrickId, folder: &Path) -> Self {
         let writer = Writer::here(folder).unwrap_or_else(|error| {
-            warn!(%error, "this boot cannot be told from another: marks will not be believed");
+            warn!(%error, "cannot identify the current boot: heal logs will be treated as incomplete after \
+                 a restart");
             Writer {
                 boot: mortar_common::ids::random_id().to_string(),
                 mount: 0,
@@ -97,7 +106,7 @@ impl Absent {
         Self::written_by(store, me, writer)
     }
 
-    /// Has the log name copies as people know them.
+    /// Sets the function that maps a brick id to its display name in log messages.
     pub fn with_names(self, name_of: impl Fn(BrickId) -> String + Send + Sync + 'static) -> Self {
         Absent {
             name_of: Box::new(name_of),
@@ -105,12 +114,12 @@ impl Absent {
         }
     }
 
-    /// Which page cache this copy writes through.
+    /// Returns the identity (boot and mount) of the page cache that this replica writes through.
     pub fn writer(&self) -> &Writer {
         &self.writer
     }
 
-    /// Notes of the copy `me`, whose page cache lives as long as `writer` says.
+    /// Creates the tracker for replica `me` with an explicit page cache identity, `writer`.
     pub fn written_by(store: Arc<dyn HealSource>, me: BrickId, writer: Writer) -> Self {
         Absent {
             me,
@@ -125,9 +134,9 @@ impl Absent {
         }
     }
 
-    /// Notes a change that this copy is about to apply: that what it touches is touched; for partners
-    /// in sync in the list of recent changes, for absent ones as marks, durable ones when the change
-    /// is itself a sync.
+    /// Records a change that this replica is about to apply: in the dirty time spans, in the list
+    /// of unsynced changes for in-sync partners, and in the logs of offline partners. The logs are
+    /// synced if the change itself promises durability.
     pub fn note(&self, change: &Change) -> Result<(), BrickError> {
         self.touched.before(change, now_ms())?;
         if is_heal(change) {
@@ -174,33 +183,36 @@ impl Absent {
         Ok(())
     }
 
-    /// Whether a change is not to be sent to a copy that is being healed, because something it
-    /// touches is marked there; it has been marked again then. Asked under the order lock.
+    /// Returns whether `change` must be withheld from the heal target `to` because it affects
+    /// something that is still dirty there. A withheld change is added to the heal log; a failure
+    /// to log it also returns `true`. Call with the order lock held.
     pub fn skips(&self, to: BrickId, change: &Change) -> bool {
         let marks = self.marks(to);
         match marks.map(|marks| marks.judge(change)) {
             Some(Ok(Verdict::Send)) | None => false,
             Some(Ok(Verdict::Marked)) => true,
             Some(Err(failure)) => {
-                warn!(%failure, "a mark could not be written down");
+                warn!(%failure, "cannot write a dirty record to the heal log");
                 true
             }
         }
     }
 
-    /// A copy that is being healed did not apply this change.
+    /// Adds `change` to the heal log of the heal target `copy`, which did not apply it.
     pub fn mark_again(&self, copy: BrickId, change: &Change) {
         if let Some(marks) = self.marks(copy)
             && let Err(failure) = marks.mark(change)
         {
-            warn!(%failure, "a mark could not be written down");
+            warn!(%failure, "cannot write a dirty record to the heal log");
         }
     }
 
-    /// This copy, in the life `incarnation`, has a role in an epoch; the highest number known is
-    /// `last`. In sync, it notes changes for the copies that the epoch lists. Once it is healed by
-    /// another, it lacks what changed without it: what it had noted of the set's `bricks` is not all
-    /// any more, and counts for nothing.
+    /// Updates the tracking after this replica (in `incarnation`) has taken `role` in `epoch`.
+    /// `last` is the highest known change number.
+    ///
+    /// If the epoch lists this replica as in sync, drops the logs of the other in-sync members and
+    /// tracks new changes for them. If this replica is being healed, it has missed changes, so its
+    /// records about the set's `bricks` are incomplete and are discarded.
     pub fn in_role(
         &self,
         role: &Role,
@@ -228,8 +240,9 @@ impl Absent {
         Ok(())
     }
 
-    /// Nothing is known of what other copies lack, neither in memory nor on the disk. What this copy
-    /// has touched stays known, and so does what it changed while its `healer` was out.
+    /// Discards the heal logs and unsynced changes of all partners, in memory and on disk. Keeps
+    /// this replica's dirty time spans, and the standalone log of the changes that it made while
+    /// `healer`, its heal source, was offline.
     fn void(&self, bricks: &[BrickId], healer: BrickId) -> Result<(), BrickError> {
         let mut inner = self.lock();
         self.find_alone(inner.partners.entry(healer).or_default(), healer)?;
@@ -249,7 +262,8 @@ impl Absent {
         Ok(())
     }
 
-    /// From now on, after the change `number`, what changes is noted for this in-sync copy.
+    /// Starts tracking the changes after `number` for the in-sync partner `copy`, unless they are
+    /// already tracked.
     pub(super) fn follow(&self, copy: BrickId, number: u64) {
         let mut inner = self.lock();
         let partner = inner.partners.entry(copy).or_default();
@@ -260,7 +274,8 @@ impl Absent {
         }
     }
 
-    /// A copy is in sync: it lacks nothing any more, and what was changed here alone it has.
+    /// Records that the partner `copy` is in sync again: deletes its heal log and standalone log,
+    /// and forgets all merge sessions.
     pub fn is_back(&self, copy: BrickId) {
         let mut inner = self.lock();
         inner.merging.clear();
@@ -272,9 +287,10 @@ impl Absent {
         self.end_marks(copy, marks);
     }
 
-    /// Marks that are done with go, also those that an earlier life wrote and nobody has read since:
-    /// they would be believed when the copy goes out again. Under the lock, or marks that are begun
-    /// meanwhile would go with them.
+    /// Deletes the heal log and standalone log of the partner `copy`, including unloaded files from
+    /// an earlier incarnation, which would otherwise be trusted at the partner's next eviction.
+    ///
+    /// Call with the tracker's lock held, or a concurrently created log could be deleted too.
     fn end_marks(&self, copy: BrickId, marks: [Option<Arc<PartnerMarks>>; 2]) {
         let names = [copy, alone::journal_of(copy)].map(PartnerMarks::file_name);
         let mut ended = marks
@@ -287,19 +303,20 @@ impl Absent {
             left.try_for_each(|name| self.store.replace_records(name, &[]))
         });
         if let Err(failure) = ended {
-            warn!(%failure, "marks that are done with could not be removed");
+            warn!(%failure, "cannot delete an obsolete heal log");
         }
     }
 
-    /// Copies that are none of the set's have left it for good: nothing is noted for them any more.
+    /// Stops tracking all partners that are no longer in the replica set, and deletes their logs.
+    /// Does nothing if this replica itself has left the set.
     ///
-    /// `bricks` is asked under the lock: so it knows every copy that is noted here already, and one
-    /// that has just come is not taken for one that has left.
+    /// `bricks` returns the set's members. It is called under the tracker's lock, so that a newly
+    /// added replica is not mistaken for a removed one.
     pub fn forget_all_but(&self, bricks: impl FnOnce() -> Vec<BrickId>) {
         let mut inner = self.lock();
         let bricks = bricks();
         if !bricks.contains(&self.me) {
-            return; // It is this copy that has left.
+            return; // This replica is the one that was removed.
         }
         let gone = inner.partners.keys().filter(|copy| !bricks.contains(copy));
         for copy in gone.copied().collect::<Vec<BrickId>>() {
@@ -307,11 +324,12 @@ impl Absent {
             let partner = inner.partners.remove(&copy).unwrap_or_default();
             info!(
                 copy = (self.name_of)(copy),
-                "a copy has left the set: what it lacks is forgotten"
+                "replica was removed from the replica set: discarding its heal log"
             );
             self.end_marks(copy, [partner.marks, partner.alone]);
         }
-        // What an earlier life wrote of copies that left while this one was down. In sync, it knows the set.
+        // Delete the logs that an earlier incarnation wrote for replicas removed while this one was
+        // down. Only an in-sync replica knows the set's membership reliably.
         if inner.in_sync_from.is_some() && !std::mem::replace(&mut inner.has_tidied, true) {
             self.end_marks_of_strangers(&bricks);
         }
@@ -326,11 +344,13 @@ impl Absent {
             left.try_for_each(|name| self.store.replace_records(name, &[]))
         });
         if let Err(failure) = ended {
-            warn!(%failure, "marks of copies that have left could not be removed");
+            warn!(%failure, "cannot delete the heal logs of removed replicas");
         }
     }
 
-    /// A copy went out of `epoch` and may lack `unanswered` on top of what it has not synced.
+    /// Creates or extends the heal log of the partner `copy`, which was evicted from `epoch`, with
+    /// its unsynced changes and the unacknowledged changes `unanswered`. If its unsynced changes
+    /// were not fully tracked, a new log also requires a comparison of the dirty time spans.
     pub fn went_out<'a>(
         &self,
         copy: BrickId,
@@ -364,7 +384,8 @@ impl Absent {
                 marks
             }
         };
-        // Only now: what a full disk did not take is written down once more.
+        // Reset the tracking only now, so that a log write that failed on a full disk can be
+        // retried.
         partner.noted_after = None;
         partner.judged_after = None;
         inner.recent.forget(copy);
@@ -374,14 +395,17 @@ impl Absent {
         info!(
             copy = (self.name_of)(copy),
             everything = !noted,
-            "what an absent copy lacks is written down"
+            "heal log written for an offline replica"
         );
         Ok(())
     }
 
-    /// The marks of a copy that is not in sync: those in memory, those of the disk, or else what
-    /// was touched is marked, and everything for a copy that never was in sync. `last_in_sync` is
-    /// the newest epoch that lists it.
+    /// Returns the heal log of the out-of-sync partner `copy`, loading it from disk or creating it
+    /// if needed.
+    ///
+    /// `last_in_sync` is the newest epoch that lists the partner. A new or incomplete log requires
+    /// a comparison of the dirty time spans, or of the whole brick if the partner was never in sync
+    /// (`None`).
     pub fn ensure(
         &self,
         copy: BrickId,
@@ -393,7 +417,7 @@ impl Absent {
             return Ok(Arc::clone(marks));
         }
         let store = Arc::clone(&self.store) as Arc<dyn Store>;
-        // A copy that never was in sync has no touched spans to speak of.
+        // Dirty time spans are meaningless for a replica that was never in sync.
         let in_doubt = last_in_sync.map_or(Scope::All, |_| Scope::Touched);
         let (known, writer) = (Arc::clone(&store), &self.writer);
         let loaded = PartnerMarks::load(known, copy, writer, last_in_sync, in_doubt)?;
@@ -402,7 +426,8 @@ impl Absent {
             Some((marks, Trust::Doubtful(why))) => {
                 info!(
                     copy = (self.name_of)(copy),
-                    why, "its marks are not all: what was touched will be compared too"
+                    why, "heal log may be incomplete: the heal will also compare the objects in \
+                         the dirty time spans"
                 );
                 Arc::new(marks)
             }
@@ -417,10 +442,12 @@ impl Absent {
         Ok(marks)
     }
 
-    /// This primary begins to heal a copy: changes after `number` are judged for it, and noted, as
-    /// they may be lost there again. `in_flight` are those before it that may not be applied here:
-    /// they are marked now, or the copy might be healed of all that is marked before they are.
-    /// Called under the order lock.
+    /// Records that this primary starts healing the partner `copy`. Each change after `number` is
+    /// from now on either sent or logged, and is also tracked as unsynced, because the partner may
+    /// lose it again. Call with the order lock held.
+    ///
+    /// `in_flight` are earlier changes that may not be applied locally yet. They are logged now;
+    /// otherwise the heal could drain the log before they reach it.
     pub fn heal_begins<'a>(
         &self,
         copy: BrickId,
@@ -442,17 +469,18 @@ impl Absent {
         Ok(())
     }
 
-    /// Whether a copy that is being healed lacks nothing, as far as is known here.
+    /// Returns whether the heal target `copy` has a heal log and that log is empty.
     pub fn lacks_nothing(&self, copy: BrickId) -> bool {
         self.marks(copy).is_some_and(|marks| marks.is_empty())
     }
 
-    /// The heal ended without the copy being in sync.
+    /// Records that the heal of the partner `copy` ended before it came in sync, and moves its
+    /// unsynced changes back into its heal log.
     pub fn heal_ends(&self, copy: BrickId) {
         let mut inner = self.lock();
         let begun = |partner: &mut Partner| partner.judged_after.take().is_some();
         if !inner.partners.get_mut(&copy).is_some_and(begun) {
-            return; // It went out meanwhile, and what was noted is in its marks.
+            return; // Already evicted: its unsynced changes are in its heal log.
         }
         let recent = inner.recent.since(copy);
         inner.recent.forget(copy);
@@ -463,11 +491,11 @@ impl Absent {
         if let Some(marks) = &partner.marks
             && let Err(failure) = marks.lost(&recent)
         {
-            warn!(%failure, "marks could not be written down");
+            warn!(%failure, "cannot write dirty records to the heal log after an aborted heal");
         }
     }
 
-    /// The marks of a copy, if it has any.
+    /// Returns the heal log of the partner `copy`, or `None` if none is loaded.
     pub fn marks(&self, copy: BrickId) -> Option<Arc<PartnerMarks>> {
         self.lock()
             .partners
@@ -475,7 +503,7 @@ impl Absent {
             .and_then(|partner| partner.marks.clone())
     }
 
-    /// All marks there are.
+    /// Returns the loaded heal logs of all partners.
     pub fn all_marks(&self) -> Vec<Arc<PartnerMarks>> {
         self.lock()
             .partners
@@ -484,8 +512,8 @@ impl Absent {
             .collect()
     }
 
-    /// Lets go of what was touched, is quiet, and is durable on all copies; `others` are all other
-    /// bricks of the set, every one of which must be in sync.
+    /// Drops the dirty time spans that are idle and whose changes are durable on all replicas.
+    /// `others` are all other bricks of the set; does nothing unless all of them are in sync.
     pub fn settle_touched(&self, others: &[BrickId]) -> Result<(), BrickError> {
         let (number, in_sync_from) = {
             let inner = self.lock();
@@ -507,8 +535,9 @@ impl Absent {
             .synced_everywhere(number, in_sync_from, now_ms())
     }
 
-    /// What another copy would be healed of if it came back now; `None`: as too little is known of
-    /// it, everything would be compared. Costs a copy of all that is noted: for checks.
+    /// Returns the dirty records from which the partner `copy` would be healed if it rejoined now,
+    /// or `None` if too little is tracked and a comparison would be needed. Clones all records, so
+    /// it is meant for checks only.
     pub fn may_lack(&self, copy: BrickId) -> Option<Marks> {
         let inner = self.lock();
         let partner = inner.partners.get(&copy)?;
@@ -531,17 +560,17 @@ impl Absent {
     }
 }
 
-/// Where a change is noted for a partner.
+/// How a change is recorded in a partner's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Goes {
     IntoMarks,
-    /// The partner may have made it too.
+    /// Record as in flight: the partner may have applied the change too.
     IntoSent,
-    /// It was judged as it was numbered.
+    /// Record nothing: the change was sent or logged when it was assigned its number.
     Nowhere,
 }
 
-/// What this copy knew of the others when it last wrote it down.
+/// Builds the initial partner table from the partners' sync points in the brick's stored state.
 fn recorded_by(stored: &StoredState) -> HashMap<BrickId, Partner> {
     let partner = |synced: &CopySynced| {
         let partner = Partner {

@@ -1,5 +1,7 @@
-//! Work on a thread of its own. A host may have no thread to give for a moment; what the core has
-//! ordered must happen all the same, or a stream, an epoch or a takeover would wait for ever.
+//! Runs background tasks on dedicated threads, and retries if a thread cannot be spawned.
+//!
+//! A host can run out of threads temporarily. The core's commands must still be executed, or a
+//! stream, an epoch proposal or a takeover would wait forever.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,8 +11,8 @@ use super::Replica;
 type Does<With> = Box<dyn FnOnce(&With) + Send>;
 type Work = Does<Arc<Replica>>;
 
-/// Work that waits for a thread. Bounded by what the core orders at a time: one stream and one heal
-/// a copy, one of each other kind.
+/// Tasks for which no thread could be spawned yet. Bounded by the core's outstanding commands: one
+/// stream and one heal per partner replica, and one task of each other kind.
 #[derive(Default)]
 pub struct Postponed(Mutex<Vec<(String, Work)>>);
 
@@ -21,26 +23,28 @@ impl Postponed {
 }
 
 impl Replica {
-    /// Does it on a thread of this name; later, if none can be started now.
+    /// Runs `work` on a new thread called `name`. If no thread can be spawned now, queues the task
+    /// for a retry.
     pub(super) fn in_background(
         self: &Arc<Self>,
         name: &str,
         work: impl FnOnce(&Arc<Replica>) + Send + 'static,
     ) {
         if let Some(error) = self.begin(name.to_owned(), Box::new(work)) {
-            // Of the host, and over when it has threads again: no reason to put this copy out.
-            tracing::warn!(%error, name, "no thread could be started; it is tried again");
+            // A temporary shortage on the host is no reason to evict this replica.
+            tracing::warn!(%error, name, "cannot spawn a thread for a background task; will retry");
         }
     }
 
-    /// Tries again what no thread could be started for.
+    /// Retries spawning a thread for each postponed background task.
     pub(super) fn begin_postponed(self: &Arc<Self>) {
         for (name, work) in std::mem::take(&mut *self.postponed.lock()) {
             self.begin(name, work);
         }
     }
 
-    /// The error, if it is postponed.
+    /// Spawns a thread called `name` for `work`. On failure, queues the task for a retry and
+    /// returns the spawn error.
     fn begin(self: &Arc<Self>, name: String, work: Work) -> Option<io::Error> {
         let replica = Arc::clone(self);
         let spawn = |body: Box<dyn FnOnce() + Send>| {
@@ -53,13 +57,15 @@ impl Replica {
     }
 }
 
-/// Gives the work to a thread, or back when there is none.
+/// Runs `work(&with)` on a thread started by `spawn`. If spawning fails, returns the error together
+/// with the unexecuted task.
 fn hand_over<With: Send + 'static>(
     spawn: impl FnOnce(Box<dyn FnOnce() + Send>) -> io::Result<()>,
     work: Does<With>,
     with: With,
 ) -> Result<(), (io::Error, Does<With>)> {
-    // A closure that is not started is dropped with all it holds, so it holds a share of the work.
+    // A failed spawn drops the closure and its captures, so the closure holds only a shared
+    // reference to the task.
     let shared = Arc::new(Mutex::new(Some(work)));
     let taken = Arc::clone(&shared);
     let take = move |from: &Mutex<Option<_>>| {
@@ -95,7 +101,7 @@ mod tests {
         });
         let none = |_| Err(io::Error::from(io::ErrorKind::WouldBlock));
         let Err((_, work)) = hand_over(none, work, 1) else {
-            panic!("it was started");
+            panic!("the spawn should have failed");
         };
         assert_eq!(done.load(Ordering::Relaxed), 0);
         let at_once = |body: Box<dyn FnOnce() + Send>| {

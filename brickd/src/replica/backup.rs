@@ -1,4 +1,4 @@
-//! The copies that follow a primary: they apply its changes in their order and say so.
+//! The backup role: applies the primary's changes in order and acknowledges them.
 
 pub mod follow;
 pub mod lanes;

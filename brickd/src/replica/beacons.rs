@@ -1,7 +1,7 @@
-//! What copies say of themselves on the links between peers.
+//! Heartbeats and state queries that replicas exchange over the links between peers.
 //!
-//! Nobody waits for a disk here while the core is locked: a guard lives to the end of its statement, so
-//! what is asked of the core is asked in one of its own.
+//! No disk I/O may happen here while the core is locked. A temporary guard lives until the end of
+//! its statement, so each read of the core is a separate statement.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use super::core::{AloneWork, Role};
 use super::{Replica, lock, now_ms};
 
 impl Replica {
-    /// A link message that names this copy.
+    /// Handles a link message addressed to this replica: a heartbeat, a state query, or a reply to
+    /// either.
     pub fn message(self: &Arc<Self>, message: link_message::What) {
         match message {
             link_message::What::Beacon(beacon) => {
@@ -45,16 +46,17 @@ impl Replica {
                     newest
                 };
                 if !newest {
-                    return; // An answer that was overtaken tells of the past.
+                    return; // Ignore a stale reply that arrived out of order.
                 }
                 self.event(|core, now| core.copy_state(state, now));
             }
-            link_message::What::Goodbye(_) => {} // The host turns it into `gone`.
+            link_message::What::Goodbye(_) => {} // The host reports it through `gone`.
         }
     }
 
-    /// What the primary's beacon tells of confirmed syncs: changes bring it too, but a quiet volume
-    /// has none.
+    /// Records the sync points carried by a heartbeat, if this replica is a backup and `from` is
+    /// its primary in the same `epoch`. Changes carry sync points too, but an idle volume has no
+    /// changes.
     fn hear_of_syncs(&self, from: BrickId, epoch: EpochRef, synced: &[CopySynced]) {
         let (role, mine) = self.role();
         let of_mine = EpochRef {

@@ -1,4 +1,5 @@
-//! Notices a brick that somebody took away or emptied. Another copy takes over then, and heals this one.
+//! Detects a brick that was removed or emptied externally, so that another replica takes over and
+//! heals this one.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use super::core::Role;
 use crate::brick::{BrickError, Look};
 
 impl Replica {
-    /// Looks at the brick without waiting for a change that fails.
+    /// Runs the periodic brick health check, and takes the replica offline if it fails. Detects a
+    /// lost brick even when no change is being applied.
     pub(super) fn look_at_brick(self: &Arc<Self>) {
         if matches!(self.role().0, Role::Stopped(_)) {
             return;
@@ -18,7 +20,9 @@ impl Replica {
         }
     }
 
-    /// Whether the brick's files still have their names, if another copy could give them back.
+    /// Checks that the brick's directory entries were not removed externally. Skipped unless
+    /// another in-sync replica could restore them. `look` selects a periodic check, which must fail
+    /// twice, or an immediate one.
     pub(in crate::replica) fn check_names(&self, look: Look) -> Result<(), BrickError> {
         let (role, epoch) = self.role();
         let can_be_healed = match role {
@@ -37,7 +41,8 @@ impl Replica {
         }
     }
 
-    /// Why a change was refused here. What it needs may have been removed from the brick by somebody else.
+    /// Returns the root cause of a change that the brick refused with `failure`: the brick check's
+    /// error if files were removed from the brick externally, otherwise `failure` itself.
     pub(in crate::replica) fn why_refused(&self, failure: BrickError) -> BrickError {
         let is_difference = matches!(failure, BrickError::Refused { .. }) && !failure.is_for_room();
         match is_difference {

@@ -1,5 +1,5 @@
-//! What every copy knows of clients: their connections, and the [`memory`] of their sessions, opens,
-//! locks and results, which is the same on every copy.
+//! A replica's state about clients: their connections, and the sessions, opens, locks and reply
+//! cache in [`memory`], which are identical on every replica.
 
 pub mod connections;
 pub mod lost_names;

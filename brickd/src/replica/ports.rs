@@ -1,4 +1,4 @@
-//! What a replica needs of the process around it.
+//! The interface through which a replica uses the brickd process that hosts it.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -11,9 +11,12 @@ use mortar_proto::registry::Epoch;
 
 use super::core::{Proposed, RegistryView, Siblings};
 
-/// The registry, the other replicas and the other sets. Calls that need an answer from them block.
+/// A replica's access to the registry, its partner replicas and the volume's other replica sets.
+/// Calls that need a reply block.
 pub trait Ports: Send + Sync {
-    /// Compare-and-set of the set's epoch in the registry. Not begun any more once `wanted` says no.
+    /// Replaces the replica set's epoch in the registry with `next` if it is still `expect`
+    /// (compare-and-set). `lone` lists the standalone ancestors of `next` that are not registered
+    /// yet. No attempt is started once `wanted` returns `false`.
     fn propose(
         &self,
         expect: EpochRef,
@@ -21,39 +24,47 @@ pub trait Ports: Send + Sync {
         lone: &[Epoch],
         wanted: StillWanted,
     ) -> Proposed;
-    /// A linearizable read of the set; `None` without quorum.
+    /// Reads the replica set's state from the registry linearizably. Returns `None` without quorum.
     fn read_registry(&self) -> Option<RegistryView>;
-    /// Opens a data connection to another copy's peer.
+    /// Opens a data connection to the peer that hosts brick `to`, and returns it with that peer's
+    /// handshake.
     ///
     /// # Errors
     /// As [`crate::link::open`].
     fn connect(&self, to: BrickId, hello: Hello) -> Result<(TcpStream, Hello), FrameError>;
-    /// Sends a link message to another copy's peer, without waiting.
+    /// Sends a link message to the peer that hosts brick `to`, without blocking.
     fn send(&self, to: BrickId, message: link_message::What);
-    /// The newest epoch known to list this copy as in sync.
+    /// Returns the newest epoch known to list `brick` as in sync, or `None` if there is none.
     fn last_in_sync(&self, brick: BrickId) -> Option<EpochRef>;
-    /// Every brick of the set.
+    /// Returns the ids of all bricks in the replica set, including this one.
     fn bricks(&self) -> Vec<BrickId>;
-    /// `HOST:/path` of a copy, for people to read.
+    /// Returns the display name (`HOST:/path`) of `brick`.
     fn name_of(&self, brick: BrickId) -> String;
-    /// Whether the registry lists every copy of a replica set of the volume as in sync.
+    /// Returns whether the registry lists every replica of the volume's replica set `set` as in
+    /// sync.
     fn is_whole(&self, set: SetIndex) -> bool;
-    /// Records in the registry that these objects live in this set, or returns its refusal.
+    /// Records in the registry that the objects `gfids` are stored in this replica set, although
+    /// layout `layout_version` maps them to another. Returns the registry's reason if it refuses.
     fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String>;
-    /// What every other peer of the pool can do: see `LEVEL` in `proto/src/wire.rs`.
+    /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting
+    /// an unknown level as 0. See `LEVEL` in `proto/src/wire.rs`.
     fn level_of_others(&self) -> u32;
-    /// Whether two sides that both went on alone merge by themselves.
+    /// Returns whether the volume merges the two replicas of a split-brain automatically.
     fn merges_splits(&self) -> bool;
-    /// What this host's copies of the volume's other replica sets say.
+    /// Returns the pairing state of this host's replicas of the volume's other replica sets, by
+    /// which all sets pick the same side of a network partition.
     fn siblings(&self) -> Siblings;
-    /// Has this host's copies of the volume's other replica sets ask for that again.
+    /// Makes this host's replicas of the volume's other replica sets re-read their siblings'
+    /// pairing state.
     fn tell_siblings(&self);
-    /// Has operations done by another replica set of the volume: a result for each up to the first that
-    /// failed. `None`: that set did not answer in time.
+    /// Executes `ops` on another replica set of the volume, and returns one result per operation up
+    /// to the first failure. Returns `None` if the set does not reply within `patience`.
     fn ask(&self, set: SetIndex, ops: Vec<Op>, patience: Duration) -> Option<Vec<data::Result>> {
         self.ask_with(set, ops, &[], patience)
     }
-    /// The same, with the bytes of writes among them.
+    /// Executes `ops` on another replica set of the volume, with `payload` as the data of their
+    /// writes. Returns one result per operation up to the first failure, or `None` if the set does
+    /// not reply within `patience`.
     fn ask_with(
         &self,
         set: SetIndex,

@@ -1,5 +1,5 @@
-//! The serving side's part in a split: what the other side may bring, which files are in conflict,
-//! and what each copy tells of its time alone.
+//! A replica's part in resolving a split-brain: admitting the fenced replica's merge requests,
+//! tracking the files in conflict, and reporting its own standalone changes.
 
 mod returning;
 
@@ -26,28 +26,31 @@ use crate::split::version::{self, PATH_XATTR, Version};
 use crate::steps::{Effect, facts};
 pub use returning::Returning;
 
-/// A copy that does not say within this time which life it is in is asked at the next merge.
+/// Timeout for a partner's reply to the incarnation query. The query is repeated at the next merge
+/// attempt.
 const MEET_WITHIN_MS: u64 = 5_000;
-/// See [`MEET_WITHIN_MS`].
+/// Interval at which the reply to the incarnation query is polled.
 const MEET_POLL: Duration = Duration::from_millis(20);
-/// Entries of one copy in a report.
+/// Maximum number of entries that one replica lists in a split-brain report.
 const ENTRIES_LISTED: usize = 1_000;
 
-/// The files in conflict: those of which the folder of versions holds the other side's. That
-/// folder is the only record of it, and is replicated like any other.
+/// A cache of the files in conflict: those for which the `.split-brain` directory holds the fenced
+/// replica's version. That directory is the only record of conflicts, and is replicated like any
+/// other.
 #[derive(Default)]
 pub struct Conflicts {
-    /// `None`: not looked up since it last changed.
+    /// `None` if the directory has not been read since it last changed.
     known: Mutex<Option<HashSet<Gfid>>>,
 }
 
 impl Conflicts {
-    /// Looks them up again when they are asked for next.
+    /// Invalidates the cached set of files in conflict, so that the next query reloads it.
     pub fn forget(&self) {
         *self.lock() = None;
     }
 
-    /// A change is applied, which may have been one of the folder of versions.
+    /// Invalidates the cached set of files in conflict if the applied `change` modifies entries of
+    /// the `.split-brain` directory.
     pub fn applied(&self, change: &Change) {
         let of_folder = |step: &Step| facts(step).names_in(Gfid::SPLIT);
         if change.step.as_ref().is_some_and(of_folder) {
@@ -55,10 +58,11 @@ impl Conflicts {
         }
     }
 
-    /// Whether both sides changed this file, and nobody has decided yet.
+    /// Returns whether file `gfid` has an unresolved conflict because both replicas of a
+    /// split-brain changed it. Reloads the cache from `store` if needed.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn holds(&self, store: &dyn Store, gfid: Gfid) -> Result<bool, BrickError> {
         let mut known = self.lock();
         let conflicts = match &mut *known {
@@ -76,10 +80,11 @@ impl Conflicts {
     }
 }
 
-/// The versions that the folder of versions holds on this brick.
+/// Lists the conflicting file versions in this brick's `.split-brain` directory; the list is empty
+/// if the directory does not exist.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub fn versions(store: &dyn Store) -> Result<Vec<Version>, BrickError> {
     version::list(|page| match store.read_dir(page) {
         Ok(listed) => Ok(Some(listed)),
@@ -89,7 +94,9 @@ pub fn versions(store: &dyn Store) -> Result<Vec<Version>, BrickError> {
 }
 
 impl Replica {
-    /// Whether a client was last served by the other side of a split, and has to wait until that is merged.
+    /// Returns whether `request` must wait for a split-brain merge because its client was last
+    /// served by the fenced replica. Only applies if merging is automatic, and until the wait times
+    /// out.
     pub(super) fn waits_for_merge(&self, request: &Request) -> bool {
         let Some(served) = request.epoch.filter(|_| !merges(request)) else {
             return false;
@@ -102,8 +109,11 @@ impl Replica {
             && lock(&self.returning).is_to_wait(epoch, now_ms())
     }
 
-    /// A request that is not one of files, or one of a session that merges: whose changes are
-    /// nobody's own from here on.
+    /// Handles the split-brain merge protocol for `request`: registers a new merge session, whose
+    /// changes do not count as standalone changes, and executes `MergeEnd`.
+    ///
+    /// Returns the result if the request is handled here (EAGAIN if a partner did not reply to the
+    /// incarnation query), or `None` if it must be executed normally.
     pub(super) fn split_request(
         self: &std::sync::Arc<Self>,
         request: &Request,
@@ -131,17 +141,18 @@ impl Replica {
         }
     }
 
-    /// Before two copies that went their own ways merge: asks the other one which life it is in, and
-    /// takes into account what it may have lost with its last one. `None`: it does not answer.
+    /// Queries the incarnation of the partner `brick` before a split-brain merge, and adds to the
+    /// standalone log the changes that the partner may have lost in a restart. Returns the
+    /// incarnation, or `None` if no usable reply arrives in time.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn meet(&self, brick: BrickId) -> Result<Option<Incarnation>, BrickError> {
         let mut since_ms = now_ms();
         let until_ms = since_ms + MEET_WITHIN_MS;
         self.ports.send(brick, self.query(brick));
         while now_ms() < until_ms && !self.is_stopped() {
-            // The answer has the time of the question.
+            // The reply's id is the time at which the query was sent.
             let told = self.lock_core().state_of(brick).cloned();
             let told = told.filter(|state| state.id >= since_ms);
             if told.as_ref().is_some_and(|state| state.applying) {
@@ -158,15 +169,18 @@ impl Replica {
         Ok(None)
     }
 
-    /// The other bricks of the set.
+    /// Returns the ids of the other bricks in the replica set.
     pub(super) fn others(&self) -> Vec<BrickId> {
         let mut others = self.ports.bricks();
         others.retain(|brick| *brick != self.setting().me);
         others
     }
 
-    /// What another copy changed alone is here: durably, and then its way counts as settled. Not if
-    /// this copy was started anew meanwhile: what was brought before may be lost again.
+    /// Completes the merge of the fenced replica's standalone changes: syncs the brick, then
+    /// records in the core that the fenced replica's epoch is merged.
+    ///
+    /// The result is EAGAIN if the core rejects the merge, or if this replica has restarted since
+    /// the merge began and may have lost merged changes.
     fn end_merge(self: &std::sync::Arc<Self>, end: &MergeEnd) -> Result<data::Result, BrickError> {
         self.store.sync_all()?;
         let (brick, epoch) = (BrickId(end.brick), end.epoch.unwrap_or_default());
@@ -177,13 +191,14 @@ impl Replica {
         lock(&self.returning).merge_ends();
         info!(
             copy = self.ports.name_of(brick),
-            "what it changed alone is merged"
+            "split-brain merge complete: the standalone changes of the fenced replica are merged"
         );
         Ok(data::Result::default())
     }
 
-    /// Why a planned operation may not be done: it belongs to a file in conflict, or is a merge
-    /// that would take away what this side changed alone.
+    /// Returns the error with which a planned operation must be refused because of a split-brain,
+    /// or `None` if it may proceed. A normal operation on a file in conflict gets EIO; a merge
+    /// operation is refused if it would overwrite a standalone change of this replica.
     pub(super) fn split_refuses(
         &self,
         work: SplitWork,
@@ -215,11 +230,14 @@ impl Replica {
         }
     }
 
-    /// Whether an operation reads a file in conflict, or opens it once more: what the client's
-    /// kernel has cached of it would be read without another request.
+    /// Returns whether the normal client operation `op` reads, seeks in or reopens a file with an
+    /// unresolved split-brain conflict. `previous` is the file to use if `op` names none.
+    ///
+    /// A reopen counts because the client's kernel would serve its cached pages without another
+    /// request.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub(super) fn is_in_conflict(
         &self,
         op: &Op,
@@ -238,7 +256,9 @@ impl Replica {
         }
     }
 
-    /// What this copy changed while another was out, for who heals it.
+    /// Serves an `AloneMarks` request from the replica that heals this one: returns the next batch
+    /// of the standalone log with the gfid to continue from, or an empty result if no records
+    /// remain.
     pub(super) fn tell_changed_alone(&self, ask: &AloneMarks) -> data::Result {
         let alone = match self.absent.changed_alone(BrickId(ask.of_brick)) {
             Ok(alone) => alone,
@@ -261,8 +281,8 @@ impl Replica {
         }
     }
 
-    /// What `volume heal V info split-brain` lists of this copy: files in conflict with the place of
-    /// the other version; of a closed copy all that it changed alone.
+    /// Returns this replica's entries for `volume heal V info split-brain`: the files in conflict
+    /// with the path of their other version or, if the replica is fenced, its standalone changes.
     pub fn split_entries(&self) -> Vec<HealEntry> {
         let listed = if self.is_closed_by_a_split() {
             let others = self.others().into_iter();
@@ -271,7 +291,7 @@ impl Replica {
             self.entries_in_conflict()
         };
         listed.unwrap_or_else(|failure: BrickError| {
-            tracing::warn!(%failure, "files in conflict cannot be listed");
+            tracing::warn!(%failure, "cannot list the files in split-brain");
             Vec::new()
         })
     }
@@ -319,7 +339,7 @@ impl Replica {
         let entry = |summary: crate::heal::marks::Summary| HealEntry {
             path: paths.remove(&summary.gfid).unwrap_or_default(),
             gfid: summary.gfid.to_string(),
-            why: format!("changed here and not at {partner}"),
+            why: format!("changed on this brick but not on {partner}"),
             split_brain: true,
             healing: false,
             damaged: false,
@@ -327,33 +347,36 @@ impl Replica {
         summaries.into_iter().map(entry).collect()
     }
 
-    /// A merge is about to read what this copy did alone. A change that is still under way may be missed, and is not
-    /// acknowledged any more.
+    /// Records that a split-brain merge is about to read this replica's standalone changes. Changes
+    /// that are still in flight may be missed by the merge, and are no longer acknowledged.
     pub fn begins_to_merge(&self) {
         let epoch = self.lock_core().epoch_ref().number;
         self.read_epoch.store(epoch, Ordering::SeqCst);
     }
 
-    /// Whether a merge brings a change that was applied as this copy was closed.
+    /// Returns whether the split-brain merge will include a change that was applied while this
+    /// replica was being fenced. That holds if the replica was standalone and no merge has started
+    /// reading in its current epoch.
     pub(super) fn is_merged_too(&self) -> bool {
         let core = self.lock_core();
         core.was_closed_alone() && self.read_epoch.load(Ordering::SeqCst) < core.epoch_ref().number
     }
 
-    /// Whether a client may have had a file open when it was last served here.
+    /// Returns whether a client may have had file `gfid` open when this replica last served it.
     pub fn may_be_open(&self, gfid: Gfid) -> bool {
         self.lock_memory().is_open(gfid)
     }
 
-    /// Whether this copy is closed because both sides went on alone.
+    /// Returns whether this replica is fenced because of a split-brain.
     pub fn is_closed_by_a_split(&self) -> bool {
         self.role().0 == super::core::Role::Split
     }
 
-    /// What this copy changed while `partner` was out.
+    /// Returns the log of the changes that this replica made while `partner` was offline, or `None`
+    /// if it did not run standalone.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn changed_alone(
         &self,
         partner: BrickId,
@@ -362,7 +385,7 @@ impl Replica {
     }
 }
 
-/// Whether a request is part of a merge, or of a decision about a conflict.
+/// Returns whether `request` is part of a split-brain merge or of a conflict resolution.
 fn merges(request: &Request) -> bool {
     match request.split_work() {
         SplitWork::SplitNone => false,
@@ -370,10 +393,11 @@ fn merges(request: &Request) -> bool {
     }
 }
 
-/// What a step does to objects that are there: to one in conflict it is refused.
+/// Returns the existing objects that `step` modifies, renames, removes, reads or opens. The step is
+/// refused if any of them is in conflict.
 fn concerned(step: &Step) -> Vec<Gfid> {
     let facts = facts(step);
-    // A version that is moved over its file is the decision about it.
+    // Renaming a version out of `.split-brain` over its file resolves the conflict.
     if facts.moves_out_of(Gfid::SPLIT) {
         return Vec::new();
     }
@@ -384,7 +408,7 @@ fn concerned(step: &Step) -> Vec<Gfid> {
         | Effect::Removes(gfid)
         | Effect::Reads(gfid, _)
         | Effect::Opens(_, gfid) => Some(*gfid),
-        // With a change of the same object.
+        // Always accompanied by an `Effect::Changes` for the same object.
         Effect::Writes(..) => None,
         Effect::Name { .. }
         | Effect::Makes(_)

@@ -1,20 +1,20 @@
-//! What happens without being asked: the core's clock, periodic syncs, expiry of sessions.
+//! A replica's periodic tasks: core ticks, syncs and session expiry.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Replica;
 
-/// The core's clock ticks this often.
+/// Interval between ticks of the core state machine.
 const TICK: Duration = Duration::from_millis(50);
-/// Copies make what they have durable this often ([`SYNC_BYTES`] written make it sooner).
+/// Interval between periodic syncs of the brick. Writing [`SYNC_BYTES`] triggers one earlier.
 const SYNC_EVERY: Duration = Duration::from_secs(30);
-/// See [`SYNC_EVERY`].
+/// Number of bytes written since the last sync that triggers the next one.
 const SYNC_BYTES: u64 = 1 << 30;
-/// … and when nothing has changed for this long since a change: then a copy that goes out lacks
-/// only what changes afterwards.
+/// Idle time after the last change that triggers a sync, so that a replica evicted later misses
+/// only subsequent changes.
 const SYNC_QUIET: Duration = Duration::from_secs(3);
-/// Sessions are looked over this often.
+/// Interval between session maintenance passes.
 const SESSIONS_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) fn start(replica: &Arc<Replica>) {
@@ -43,7 +43,7 @@ pub(super) fn start(replica: &Arc<Replica>) {
     });
 }
 
-/// When a copy is to make durable what it has.
+/// Decides when a replica's next periodic sync is due.
 struct SyncDue {
     synced_at: Instant,
     synced_bytes: u64,
@@ -63,7 +63,8 @@ impl SyncDue {
         }
     }
 
-    /// Whether it is time, with the newest change and the bytes written so far.
+    /// Returns whether a sync is due by idle time, interval or bytes written. `number` is the
+    /// newest change number and `written_bytes` the total written so far.
     fn look(&mut self, number: u64, written_bytes: u64) -> bool {
         if number != self.newest_number {
             self.newest_number = number;
@@ -102,6 +103,6 @@ fn spawn(
         })
         .map(drop);
     if let Err(error) = spawned {
-        tracing::error!(%error, name, "no thread for a timer");
+        tracing::error!(%error, name, "cannot spawn a timer thread for the replica");
     }
 }

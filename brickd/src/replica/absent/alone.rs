@@ -1,11 +1,14 @@
-//! What was changed here while a partner was out, and may have been going on by itself.
+//! The standalone log: changes made here while a partner was offline and possibly running
+//! standalone too.
 //!
-//! The list begins as the partner goes out, and lives beside its marks, in the same form, until it is in sync
-//! again: whoever serves in between notes every change in it, also after a restart, before it serves.
+//! The log is created when the partner is evicted, and is kept next to its heal log, in the same
+//! format, until the partner is in sync again. Every incarnation that serves in between records
+//! every change in it, and reopens it after a restart before serving.
 //!
-//! The marks also have what the partner merely may lack. That counts as changed here only if the partner was
-//! started anew since it went out, because then it may have lost it. So two copies ask each other in which life
-//! they are before they merge (`Replica::meet`).
+//! The heal log also lists changes that the partner is only possibly missing. Those count as
+//! standalone changes only if the partner has restarted since its eviction, because only then can
+//! it have lost them. Two replicas therefore query each other's incarnation before they merge
+//! (`Replica::meet`).
 
 use std::sync::Arc;
 
@@ -20,15 +23,17 @@ use crate::heal::partner::Has;
 use crate::heal::{Marks, PartnerMarks, Scope, Trust};
 use crate::steps::is_heal;
 
-/// The journal lies beside the partner's marks, under a name that no brick has.
+/// Returns the pseudo brick id under which the standalone log for `partner` is stored next to its
+/// heal log. No real brick has that id.
 pub(super) fn journal_of(partner: BrickId) -> BrickId {
     BrickId(!partner.0)
 }
 
 impl Absent {
-    /// Records the page cache that the other end of a stream names in its handshake.
+    /// Records the partner's page cache id from the handshake of a replication stream.
     ///
-    /// A backup may never query the state of its primary, but every shared change passes a stream.
+    /// A backup may never query the state of its primary, but every shared change passes through a
+    /// stream.
     pub fn learn_page_cache(&self, hello: &Hello) {
         if hello.page_cache != 0 {
             let mut inner = self.lock();
@@ -37,17 +42,19 @@ impl Absent {
         }
     }
 
-    /// The page cache of this incarnation of a partner, if a stream has named it.
+    /// Returns the page cache id of incarnation `life` of `partner`, or `None` if the last recorded
+    /// stream handshake was not from that incarnation.
     pub fn page_cache_of(&self, partner: BrickId, life: Incarnation) -> Option<u64> {
         let (named_by, page_cache) = self.lock().partners.get(&partner)?.page_cache?;
         (named_by == life).then_some(page_cache)
     }
 
-    /// A partner goes out, and has no marks yet: from here on, beginning with what is `under_way`, what
-    /// changes is also kept by itself, durably from the first.
+    /// Starts the standalone log for `partner`, which is being evicted and has no heal log yet. The
+    /// log is created durably, and begins with the in-flight changes `under_way`; `ordered` says
+    /// which replica ordered them.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn goes_on_alone<'a>(
         &self,
         partner: BrickId,
@@ -59,7 +66,8 @@ impl Absent {
         let known = inner.partners.entry(partner).or_default();
         let alone = match &known.alone {
             Some(alone) => Arc::clone(alone),
-            // With marks it was out before, and only they say what was changed since.
+            // If a heal log exists, the partner was evicted before, and only that log lists the
+            // changes since then.
             None => self.begin_alone(known, partner, went_out)?,
         };
         let mut changes = Vec::new();
@@ -77,11 +85,11 @@ impl Absent {
         Ok(())
     }
 
-    /// This copy is about to serve while a partner is out: it goes on with the list of before its
-    /// start. Where nobody kept one, all that the partner may lack counts.
+    /// Reopens the standalone log for the offline `partner` before this replica starts serving. If
+    /// none was kept, creates one with all changes that the partner may be missing.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn stays_alone(&self, partner: BrickId) -> Result<(), BrickError> {
         if self.changed_alone(partner)?.is_none() {
             let mut inner = self.lock();
@@ -91,11 +99,12 @@ impl Absent {
         Ok(())
     }
 
-    /// What was changed here since a partner went out, as it was written down before this start if
-    /// need be. `None`: nothing was, so nobody went on alone here.
+    /// Returns the log of the changes made here since `partner` was evicted, loading it from disk
+    /// if needed. Returns `None` if no log exists, which means that this replica did not run
+    /// standalone.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn changed_alone(&self, partner: BrickId) -> Result<Option<Arc<PartnerMarks>>, BrickError> {
         let mut inner = self.lock();
         let known = inner.partners.entry(partner).or_default();
@@ -103,7 +112,7 @@ impl Absent {
         let Some(alone) = &known.alone else {
             return Ok(None);
         };
-        // Asked under the lock of the marks: what is touched later is marked by itself.
+        // Read the spans under the log's lock: any later change gets its own dirty record.
         alone.carried(|marks| -> Result<(), BrickError> {
             if marks.wants_spans() {
                 marks.lies_within(self.touched.spans()?);
@@ -113,8 +122,9 @@ impl Absent {
         Ok(Some(Arc::clone(alone)))
     }
 
-    /// Looks up the list of before this start. Marks without one are of a copy that served when
-    /// nobody kept it.
+    /// Loads the standalone log for `partner` from disk into `known`, unless it is already loaded.
+    /// If only a heal log exists, this replica served without keeping a standalone log, and one is
+    /// created from the heal log.
     pub(super) fn find_alone(
         &self,
         known: &mut Partner,
@@ -147,7 +157,8 @@ impl Absent {
         Ok(Arc::clone(known.alone.insert(Arc::new(begun))))
     }
 
-    /// The marks of a partner, of before this start if need be; none if it was in sync until now.
+    /// Returns a copy of the dirty records in the heal log of `partner`, read from disk if needed.
+    /// The result is empty if the partner was in sync until now.
     fn all_it_may_lack(&self, known: &Partner, partner: BrickId) -> Result<Marks, BrickError> {
         match &known.marks {
             Some(marks) => Ok(marks.look(Marks::clone)),
@@ -163,38 +174,42 @@ impl Absent {
         let loaded = PartnerMarks::load(store, journal, &self.writer, None, Scope::Touched)?;
         Ok(loaded.map(|(marks, trust)| {
             if let Trust::Doubtful(why) = trust {
-                tracing::info!(%journal, why, "what was changed alone is not known in detail");
+                tracing::info!(%journal, why, "heal log or standalone log may be incomplete: standalone changes are not \
+                     known individually");
             }
             marks
         }))
     }
 
-    /// The changes that a partner went out without an answer to. It is asked which of them it has.
+    /// Returns the ids of the changes that `partner` had not acknowledged when it was evicted. A
+    /// state query asks the partner which of them it has applied.
     pub fn unanswered(&self, partner: BrickId) -> Vec<u64> {
         let inner = self.lock();
         let known = inner.partners.get(&partner);
         known.map_or_else(Vec::new, |known| known.resent.unanswered())
     }
 
-    /// Those changes that this copy has too, out of what a partner has no answer to.
+    /// Returns the change ids in `asked`, the unacknowledged changes reported by `partner`, that
+    /// this replica has applied too.
     pub fn made(&self, partner: BrickId, asked: &[u64]) -> Vec<u64> {
         let inner = self.lock();
         let known = inner.partners.get(&partner);
         known.map_or_else(Vec::new, |known| known.resent.made(asked))
     }
 
-    /// A partner that went its own way lives as `life`. If that is not the life in which it went
-    /// out, it may have lost what it had not made durable by then: all that it may lack counts as
-    /// changed here.
+    /// Updates the standalone log before a split-brain merge, from the state that `partner`
+    /// reported: its incarnation `life`, its `page_cache` id (0 if not reported), and `made`, the
+    /// ids of the unacknowledged changes that it did apply.
     ///
-    /// It can lose that only with its `page_cache` (0 = it does not say). A kill takes nothing from it but what it
-    /// had not applied yet as it went out. And what it may lack since a merge began has also what that brought,
-    /// which is no change of this side.
+    /// If the partner has restarted since its eviction, it may have lost its unsynced changes, so
+    /// everything in its heal log counts as a standalone change of this replica.
     ///
-    /// It has `made` these of the changes to which it gave no answer.
+    /// That does not apply if its page cache survived: a process kill loses only the changes that
+    /// the partner had not yet applied at its eviction. The distinction matters because, once a
+    /// merge has started, the heal log also lists the merged changes, which did not originate here.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn partner_lives_as(
         &self,
         partner: BrickId,
@@ -229,28 +244,30 @@ impl Absent {
             };
             alone.take_in_all(&lacks)?;
         }
-        // Only now: a failure before this has all of it taken in again.
+        // Record the page cache last, so that the import is repeated after an earlier failure.
         match page_cache {
             0 => Ok(()),
             met => alone.met(met),
         }
     }
 
-    /// Changes of this session bring what the other side changed.
+    /// Registers `session` as a split-brain merge session, whose changes are left out of the
+    /// standalone log.
     pub fn merges(&self, session: u64) {
         self.lock().merging.insert(session);
     }
 
-    /// Whether [`Absent::merges`] was said of this session.
+    /// Returns whether `session` is registered as a split-brain merge session.
     pub fn is_merging(&self, session: u64) -> bool {
         self.lock().merging.contains(&session)
     }
 
-    /// Whether a step that brings what the others changed would take away what was changed here
-    /// alone. What is not known in detail is all thought changed.
+    /// Returns whether the merge step `step` would overwrite or remove something that this replica
+    /// changed while any of `others` was offline. Without a standalone log, everything counts as
+    /// changed. `link` says whether an unlink in the step removes the object's last link.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub fn would_lose(
         &self,
         others: &[BrickId],

@@ -1,8 +1,8 @@
-//! Copies that may hold what was never received here.
+//! Tracks evicted replicas that may hold changes that this replica never received.
 //!
-//! A copy that went out with another primary than this one may hold changes that were never sent here. So all
-//! of it is compared. That is not needed once the primary it went out with has gone on, and has sent a change
-//! here since.
+//! A replica that was evicted while another brick was primary may hold changes that were never sent
+//! here, so its heal must include a comparison. The comparison becomes unnecessary once that
+//! primary has continued in a later epoch and sent a change here.
 
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
@@ -11,19 +11,23 @@ use super::Absent;
 use crate::brick::BrickError;
 use crate::heal::{Marks, Scope};
 
-/// Why everything is marked for a copy, and what ends that.
+/// A suspected divergence that requires a comparison, and the condition that clears it.
 pub(super) struct Doubt {
-    /// The primary that sends this copy, too, whatever it has sent to that one …
+    /// The primary whose change of a later epoch clears the suspicion. Before such a change, it
+    /// sends this replica everything that it sent to the evicted one.
     cleared_by: BrickId,
-    /// … before what it orders in an epoch after this.
+    /// Only a change ordered in an epoch later than this one clears the suspicion.
     after: EpochRef,
-    /// The mark of everything that was made for it.
+    /// The generation of the comparison that was requested for this suspicion.
     generation: Option<u64>,
 }
 
 impl Absent {
-    /// A copy that went out of `epoch` may hold changes that were never received here: everything
-    /// is marked for it, until a change comes that `cleared_by` ordered in a later epoch.
+    /// Requires a comparison of the dirty time spans for the partner `copy`, which was evicted from
+    /// `epoch` and may hold changes never received here. The requirement is lifted when the primary
+    /// `cleared_by` sends a change of a later epoch; with `None` it stays.
+    ///
+    /// Does nothing if the partner has no heal log or a comparison is already required.
     pub fn doubt(
         &self,
         copy: BrickId,
@@ -38,7 +42,7 @@ impl Absent {
         if marks.look(|marks| marks.everything().is_some()) {
             return Ok(());
         }
-        // What it has more it has touched.
+        // Any extra change on the partner lies within its dirty time spans.
         marks.mark_everything(Scope::Touched)?;
         let generation = marks.look(Marks::everything);
         partner.doubt = cleared_by.map(|cleared_by| Doubt {
@@ -49,7 +53,8 @@ impl Absent {
         Ok(())
     }
 
-    /// A change has come that the primary `from` ordered in `epoch`.
+    /// Cancels the comparisons for suspected divergence that are made unnecessary by receiving a
+    /// change that the primary `from` ordered in `epoch`.
     pub fn received(&self, from: BrickId, epoch: EpochRef) -> Result<(), BrickError> {
         let mut inner = self.lock();
         for partner in inner.partners.values_mut() {

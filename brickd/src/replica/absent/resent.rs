@@ -1,8 +1,8 @@
-//! Requests that both sides of a split carried out.
+//! Detects requests that both replicas of a split-brain executed.
 //!
-//! A client that had no answer as the hosts lost each other sends its request again, to the side that it
-//! reaches. Both sides then have the same change. So it is no change of one side alone, and no reason for a
-//! conflict. Two copies tell each other of such requests before they merge.
+//! A client whose request was unanswered when the network partition began retries it on whichever
+//! replica it can reach. Both replicas then have the same change, which is neither a standalone
+//! change nor a conflict. The replicas exchange the ids of such changes before they merge.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -12,33 +12,36 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::heal::touch::{Touch, each_touch};
 
-/// Changes without an answer that are kept; more count as changed alone.
+/// Maximum number of unacknowledged changes tracked; any more count as standalone changes.
 const UNANSWERED_MAX: usize = 4_096;
-/// Slots of clients whose first request is kept; those of more count as not carried out here.
+/// Maximum number of session slots whose first request is tracked; requests on further slots count
+/// as not executed here.
 const SLOTS_MAX: usize = 65_536;
 
-/// Whether a change was ordered here, or came from the partner that went out.
+/// Which replica ordered an in-flight change: this one or the evicted partner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ordered {
-    /// The partner may not have it.
+    /// Ordered by this replica; the partner may not have received it.
     Here,
-    /// The partner has it, and may not know that it is here too.
+    /// Ordered by the partner, which has it but may not know that this replica does too.
     There,
 }
 
-/// What was under way as a partner went out, and what clients sent again.
+/// The changes that were in flight at a partner's eviction, and the requests that clients may have
+/// retried since.
 #[derive(Default)]
 pub(super) struct Resent {
-    /// Ordered here and not answered by the partner, by number.
+    /// Changes ordered here that the partner did not acknowledge, by change number.
     unanswered: BTreeMap<u64, Change>,
-    /// What this copy has of what the partner may hold for its own.
+    /// Ids of the changes applied here that the partner may consider its own standalone changes.
     made: HashSet<u64>,
-    /// The first request of each slot of a session since.
+    /// The sequence number of the first request on each (session, slot) since the eviction.
     first: HashMap<(u64, u32), u64>,
 }
 
 impl Resent {
-    /// A change was under way. `false`: it is not kept here.
+    /// Tracks a change that was in flight when the partner was evicted. Returns `false` if the
+    /// limit is reached and the change is not tracked.
     pub(super) fn is_under_way(&mut self, change: &Change, ordered: Ordered) -> bool {
         match ordered {
             Ordered::There => {
@@ -53,13 +56,15 @@ impl Resent {
         }
     }
 
-    /// A change is about to be applied here. Returns whether it was under way before.
+    /// Records a change that is about to be applied here, remembering it as a possible retry if it
+    /// belongs to the first request on its slot. Returns whether it is one of the changes that the
+    /// partner left unacknowledged.
     pub(super) fn note(&mut self, change: &Change) -> bool {
         if self.unanswered.contains_key(&change.number) {
             return true;
         }
         let slot = (change.session, change.slot);
-        // Housekeeping is nobody's request.
+        // Internal changes (session 0) belong to no client request.
         if change.session == 0 {
             return false;
         }
@@ -72,18 +77,20 @@ impl Resent {
         false
     }
 
-    /// The changes without an answer, as the partner is asked for them.
+    /// Returns the ids of the changes that the partner did not acknowledge, for a state query.
     pub(super) fn unanswered(&self) -> Vec<u64> {
         self.unanswered.values().map(id_of).collect()
     }
 
-    /// Those of the partner's changes without an answer that this copy has too.
+    /// Returns the ids in `asked`, the partner's unacknowledged changes, that this replica has
+    /// applied too.
     pub(super) fn made(&self, asked: &[u64]) -> Vec<u64> {
         let made = asked.iter().filter(|id| self.made.contains(id));
         made.copied().collect()
     }
 
-    /// The partner has these: what is left was changed here alone. `None`: it had answered everything.
+    /// Drains the unacknowledged changes and returns those whose ids are not in `made`, the ids
+    /// that the partner has applied. Returns `None` if there were no unacknowledged changes.
     pub(super) fn settle(&mut self, made: &[u64]) -> Option<Vec<Change>> {
         let unanswered = std::mem::take(&mut self.unanswered);
         let is_alone = |change: &Change| !made.contains(&id_of(change));
@@ -91,8 +98,10 @@ impl Resent {
     }
 }
 
-/// The same on both sides if the same request did the same to the same things. Releases tell each other these:
-/// what goes into them stays as it is.
+/// Hashes a change's request identity and the objects, entries and ranges that it affects, giving
+/// an id that is equal on both replicas if they executed the same request with the same effect.
+///
+/// Different releases exchange these ids, so the hash input must not change.
 fn id_of(change: &Change) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(&change.session.to_le_bytes());

@@ -1,4 +1,4 @@
-//! How far each copy has made durable what it applied.
+//! Tracks each replica's sync point: the change number up to which its applied changes are durable.
 
 use mortar_common::BrickId;
 use mortar_proto::data::{Change, CopySynced, change::Step};
@@ -9,8 +9,8 @@ use crate::brick::BrickError;
 use crate::heal::Scope;
 
 impl Absent {
-    /// A copy that is to be healed says up to which number it has recorded a sync. Less than it
-    /// has confirmed here means that it was rolled back: everything is compared.
+    /// Checks the heal target `copy` for a rollback. If the sync point `synced` that it reports is
+    /// lower than one that it confirmed earlier, its heal must compare the whole brick.
     pub fn returned(&self, copy: BrickId, synced: u64) -> Result<(), BrickError> {
         let (known, marks) = {
             let inner = self.lock();
@@ -24,7 +24,8 @@ impl Absent {
             Some(marks) if synced < known => {
                 warn!(
                     copy = (self.name_of)(copy),
-                    synced, known, "a copy was rolled back: everything is compared"
+                    synced, known, "replica was rolled back to an older state: the heal will compare the \
+                         whole brick"
                 );
                 marks.mark_everything(Scope::All)
             }
@@ -32,13 +33,15 @@ impl Absent {
         }
     }
 
-    /// A copy that is to be healed says that it was emptied, copied or rolled back.
+    /// Requires a comparison of the whole brick for the heal target `copy`, which reported that it
+    /// was emptied, copied or rolled back.
     pub fn lost_files(&self, copy: BrickId) -> Result<(), BrickError> {
         let marks = self.marks(copy);
         marks.map_or(Ok(()), |marks| marks.mark_everything(Scope::All))
     }
 
-    /// A copy (this one included) has confirmed a sync.
+    /// Records that replica `copy`, which may be this one, has made all changes up to `number`
+    /// durable.
     pub fn confirmed(&self, copy: BrickId, number: u64) {
         let mut inner = self.lock();
         if copy == self.me {
@@ -50,41 +53,49 @@ impl Absent {
         inner.recent.confirmed(copy, number);
     }
 
-    /// The primary tells what copies have confirmed. Nothing is taken over about this one: the
-    /// primary counts the syncs of a heal too, which are not recorded in `.mortar/volume`, and what
-    /// this copy says of itself must be found there by its next life.
+    /// Records the other replicas' sync points as reported by the primary.
+    ///
+    /// The entry for this replica is ignored. The primary also counts syncs during a heal, which
+    /// are not recorded in `.mortar/volume`, and any sync point that this replica reports for
+    /// itself must be found there by its next incarnation.
     pub fn heard(&self, synced: &[CopySynced]) {
         for synced in synced.iter().filter(|synced| synced.brick != self.me.0) {
             self.confirmed(BrickId(synced.brick), synced.number);
         }
     }
 
-    /// This primary sends an fsync, or this backup has received one.
+    /// Starts tracking `change` if it is an fsync, when this primary sends it or this backup
+    /// receives it.
     pub fn fsync_ordered(&self, change: &Change) {
         if let Some(Step::Fsync(step)) = &change.step {
             self.lock().recent.fsync_ordered(change.number, step);
         }
     }
 
-    /// A copy has applied the change of this number, which may be an fsync.
+    /// Records that replica `copy` has applied change `number`; only has an effect if that change
+    /// is a tracked fsync.
     pub fn applied_by(&self, copy: BrickId, number: u64) {
         self.lock().recent.fsync_done(copy, number);
     }
 
-    /// A copy has applied every change up to this number.
+    /// Records that replica `copy` has applied every change up to `number`, which completes the
+    /// tracked fsyncs among them.
     pub fn applied_by_up_to(&self, copy: BrickId, number: u64) {
         self.lock().recent.fsyncs_done(copy, number);
     }
 
-    /// A copy has confirmed a sync that it has recorded in its `.mortar/volume`.
+    /// Records that replica `copy` has persisted the sync point `number` in its `.mortar/volume`.
     pub fn recorded(&self, copy: BrickId, number: u64) {
         let mut inner = self.lock();
         let partner = inner.partners.entry(copy).or_default();
         partner.recorded = partner.recorded.max(number);
     }
 
-    /// What each copy in sync has confirmed, to travel with changes. Not of one that is healed: it
-    /// lacks what is marked, and who does not know yet that it was out would believe it.
+    /// Returns the confirmed sync points of all in-sync replicas, to be piggybacked on changes and
+    /// heartbeats.
+    ///
+    /// Heal targets are left out: they still miss the changes in their heal log, and a receiver
+    /// that is unaware of their eviction would trust the number.
     pub fn news_of_syncs(&self) -> Vec<CopySynced> {
         let inner = self.lock();
         let others = inner
@@ -102,7 +113,8 @@ impl Absent {
             .collect()
     }
 
-    /// What other copies told this one that they had recorded as durable.
+    /// Returns the sync points that the partner replicas have confirmed as persisted in their
+    /// `.mortar/volume`, sorted by brick id.
     pub fn recorded_syncs(&self) -> Vec<CopySynced> {
         let inner = self.lock();
         let recorded = inner.partners.iter().map(|(brick, partner)| CopySynced {
@@ -114,7 +126,7 @@ impl Absent {
         recorded
     }
 
-    /// Whether the list of recent changes is so long that all copies should sync.
+    /// Returns whether the list of unsynced changes is long enough that all replicas should sync.
     pub fn wants_sync(&self) -> bool {
         self.lock().recent.len() >= crate::heal::recent::RECENT_SYNC_WANTED
     }

@@ -1,4 +1,5 @@
-//! What must not be believed of another copy, each a loss that a simulated cluster has shown.
+//! Regression tests for trusting wrong information about a partner. Each case lost data in the
+//! cluster simulator.
 
 mod alone;
 mod notes;
@@ -61,7 +62,7 @@ fn write(number: u64, id: u64) -> Change {
     }
 }
 
-/// In sync with all others from the beginning.
+/// Puts the replica in sync with both partners, starting at change 0.
 fn in_sync(absent: &Absent) {
     let members = [
         (ME, LIFE),
@@ -103,7 +104,8 @@ fn what_was_noted_before_this_copy_was_healed_counts_for_nothing() {
     absent.note(&write(5, 50)).unwrap();
     assert!(absent.may_lack(OTHER).is_some() && !everything(&absent, THIRD));
     assert!(!store.record_files().unwrap().is_empty());
-    // Put out, it misses changes; some come to it by heal, which is noted for nobody.
+    // While evicted, this replica misses changes. Those that the heal delivers are tracked for no
+    // partner.
     let second = epoch(2, &[(OTHER, Incarnation(22))], OTHER);
     absent
         .in_role(&Role::Syncing, &second, LIFE, 5, &[OTHER, THIRD])
@@ -111,7 +113,7 @@ fn what_was_noted_before_this_copy_was_healed_counts_for_nothing() {
     assert!(absent.may_lack(OTHER).is_none() && absent.may_lack(THIRD).is_none());
     assert!(
         store.record_files().unwrap().is_empty(),
-        "nor after a restart"
+        "the heal logs must be deleted from disk too"
     );
     let third = epoch(3, &[(ME, LIFE), (OTHER, Incarnation(22))], OTHER);
     absent
@@ -119,7 +121,7 @@ fn what_was_noted_before_this_copy_was_healed_counts_for_nothing() {
         .unwrap();
     assert!(
         absent.may_lack(OTHER).is_none(),
-        "it has not synced what is here"
+        "the partner has not yet synced the changes from before tracking resumed"
     );
     absent.confirmed(OTHER, 9);
     assert!(absent.may_lack(OTHER).is_some());
@@ -149,7 +151,8 @@ fn a_heal_that_is_broken_off_does_not_begin_with_everything() {
     absent.note(&write(5, 50)).unwrap();
     absent.heal_begins(OTHER, 5, [].iter()).unwrap();
     absent.note(&write(6, 60)).unwrap();
-    // It goes again: what it did not answer is marked first, then the heal is stopped.
+    // The partner is evicted again: its unacknowledged changes are logged first, then the heal is
+    // stopped.
     absent.went_out(OTHER, named(2), [].iter()).unwrap();
     absent.heal_ends(OTHER);
     assert!(!everything(&absent, OTHER));
@@ -186,7 +189,7 @@ fn a_doubt_ends_with_a_later_change_of_the_primary_that_goes_on() {
     absent.doubt(OTHER, named(1), Some(THIRD)).unwrap();
     assert!(everything(&absent, OTHER));
     absent.received(THIRD, named(1)).unwrap();
-    assert!(everything(&absent, OTHER), "ordered before it went out");
+    assert!(everything(&absent, OTHER), "the change was ordered before the eviction");
     absent.received(THIRD, named(2)).unwrap();
     assert!(!everything(&absent, OTHER));
 }
@@ -207,7 +210,7 @@ fn what_is_in_flight_when_a_heal_begins_is_marked() {
     in_sync(&absent);
     absent.went_out(OTHER, named(1), [].iter()).unwrap();
     assert!(absent.lacks_nothing(OTHER));
-    // It waits for a slow third copy, and is applied here, and noted, only later.
+    // This change waits for a slow third replica, so it is applied and recorded here only later.
     let waits = write(5, 50);
     absent.heal_begins(OTHER, 5, [&waits].into_iter()).unwrap();
     assert!(!absent.lacks_nothing(OTHER));
@@ -223,10 +226,10 @@ fn what_was_sent_to_a_copy_under_heal_is_known_after_a_restart() {
     absent.heal_begins(OTHER, 5, [].iter()).unwrap();
     assert!(
         !absent.skips(OTHER, &write(6, 60)),
-        "it can be applied there"
+        "the heal target can apply the change"
     );
-    assert!(absent.lacks_nothing(OTHER), "and holds nothing up");
-    // This process is killed, the change is lost on its way, and nobody else was in sync.
+    assert!(absent.lacks_nothing(OTHER), "a sent change does not delay the end of the heal");
+    // This process is killed, the change is lost in flight, and no other replica was in sync.
     let again = Absent::written_by(store, ME, absent.writer.clone());
     again.ensure(OTHER, Some(named(1))).unwrap();
     assert!(!everything(&again, OTHER));
@@ -245,7 +248,7 @@ fn what_an_earlier_life_wrote_of_a_copy_that_is_back_is_removed() {
         .unwrap();
     absent.went_out(OTHER, named(1), [].iter()).unwrap();
     assert_eq!(store.record_files().unwrap().len(), 2);
-    // This process starts anew, and the copy comes into sync without that anybody reads them.
+    // This process restarts, and the partner comes in sync without the logs ever being loaded.
     let again = Absent::written_by(store.clone(), ME, absent.writer.clone());
     in_sync(&again);
     assert_eq!(store.record_files().unwrap(), Vec::<String>::new());

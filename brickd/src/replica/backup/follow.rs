@@ -1,9 +1,11 @@
-//! A backup's (and a syncing copy's) side: read the primary's ordered stream, apply, answer.
+//! The receiving end of the replication stream: a backup or heal target reads the primary's ordered
+//! changes, applies them and acknowledges them.
 //!
-//! The thread that reads the stream applies what is small; slow changes, and whatever must wait for one of them
-//! because it shares a key, are answered as held and go to the lanes.
+//! The stream's reader thread applies small changes inline. Slow changes, and changes that share a
+//! conflict key with an unfinished one, are acknowledged as held and passed to the apply pool.
 //!
-//! A change of names is applied at once too, but answered as held first: so both disks work at the same time.
+//! Namespace changes are applied inline too, but are first acknowledged as held, so that the disks
+//! of the primary and the backup work in parallel.
 
 use std::collections::BTreeSet;
 use std::io::{BufReader, Write};
@@ -23,20 +25,20 @@ use crate::replica::primary::streams::Numbered;
 use crate::replica::{Replica, now_ms};
 use crate::steps::{StepKind, kind_of};
 
-/// A write of more bytes than this is applied by a lane.
+/// Writes larger than this are applied by the apply pool.
 const INLINE_BYTES_MAX: usize = 128 << 10;
-/// Small frames are taken out of the socket several at a time.
+/// Size of the read buffer, which lets one read fetch several small frames.
 const READ_BUFFER_BYTES: usize = 16 << 10;
-/// Answers that wait are sent when they are this many bytes.
+/// Buffered acks are flushed when they reach this size.
 const OUTBOX_BYTES_MAX: usize = 8 << 10;
-/// An answer that the primary does not take for this long means that the stream is broken.
+/// The stream counts as broken if sending an ack blocks for this long.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a copy keeps for the stream that it follows.
+/// A replica's state for the replication stream that it receives from the primary.
 #[derive(Default)]
 pub struct Follower {
     state: Mutex<State>,
-    /// Signalled when a change was applied.
+    /// Signalled whenever a change has been applied.
     applied: Signal,
 }
 
@@ -44,25 +46,26 @@ pub struct Follower {
 struct State {
     queue: KeyQueue<u64>,
     waiting: Vec<Arc<Numbered>>,
-    /// Received and not applied.
+    /// Numbers of the changes received but not yet applied.
     unapplied: BTreeSet<u64>,
     received_max: u64,
-    /// The stream's socket for answers; of the newest stream only.
+    /// The socket of the newest stream, on which acks are sent.
     answers: Option<TcpStream>,
-    /// Answers that nobody waits for, encoded: they go with the next one.
+    /// Encoded acks that the primary is not waiting for; they are sent with the next flush.
     outbox: Vec<u8>,
     streams_opened: u64,
 }
 
 impl Follower {
-    /// Breaks the stream.
+    /// Shuts down the socket of the current replication stream, if any.
     pub(in crate::replica) fn shut(&self) {
         if let Some(socket) = &self.lock().answers {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
 
-    /// Sleeps until everything received is applied, or for `time`; says whether it is.
+    /// Blocks until all received changes are applied or `time` elapses. Returns whether all are
+    /// applied.
     pub(in crate::replica) fn drained(&self, time: Duration) -> bool {
         let state = self.lock();
         let state = self
@@ -71,12 +74,13 @@ impl Follower {
         state.unapplied.is_empty()
     }
 
-    /// The highest number received.
+    /// Returns the highest change number received.
     pub(in crate::replica) fn received_max(&self) -> u64 {
         self.lock().received_max
     }
 
-    /// A change came from another backup, not over the stream: whether it is new here.
+    /// Records that change `number` was fetched from another backup instead of the stream. Returns
+    /// whether it is newer than all changes received so far.
     pub(in crate::replica) fn note_fetched(&self, number: u64) -> bool {
         let mut state = self.lock();
         let new = number > state.received_max;
@@ -84,7 +88,7 @@ impl Follower {
         new
     }
 
-    /// Every change received up to this number is applied here.
+    /// Returns the change number up to which every received change has been applied locally.
     pub(in crate::replica) fn applied_up_to(&self) -> u64 {
         let state = self.lock();
         state
@@ -99,7 +103,8 @@ impl Follower {
 }
 
 impl Replica {
-    /// Serves a primary's stream in the calling thread until it ends.
+    /// Handles an incoming replication stream on the calling thread: accepts or refuses the
+    /// primary's `hello`, then applies and acknowledges changes until the stream ends.
     pub fn follow(
         self: &Arc<Self>,
         mut connection: TcpStream,
@@ -126,7 +131,7 @@ impl Replica {
         let commands = match accepted {
             Ok(commands) => commands,
             Err(refusal) => {
-                debug!(%from, refusal, "a stream is refused");
+                debug!(%from, refusal, "refused a replication stream");
                 answer.refusal = refusal;
                 return frame::send(&mut connection, Kind::Hello, &answer, &[]);
             }
@@ -139,7 +144,7 @@ impl Replica {
         info!(
             primary = self.ports.name_of(from),
             joined = hello.joined,
-            "follows a stream"
+            "receiving the replication stream from the primary"
         );
         let ended = self.read_stream(&mut connection, from, stream);
         let mut state = self.follower.lock();
@@ -149,7 +154,8 @@ impl Replica {
         ended
     }
 
-    /// Makes this the stream that is followed: an older one is broken.
+    /// Makes `connection` the current replication stream, shuts down the previous one, and returns
+    /// the new stream's number.
     fn take_stream(&self, connection: &TcpStream) -> Result<u64, FrameError> {
         let answers = connection.try_clone()?;
         let mut state = self.follower.lock();
@@ -187,7 +193,7 @@ impl Replica {
                 memory.import(&ordered.table, &ordered.sessions);
             }
             if ordered.table_ends {
-                // Only a copy that holds them may be chosen as primary.
+                // Only a replica that holds the session state may become primary.
                 let kind = AckKind::AckTable.into();
                 self.answer(Ack {
                     kind,
@@ -204,14 +210,15 @@ impl Replica {
             match accepted {
                 Ok(commands) => self.run(commands),
                 Err(refusal) => {
-                    info!(number = change.number, refusal, "a stream is left");
+                    info!(number = change.number, refusal, "closing the replication stream: a change was refused");
                     return Err(FrameError::Closed);
                 }
             }
             if let Err(failure) = self.absent.received(from, epoch) {
                 self.disk_failed(&failure);
             }
-            // The primary speaks for itself; of other backups it may mean those that are left.
+            // `complete` is reliable only for the primary itself: of the other backups, it may
+            // cover only those that remain in the epoch.
             self.absent.applied_by_up_to(from, ordered.complete);
             self.absent.fsync_ordered(&change);
             let numbered = Arc::new(Numbered {
@@ -223,7 +230,8 @@ impl Replica {
         }
     }
 
-    /// One change has come: apply it, or see that it will be.
+    /// Applies a received change inline, or queues it if it is slow or conflicts with an unfinished
+    /// change. A duplicate is only acknowledged again.
     fn take(self: &Arc<Self>, numbered: Arc<Numbered>) {
         let number = numbered.change.number;
         let slow = is_slow(&numbered);
@@ -316,7 +324,7 @@ impl Replica {
         if waited_for || ack.kind() != AckKind::AckApplied {
             self.answer(ack);
         } else {
-            // Told of when the stream pauses, or with the next answer.
+            // Sent when the stream goes idle, or with the next ack.
             self.answer_later(&ack);
         }
         for numbered in next {
@@ -324,7 +332,8 @@ impl Replica {
         }
     }
 
-    /// Applies; for a sync step, waits for all earlier changes and syncs. Returns what is synced.
+    /// Applies a received change and returns 0. For a sync step, instead waits for all earlier
+    /// changes, syncs the brick and returns the step's change number as the new sync point.
     fn apply_received(self: &Arc<Self>, numbered: &Numbered) -> Result<u64, BrickError> {
         let number = numbered.change.number;
         if !matches!(numbered.change.step, Some(Step::Sync(_))) {
@@ -340,7 +349,8 @@ impl Replica {
         Ok(number)
     }
 
-    /// Sends an answer on the present stream; without one the primary will ask again.
+    /// Sends `ack` and any buffered acks on the current replication stream. Without a stream the
+    /// ack is dropped, and the primary will retransmit the change.
     pub(in crate::replica) fn answer(&self, ack: Ack) {
         let mut state = self.follower.lock();
         state.push(&ack);
@@ -365,7 +375,7 @@ impl State {
         if self.answers.is_some()
             && let Err(error) = frame::send(&mut self.outbox, Kind::Ack, ack, &[])
         {
-            debug!(%error, "an answer could not be encoded");
+            debug!(%error, "cannot encode an ack: closing the replication stream");
             self.break_stream();
         }
     }
@@ -377,7 +387,7 @@ impl State {
         if let Some(socket) = &mut self.answers
             && let Err(error) = socket.write_all(&self.outbox)
         {
-            debug!(%error, "an answer could not be sent");
+            debug!(%error, "cannot send an ack: closing the replication stream");
             self.break_stream();
         }
         self.outbox.clear();
@@ -391,13 +401,15 @@ impl State {
     }
 }
 
-/// Opens and releases are ordered and not waited for: the primary answers its client at once.
+/// Returns whether the primary waits for the ack of `step` before replying to its client. It does
+/// not for opens and releases.
 fn is_waited_for(step: &Step) -> bool {
     kind_of(step) != StepKind::Open
 }
 
-/// Changes of names take a disk long enough that the primary should begin with its own meanwhile;
-/// anything smaller is applied before an answer more would be sent.
+/// Returns whether a change is acknowledged as held before it is applied inline. This is the case
+/// for namespace changes, which take long enough that the primary should apply them in parallel;
+/// smaller changes finish faster than an extra ack is sent.
 fn is_told_first(numbered: &Numbered) -> bool {
     numbered.change.step.as_ref().map(kind_of) == Some(StepKind::Names)
 }

@@ -1,18 +1,19 @@
-//! Threads that apply a backup's slow changes, so that the stream's reader goes on reading.
+//! A thread pool that applies a backup's slow changes, so that the stream's reader does not block.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use tracing::error;
 
-/// Slow changes applied at once: fsyncs of several files that come together share one commit of the
-/// disk's journal, if they are there to share it.
+/// Number of slow changes applied concurrently. Concurrent fsyncs of different files can share one
+/// journal commit of the underlying file system.
 const LANES: usize = 16;
 
-/// One slow piece of work.
+/// A task for the pool, which applies one change.
 pub type Job = Box<dyn FnOnce() + Send>;
 
-/// A small pool. Its queue is bounded by the primary's window of unanswered changes.
+/// A fixed-size thread pool. Its queue is bounded by the primary's window of unacknowledged
+/// changes.
 pub struct Lanes {
     shared: Arc<Shared>,
 }
@@ -24,7 +25,8 @@ struct Shared {
 }
 
 impl Lanes {
-    /// Starts the threads.
+    /// Spawns the pool's worker threads; `volume` is used in the thread names. Spawn failures are
+    /// only logged.
     pub fn start(volume: &str) -> Self {
         let shared = Arc::new(Shared::default());
         for number in 0..LANES {
@@ -34,13 +36,13 @@ impl Lanes {
                 .spawn(move || shared.work())
                 .map(drop);
             if let Err(error) = spawned {
-                error!(%error, "no thread for a lane");
+                error!(%error, "cannot spawn a worker thread for applying replicated changes");
             }
         }
         Lanes { shared }
     }
 
-    /// Queues a job.
+    /// Queues `job` for a worker thread and returns immediately.
     pub fn run(&self, job: Job) {
         self.shared
             .jobs
@@ -51,7 +53,7 @@ impl Lanes {
         self.shared.woken.notify_one();
     }
 
-    /// Ends the threads once the queue is empty.
+    /// Tells the worker threads to exit once the queue is empty, without waiting for them.
     pub fn stop(&self) {
         self.shared
             .jobs

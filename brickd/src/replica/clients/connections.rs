@@ -1,4 +1,5 @@
-//! The connections of clients, and of copies that read for a heal, that this copy serves.
+//! The open connections that this replica serves, from clients and from replicas that read for a
+//! heal.
 
 use std::collections::HashMap;
 use std::net::{Shutdown, TcpStream};
@@ -11,19 +12,20 @@ use mortar_common::Signal;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Ends the connections of clients that are to go.
+    /// Closes the client connections for which the predicate `goes` returns `true`.
     pub fn part_with_clients(&self, goes: impl Fn(&TcpStream) -> bool) {
         self.connections.close_those(goes);
     }
 }
 
-/// All that are open. A thread that serves one sleeps in its socket: one that nobody closes would
-/// hold the brick's folder open for as long as its client lives, however long the brick is halted.
+/// The set of open connections, kept so that they can be closed when the replica halts. Otherwise a
+/// thread blocked on its socket would keep the brick's directory open for as long as its client
+/// runs.
 #[derive(Default)]
 pub struct Connections {
     open: Mutex<Open>,
     ended: Signal,
-    /// Nothing more is taken in.
+    /// Set once no new requests are accepted.
     shut: AtomicBool,
 }
 
@@ -33,7 +35,7 @@ struct Open {
     sockets: HashMap<u64, Arc<TcpStream>>,
 }
 
-/// A connection that is served, until it is dropped.
+/// A guard for a registered connection; dropping it unregisters the connection.
 pub struct Served<'a> {
     of: &'a Connections,
     number: u64,
@@ -41,7 +43,8 @@ pub struct Served<'a> {
 }
 
 impl Connections {
-    /// Serves one more.
+    /// Registers `socket` as an open connection until the returned guard is dropped. During
+    /// shutdown, the socket's read side is closed immediately.
     pub fn serve(&self, socket: TcpStream) -> Served<'_> {
         let socket = Arc::new(socket);
         let mut open = self.lock();
@@ -58,7 +61,8 @@ impl Connections {
         }
     }
 
-    /// Takes nothing more in, and waits until what was taken in is answered, at most for `limit`.
+    /// Stops accepting requests, and waits at most `limit` for all connections to reply to the
+    /// requests already received and end.
     pub fn shut(&self, limit: Duration) {
         self.shut.store(true, Ordering::SeqCst);
         let open = self.lock();
@@ -69,24 +73,24 @@ impl Connections {
         drop(self.ended.wait_timeout_while(open, limit, is_busy));
     }
 
-    /// Whether nothing more is taken in.
+    /// Returns whether shutdown has begun and no new requests are accepted.
     pub fn are_shut(&self) -> bool {
         self.shut.load(Ordering::SeqCst)
     }
 
-    /// Ends those that are to go.
+    /// Closes the connections for which the predicate `goes` returns `true`.
     pub fn close_those(&self, goes: impl Fn(&TcpStream) -> bool) {
         let sockets: Vec<Arc<TcpStream>> = self.lock().sockets.values().cloned().collect();
         for socket in sockets.iter().filter(|socket| goes(socket)) {
-            // One that its client has closed is no trouble.
+            // The client may already have closed the socket.
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
 
-    /// Ends all of them: whoever reads from one hears that it is over.
+    /// Closes all connections, so that blocked readers see end of file.
     pub fn close_all(&self) {
         for socket in self.lock().sockets.values() {
-            // One that its client has closed is no trouble.
+            // The client may already have closed the socket.
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
@@ -97,7 +101,7 @@ impl Connections {
 }
 
 impl Served<'_> {
-    /// To read from and write to.
+    /// Returns the connection's socket.
     pub fn socket(&self) -> &TcpStream {
         &self.socket
     }
@@ -110,9 +114,9 @@ impl Drop for Served<'_> {
     }
 }
 
-/// Who reads from it reads what has come, and then that it is over.
+/// Shuts down the read side of `socket`: a reader gets the data already received, then end of file.
 fn hear_no_more(socket: &TcpStream) {
-    // One that its client has closed is no trouble.
+    // The client may already have closed the socket.
     let _ = socket.shutdown(Shutdown::Read);
 }
 

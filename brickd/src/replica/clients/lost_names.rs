@@ -1,7 +1,8 @@
-//! Files that lost a name a moment ago.
+//! Tracks files that recently lost a directory entry through unlink or rename.
 //!
-//! The kernel of another mount may still believe in that name, and opens or changes the file by it: what it then
-//! writes would go into a file that was moved away. It is refused once with ESTALE, and looks the name up again.
+//! The kernel of another mount may still cache that dentry and open or modify the file through it,
+//! so that its writes would go to a file that was renamed. Such a request is refused once with
+//! ESTALE, which makes the kernel repeat the lookup.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
@@ -13,14 +14,16 @@ use mortar_proto::data::{Change, Op};
 use crate::replica::lock;
 use crate::steps::{Effect, facts};
 
-/// Clients rely on a name for 1 s. With a longer entry timeout they verify an older name first.
+/// How long a removed dentry may still be in use. Clients rely on a dentry for 1 s; with a longer
+/// entry timeout they revalidate an older dentry first.
 pub const BELIEVED_MS: u64 = 1_500;
-/// Files remembered; the oldest go first.
+/// Maximum number of files tracked; the oldest are dropped first.
 const FILES_MAX: usize = 1 << 16;
-/// No client's: each may believe in the name.
+/// Placeholder for removals by several sessions. It matches no client, so every client may hold a
+/// stale dentry.
 const SEVERAL: SessionId = SessionId(0);
 
-/// What a copy knows of them.
+/// The files that lost a directory entry within the dentry TTL.
 #[derive(Default)]
 pub struct LostNames {
     lost: Mutex<Lost>,
@@ -29,19 +32,20 @@ pub struct LostNames {
 #[derive(Default)]
 struct Lost {
     files: HashMap<Gfid, Loss>,
-    /// Oldest first.
+    /// The time and file of each invalidation, oldest first.
     order: VecDeque<(u64, Gfid)>,
 }
 
 #[derive(Clone, Copy)]
 struct Loss {
     at_ms: u64,
-    /// Whose change it was: its kernel knows.
+    /// The session that removed the entry, whose own kernel therefore has no stale dentry.
     by: SessionId,
 }
 
 impl LostNames {
-    /// A change is about to be applied.
+    /// Records each file that loses a directory entry through `change`, which is about to be
+    /// applied.
     pub fn note(&self, change: &Change, now_ms: u64) {
         let Some(step) = &change.step else { return };
         for effect in facts(step).effects() {
@@ -52,7 +56,8 @@ impl LostNames {
                 ..
             } = effect
                 && *after != Some(*file)
-                // The set that has the name has told it already, and whose change it was.
+                // For a remote object, the set that holds the directory entry has already reported
+                // the removal and its session.
                 && *parent != Gfid::AWAY
             {
                 self.lost(*file, SessionId(change.session), now_ms);
@@ -60,7 +65,7 @@ impl LostNames {
         }
     }
 
-    /// A file has lost a name.
+    /// Records that session `by` removed a directory entry of `file` at `now_ms`.
     pub fn lost(&self, file: Gfid, by: SessionId, now_ms: u64) {
         let mut lost = lock(&self.lost);
         lost.forget_old(now_ms);
@@ -71,7 +76,8 @@ impl LostNames {
         lost.order.push_back((now_ms, file));
     }
 
-    /// Whether an operation may come by a name that its file has lost.
+    /// Returns whether `op` from `session` may have reached its file through a stale dentry,
+    /// because another session removed an entry of that file within the dentry TTL.
     pub fn may_mislead(&self, op: &Op, session: SessionId, now_ms: u64) -> bool {
         let file = op.op.as_ref().and_then(reached_by_name);
         let Some(file) = file else { return false };
@@ -138,8 +144,8 @@ mod tests {
         assert!(!names.may_mislead(&open(false), two, 100));
         names.note(&change, 100);
         assert!(names.may_mislead(&open(false), two, 100));
-        assert!(!names.may_mislead(&open(true), two, 100), "it has looked");
-        assert!(!names.may_mislead(&open(false), one, 100), "its own change");
+        assert!(!names.may_mislead(&open(true), two, 100), "the client has revalidated the dentry");
+        assert!(!names.may_mislead(&open(false), one, 100), "the session removed the entry itself");
         let later = 100 + BELIEVED_MS;
         assert!(!names.may_mislead(&open(false), two, later));
         let get = |by_name| Op {
@@ -151,9 +157,9 @@ mod tests {
             })),
         };
         assert!(names.may_mislead(&get(true), two, 100));
-        assert!(!names.may_mislead(&get(false), two, 100), "an old client");
+        assert!(!names.may_mislead(&get(false), two, 100), "an old client does not set by_name");
         names.lost(FILE, two, 200);
-        assert!(names.may_mislead(&open(false), one, 200), "both lost one");
+        assert!(names.may_mislead(&open(false), one, 200), "both sessions removed an entry");
         assert!(names.may_mislead(&open(false), two, 200));
     }
 

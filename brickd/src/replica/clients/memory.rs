@@ -1,10 +1,10 @@
-//! What every copy of a set keeps in memory and changes in the same order: sessions and the
-//! results of their requests, who has what open, locks, orphans.
+//! The in-memory state that every replica of a set updates in the same order: sessions, their reply
+//! caches, opens, locks and orphans.
 //!
-//! Plain state without locks, clock or disk. Everything replicated changes by
-//! [`Memory::apply`] alone; a copy that joins gets it by [`Memory::export`] and
-//! [`Memory::import`]. What is noted only here and for now (when a session was last heard, which
-//! requests were seen, who waits for a lock) is the primary's own and starts anew with the next.
+//! This is plain data without synchronization, clock or disk access. The replicated part changes
+//! only through [`Memory::apply`]; a joining replica receives it through [`Memory::export`] and
+//! [`Memory::import`]. The rest (each session's last activity, the requests seen, lock waiters) is
+//! local to the primary and starts empty on the next one.
 
 mod locks;
 mod opens;
@@ -28,26 +28,27 @@ pub use opens::OPENS_PER_SESSION_MAX;
 pub use results::{Begun, OPS_PER_REQUEST_MAX, Seen, recorded_of};
 pub use sessions::{FENCES_MAX, SESSIONS_MAX, Standing};
 
-/// Whether sessions still tell a new primary what they have open.
+/// State of the grace period in which sessions reclaim their opens on a new primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Reclaim {
-    /// Anything may be open: nothing is freed, a removed object becomes an orphan.
+    /// Any object may be open, so nothing is freed and every removed object becomes an orphan.
     Running,
-    /// What is not known to be open is not open.
+    /// All opens are known: an object that is not recorded as open is not open.
     #[default]
     Over,
 }
 
-/// Who holds an object.
+/// The sessions that have an object open, and their locks on it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Holders {
-    /// Sessions that have it open.
+    /// The sessions that have the object open.
     pub sessions: Vec<SessionId>,
-    /// Their locks on it.
+    /// The locks held on the object.
     pub locks: Vec<Lock>,
 }
 
-/// The replicated memory of one copy.
+/// One replica's view of the replicated session state: sessions, reply caches, opens, locks and
+/// orphans.
 #[derive(Debug, Default)]
 pub struct Memory {
     sessions: sessions::Sessions,
@@ -59,15 +60,15 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Nothing known.
+    /// Creates an empty session state.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Applies what an ordered change means for sessions, opens, locks and orphans, and records
-    /// its result for a resent request. Called for every change, after the disk has it.
+    /// Applies the effects of an ordered change to sessions, opens, locks and orphans, and caches
+    /// its result for retried requests. Called for every change, after it is applied to the disk.
     ///
-    /// What comes for a session that is not known, or has ended, registers nothing.
+    /// Opens, locks and results for an unknown or ended session are ignored.
     pub fn apply(&mut self, change: &Change) {
         let session = SessionId(change.session);
         match &change.step {
@@ -84,7 +85,8 @@ impl Memory {
             Some(Step::Release(step)) => {
                 if let Some(gfid) = step.gfid {
                     self.opens.remove(SessionId(step.session), gfid);
-                    // No handle is left: a lock that is still there is one whose unlock was lost.
+                    // The session has no handle left, so any remaining lock is one whose unlock was
+                    // lost.
                     self.locks.released(SessionId(step.session), gfid);
                 }
             }
@@ -162,18 +164,20 @@ impl Memory {
         self.locks.end(session);
     }
 
-    // ------------------------------------------------------------ results of requests
+    // ------------------------------------------------------------ reply cache
 
-    /// Keeps what an operation came to until its slot's next seq comes. Recording the same again
-    /// changes nothing; what is older than the slot's seq, or out of bounds, is dropped.
+    /// Stores an operation's result in the reply cache until the next sequence number arrives on
+    /// its slot. Idempotent. Ignores a result that is older than the slot's sequence number, out of
+    /// bounds, or for an unknown session.
     pub fn record(&mut self, recorded: Recorded) {
         if let Some(session) = self.sessions.get_mut(SessionId(recorded.session)) {
             session.results.record(recorded);
         }
     }
 
-    /// A request has come: its slot's earlier results may go, and what comes late with a smaller
-    /// seq is known as such.
+    /// Registers the arrival of request `seq` on a session's `slot`, and returns whether to execute
+    /// it, replay its earlier failure or drop it as stale. A higher `seq` discards the slot's
+    /// cached results.
     pub fn begin(&mut self, session: SessionId, slot: u32, seq: u64) -> Begun {
         match self.sessions.get_mut(session) {
             Some(session) => session.results.begin(slot, seq),
@@ -181,7 +185,8 @@ impl Memory {
         }
     }
 
-    /// Whether an operation of a request was done already.
+    /// Looks up operation `index` of request `seq` in the reply cache of a session's `slot`, to
+    /// detect whether it was already executed.
     pub fn find(&self, session: SessionId, slot: u32, seq: u64, index: u32) -> Seen {
         match self.sessions.get(session) {
             Some(session) => session.results.find(slot, seq, index),
@@ -191,83 +196,90 @@ impl Memory {
 
     // ------------------------------------------------------------ sessions
 
-    /// What is known of a session.
+    /// Returns whether `session` is open, fenced or unknown.
     pub fn standing(&self, session: SessionId) -> Standing {
         self.sessions.standing(session)
     }
 
-    /// Whether another session may begin.
+    /// Returns whether the number of open sessions is below the limit.
     pub fn has_room_for_session(&self) -> bool {
         self.sessions.len() < SESSIONS_MAX
     }
 
-    /// Every session that is open.
+    /// Returns the ids of all open sessions.
     pub fn sessions(&self) -> Vec<SessionId> {
         self.sessions.ids()
     }
 
-    /// Whether there is a client, and no other. Replica sets that ask each other do so for clients that have
-    /// a session here too, or need longer for a change than it takes to list a directory.
+    /// Returns whether exactly one client has a session.
+    ///
+    /// Sessions of other replica sets are not counted: they act for clients that have a session
+    /// here too, or take longer for a change than a directory listing takes.
     pub fn has_one_session(&self) -> bool {
         let clients = self.sessions.iter();
         let clients = clients.filter(|(_, session)| session.mount_point != OF_REPLICA_SETS);
         clients.take(2).count() == 1
     }
 
-    /// Whether a session is one with which another replica set asks.
+    /// Returns whether `session` was opened by another replica set rather than by a client.
     pub fn is_of_a_set(&self, session: SessionId) -> bool {
         let known = self.sessions.get(session);
         known.is_some_and(|known| known.mount_point == OF_REPLICA_SETS)
     }
 
-    /// Where a session comes from: host, pid and mount point, for people to read.
+    /// Returns a snapshot of `session` (host, pid, mount point, opens, locks and slots), or `None`
+    /// if it is not open.
     pub fn session_state(&self, session: SessionId) -> Option<SessionState> {
         let known = self.sessions.get(session)?;
         Some(self.state_of(session, known))
     }
 
-    /// A session was heard at `now_ms`.
+    /// Records activity of `session` at `now_ms`, which postpones its expiry.
     pub fn heard(&mut self, session: SessionId, now_ms: u64) {
         if let Some(session) = self.sessions.get_mut(session) {
             session.heard_ms = Some(session.heard_ms.unwrap_or(0).max(now_ms));
         }
     }
 
-    /// This copy becomes primary: every session counts as heard now.
+    /// Starts the expiry timers of all sessions at `now_ms`. Called when this replica becomes
+    /// primary.
     pub fn start_hearing(&mut self, now_ms: u64) {
         self.sessions.start_hearing(now_ms);
     }
 
-    /// This copy could not answer until now: silence counts from here on.
+    /// Excludes the time before `now_ms` from every session's idle time, because this replica was
+    /// unable to serve requests until then.
     pub fn forgive_silence(&mut self, now_ms: u64) {
         self.sessions.forgive_silence(now_ms);
     }
 
-    /// When this copy last heard of any session; `None` = never.
+    /// Returns the time of the latest activity of any open session, or `None` if none is recorded.
     pub fn last_heard_ms(&self) -> Option<u64> {
         self.sessions.last_heard_ms()
     }
 
-    /// Sessions not heard for longer than `limit_ms`. One never heard here counts from the first
-    /// [`Memory::start_hearing`] on, and not before.
+    /// Returns the sessions that have been idle for longer than `limit_ms`. A session without
+    /// recorded activity cannot expire until [`Memory::start_hearing`] starts its timer.
     pub fn silent(&self, now_ms: u64, limit_ms: u64) -> Vec<SessionId> {
         self.sessions.silent(now_ms, limit_ms)
     }
 
     // ------------------------------------------------------------ opens and orphans
 
-    /// Whether anybody has the object open, or may have it while sessions still reclaim.
+    /// Returns whether any session has object `gfid` open. Always `true` while sessions are still
+    /// reclaiming their opens.
     pub fn is_open(&self, gfid: Gfid) -> bool {
         self.reclaim == Reclaim::Running || self.opens.is_open(gfid)
     }
 
-    /// Whether this session has it open. There is one open per session and object: a client
-    /// counts its own handles, opens with the first and releases with the last.
+    /// Returns whether `session` has object `gfid` open. There is at most one open per session and
+    /// object: a client counts its own handles, opens with the first and releases with the last.
     pub fn has_open(&self, session: SessionId, gfid: Gfid) -> bool {
         self.opens.has(session, gfid)
     }
 
-    /// Who has an object open, and locked; `None` while sessions still reclaim.
+    /// Returns the sessions that have object `gfid` open and the locks on it, or `None` while
+    /// sessions are still reclaiming their opens.
     pub fn holders(&self, gfid: Gfid) -> Option<Holders> {
         (self.reclaim == Reclaim::Over).then(|| Holders {
             sessions: self.opens.sessions_of(gfid),
@@ -275,79 +287,91 @@ impl Memory {
         })
     }
 
-    /// Whether this session may open one more object.
+    /// Returns whether `session` is below its limit of open objects.
     pub fn has_room_for_open(&self, session: SessionId) -> bool {
         self.opens.count(session) < OPENS_PER_SESSION_MAX
     }
 
-    /// Begins or ends the time in which sessions tell a new primary what they have open.
+    /// Starts or ends the grace period in which sessions reclaim their opens on a new primary.
     pub fn set_reclaim(&mut self, reclaim: Reclaim) {
         self.reclaim = reclaim;
     }
 
-    /// Orphans found on the disk at start, or healed.
+    /// Registers orphans (unlinked objects not yet freed) that were found on disk at startup or
+    /// created by a heal.
     pub fn add_orphans(&mut self, orphans: impl IntoIterator<Item = Gfid>) {
         self.orphans.extend(orphans);
     }
 
-    /// Whether the object has no name left and waits to be freed.
+    /// Returns whether object `gfid` has no directory entry left and is waiting to be freed.
     pub fn is_orphan(&self, gfid: Gfid) -> bool {
         self.orphans.contains(&gfid)
     }
 
-    /// What a session said of its mount when it was opened.
+    /// Returns the host, pid and mount point with which `session` was opened, or `None` if it is
+    /// not open.
     pub fn mount_of(&self, session: SessionId) -> Option<SessionOpen> {
         self.sessions.mount_of(session)
     }
 
-    /// The session of a mount that has another one with another replica set.
+    /// Returns the open session with the same host, pid and mount point as `mount`. Used to find
+    /// this set's session of a mount that another replica set refers to.
     pub fn session_of(&self, mount: &SessionOpen) -> Option<SessionId> {
         self.sessions.session_of(mount)
     }
 
-    /// The pointer that a file has this name for is removed: the name goes soon.
+    /// Records a pending deferred unlink of the local entry `name` of file `gfid`, whose pointer in
+    /// another replica set has been removed.
     pub fn leaves(&mut self, gfid: Gfid, name: &[u8], now_ms: u64) {
         self.pointers.leaves(gfid, name, now_ms);
     }
 
-    /// Where a file has gone that has its name in this set.
+    /// Returns the replica set to which `file` was migrated, if its directory entry is in this set
+    /// and the migration is still remembered.
     pub fn gone_to(&self, file: Gfid) -> Option<SetIndex> {
         self.pointers.gone_to(file)
     }
 
-    /// Leaves names out of what clients are told that are about to go.
+    /// Returns the number of links of `object` with a pending deferred unlink, which are subtracted
+    /// from the link count reported to clients.
     pub fn leaving_names(&self, object: Gfid, now_ms: u64) -> u32 {
         self.pointers.leaving(object, now_ms)
     }
 
-    /// How many names have gone that were about to. A moment for [`Self::names_went_since`].
+    /// Returns the total number of completed deferred unlinks, as a snapshot to pass to
+    /// [`Self::names_went_since`].
     pub fn names_went(&self) -> u64 {
         self.pointers.went_count()
     }
 
-    /// Whether such a name of this object may have gone since then.
+    /// Returns whether a deferred unlink of `object` may have completed since [`Self::names_went`]
+    /// returned `count`.
     pub fn names_went_since(&self, object: Gfid, count: u64) -> bool {
         self.pointers.went_since(object, count)
     }
 
-    /// The pointers to a file, and the sets that have them, that may not be durable yet.
+    /// Returns the recently created pointers to file `gfid` that may not be durable yet, each with
+    /// the replica set that holds it.
     pub fn young_pointers(&self, gfid: Gfid) -> Vec<(Gfid, SetIndex)> {
         self.pointers.of(gfid)
     }
 
-    /// The pointers to a file are durable.
+    /// Records that all pointers to file `gfid` are durable, so that an fsync of the file need not
+    /// sync them.
     pub fn pointers_are_durable(&mut self, gfid: Gfid) {
         self.pointers.forget(gfid);
     }
 
-    /// Pointers whose names are gone, and what they led to is to be let go.
+    /// Returns the deferred unlinks: removed pointers whose remote targets still have to be
+    /// unlinked.
     pub fn debts(&self) -> Vec<Gfid> {
         let orphans = self.orphans.iter().copied();
         orphans.filter(|gfid| gfid.is_pointer()).collect()
     }
 
-    /// Orphans nobody has open. The primary orders a `FreeStep` for each, once it holds the step's
-    /// keys and [`Memory::may_free`] still says so.
+    /// Returns the orphans, other than pointers, that no session has open. The primary orders a
+    /// `FreeStep` for each, after acquiring the step's conflict keys and rechecking
+    /// [`Memory::may_free`].
     pub fn freeable(&self) -> Vec<Gfid> {
         self.orphans
             .iter()
@@ -356,66 +380,75 @@ impl Memory {
             .collect()
     }
 
-    /// Whether there are orphans that are freed soon, though nobody closes anything: those that
-    /// nobody has open and, while sessions still reclaim, those that somebody may have open.
+    /// Returns whether any orphan is expected to be freed without a client closing it first: one
+    /// that no session has open, or any orphan while sessions are still reclaiming their opens.
     pub fn frees_soon(&self) -> bool {
         let mut orphans = self.orphans.iter();
         orphans.any(|gfid| self.reclaim == Reclaim::Running || !self.opens.is_open(*gfid))
     }
 
-    /// Whether the object is an orphan that nobody has open.
+    /// Returns whether object `gfid` is an orphan that no session can have open.
     pub fn may_free(&self, gfid: Gfid) -> bool {
         self.is_orphan(gfid) && !self.is_open(gfid)
     }
 
     // ------------------------------------------------------------ locks
 
-    /// A lock that stands in the way of this one, the first by range; `None` = it can be granted.
+    /// Returns the first lock on object `gfid`, by start offset, that conflicts with `lock`, or
+    /// `None` if `lock` can be granted.
     pub fn conflicting_lock(&self, gfid: Gfid, lock: &Lock) -> Option<Lock> {
         self.locks.conflicting(gfid, lock)
     }
 
-    /// Whether every byte of the lock is held by its owner already, in the same type.
+    /// Returns whether the owner of `lock` already holds its whole range on object `gfid`, with the
+    /// same lock type and through the same handle.
     pub fn holds_lock(&self, gfid: Gfid, lock: &Lock) -> bool {
         self.locks.holds(gfid, lock)
     }
 
-    /// Whether this owner holds any lock of this kind that touches the range.
+    /// Returns whether the owner of `lock` holds a lock of the same kind (POSIX or flock) on object
+    /// `gfid` that overlaps its range.
     pub fn touches_lock(&self, gfid: Gfid, lock: &Lock) -> bool {
         self.locks.touches(gfid, lock)
     }
 
-    /// Whether a release of everything of an owner or a handle would drop something.
+    /// Returns whether an unlock would release any lock on object `gfid`. `whole` selects whether
+    /// the unlock covers the range, the owner or the handle of `lock`.
     pub fn holds_any(&self, gfid: Gfid, lock: &Lock, whole: Whole) -> bool {
         self.locks.holds_any(gfid, lock, whole)
     }
 
-    /// Whether the object's locks may become two more (a split makes one into three).
+    /// Returns whether object `gfid` can take two more lock ranges within the limit. One request
+    /// can split a range into three.
     pub fn has_room_for_lock(&self, gfid: Gfid) -> bool {
         self.locks.count(gfid) + 2 <= LOCKS_PER_OBJECT_MAX
     }
 
-    /// Whether waiting for this POSIX lock would close a circle of waiters.
+    /// Returns whether waiting for `lock` on object `gfid` would create a cycle of waiters. Always
+    /// `false` for flock locks.
     pub fn would_deadlock(&self, gfid: Gfid, lock: &Lock) -> bool {
         self.locks.would_deadlock(gfid, lock)
     }
 
-    /// An owner begins to wait for a lock.
+    /// Registers the owner of `lock` as waiting for it on object `gfid`, for POSIX deadlock
+    /// detection.
     ///
     /// # Errors
-    /// [`Deadlock`] when it would wait for itself; nothing is noted then.
+    /// [`Deadlock`] if waiting would create a cycle; the waiter is not registered then.
     pub fn wait_begin(&mut self, gfid: Gfid, lock: &Lock) -> Result<(), Deadlock> {
         self.locks.wait_begin(gfid, lock)
     }
 
-    /// An owner waits no more: granted, refused, interrupted or its time is over.
+    /// Unregisters the waiter for `lock` after its request was granted, refused, interrupted or
+    /// timed out.
     pub fn wait_end(&mut self, lock: &Lock) {
         self.locks.wait_end(lock);
     }
 
-    // ------------------------------------------------------------ joining copies
+    // ------------------------------------------------------------ state transfer
 
-    /// All of it, for a copy that joins. Orphans are not in it: they are objects of the disk.
+    /// Exports the reply caches and all open and ended sessions for a joining replica. Orphans are
+    /// left out because they are on-disk objects.
     pub fn export(&self) -> (Vec<Recorded>, Vec<SessionState>) {
         let mut table = Vec::new();
         let mut states = Vec::new();
@@ -431,8 +464,8 @@ impl Memory {
         (table, states)
     }
 
-    /// Takes in what another copy exported, added to what is here, so that it may come in parts:
-    /// a part with a result comes with or after the part with its session.
+    /// Merges cached results (`table`) and sessions (`states`) exported by another replica into
+    /// this state. The export may arrive in parts, provided that no result precedes its session.
     pub fn import(&mut self, table: &[Recorded], states: &[SessionState]) {
         for state in states {
             let session = SessionId(state.session);
@@ -459,7 +492,8 @@ impl Memory {
         }
     }
 
-    /// Forgets everything but the orphans: before an [`Memory::import`].
+    /// Resets everything except the orphans and the reclaim state, in preparation for
+    /// [`Memory::import`].
     pub fn clear(&mut self) {
         let orphans = std::mem::take(&mut self.orphans);
         *self = Memory {
@@ -491,10 +525,10 @@ impl Memory {
     }
 }
 
-/// Something through which planning can look at the [`Memory`] for a moment, so that it need not
-/// be locked while the disk is read.
+/// Gives the planner short-lived access to the [`Memory`], so that it need not stay locked during
+/// disk reads.
 pub trait Recall {
-    /// Calls `look` once with the memory.
+    /// Calls `look` exactly once with the session state.
     fn recall(&self, look: &mut dyn FnMut(&Memory));
 }
 
@@ -510,7 +544,8 @@ impl Recall for Mutex<Memory> {
     }
 }
 
-/// A lock as a request names it, with the session it comes from put in.
+/// Returns the lock from a client request with `session` filled in, and with the range set to the
+/// whole file if it is a flock lock.
 pub(in crate::replica) fn lock_of(lock: &Lock, session: SessionId) -> Lock {
     let mut lock = Lock {
         session: session.0,

@@ -1,12 +1,15 @@
-//! What the copies write through, as clients are told of it.
+//! Reports to clients which page caches the replicas write through.
 
 use mortar_proto::data::PageCache;
 
 use crate::replica::Replica;
 
 impl Replica {
-    /// The page cache that this copy writes through, and those of the copies in sync with it. That
-    /// of a host is another one after each boot; a disk that is taken away without one fails.
+    /// Returns the page cache identities of this replica and of the in-sync backups that it streams
+    /// to.
+    ///
+    /// A host's page cache identity changes with each boot. A disk that is removed without a reboot
+    /// fails instead.
     pub fn page_caches(&self) -> Vec<PageCache> {
         let mut caches = vec![self.own_page_cache()];
         let streams = self.streams.lock();

@@ -1,20 +1,22 @@
-//! Sessions, opens, locks and results as they travel to a copy that joins: in parts, each of which fits into a
-//! frame, however much clients hold open.
+//! Splits the session state (sessions, opens, locks and reply caches) into parts for transfer to a
+//! joining replica. Each part fits into one frame, regardless of how many files clients have open.
 //!
-//! The copy also receives the last sequence number of every slot, even if its result was dropped.
+//! The replica also receives the last sequence number of every slot, even if its result was
+//! dropped.
 
 use mortar_proto::data::{Ordered, Recorded, SessionState};
 use prost::Message;
 
-/// A part is not longer than this by more than one piece of a session.
+/// Target size of a part, which it exceeds by at most one session chunk.
 const PART_BYTES_MAX: usize = 1 << 20;
-/// Opens, locks and slots of a session that travel together: some 100 bytes each at most.
+/// Maximum number of opens, locks or slots in one session chunk; each takes at most about 100
+/// bytes.
 const PIECE_ITEMS_MAX: usize = 4_096;
-/// Tag and length of an element, at most.
+/// Upper bound for the protobuf tag and length prefix of one element.
 const ELEMENT_BYTES: usize = 8;
 
-/// The parts, in the order in which [`super::memory::Memory::import`] takes them: sessions first.
-/// There is at least one.
+/// Splits exported session state into one or more frame-sized stream messages, in the order that
+/// [`super::memory::Memory::import`] requires: sessions first, then cached results.
 pub fn parts(results: Vec<Recorded>, sessions: Vec<SessionState>) -> Vec<Ordered> {
     let mut parts = Parts::default();
     for piece in sessions.into_iter().flat_map(pieces) {
@@ -55,7 +57,8 @@ impl Parts {
     }
 }
 
-/// A session's state in pieces, each of which says whose it is.
+/// Splits one session's opens, locks and slots into bounded chunks, each of which repeats the
+/// session's identity.
 fn pieces(state: SessionState) -> Vec<SessionState> {
     let whose = SessionState {
         opens: Vec::new(),
@@ -117,7 +120,8 @@ mod tests {
         copy
     }
 
-    /// A copy never joined while clients had more files open than one frame can name.
+    /// Regression test: a replica could not join while clients had more files open than fit into
+    /// one frame.
     #[test]
     fn however_much_is_open_it_comes_over_in_parts_that_fit() {
         let mut memory = Memory::new();
@@ -162,7 +166,7 @@ mod tests {
     #[test]
     fn locks_and_slots_are_cut_too_and_nothing_is_one_part() {
         let [nothing] = &parts(Vec::new(), Vec::new())[..] else {
-            panic!("one part");
+            panic!("expected exactly one part");
         };
         assert!(nothing.table_begins && nothing.table_ends);
         let lock = |start: u64| HeldLock {

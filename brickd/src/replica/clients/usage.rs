@@ -1,5 +1,5 @@
-//! What clients have this copy do, and what they tell of themselves: for `volume status`, `volume profile` and
-//! monitoring.
+//! I/O statistics of this replica and those reported by its clients, for `volume status`, `volume
+//! profile` and monitoring.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,37 +16,39 @@ use mortar_proto::wire::Speaks;
 use crate::options::Programs;
 use crate::replica::{Replica, now_ms};
 
-/// Sessions remembered; beyond them all are forgotten, and are known again by their next connection.
+/// Maximum number of sessions tracked. At the limit all are dropped, and each is added again by its
+/// next connection.
 const KNOWN_MAX: usize = 1 << 16;
-/// Kinds of operations that a client may tell of.
+/// Maximum number of operation kinds for which a client may report latencies.
 const TOLD_MAX: usize = 64;
-/// So long after their last request programs are taken to work.
+/// Applications count as active for this long after their last request.
 const WORK_MS: u64 = 1_000;
 
-/// By sessions, and of all clients.
+/// A replica's I/O statistics, per session and in total.
 #[derive(Default)]
 pub struct Usage {
     clients: Mutex<HashMap<SessionId, Arc<Client>>>,
     bytes_read: AtomicU64,
     bytes_written: AtomicU64,
-    /// Of clients, heals and moves of files.
+    /// Bytes written for clients, heals and file migrations.
     bytes_applied: AtomicU64,
     latencies: Latencies,
-    /// When a client last had an answer.
+    /// Time of the last reply to an application's request.
     answered_ms: AtomicU64,
 }
 
-/// One session.
+/// The I/O statistics of one client session.
 pub struct Client {
     speaks: Speaks,
     bytes_read: AtomicU64,
     bytes_written: AtomicU64,
-    /// How long its programs have waited for the mount, as it says.
+    /// The operation latencies that applications saw on the mount, as reported by the client.
     times: Mutex<Vec<OperationTimes>>,
 }
 
 impl Usage {
-    /// A connection of this session began so.
+    /// Returns the statistics entry of `session` for a new connection, creating it if needed.
+    /// `speaks` is the client's release and level from the handshake.
     pub fn connect(&self, session: SessionId, speaks: Speaks) -> Arc<Client> {
         let mut clients = self.clients();
         if clients.len() >= KNOWN_MAX && !clients.contains_key(&session) {
@@ -63,33 +65,35 @@ impl Usage {
         Arc::clone(clients.entry(session).or_insert_with(new))
     }
 
-    /// This copy has written bytes of a client.
+    /// Adds `bytes` to the total written for clients.
     pub fn wrote(&self, bytes: u64) {
         self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// This copy has written bytes, whoever's.
+    /// Adds `bytes` to the total written from any source, including heals and migrations.
     pub fn applied(&self, bytes: u64) {
         self.bytes_applied.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes written for whomever since the copy runs.
+    /// Returns the bytes written from any source, including heals and migrations, since the replica
+    /// started.
     pub fn bytes_applied(&self) -> u64 {
         self.bytes_applied.load(Ordering::Relaxed)
     }
 
-    /// This copy has read bytes for a client.
+    /// Adds `bytes` to the total read for clients.
     pub fn read(&self, bytes: u64) {
         self.bytes_read.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes read and written for all clients since the copy runs.
+    /// Returns the bytes (read, written) for all clients since the replica started.
     pub fn bytes(&self) -> (u64, u64) {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         (of(&self.bytes_read), of(&self.bytes_written))
     }
 
-    /// A request of a client was answered.
+    /// Records a completed request of `client`: its latency `took`, and its (read, written)
+    /// `bytes`. Ignores internal requests and blocking lock requests.
     pub fn answered(&self, client: &Client, ops: &[Op], took: Duration, bytes: (u64, u64)) {
         let Some(kind) = kind_of(ops) else { return };
         self.latencies.note(kind, took);
@@ -101,7 +105,8 @@ impl Usage {
         client.bytes_written.fetch_add(written, Ordering::Relaxed);
     }
 
-    /// A client tells how long its programs have waited.
+    /// Stores the operation latencies that the client of `session` reported for its applications,
+    /// replacing its previous report.
     pub fn tell(&self, session: SessionId, times: &[OperationTimes]) {
         if times.is_empty() {
             return;
@@ -111,7 +116,8 @@ impl Usage {
         }
     }
 
-    /// Whether programs use this set now.
+    /// Returns whether applications are active on this replica set, meaning that one of their
+    /// requests completed within the last second.
     pub fn programs(&self) -> Programs {
         let idle_ms = now_ms().saturating_sub(self.answered_ms.load(Ordering::Relaxed));
         match idle_ms < WORK_MS {
@@ -137,17 +143,19 @@ impl Client {
 }
 
 impl Replica {
-    /// How long requests of clients took here.
+    /// Returns the latency statistics of the client requests that this replica served, by operation
+    /// kind.
     pub fn operation_times(&self) -> Vec<OperationTimes> {
         OperationTimes::of(&self.usage.latencies)
     }
 
-    /// Bytes that this copy has read for clients, and written, since it runs.
+    /// Returns the bytes (read, written) for clients since this replica started.
     pub fn traffic(&self) -> (u64, u64) {
         self.usage.bytes()
     }
 
-    /// Clients with a session, for `volume status V clients`.
+    /// Returns the identity and I/O statistics of every open session, for `volume status V
+    /// clients`, and drops the statistics of ended sessions.
     pub fn clients(&self) -> Vec<ClientState> {
         let memory = self.lock_memory();
         let sessions = memory.sessions();
@@ -179,7 +187,9 @@ impl Replica {
     }
 }
 
-/// What a request is about: its first change, or what it reads. `None` = no program asks for it.
+/// Classifies a request for the latency statistics by its first operation other than lookup or
+/// getattr, or else by its first operation. Returns `None` if it has only internal operations or
+/// blocking lock requests.
 fn kind_of(ops: &[Op]) -> Option<OperationKind> {
     let kinds = || ops.iter().filter_map(|op| kind_of_one(op.op.as_ref()?));
     let is_change =
@@ -206,12 +216,12 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         | OpKind::Listxattr(_)
         | OpKind::Setxattr(_)
         | OpKind::Removexattr(_) => OperationKind::Xattr,
-        // Others may be waited for as long as somebody has the lock.
+        // A blocking lock request can wait for as long as the lock is held, so it is not measured.
         OpKind::Setlock(lock) if lock.wait_ms > 0 => return None,
         OpKind::Setlock(_) | OpKind::Getlock(_) | OpKind::ReleaseOwner(_) => OperationKind::Lock,
         OpKind::Statfs(_) => OperationKind::StatFs,
         OpKind::Seek(_) | OpKind::SessionOpen(_) | OpKind::SessionClose(_) => OperationKind::Other,
-        // Between copies and replica sets.
+        // Internal operations between replicas and replica sets.
         OpKind::SumRange(_)
         | OpKind::HealStat(_)
         | OpKind::Orphans(_)

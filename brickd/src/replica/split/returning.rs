@@ -1,40 +1,44 @@
-//! Clients of the closed side come to the side that goes on. They wait there until what they changed is merged.
-//! Else they would read what was before their own changes, and a file that they change further would be in
-//! conflict.
+//! Holds back clients that move from the fenced replica of a split-brain to the surviving one,
+//! until their changes are merged.
+//!
+//! Otherwise they would read data older than their own writes, and a file that they modify again
+//! would be in conflict.
 
-/// A merge has so long to begin, in milliseconds.
+/// How long clients wait for a merge to start, in milliseconds.
 const BEGINS_WITHIN_MS: u64 = 10_000;
-/// The same for its next request.
+/// How long clients wait for the next request of a running merge, in milliseconds.
 const GOES_ON_WITHIN_MS: u64 = 5_000;
-/// A merge that has begun so often is not waited for: it lacks something.
+/// Clients stop waiting after more merge attempts than this, because the merge is evidently stuck.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// For how long clients wait for a merge.
+/// Decides how long clients of the fenced replica wait for a split-brain merge.
 #[derive(Debug, Default)]
 pub struct Returning {
-    /// The epoch in which the first of them came, and when.
+    /// The epoch and time at which the first such client arrived.
     first: Option<(u64, u64)>,
     merge_heard_ms: Option<u64>,
     attempts: u32,
 }
 
 impl Returning {
-    /// A merge begins, perhaps anew.
+    /// Counts the start of a merge attempt, including a retry.
     pub fn merge_begins(&mut self) {
         self.attempts += 1;
     }
 
-    /// A merge has sent a request.
+    /// Records that the merge sent a request at `now_ms`, which extends the clients' wait.
     pub fn merge_goes_on(&mut self, now_ms: u64) {
         self.merge_heard_ms = Some(now_ms);
     }
 
-    /// All is merged.
+    /// Resets the wait state after the merge has completed.
     pub fn merge_ends(&mut self) {
         *self = Returning::default();
     }
 
-    /// Whether a client that comes in this epoch has to wait.
+    /// Returns whether a client of the fenced replica must keep waiting: the merge can still start
+    /// in time or is making progress, and has not been retried too often. The first call in each
+    /// `epoch` starts the timeout.
     pub fn is_to_wait(&mut self, epoch: u64, now_ms: u64) -> bool {
         let since_ms = match self.first {
             Some((of, since_ms)) if of == epoch => since_ms,
@@ -57,15 +61,15 @@ mod tests {
     fn clients_wait_as_long_as_there_is_a_merge() {
         let mut returning = Returning::default();
         assert!(returning.is_to_wait(7, 1_000) && returning.is_to_wait(7, 10_999));
-        assert!(!returning.is_to_wait(7, 11_000), "nobody merges");
+        assert!(!returning.is_to_wait(7, 11_000), "no merge has started");
         returning.merge_begins();
         for now_ms in (11_000..100_000).step_by(4_000) {
             returning.merge_goes_on(now_ms);
             assert!(returning.is_to_wait(7, now_ms + 4_999));
         }
-        assert!(!returning.is_to_wait(7, 200_000), "the merge is cut off");
+        assert!(!returning.is_to_wait(7, 200_000), "the merge has stalled");
         returning.merge_ends();
-        assert!(returning.is_to_wait(8, 300_000), "the next split");
+        assert!(returning.is_to_wait(8, 300_000), "the next split-brain starts a new wait");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! What a copy changed while its partner was out is known whatever happens to the copy: what is missing
-//! in that list is missing in the volume after a merge.
+//! Tests that the standalone log survives any failure of the replica. A change that is missing from
+//! the log is missing from the volume after a merge.
 
 use super::*;
 use crate::heal::journal::WentOut;
@@ -7,7 +7,7 @@ use crate::heal::marks::Link;
 
 const PARTNERS_LIFE: Incarnation = Incarnation(22);
 
-/// The partner goes out while a change is under way to it.
+/// Evicts the partner while the change `under_way` is in flight to it.
 fn goes_alone(absent: &Absent, under_way: &Change) {
     let out = WentOut {
         epoch: named(1),
@@ -22,7 +22,7 @@ fn goes_alone(absent: &Absent, under_way: &Change) {
         .unwrap();
 }
 
-/// This process ends, and the next one is about to serve alone again.
+/// Simulates a process restart, after which the replica is about to serve standalone again.
 fn started_anew(store: &Arc<Double>, writer: &Writer) -> Absent {
     let source: Arc<dyn HealSource> = store.clone();
     let again = Absent::written_by(source, ME, writer.clone());
@@ -32,7 +32,7 @@ fn started_anew(store: &Arc<Double>, writer: &Writer) -> Absent {
 }
 
 fn changed(absent: &Absent) -> Vec<u64> {
-    let alone = absent.changed_alone(OTHER).unwrap().expect("a list");
+    let alone = absent.changed_alone(OTHER).unwrap().expect("a standalone log");
     let has = |id: &u64| alone.look(|marks| marks.has_changed(Gfid { hi: 0, lo: *id }));
     (10..20).filter(has).collect()
 }
@@ -44,14 +44,14 @@ fn what_is_changed_after_a_restart_is_in_the_list_at_once() {
     absent.note(&write(5, 15)).unwrap();
     goes_alone(&absent, &write(6, 16));
     absent.note(&write(7, 17)).unwrap();
-    let known = "15 was there before, 16 may have come to the partner";
+    let known = "15 predates the eviction, and 16 may have reached the partner";
     assert_eq!(changed(&absent), [17], "{known}");
     let again = started_anew(&store, absent.writer());
     again.note(&write(8, 18)).unwrap();
     let third = started_anew(&store, absent.writer());
     third.note(&write(9, 19)).unwrap();
     assert_eq!(changed(&third), [16, 17, 18, 19]);
-    // Closed, it does not serve any more, and merges after one more restart.
+    // The replica is fenced, no longer serves, and merges after one more restart.
     let closed = Absent::written_by(store, ME, absent.writer().clone());
     assert_eq!(changed(&closed), [16, 17, 18, 19]);
 }
@@ -68,12 +68,12 @@ fn after_a_power_cut_all_that_was_touched_counts() {
     };
     let again = started_anew(&store, &next_boot);
     assert_eq!(changed(&again), (10..20).collect::<Vec<_>>());
-    // Made long after all that this copy has touched.
+    // An object created long after all of this replica's dirty time spans.
     let untouched = Gfid {
         hi: 1 << 49,
         lo: 11,
     };
-    let alone = again.changed_alone(OTHER).unwrap().expect("a list");
+    let alone = again.changed_alone(OTHER).unwrap().expect("a standalone log");
     assert!(!alone.look(|marks| marks.has_changed(untouched)));
     let replaces = |gfid| {
         Step::Setattr(mortar_proto::data::SetAttrStep {
@@ -85,7 +85,8 @@ fn after_a_power_cut_all_that_was_touched_counts() {
     assert!(loses(Gfid { hi: 0, lo: 11 }).unwrap() && !loses(untouched).unwrap());
 }
 
-/// It was killed, or lost its power, after it went out: what it had not made durable is here alone.
+/// The partner was killed or lost power after its eviction, so its unsynced changes may exist only
+/// here.
 #[test]
 fn a_partner_in_another_life_lacks_more() {
     let (absent, _) = absent();
@@ -103,7 +104,8 @@ fn a_partner_in_another_life_lacks_more() {
     assert_eq!(changed(&absent), [15, 16]);
 }
 
-/// It was killed while it was alone. What it had applied is in its page cache.
+/// The partner was killed while standalone. The changes that it had applied survive in its page
+/// cache.
 #[test]
 fn a_partner_that_was_started_anew_lacks_only_what_was_under_way() {
     let met = |ordered: Ordered, life: Incarnation, page_cache: u64| {
@@ -128,7 +130,7 @@ fn a_partner_that_was_started_anew_lacks_only_what_was_under_way() {
             .partner_lives_as(OTHER, life, page_cache, &[])
             .unwrap();
         let again = started_anew(&store, absent.writer());
-        assert_eq!(changed(&again), changed(&absent), "after a restart here");
+        assert_eq!(changed(&again), changed(&absent), "after a restart of this replica");
         changed(&absent)
     };
     let next_life = Incarnation(23);
@@ -154,8 +156,8 @@ fn a_stream_names_the_page_cache_of_one_incarnation() {
     assert_eq!(absent.page_cache_of(OTHER, older_release), None);
 }
 
-/// What a merge has brought by then was not changed here, nor was what both had before. After a power cut
-/// of the partner it may be here alone.
+/// Neither the changes merged so far nor those that both replicas had before are standalone
+/// changes. Only after a power loss of the partner may they exist only here.
 #[test]
 fn a_partner_that_is_killed_while_it_merges_has_lost_nothing() {
     const MERGES: u64 = 7;
@@ -177,7 +179,7 @@ fn a_partner_that_is_killed_while_it_merges_has_lost_nothing() {
         .partner_lives_as(OTHER, Incarnation(23), 40, &[])
         .unwrap();
     assert_eq!(changed(&absent), [16]);
-    // This copy is killed too.
+    // This replica is killed too.
     let again = started_anew(&store, absent.writer());
     again
         .partner_lives_as(OTHER, Incarnation(24), 40, &[])
@@ -189,7 +191,8 @@ fn a_partner_that_is_killed_while_it_merges_has_lost_nothing() {
     assert_eq!(changed(&again), [15, 16, 17]);
 }
 
-/// The registry had three voters when the partner went out, or was recovered with one.
+/// No standalone log exists if the registry had three voters at the eviction, or was recovered with
+/// one.
 #[test]
 fn where_nobody_kept_a_list_all_that_the_partner_may_lack_counts() {
     let (absent, store) = absent();
@@ -199,7 +202,8 @@ fn where_nobody_kept_a_list_all_that_the_partner_may_lack_counts() {
     absent.note(&write(5, 15)).unwrap();
     let closed = Absent::written_by(store.clone(), ME, absent.writer().clone());
     assert_eq!(changed(&closed), [15]);
-    // Its marks go when it is healed, and the list stays until it is in sync.
+    // Healing this replica discards its heal logs, but the standalone log stays until it is in
+    // sync.
     let second = epoch(2, &[(OTHER, PARTNERS_LIFE)], OTHER);
     let healed = Absent::written_by(store, ME, absent.writer().clone());
     healed
@@ -214,8 +218,8 @@ fn where_nobody_kept_a_list_all_that_the_partner_may_lack_counts() {
     assert!(healed.changed_alone(OTHER).unwrap().is_none());
 }
 
-/// A client had no answer as the hosts lost each other, and sends its request again to the other one: both
-/// have the change then. What else was under way is here alone.
+/// A client retries on the other replica a request that was unanswered when the partition began, so
+/// both replicas have the change. The other in-flight changes exist only here.
 #[test]
 fn a_request_that_both_sides_carried_out_is_no_change_of_this_one() {
     let asked = |number: u64, id: u64| Change {
@@ -240,7 +244,8 @@ fn a_request_that_both_sides_carried_out_is_no_change_of_this_one() {
     for change in &under_way {
         absent.note(change).unwrap();
     }
-    // One came to it while both were one. One comes to it again, and one that is another request.
+    // The partner received the first change before the partition. It then gets a retry of the
+    // second, and a different request on the slot of the third.
     partner
         .goes_on_alone(ME, out, Ordered::There, under_way[..1].iter())
         .unwrap();
@@ -251,7 +256,7 @@ fn a_request_that_both_sides_carried_out_is_no_change_of_this_one() {
     };
     partner.note(&other).unwrap();
     let killed = Absent::written_by(store, ME, absent.writer().clone());
-    assert_eq!(changed(&killed), [15, 16, 17], "nobody knows any more");
+    assert_eq!(changed(&killed), [15, 16, 17], "after a restart, all in-flight changes count as standalone changes");
 
     let made = partner.made(ME, &absent.unanswered(OTHER));
     absent

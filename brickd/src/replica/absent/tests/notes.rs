@@ -1,4 +1,4 @@
-//! What is noted for a copy, and for how long.
+//! Tests which changes are tracked for a partner replica, and for how long.
 
 use super::*;
 use crate::heal::recent::RECENT_SYNC_WANTED;
@@ -8,7 +8,8 @@ fn lacks(absent: &Absent, copy: BrickId, id: u64) -> bool {
     marks.look(|marks| marks.touches(&write(99, id)))
 }
 
-/// It is out, lacks nothing, and is healed from the change 5 on.
+/// Returns a tracker whose partner was evicted with an empty heal log and is being healed from
+/// change 5 on.
 fn healed() -> (Absent, Arc<Double>) {
     let (absent, store) = absent();
     in_sync(&absent);
@@ -25,7 +26,7 @@ fn what_was_numbered_before_a_heal_began_is_marked_and_later_changes_are_judged(
     }
     let marked = [40, 50, 60, 70].map(|id| lacks(&absent, OTHER, id));
     assert_eq!(marked, [true, true, false, false]);
-    // Sent, and not applied there.
+    // The change was sent, but the partner did not apply it.
     absent.mark_again(OTHER, &write(6, 60));
     assert!(lacks(&absent, OTHER, 60) && !lacks(&absent, OTHER, 70));
 }
@@ -36,7 +37,7 @@ fn after_a_heal_that_ended_early_all_is_marked_again() {
     absent.note(&write(6, 60)).unwrap();
     assert!(!lacks(&absent, OTHER, 60));
     absent.heal_ends(OTHER);
-    assert!(lacks(&absent, OTHER, 60), "it may be lost there");
+    assert!(lacks(&absent, OTHER, 60), "the partner may have lost the change");
     absent.note(&write(7, 70)).unwrap();
     assert!(lacks(&absent, OTHER, 70) && !everything(&absent, OTHER));
 }
@@ -59,7 +60,7 @@ fn a_copy_that_has_left_the_set_is_forgotten_and_no_other() {
         absent.went_out(copy, named(1), [].iter()).unwrap();
     }
     absent.forget_all_but(|| vec![OTHER]);
-    assert_eq!(absent.all_marks().len(), 2, "it is this copy that has left");
+    assert_eq!(absent.all_marks().len(), 2, "nothing is dropped if this replica is the one that was removed");
     absent.forget_all_but(|| vec![ME, OTHER]);
     assert!(absent.marks(THIRD).is_none() && absent.marks(OTHER).is_some());
     assert_eq!(absent.all_marks().len(), 1);
@@ -80,7 +81,7 @@ fn a_copy_that_left_while_this_one_was_down_is_forgotten_too() {
     assert_eq!(
         store.record_files().unwrap().len(),
         2,
-        "it knows no epoch yet"
+        "the restarted replica is not in an epoch yet"
     );
     let alone = epoch(2, &[(ME, LIFE)], ME);
     again
@@ -99,10 +100,11 @@ fn what_a_copy_has_recorded_is_said_on() {
     absent.recorded(OTHER, 8);
     let told = absent.recorded_syncs();
     let told: Vec<_> = told.iter().map(|one| (one.brick, one.number)).collect();
-    assert_eq!(told, [(OTHER.0, 9)], "nothing is known of the third");
+    assert_eq!(told, [(OTHER.0, 9)], "the third replica has recorded no sync point");
 }
 
-/// By it a brick that was restored from a backup is found, also when both were started anew.
+/// The stored sync point exposes a brick that was restored from a backup, even if both replicas
+/// restarted.
 #[test]
 fn what_a_copy_had_recorded_is_known_after_a_restart() {
     let (absent, store) = absent();
@@ -136,7 +138,7 @@ fn what_all_have_fsynced_is_not_marked() {
     }
 }
 
-/// Changes that bring what the other side has are no changes of this side.
+/// Changes merged in from the other replica of a split-brain did not originate here.
 #[test]
 fn what_a_merge_brings_was_not_changed_here_alone() {
     let (absent, _) = absent();
@@ -154,7 +156,7 @@ fn what_a_merge_brings_was_not_changed_here_alone() {
         };
         absent.note(&change).unwrap();
     }
-    let alone = absent.changed_alone(OTHER).unwrap().expect("a list");
+    let alone = absent.changed_alone(OTHER).unwrap().expect("a standalone log");
     let has = |lo| alone.look(|marks| marks.has_changed(Gfid { hi: 0, lo }));
     assert!(!has(70) && has(80));
 }
@@ -168,6 +170,6 @@ fn a_long_list_of_recent_changes_asks_for_a_sync() {
         absent.note(&write(*number, *number)).unwrap();
         absent.wants_sync()
     });
-    // Each write is an object and a range.
+    // Each write adds two entries: an object and a range.
     assert_eq!(last, Some(RECENT_SYNC_WANTED as u64 / 2));
 }

@@ -1,4 +1,4 @@
-//! What of the notes is left after a power cut.
+//! Tests which tracking state survives a power loss.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ fn fsync(number: u64) -> Change {
     }
 }
 
-/// A copy whose partner has just gone out.
+/// Returns the store and tracker of a replica whose partner has just been evicted.
 fn alone(folder: &Path) -> (Arc<Double>, Absent) {
     let store = Arc::new(Double::new(Tree::new()));
     let absent = Absent::new(store.clone(), BrickId(1), folder);
@@ -50,7 +50,8 @@ fn alone(folder: &Path) -> (Arc<Double>, Absent) {
     (store, absent)
 }
 
-/// Where the first bytes begin that are still marked after a power cut at this moment.
+/// Returns the offset of the test file's first range that would still be dirty after a power loss
+/// now.
 fn marked_after_power_cut(store: &Double) -> Option<u64> {
     let left = Arc::new(store.after_power_cut());
     let writer = Writer {
@@ -58,7 +59,7 @@ fn marked_after_power_cut(store: &Double) -> Option<u64> {
         mount: 1,
     };
     let loaded = PartnerMarks::load(left, COPY, &writer, Some(EPOCH), Scope::Touched).unwrap();
-    let (marks, _) = loaded.expect("the journal was begun durably");
+    let (marks, _) = loaded.expect("the heal log was created durably");
     marks.look(|marks| marks.pending_range(FILE, 0).map(|range| range.start))
 }
 

@@ -1,21 +1,21 @@
-//! POSIX locks (byte ranges, by owner) and flock locks (whole files, by open file).
+//! POSIX locks (byte ranges, per owner) and flock locks (whole files, per open file).
 //!
-//! The kinds do not meet each other, but a lock of unknown kind meets both.
-//! Open-file-description locks come as POSIX ones whose owner is
-//! the open file; they go with their handle. A range remembers the handle it was taken through, and
-//! ranges of different handles are not merged.
+//! The two kinds do not conflict with each other, but a lock of unknown kind conflicts with both.
+//! Open file description locks arrive as POSIX locks whose owner is the open file, and are released
+//! with their handle. Each range records the handle through which it was acquired; ranges of
+//! different handles are not merged.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{Lock, LockKind, LockStep, LockType};
 
-/// Ranges locked in one object, all owners together.
+/// Maximum number of locked ranges per object, across all owners.
 pub const LOCKS_PER_OBJECT_MAX: usize = 4096;
-/// Last byte a lock can name: "to the end of the file".
+/// The highest offset that a lock can cover, meaning "to the end of the file".
 pub(super) const END_OF_FILE: u64 = i64::MAX as u64;
 
-/// Who holds a lock.
+/// Identifies a lock's holder by its session and the client's lock owner id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct LockOwner {
     session: SessionId,
@@ -23,7 +23,7 @@ pub struct LockOwner {
 }
 
 impl LockOwner {
-    /// The owner of this lock.
+    /// Returns the session and owner id that identify the holder of `lock`.
     pub fn of(lock: &Lock) -> Self {
         LockOwner {
             session: SessionId(lock.session),
@@ -32,19 +32,20 @@ impl LockOwner {
     }
 }
 
-/// How much a lock step is about.
+/// The locks that a lock step applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Whole {
-    /// The range it names.
+    /// The byte range given in the step.
     Range,
-    /// Every lock of its kind and owner in the object.
+    /// All locks of the step's kind and owner on the object.
     Owner,
-    /// Every lock taken through its handle, of whatever kind.
+    /// All locks of any kind acquired through the step's handle.
     Handle,
 }
 
 impl Whole {
-    /// What a step says.
+    /// Returns the scope selected by the flags of `step`; `whole_handle` takes precedence over
+    /// `whole_owner`.
     pub fn of(step: &LockStep) -> Self {
         match (step.whole_handle, step.whole_owner) {
             (true, _) => Whole::Handle,
@@ -54,18 +55,18 @@ impl Whole {
     }
 }
 
-/// To wait for this lock would be to wait for oneself.
+/// The error for a lock request that would wait, directly or indirectly, for its own owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("waiting for this lock would close a circle of waiters")]
+#[error("waiting for this lock would cause a deadlock")]
 pub struct Deadlock;
 
 #[derive(Debug, Default)]
 pub(super) struct Locks {
-    /// By object, in order of their first byte.
+    /// The locks on each object, sorted by start offset.
     objects: HashMap<Gfid, Vec<Lock>>,
-    /// Objects in which a session holds a lock.
+    /// The objects on which each session holds a lock.
     sessions: HashMap<SessionId, BTreeSet<Gfid>>,
-    /// What POSIX owners wait for; an owner that waits in two places (threads) counts twice.
+    /// The locks that each POSIX owner is waiting for, with one entry per waiting thread.
     waits: HashMap<LockOwner, Vec<(Gfid, Lock)>>,
 }
 
@@ -102,7 +103,7 @@ impl Locks {
         self.waits.retain(|owner, _| owner.session != session);
     }
 
-    /// Lets go of what a session holds on an object.
+    /// Releases all locks that `session` holds on object `gfid`.
     pub(super) fn released(&mut self, session: SessionId, gfid: Gfid) {
         let Some(objects) = self.sessions.get_mut(&session) else {
             return;
@@ -177,7 +178,7 @@ impl Locks {
     }
 
     pub(super) fn would_deadlock(&self, gfid: Gfid, lock: &Lock) -> bool {
-        // As the kernel does, only for POSIX locks: who waits for a flock may wait for ever.
+        // Like the kernel, detect deadlocks only for POSIX locks; a flock waiter may block forever.
         if lock.kind() != LockKind::LockPosix {
             return false;
         }
@@ -222,7 +223,7 @@ impl Locks {
         }
     }
 
-    /// All that are held on an object.
+    /// Returns all locks held on object `gfid`, sorted by start offset.
     pub(super) fn on(&self, gfid: Gfid) -> &[Lock] {
         self.objects.get(&gfid).map_or(&[], Vec::as_slice)
     }
@@ -261,8 +262,9 @@ fn is_meant(held: &Lock, lock: &Lock, whole: Whole) -> bool {
         }
 }
 
-/// Gives the owner's range its new type: what it held there is cut away, the new range is put in
-/// and joined with its neighbours of the same type and handle.
+/// Applies `lock`, which may be an unlock, to the list `held`: removes the owner's existing locks
+/// from the range, then inserts the new range and merges it with adjacent ranges of the same type
+/// and handle.
 fn set_range(held: &mut Vec<Lock>, lock: &Lock) {
     let mut after = Vec::with_capacity(held.len() + 2);
     for other in held.drain(..) {

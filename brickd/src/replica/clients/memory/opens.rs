@@ -1,16 +1,16 @@
-//! Who has what open: one open per session and object.
+//! Tracks which sessions have which objects open, with at most one open per session and object.
 
 use std::collections::{BTreeSet, HashMap};
 
 use mortar_common::{Gfid, SessionId};
 
-/// Objects one session can have open.
+/// Maximum number of objects that one session can have open.
 pub const OPENS_PER_SESSION_MAX: usize = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Opens {
     sessions: HashMap<SessionId, BTreeSet<Gfid>>,
-    /// How many sessions have an object open.
+    /// The number of sessions that have each object open.
     counts: HashMap<Gfid, usize>,
 }
 

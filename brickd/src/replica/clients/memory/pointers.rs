@@ -1,8 +1,10 @@
-//! Files that have their names in other replica sets since a short while: the pointers to them may not be
-//! durable yet. A set makes all durable that is older than that. So an fsync of a file also syncs the young
-//! pointers to it.
+//! Tracks recent activity of pointers: directory entries whose object is in another replica set.
 //!
-//! And files that have gone to other sets, and have their names here.
+//! A recently created pointer to a local file may not be durable yet, so an fsync of the file also
+//! syncs that pointer. Older pointers are covered by their set's periodic sync.
+//!
+//! The module also tracks pending deferred unlinks, and files that were migrated to another set
+//! while their directory entry stays here.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -13,20 +15,22 @@ use mortar_proto::data::{Change, CreateStep};
 
 use crate::steps::{Effect, facts};
 
-/// What a replica set was told is durable on all its copies after this, or a copy is put out: they sync every
-/// 30 s.
+/// Age after which a pointer is assumed durable. Replicas sync every 30 s, so by then each replica
+/// of its set has either synced it or been evicted.
 const YOUNG_SECS: i64 = 300;
-/// Files remembered; the oldest go first. A set that makes more in that time has synced between them.
+/// Maximum number of unsynced pointers tracked; the oldest are dropped first. A set that creates
+/// more within that time has synced in between.
 const YOUNG_MAX: usize = 1 << 17;
 
-/// A name that is still there after this keeps counting: the set that had removed its pointer may have lost
-/// power, and has it again.
+/// A link whose deferred unlink has not completed after this time is counted again: the set that
+/// removed the pointer may have lost power and got the pointer back.
 const LEAVES_WITHIN_MS: u64 = 120_000;
 
-/// The last names of that kind that have gone. An answer that is older than all of them is counted again.
+/// Number of completed deferred unlinks remembered. A reply that predates all of them has its link
+/// counts recomputed.
 const WENT_MAX: usize = 256;
 
-/// One name.
+/// A pointer in another replica set to a local object, which may not be durable yet.
 #[derive(Clone, Copy, Debug)]
 struct Young {
     since_secs: i64,
@@ -35,13 +39,14 @@ struct Young {
     set: SetIndex,
 }
 
-/// Files remembered that have gone. Beyond them all are forgotten: who knew them here looks their names up again.
+/// Maximum number of migrated files tracked. At the limit all are forgotten, and clients that
+/// expected them here repeat the lookup.
 const GONE_MAX: usize = 1 << 17;
 
-/// Where files have gone that have their names here.
+/// The new home sets of migrated files whose directory entries are in this set.
 #[derive(Debug, Default)]
 struct Gone {
-    /// By their pointers: the file, and its set.
+    /// Maps a pointer's gfid to the file and its home set.
     pointers: HashMap<Gfid, (Gfid, SetIndex)>,
     files: HashMap<Gfid, Gfid>,
 }
@@ -51,7 +56,7 @@ impl Gone {
         if let Step::Create(step) = step {
             self.pointer_made(step);
         } else if self.pointers.is_empty() {
-            // Nothing can have changed.
+            // No tracked pointer can be affected.
         } else if let Step::Setxattr(step) = step {
             let home = (step.name == pointer::HOME_XATTR)
                 .then(|| Pointer::default().moved(&step.value)?.home)
@@ -85,22 +90,24 @@ impl Gone {
     }
 }
 
-/// What is known of them.
+/// Unsynced pointers, pending and completed deferred unlinks, and migrated files.
 #[derive(Debug, Default)]
 pub(super) struct Pointers {
-    /// Oldest first.
+    /// Pointers that may not be durable yet, oldest first.
     young: VecDeque<Young>,
-    /// Names of files whose pointers are removed. Each copy notes when.
+    /// For each file, the local entries whose pointer was removed, with the time at which this
+    /// replica learned of it.
     leaving: HashMap<Gfid, HashMap<Vec<u8>, u64>>,
-    /// Whose names were leaving and have gone, oldest first.
+    /// The objects of the most recently completed deferred unlinks, oldest first.
     went: VecDeque<Gfid>,
-    /// How many names ever have.
+    /// The total number of completed deferred unlinks.
     went_count: u64,
     gone: Gone,
 }
 
 impl Pointers {
-    /// A change may have given a file a name in another set.
+    /// Updates the unsynced pointers, pending deferred unlinks and migrated files from an applied
+    /// `change`, and expires old unsynced pointers.
     pub fn apply(&mut self, change: &Change) {
         let since_secs = change.time.map_or(0, |time| time.secs);
         let Some(step) = &change.step else { return };
@@ -149,7 +156,8 @@ impl Pointers {
         }
     }
 
-    /// Where a file has gone that has its name here.
+    /// Returns the replica set to which `file` was migrated, if its directory entry is in this set
+    /// and the migration is still remembered.
     pub fn gone_to(&self, file: Gfid) -> Option<SetIndex> {
         let number = self.gone.files.get(&file)?;
         self.gone.pointers.get(number).map(|(_, home)| *home)
@@ -160,21 +168,25 @@ impl Pointers {
         leaving.insert(name.to_vec(), now_ms);
     }
 
-    /// Names of an object that do not count any more.
+    /// Returns the number of links of `object` with a pending deferred unlink that has not timed
+    /// out.
     pub fn leaving(&self, object: Gfid, now_ms: u64) -> u32 {
         let leaving = self.leaving.get(&object);
         let leaves = |since_ms: &&u64| now_ms < *since_ms + LEAVES_WITHIN_MS;
         leaving.map_or(0, |names| names.values().filter(leaves).count() as u32)
     }
 
-    /// A moment for [`Self::went_since`].
+    /// Returns the total number of completed deferred unlinks, as a snapshot to pass to
+    /// [`Self::went_since`].
     pub fn went_count(&self) -> u64 {
         self.went_count
     }
 
-    /// Whether a name of this object that was leaving may have gone since then.
+    /// Returns whether a deferred unlink of `object` may have completed since the total was
+    /// `count`. Also `true` if the history does not reach back that far.
     pub fn went_since(&self, object: Gfid, count: u64) -> bool {
-        // A copy that has joined anew counts from 0: then all may have gone.
+        // A replica that has rejoined counts from 0 again; the difference then wraps and the result
+        // is `true`.
         let since = self.went_count.wrapping_sub(count) as usize;
         since > self.went.len() || self.went.iter().rev().take(since).any(|it| *it == object)
     }
@@ -270,7 +282,7 @@ mod tests {
         pointers.leaves(file, b"name", 10);
         pointers.leaves(file, b"name", 10);
         assert_eq!(links(&pointers, 20), 1);
-        assert_eq!(links(&pointers, 10 + LEAVES_WITHIN_MS), 2, "it came back");
+        assert_eq!(links(&pointers, 10 + LEAVES_WITHIN_MS), 2, "the link counts again after the TTL");
         let unlink = mortar_proto::data::UnlinkStep {
             parent: Some(Gfid::AWAY),
             name: "name".into(),
@@ -282,7 +294,7 @@ mod tests {
             step: Some(Step::Unlink(unlink)),
             ..Change::default()
         });
-        assert_eq!(links(&pointers, 20), 2, "it is gone");
+        assert_eq!(links(&pointers, 20), 2, "the unlink is no longer pending");
         assert!(pointers.went_since(file, 0) && !pointers.went_since(file, 1));
         assert!(!pointers.went_since(Gfid { hi: 9, lo: 8 }, 0));
     }

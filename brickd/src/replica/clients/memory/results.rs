@@ -1,4 +1,5 @@
-//! The results of a session's last requests, so that a resent one is answered and not repeated.
+//! The reply cache: results of a session's latest requests, so that a retried request is not
+//! executed twice.
 
 use std::collections::BTreeMap;
 
@@ -7,37 +8,41 @@ use mortar_proto::data::{Change, Recorded, SlotSeq};
 
 use crate::steps::facts;
 
-/// Operations of one request whose results are kept; a longer request breaks the protocol.
+/// Maximum number of operations per request whose results are cached; a longer request violates the
+/// protocol.
 pub const OPS_PER_REQUEST_MAX: u32 = 64;
 
-/// What is known of an operation of a request that has come.
+/// The result of looking up one operation in the reply cache.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Seen {
-    /// Not done, as far as this copy knows.
+    /// The operation has not been executed, as far as this replica knows.
     New,
-    /// Done: this is what it came to.
+    /// The operation was executed, with this result.
     Done(Recorded),
-    /// A later request of the same slot has come: this one is a late double, to be dropped.
+    /// A later request has arrived on the same slot, so this one is a stale duplicate and must be
+    /// dropped.
     Older,
 }
 
-/// What is known of a request that has come.
+/// How to handle an arriving request, according to the reply cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Begun {
-    /// Its operations are to be judged, or looked for with [`super::Memory::find`].
+    /// Execute each operation, unless [`super::Memory::find`] has its cached result.
     Goes,
-    /// An earlier copy of it was refused at this operation: it stops there, with this errno.
+    /// An earlier transmission of the request failed at one operation; the retry stops there with
+    /// the same errno.
     StopsAt {
-        /// Which operation of the request.
+        /// The index of the failed operation within the request.
         index: u32,
-        /// What it was refused with.
+        /// The errno with which the operation failed.
         errno: i32,
     },
-    /// A later request of the same slot has come: this one is a late double, to be dropped.
+    /// A later request has arrived on the same slot, so this one is a stale duplicate and must be
+    /// dropped.
     Older,
 }
 
-/// The slots of one session.
+/// The reply cache of one session, by slot.
 #[derive(Debug, Default)]
 pub(super) struct Results {
     slots: BTreeMap<u32, Slot>,
@@ -107,8 +112,9 @@ impl Results {
             .flat_map(|slot| slot.done.iter().copied())
     }
 
-    /// The slots of which [`Results::all`] says nothing. A copy that does not know how far they
-    /// are would take a late double of an earlier request for a new one.
+    /// Returns the sequence numbers of the slots that have no cached result and are therefore
+    /// missing from [`Results::all`]. Without them, a joining replica would mistake a stale
+    /// duplicate for a new request.
     pub(super) fn without_results(&self) -> impl Iterator<Item = SlotSeq> + '_ {
         self.slots
             .iter()
@@ -129,8 +135,8 @@ impl Slot {
     }
 }
 
-/// What a change came to, as every copy records it; `None` for one that answers no request
-/// (session 0: heal and housekeeping).
+/// Builds the reply cache entry that every replica stores for `change`. Returns `None` if its step
+/// has no result, or it belongs to no client request (session 0: heal and internal changes).
 pub fn recorded_of(change: &Change) -> Option<Recorded> {
     if change.session == 0 {
         return None;

@@ -1,4 +1,4 @@
-//! Mounted clients, and the fences of those that have ended.
+//! Tracks the open client sessions, and the ended ones that remain fenced.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
@@ -7,29 +7,30 @@ use mortar_proto::data::SessionOpen;
 
 use super::results::Results;
 
-/// Sessions of one set at a time.
+/// Maximum number of concurrent sessions per replica set.
 pub const SESSIONS_MAX: usize = 10_000;
-/// Ended sessions remembered; an older one is unknown, and refused for that.
+/// Maximum number of ended sessions remembered. An older one becomes unknown and is refused as
+/// such.
 pub const FENCES_MAX: usize = 65_536;
 
-/// What is known of a session.
+/// Whether a session is open, fenced or unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// Open.
+    /// The session is open.
     Known,
-    /// Expired or closed: whatever it sends is refused, for ever.
+    /// The session has expired or was closed; all its requests are refused permanently.
     Fenced,
-    /// Never heard of: it must begin with a SessionOpen.
+    /// The session is not on record and must start with a `SessionOpen`.
     Unknown,
 }
 
-/// One mounted client.
+/// The session of one client mount.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     pub(super) host: String,
     pub(super) pid: u32,
     pub(super) mount_point: String,
-    /// By this copy's clock; `None` = not since this copy began to listen.
+    /// Time of the last activity on this replica's clock; `None` if none has been recorded here.
     pub(super) heard_ms: Option<u64>,
     pub(super) results: Results,
 }
@@ -38,9 +39,9 @@ pub(super) struct Session {
 pub(super) struct Sessions {
     known: BTreeMap<SessionId, Session>,
     ended: HashSet<SessionId>,
-    /// The ended ones, oldest first.
+    /// The ended sessions, oldest first.
     ended_order: VecDeque<SessionId>,
-    /// Silence before this moment is nobody's fault.
+    /// Idle time before this instant does not count towards expiry.
     silence_from_ms: u64,
 }
 
@@ -81,7 +82,8 @@ impl Sessions {
         self.known.get(&id)
     }
 
-    /// What a session said of its mount when it was opened.
+    /// Returns the host, pid and mount point with which session `id` was opened, or `None` if it is
+    /// not open.
     pub(super) fn mount_of(&self, id: SessionId) -> Option<SessionOpen> {
         self.known.get(&id).map(|session| SessionOpen {
             host: session.host.clone(),
@@ -90,7 +92,7 @@ impl Sessions {
         })
     }
 
-    /// The session of a mount that has another one with another replica set.
+    /// Returns the open session with the same host, pid and mount point as `mount`.
     pub(super) fn session_of(&self, mount: &SessionOpen) -> Option<SessionId> {
         let is_of = |session: &Session| {
             (session.pid, &session.host, &session.mount_point)

@@ -112,14 +112,14 @@ fn a_request_that_was_refused_stops_where_it_did_until_the_next_of_its_slot() {
     assert!(matches!(memory.find(ONE, 3, 5, 0), Seen::Done(_)));
     assert_eq!(memory.begin(ONE, 3, 6), Begun::Goes);
     assert_eq!(memory.begin(ONE, 3, 5), Begun::Older);
-    // Nothing to do is no refusal.
+    // A no-op (errno 0) is not a failure.
     settle(&mut memory, 3, 6, 0, 0);
     assert_eq!(memory.begin(ONE, 3, 6), Begun::Goes);
     assert!(matches!(memory.find(ONE, 3, 6, 0), Seen::Done(_)));
 }
 
-/// A slot whose newest request left no result: a late double of the one before it is known as such
-/// by a copy that joined meanwhile.
+/// If a slot's newest request left no result, a replica that joins must still recognize a stale
+/// duplicate of the previous request.
 #[test]
 fn a_joining_copy_knows_how_far_every_slot_is() {
     let mut memory = memory();
@@ -194,7 +194,8 @@ fn an_end_is_final_and_takes_everything_with_it() {
     apply(&mut memory, Step::SessionEnd(SessionEndStep { session: 1 }));
     assert_eq!(memory.standing(ONE), Standing::Fenced);
     assert_eq!(memory.standing(SessionId(77)), Standing::Unknown);
-    // What was ordered before the end and comes after it, or a late begin, changes nothing.
+    // Neither a change that is applied after the session's end nor a late session open has any
+    // effect.
     open(&mut memory, 1, 6);
     apply(&mut memory, lock_step(lock_for(1)));
     open_session(&mut memory, ONE);
@@ -216,9 +217,9 @@ fn an_orphan_is_freed_when_nobody_has_it_open() {
     apply(&mut memory, Step::Unlink(unlink));
     apply(&mut memory, Step::SessionEnd(SessionEndStep { session: 1 }));
     assert!(memory.is_open(gfid(5)) && memory.freeable().is_empty());
-    assert!(!memory.frees_soon(), "it may stay open for ever");
+    assert!(!memory.frees_soon(), "the orphan may stay open indefinitely");
     memory.set_reclaim(Reclaim::Running);
-    assert!(memory.frees_soon(), "nobody has said yet who has it open");
+    assert!(memory.frees_soon(), "sessions have not reclaimed their opens yet");
     memory.set_reclaim(Reclaim::Over);
     apply(
         &mut memory,
@@ -242,7 +243,7 @@ fn an_orphan_is_freed_when_nobody_has_it_open() {
     assert!(!memory.frees_soon());
 }
 
-/// What a removed pointer leads to is let go first, by the set that holds it.
+/// The target of a removed pointer must first be unlinked by its home set.
 #[test]
 fn a_removed_pointer_is_owed_and_not_freed() {
     let mut memory = memory();
@@ -261,7 +262,7 @@ fn a_removed_pointer_is_owed_and_not_freed() {
     assert!(memory.debts().is_empty());
 }
 
-/// Only what has lost its last name while somebody has it open waits to be freed.
+/// Only an object that loses its last link while it is open becomes an orphan.
 #[test]
 fn what_has_a_name_left_is_no_orphan() {
     let mut memory = memory();
@@ -384,8 +385,8 @@ fn what_clients_hold_is_bounded() {
     assert!(memory.has_room_for_open(ONE));
 }
 
-/// The unlock of a close may be lost, and the file then released: the lock would stay until the end
-/// of the session.
+/// If the unlock sent on close is lost and the file is then released, the lock must not remain
+/// until the session ends.
 #[test]
 fn a_lock_goes_with_the_last_handle_of_its_session() {
     let mut memory = memory();
@@ -414,7 +415,7 @@ fn who_was_not_heard() {
     assert_eq!(memory.silent(400, 100), [ONE, TWO]);
     assert_eq!(memory.last_heard_ms(), Some(200));
     memory.forgive_silence(350);
-    assert!(memory.silent(400, 100).is_empty(), "it could not be heard");
+    assert!(memory.silent(400, 100).is_empty(), "time in which the replica could not serve is not idle time");
     assert_eq!(memory.silent(451, 100), [ONE, TWO]);
 }
 
@@ -454,7 +455,7 @@ fn a_joining_copy_gets_all_of_it() {
     open_session(&mut copy, SessionId(1234));
     copy.add_orphans([gfid(70)]);
     copy.clear();
-    // In parts, as frames bound them.
+    // Import in parts, as the frame size limit requires.
     for state in &states {
         copy.import(&[], std::slice::from_ref(state));
     }
@@ -475,7 +476,8 @@ fn a_memory_that_is_shared_is_looked_at() {
     assert_eq!(sessions, [ONE, TWO]);
 }
 
-/// A mount has a session with each replica set. Another set tells of the mount, not of its session there.
+/// A mount has one session with each replica set. Another set identifies the mount, not its session
+/// id.
 #[test]
 fn the_session_of_a_mount_is_found() {
     let mut memory = Memory::new();

@@ -1,4 +1,4 @@
-//! Who holds which bytes, and who waits for them.
+//! Tests of byte-range lock ownership and lock waiters.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-/// Every byte's locks, kept the plain way.
+/// A naive reference model that stores the locks byte by byte.
 type Plain = BTreeMap<(u64, u64), (u64, i32)>;
 
 #[test]
@@ -92,7 +92,7 @@ fn check_locks(memory: &Memory, plain: &Plain, seed: u64) {
             (other.owner, other.handle, other.r#type) == (lock.owner, lock.handle, lock.r#type)
                 && other.start == lock.end + 1
         });
-        assert!(!neighbour, "neighbours that are not joined, seed {seed}");
+        assert!(!neighbour, "adjacent ranges were not merged, seed {seed}");
     }
     assert_eq!(&found, plain, "seed {seed}");
 }

@@ -1,11 +1,13 @@
-//! The cluster fault suite: programs on several mounts work and note what they were told, a seeded
-//! nemesis kills, freezes, restarts and cuts off what they work on, and a checker judges the record.
+//! The cluster fault suite. Workloads on several mounts record each operation and its result, while
+//! a seeded nemesis kills, freezes, restarts and partitions the hosts. A checker then verifies the
+//! history.
 //!
-//! - [`history`] is the record, [`check`] the judgement of it: pure, and tested with lies.
-//! - [`plan`] is what the nemesis will do: a pure function of the seed.
-//! - `nemesis` does it, `work` is what the programs do, [`Rig::round`] is one round of all that.
-//! - [`apart`] is about two hosts without a witness: there each may go on alone.
-//! - [`sets`] is about faults between replica sets, and disasters that hit a whole set.
+//! - [`history`] records the operations. [`check`] verifies them; it is pure, and is itself tested
+//!   with invalid histories.
+//! - [`plan`] derives the fault schedule from the seed.
+//! - `nemesis` injects the faults, `work` runs the workloads, and [`Rig::round`] drives one round.
+//! - [`apart`] covers two hosts without a witness, where each may continue standalone.
+//! - [`sets`] covers faults between replica sets, and disasters that hit a whole set.
 
 pub mod apart;
 pub mod check;

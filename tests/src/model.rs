@@ -1,6 +1,7 @@
-//! Random sequences of operations through a mount, on the disk below the bricks, and on a tree in
-//! memory. After each step everything that can be seen of the three is compared; a sequence that
-//! fails is made as short as it can be. At the end of a cluster its bricks are compared.
+//! Model-based POSIX test. Runs random operation sequences on a mount, on the file system that
+//! underlies the bricks, and on an in-memory reference model. All observable state is compared
+//! after each step, and a failing sequence is shrunk. The bricks are compared before a cluster is
+//! torn down.
 
 pub mod draw;
 pub mod look;
@@ -21,35 +22,35 @@ use memory::Memory;
 use op::{Act, Op, Outage};
 use side::Side;
 
-/// Sequences of one cluster; then a new one is made.
+/// Number of sequences run on one cluster before it is replaced.
 const CLUSTER_CASES: u32 = 200;
-/// A cluster is not used longer than this: the harness ends those that seem to hang.
+/// Maximum age of a cluster, because the harness kills clusters that appear to hang.
 const CLUSTER_LIFE_MAX: Duration = Duration::from_secs(6 * 60);
-/// Shorter sequences tried when one failed.
+/// Maximum number of shrink attempts after a failure.
 const SHRINKS_MAX: u32 = 400;
 const SHRINKING_MAX: Duration = Duration::from_secs(120);
-/// Differences listed of one step.
+/// Maximum number of differences listed for one step.
 const LISTED_MAX: usize = 10;
 
-/// What is run.
+/// The parameters of a model test run.
 #[derive(Clone, Copy, Debug)]
 pub struct Run {
-    /// Sequences.
+    /// Number of sequences to run.
     pub cases: u32,
-    /// The seed of the first; the next has the next.
+    /// Seed of the first sequence. It is incremented for each further one.
     pub seed: u64,
-    /// Whether bricks are lost in them.
+    /// Whether the sequences kill bricks.
     pub bricks: Bricks,
 }
 
-/// What was done.
+/// Statistics of a model test run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Summary {
-    /// Sequences.
+    /// Number of sequences run.
     pub cases: u32,
-    /// Operations that succeeded and that failed.
+    /// Number of operations that succeeded, and number that returned an error.
     pub steps: [u64; 2],
-    /// Bricks that were killed.
+    /// Number of bricks killed.
     pub killed: u32,
 }
 
@@ -58,19 +59,22 @@ impl fmt::Display for Summary {
         let [done, refused] = self.steps;
         write!(
             f,
-            "{} sequences, {done} operations done and {refused} refused, {} bricks killed",
+            "{} sequences, {done} operations succeeded and {refused} returned an error, {} \
+             bricks killed",
             self.cases, self.killed
         )
     }
 }
 
-/// Runs sequences, in clusters of their own.
+/// Runs random operation sequences on fresh clusters, comparing the mount with the local disk and
+/// the reference model.
 ///
 /// # Errors
-/// The shortest sequence found that fails, what differs, and how to run it again.
+/// Returns the shortest failing sequence found, the differences, and the command that reproduces
+/// it.
 ///
 /// # Panics
-/// When a cluster fails, or its bricks differ at the end.
+/// Panics if a cluster fails, or if its bricks differ at the end.
 pub fn run(run: Run) -> Result<Summary, String> {
     let mut summary = Summary::default();
     while summary.cases < run.cases {
@@ -91,16 +95,16 @@ pub fn run(run: Run) -> Result<Summary, String> {
     Ok(summary)
 }
 
-/// A cluster with its mount, and the disk below.
+/// A cluster, its mount, and the local file system used for comparison.
 struct Place {
     cluster: Cluster,
     mount: Mount,
-    /// The host whose brickd was killed.
+    /// The host whose brickd is currently killed.
     away: Option<String>,
     sequences: u32,
     steps: [u64; 2],
     killed: u32,
-    /// Whether the disk tells two changes apart that follow each other at once.
+    /// Whether the disk's timestamps are fine enough to distinguish back-to-back changes.
     fine_times: bool,
 }
 
@@ -139,11 +143,12 @@ impl Place {
         });
         outcome.map_err(|failure| match failure {
             TestError::Fail(why, ops) => told(seed, bricks, &ops, &why.to_string()),
-            TestError::Abort(why) => format!("no sequence could be drawn: {why}"),
+            TestError::Abort(why) => format!("cannot generate a sequence: {why}"),
         })
     }
 
-    /// Does one sequence in new folders.
+    /// Runs `ops` in new directories on the disk and the mount, comparing results and state after
+    /// each step. Returns the first mismatch as an error.
     fn sequence(&mut self, ops: &[Op]) -> Result<(), String> {
         self.sequences += 1;
         let name = format!("sequence-{}", self.sequences);
@@ -164,7 +169,7 @@ impl Place {
             }
             let step = |why: String| format!("step {number}, {op:?}: {why}");
             let outcomes = [disk.perform(op), mount.perform(op)];
-            // A copy that takes over has other pages cached than the one that was lost.
+            // After a failover, the new primary has different pages cached than the old one.
             let mut right = |outcome| memory.may_be_found(&op.act, outcome);
             let either_is_right = self.killed > 0 && outcomes.iter().all(&mut right);
             if outcomes[0] != outcomes[1] && !either_is_right {
@@ -184,8 +189,8 @@ impl Place {
             let now = [now_disk.map_err(step)?, now_mount.map_err(step)?];
             let mut lines = look::differences(&now[0], &now[1]);
             lines.extend(memory.differences(&now[1]));
-            // One that failed changed nothing; ext4 stamps a folder whose entry it put a whiteout
-            // in place of and had to take back.
+            // A failed operation changed nothing, but ext4 updates a directory's timestamps when it
+            // has to roll back a whiteout.
             if self.fine_times && outcomes[1].is_ok() {
                 lines.extend(look::times_kept(
                     [&before[0], &now[0]],
@@ -233,9 +238,9 @@ impl Place {
 }
 
 fn told(seed: u64, bricks: Bricks, ops: &[Op], why: &str) -> String {
-    let mut text = format!("seed {seed} fails at {why}\nthe shortest sequence that does:\n");
+    let mut text = format!("seed {seed} fails at {why}\nshortest failing sequence:\n");
     for (number, op) in ops.iter().enumerate() {
-        writeln!(text, "{number:4} {op:?}").expect("a string grows");
+        writeln!(text, "{number:4} {op:?}").expect("writing to a String cannot fail");
     }
     let outages = match bricks {
         Bricks::Stay => "",
@@ -243,13 +248,13 @@ fn told(seed: u64, bricks: Bricks, ops: &[Op], why: &str) -> String {
     };
     writeln!(
         text,
-        "again: cargo run -p tests --bin model -- --cases 1 --seed {seed}{outages}"
+        "to reproduce: cargo run -p tests --bin model -- --cases 1 --seed {seed}{outages}"
     )
-    .expect("a string grows");
+    .expect("writing to a String cannot fail");
     text
 }
 
-/// An outcome without most of its bytes.
+/// Formats `outcome` for a failure message, truncated to 200 characters.
 fn short(outcome: &side::Outcome) -> String {
     const SHOWN_MAX: usize = 200;
     let mut text = format!("{outcome:?}");
@@ -266,8 +271,8 @@ fn tells_changes_apart(folder: &Path) -> bool {
     let mut times = Vec::new();
     for change in 0..CHANGES {
         let mode = std::fs::Permissions::from_mode(0o700 + change % 2);
-        std::fs::set_permissions(folder, mode).expect("the mode of a folder of the test's");
-        let meta = std::fs::metadata(folder).expect("a folder of the test's");
+        std::fs::set_permissions(folder, mode).expect("chmod the probe directory");
+        let meta = std::fs::metadata(folder).expect("stat the probe directory");
         times.push((meta.ctime(), meta.ctime_nsec()));
     }
     times.dedup();

@@ -1,22 +1,25 @@
-//! A whole cluster in one thread: the product's own replication core
-//! ([`brickd::replica::core::Core`]), its order of changes ([`brickd::replica::keys::KeyQueue`]), its
-//! index of what absent copies lack ([`brickd::replica::absent::Absent`], with the marks and their
-//! journals), its sessions, results and locks ([`brickd::replica::clients::memory::Memory`]) and its times
-//! ([`brickd::replica::primary::times::SetTime`]) for every copy; doubles for the registry, the network, the disks and the healer
-//! that carries what is marked; clients that check what they see; and faults. All of it follows
-//! from one seed.
+//! A deterministic, single-threaded simulation of a whole cluster, driven by one seed.
 //!
-//! Checked at each step: what is acknowledged is on every in-sync copy; in one epoch only one life
-//! of one copy answers; no read is answered in an epoch that another has replaced; no change is
-//! older than one that was answered before. Checked again
-//! and again: what an in-sync copy would heal each other one of covers all that differs even if
-//! that one lost power. Checked at the end, when the faults have stopped: all copies are in sync,
-//! equal, and every register's and every lock's history is linearizable, with each request done
-//! once and refused requests never.
+//! Each replica runs the product's own replication core ([`brickd::replica::core::Core`]), conflict
+//! queue ([`brickd::replica::keys::KeyQueue`]), heal log with its journals
+//! ([`brickd::replica::absent::Absent`]), sessions, reply cache and locks
+//! ([`brickd::replica::clients::memory::Memory`]), and timestamp source
+//! ([`brickd::replica::primary::times::SetTime`]). The registry, network, disks, healer, clients
+//! and faults are simulated.
 //!
-//! With two voters both sides may go on alone. Then the split must be detected, the closed side merges
-//! what the product's lists say that it changed alone, and the copies must become equal: whatever an
-//! fsync covered on either side is in a register or in a conflict.
+//! - Checked at each step: an acknowledged change is on every in-sync replica; only one incarnation
+//!   of one replica replies in an epoch; no read is served in a superseded epoch; no change has an
+//!   older timestamp than one acknowledged before it.
+//! - Checked periodically: the heal log of an in-sync replica covers everything that each other
+//!   replica lacks, even if that replica loses power.
+//! - Checked at the end, after the faults have stopped: all replicas are in sync and identical, and
+//!   the history of every register and lock is linearizable, with each request applied once and
+//!   rejected requests never.
+//!
+//! With two voters, both replicas may continue standalone. The split-brain must then be detected,
+//! the fenced replica must merge the changes that the product recorded for it, and the replicas
+//! must converge. Everything that an fsync covered on either side must be in a register or in a
+//! conflict.
 
 mod check;
 mod client;
@@ -39,54 +42,57 @@ pub use random::Random;
 
 use world::World;
 
-/// Seeds from this one on are of pools of two copies and two voters; of the others every sixth is.
+/// Seeds from this value on simulate two replicas with two voters. About one in six lower seeds
+/// does too.
 pub const TWO_VOTERS: u64 = 1 << 40;
 
-/// Seeds from this one on are of sets that move to other disks.
+/// Seeds from this value on simulate a replica set that migrates to other disks.
 pub const MOVES: u64 = 1 << 41;
 
-/// A fault planted in the simulator's driver, to show that the checks find it.
+/// A bug planted in the simulator's driver, to prove that the checks detect it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Bug {
-    /// The driver does as the state machine says.
+    /// No bug: the driver follows the state machine.
     #[default]
     None,
-    /// A change is taken as held by the backups as soon as it is sent to them.
+    /// A change counts as acknowledged by the backups as soon as it is sent.
     AckEarly,
     /// The primary applies a change as soon as it is ordered.
     ApplyEarly,
-    /// Epochs of the same number are taken for the same epoch.
+    /// Epochs with the same number are treated as the same epoch.
     SameNumber,
-    /// Reads are answered without asking for the lease.
+    /// Reads are served without checking the lease.
     NoLease,
-    /// A mark goes as soon as what it stands for is sent, and not when the copy has synced it.
+    /// A dirty record is cleared when the heal data is sent, not when the target has synced it.
     ClearEarly,
-    /// A copy that is being healed answers reads.
+    /// A replica that is being healed serves reads.
     ServeSyncing,
-    /// A brick that restarts goes on as the incarnation that it was.
+    /// A restarted brick keeps its previous incarnation.
     Resume,
-    /// A copy that joins does not take the results of its predecessors.
+    /// A joining replica does not import the reply cache.
     ForgetTable,
-    /// A copy that joins does not learn how far slots without a result are.
+    /// A joining replica does not import the sequence numbers of slots without a cached reply.
     ForgetSlots,
-    /// What a refused request came to is not recorded.
+    /// The outcome of a rejected request is not recorded.
     ForgetRefusals,
-    /// A new primary gives times by its own clock alone.
+    /// A new primary assigns timestamps from its own clock only.
     ForgetTimes,
-    /// Only the primary notes what absent copies lack.
+    /// Only the primary keeps dirty records for offline replicas.
     MarkOnOne,
-    /// A refused connection is taken for a death.
+    /// A refused connection is treated as proof of death.
     RefusedIsDead,
-    /// A copy is taken into the epoch before it is healed.
+    /// A replica joins the epoch before it is healed.
     JoinUnhealed,
-    /// A copy that restarted alone notes what it changes alone only when a merge asks for it.
+    /// A replica that restarted standalone does not track its standalone changes until a merge
+    /// requests them.
     ForgetAlone,
-    /// Two copies that meet do not ask whether the other one lost something with an earlier life.
+    /// Two replicas that reconnect do not check whether the other lost changes in an earlier
+    /// incarnation.
     ForgetLives,
 }
 
 impl Bug {
-    /// Every planted fault.
+    /// Every planted bug.
     pub const ALL: [Bug; 16] = [
         Bug::AckEarly,
         Bug::ApplyEarly,
@@ -107,43 +113,43 @@ impl Bug {
     ];
 }
 
-/// What a run did, for the one who wants to know that it did something.
+/// Statistics of one or more runs, which show that they exercised something.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Summary {
-    /// Operations that clients saw answered.
+    /// Number of client operations that completed.
     pub operations: usize,
-    /// Events that were handled.
+    /// Number of events handled.
     pub steps: u64,
-    /// Epochs that were begun.
+    /// Number of epochs committed.
     pub epochs: u64,
-    /// Faults that were injected.
+    /// Number of faults injected.
     pub faults: usize,
-    /// Which kinds of faults, a bit each.
+    /// Bitmask of the kinds of fault that were injected.
     pub kinds: u32,
-    /// Heals that were begun.
+    /// Number of heals started.
     pub heals: usize,
-    /// Of these, those that compared everything.
+    /// Number of those heals that were full heals.
     pub whole: usize,
-    /// Copies that were healed and taken back.
+    /// Number of replicas that rejoined after a heal.
     pub joins: usize,
-    /// Copies that were closed and merged.
+    /// Number of fenced replicas that were merged.
     pub merges: usize,
-    /// Sets that moved to other disks.
+    /// Number of replica sets that migrated to other disks.
     pub moves: usize,
-    /// Sessions that clients found ended.
+    /// Number of sessions that clients found fenced.
     pub fenced: usize,
-    /// Requests that were sent more than once, changed nothing, and were recorded.
+    /// Number of retried requests that changed nothing and had their outcome recorded.
     pub settled: usize,
-    /// Both sides of a two-voter pool went alone.
+    /// Whether a two-voter pool had a split-brain.
     pub split: bool,
-    /// Two voters: the set was closed until the operator chose a copy.
+    /// Whether a two-voter replica set stayed fenced until the operator chose a replica.
     pub operator: bool,
-    /// A copy that lost power took over, as no other had lived through.
+    /// Whether a replica that had lost unsynced changes took over, because no other survived.
     pub rolled_back: bool,
 }
 
 impl Summary {
-    /// Counts another run in.
+    /// Adds the counters and flags of `other` to this summary.
     pub fn add(&mut self, other: &Summary) {
         self.operations += other.operations;
         self.steps += other.steps;
@@ -162,7 +168,7 @@ impl Summary {
         self.rolled_back |= other.rolled_back;
     }
 
-    /// Kinds of faults that did not occur.
+    /// Returns the names of the kinds of fault that were never injected.
     pub fn missed_kinds(&self) -> Vec<&'static str> {
         let kinds = faults::Fault::KINDS.iter().enumerate();
         let missed = kinds.filter(|(kind, _)| self.kinds >> kind & 1 == 0);
@@ -174,8 +180,8 @@ impl std::fmt::Display for Summary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{} steps, {} operations, {} faults, {} epochs, {} heals ({} of everything), {} joins, \
-             {} merges, {} sessions ended, {} requests settled",
+            "{} steps, {} operations, {} faults, {} epochs, {} heals ({} full), {} joins, {} \
+             merges, {} sessions fenced, {} no-op retries recorded",
             self.steps,
             self.operations,
             self.faults,
@@ -190,14 +196,14 @@ impl std::fmt::Display for Summary {
     }
 }
 
-/// A promise that was broken.
+/// An invariant violation found by a run.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// The seed that shows it.
+    /// The seed that reproduces the violation.
     pub seed: u64,
-    /// Which promise, and where.
+    /// Description and simulated time of the violation.
     pub what: String,
-    /// The last events before it.
+    /// The last events before the violation.
     pub trace: Vec<String>,
 }
 
@@ -209,16 +215,16 @@ impl std::fmt::Display for Failure {
         writeln!(f, "seed {}: {}", self.seed, self.what)?;
         write!(
             f,
-            "again: cargo run --release -p tests --bin simulate -- --seed {}",
+            "to reproduce: cargo run --release -p tests --bin simulate -- --seed {}",
             self.seed
         )
     }
 }
 
-/// Runs one seed.
+/// Simulates the cluster derived from `seed`, with `bug` planted in the driver.
 ///
 /// # Errors
-/// The promise that was broken, with the trace of a second run of the same seed.
+/// Returns the violated invariant, with a trace from a second run of the same seed.
 pub fn run(seed: u64, bug: Bug) -> Result<Summary, Box<Failure>> {
     World::new(seed, bug, Tracing::Off).run().map_err(|first| {
         let traced = World::new(seed, bug, Tracing::On).run();
@@ -226,11 +232,11 @@ pub fn run(seed: u64, bug: Bug) -> Result<Summary, Box<Failure>> {
     })
 }
 
-/// Whether a run keeps its trace: keeping it is most of the cost.
+/// Whether a run records a trace. Tracing dominates the run time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tracing {
-    /// Nothing is kept.
+    /// No trace is recorded.
     Off,
-    /// The last lines are kept.
+    /// The most recent trace lines are kept.
     On,
 }

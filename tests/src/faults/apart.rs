@@ -1,9 +1,9 @@
-//! Random histories of two hosts without a witness, on real processes: the hosts are cut off from
-//! each other, killed, started anew, lose their power, and an administrator types what he should only
-//! type when the other host is lost for good. A client on each host makes files durable all the time.
+//! Random fault histories for two hosts without a witness, on real processes. The hosts are
+//! partitioned, killed, restarted and lose power, and an administrator runs commands that are only
+//! meant for a permanently lost peer. A client on each host writes and syncs files throughout.
 //!
-//! At the end both hosts run and reach each other, and what `volume status` asks for is typed. Then
-//! the rule is: whatever was synced is in the volume, or in a conflict that is shown.
+//! At the end both hosts are up and connected, and the commands that `volume status` suggests are
+//! run. All synced data must then be in the volume or in a listed conflict.
 
 mod events;
 mod judge;
@@ -23,28 +23,28 @@ use crate::cluster::{Cluster, FileSystem, Signs, VOLUME, cut_power};
 use crate::simulator::Random;
 
 const HOSTS: [&str; 2] = ["gfs01", "gfs02"];
-/// Seconds of silence after which a host goes on alone, so that a history is short.
+/// Ping timeout after which a host continues standalone. Low, to keep histories short.
 const PING_TIMEOUT_SECS: u32 = 2;
-/// Programs work for so long before the first event.
+/// How long the workloads run before the first event.
 const FIRST_WORK: Duration = Duration::from_millis(500);
 
-/// What a history did, for the one who wants to know that it did something.
+/// Statistics of one or more histories, which show that the run exercised something.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Told {
-    /// Histories.
+    /// Number of histories run.
     pub histories: u64,
-    /// Events in them.
+    /// Number of injected events.
     pub events: u64,
-    /// Files, lines and documents that were synced.
+    /// Number of files, log lines and documents that were synced.
     pub synced: u64,
-    /// Of these, what was found in a conflict only.
+    /// Number of synced items that were found only in a conflict.
     pub in_conflict: u64,
-    /// Histories in which both hosts went on alone.
+    /// Number of histories that led to a split-brain.
     pub split: u64,
 }
 
 impl Told {
-    /// Counts other histories in.
+    /// Adds the counters of `other` to these statistics.
     pub fn add(&mut self, other: &Told) {
         self.histories += other.histories;
         self.events += other.events;
@@ -58,17 +58,18 @@ impl fmt::Display for Told {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} histories of two hosts ({} split) with {} events: {} things synced, {} of them in \
-             conflicts",
+            "{} two-host histories ({} with split-brain), {} events: {} items synced, {} of them \
+             in conflicts",
             self.histories, self.split, self.events, self.synced, self.in_conflict
         )
     }
 }
 
-/// Runs history number `round` of a seed on hosts of its own.
+/// Runs history number `round` of `seed` on a fresh two-host cluster.
 ///
 /// # Errors
-/// What was lost, or what did not come to rest, with all that was done.
+/// Returns the plan, the event log and the cause if synced data was lost or the volume did not
+/// converge.
 pub fn run(seed: u64, round: u64) -> Result<Told, String> {
     let mut random = Random::new(seed.rotate_left(17) ^ round.wrapping_mul(0x9e37_79b9));
     let plan = Plan::new(&mut random);
@@ -82,13 +83,13 @@ pub fn run(seed: u64, round: u64) -> Result<Told, String> {
     })
 }
 
-/// One history under way.
+/// The state of a running history.
 struct History {
     cluster: Arc<Cluster>,
     seats: [Arc<Seat>; 2],
     random: Random,
     apart: bool,
-    /// On which hosts the registry was recovered, in this order.
+    /// Indexes of the hosts on which `registry recover` was run, in order.
     recovered: Vec<usize>,
     log: Vec<String>,
     began: Instant,
@@ -194,7 +195,8 @@ impl History {
         }
     }
 
-    /// Starts a host that is down. Its cable is back, unless the hosts are apart.
+    /// Starts brickd on host `at` if it is down, and restores its link unless the hosts are
+    /// partitioned.
     fn start(&mut self, at: usize) {
         let host = self.cluster.host(HOSTS[at]);
         if host.brickd_pid().is_none() {
@@ -203,7 +205,7 @@ impl History {
             }
             host.start_brickd();
             self.seats[at].has_power();
-            self.say(format!("{} is started", HOSTS[at]));
+            self.say(format!("{} started", HOSTS[at]));
         }
     }
 
@@ -218,6 +220,6 @@ impl History {
         self.set_apart(false);
         self.start(0);
         self.start(1);
-        self.say("both hosts run and reach each other".to_owned());
+        self.say("both hosts are up and connected".to_owned());
     }
 }

@@ -1,9 +1,9 @@
-//! The judgement of a history: pure, so that it can be shown histories that lie.
+//! The history checker. It is pure, so it can be tested with invalid histories.
 //!
-//! Every operation took effect at one moment between its call and its return, in one order for
-//! everybody. What is documented otherwise is in [`Rules`]: a mount may believe a name for a while,
-//! and an error is excused where the design allows it. An operation that failed may have been done
-//! or not, at any time after its call, once.
+//! Operations must be linearizable: each takes effect at one point between its call and its return,
+//! in one order for all clients. [`Rules`] holds the documented exceptions: a mount may cache a
+//! dentry for a while, and errors are allowed where the design permits them. A failed operation may
+//! have taken effect at most once, at any time after its call.
 
 mod cells;
 mod errors;
@@ -17,61 +17,62 @@ use std::time::Duration;
 
 use super::history::{ClientId, Entry, Held, Time};
 
-/// Operations shown around a violation.
+/// Maximum number of operations shown as context for a violation.
 const SHOWN_MAX: usize = 40;
 
-/// What a client may do otherwise than an ordinary disk.
+/// The ways in which a client may deviate from a local file system.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
-    /// How long a client believes a name, by number of the client.
+    /// Dentry cache TTL of each client, indexed by client number.
     pub believes_names: Vec<Duration>,
-    /// Times in which a client stood still: what it knew grew old meanwhile.
+    /// Intervals in which a client was paused, so that its cache went stale.
     pub still: Vec<Span>,
-    /// Times in which errors are allowed.
+    /// Intervals in which a client may see errors.
     pub excuses: Vec<Excuse>,
 }
 
-/// A time of one client.
+/// A time interval that applies to one client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
-    /// Whose.
+    /// The client that the interval applies to.
     pub client: ClientId,
-    /// Its begin.
+    /// Start of the interval.
     pub from: Time,
-    /// Its end.
+    /// End of the interval.
     pub to: Time,
 }
 
-/// Why an error is no violation.
+/// The reason why an error is not a violation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Why {
-    /// The client was killed: its operations fail with whatever the kernel says.
+    /// The client was killed, so its operations may fail with any error from the kernel.
     ClientKilled,
-    /// The client may have been put out for its silence, or every copy was started anew: a change
-    /// under way answers EIO, and a file whose lock is lost too.
+    /// The client may have been evicted after a timeout, or all replicas restarted. An in-flight
+    /// change then returns EIO, and so does a file whose lock was lost.
     SessionLost,
 }
 
-/// Allows errors of a client.
+/// A time window in which a client may see errors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Excuse {
-    /// When.
+    /// The client and the interval.
     pub span: Span,
-    /// Why.
+    /// The cause, which determines the errors that are allowed.
     pub why: Why,
 }
 
-/// A promise that was broken.
+/// A broken consistency guarantee.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// Which, in a sentence.
+    /// One-sentence description of the violation.
     pub what: String,
-    /// The operations around it.
+    /// The related operations around the time of the violation.
     pub around: Vec<String>,
 }
 
 impl Violation {
-    /// With the operations among `entries` that are `related` and near to that time.
+    /// Creates a violation whose context is the `related` operations of `entries` that overlap the
+    /// interval `from` to `to`.
     fn new(
         what: String,
         entries: &[Entry],
@@ -85,7 +86,7 @@ impl Violation {
         let skipped = around.len().saturating_sub(SHOWN_MAX);
         if skipped > 0 {
             around.drain(..skipped);
-            around.insert(0, format!("({skipped} before these)"));
+            around.insert(0, format!("({skipped} earlier operations omitted)"));
         }
         Violation { what, around }
     }
@@ -100,16 +101,17 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What was found in a history.
+/// The result of checking a history.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Verdict {
-    /// The promises that were broken.
+    /// The broken guarantees.
     pub violations: Vec<Violation>,
-    /// Parts that have too many possible orders to be judged.
+    /// Number of namespaces left unchecked because they have too many possible orders.
     pub undecided: usize,
 }
 
-/// Judges a history whose last operations read everything after all changes had ended.
+/// Runs all checks on a history. The history must end by reading everything after the last change
+/// has finished.
 pub fn judge(entries: &[Entry], rules: &Rules) -> Verdict {
     let mut verdict = names::judge(entries, rules);
     for found in [
@@ -130,13 +132,13 @@ impl Rules {
         believes.copied().unwrap_or_default()
     }
 
-    /// How old what `client` knows of names may be at that time.
+    /// Returns how stale the dentry cache of `client` may be at time `at`, including its pauses.
     fn staleness(&self, client: ClientId, at: Time) -> Duration {
         let believes = self.believes(client);
         if believes.is_zero() {
             return believes;
         }
-        // What it knew before it stood still it may believe for that long once more.
+        // A dentry cached before a pause may be used for another full TTL after the pause.
         let mut reach = at.before(believes);
         for _ in 0..self.still.len() {
             let earlier = self.still.iter();
@@ -151,9 +153,9 @@ impl Rules {
         at.since(reach)
     }
 
-    /// When it is last sure that a client held what it said to have held until its write was
-    /// acknowledged: one that stood still meanwhile may have been told late of a write that was
-    /// made before, and have lost the lock since.
+    /// Returns the last time at which `client` certainly held the lock. That is when its write was
+    /// acknowledged, unless the client was paused before then: the acknowledgement may have been
+    /// delivered late, after the lock was lost.
     fn held_until(&self, client: ClientId, held: Held) -> Time {
         let meanwhile =
             |span: &&Span| span.client == client && held.since < span.to && span.from < held.until;

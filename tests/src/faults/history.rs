@@ -1,166 +1,167 @@
-//! What clients did and what they were told: the record that is judged.
+//! The history that the checker verifies: each client operation with its times and its result.
 
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Nanoseconds since the history began.
+/// Nanoseconds since the start of the history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Time(pub u64);
 
-/// One mount with the programs that use it.
+/// Identifies one mount and the workloads that use it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClientId(pub u8);
 
-/// Content that is written once in a history: it says who wrote it.
+/// A value that is written only once in a history and identifies its writer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token(pub u64);
 
-/// Names that are changed together.
+/// A group of names whose operations are checked together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Space {
-    /// Files, in two folders.
+    /// Regular files, spread over two directories.
     Files,
-    /// Directories, each with one file in it.
+    /// Directories that each contain one file.
     Trees,
 }
 
-/// A name.
+/// A directory entry that the workloads operate on.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Name {
-    /// Where.
+    /// The namespace of the entry.
     pub space: Space,
-    /// Its number there.
+    /// The index of the entry within its namespace.
     pub index: u8,
 }
 
-/// A place in a file that is overwritten as a whole.
+/// A range of a file that is always overwritten as a whole.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Cell(pub u16);
 
-/// A kind of lock, with the file it is taken on.
+/// A kind of lock. Each kind is taken on its own file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lock {
-    /// `flock`.
+    /// A `flock` lock.
     Flock,
-    /// `fcntl`.
+    /// An `fcntl` record lock.
     Fcntl,
 }
 
-/// What a program asked for.
+/// An operation issued by a workload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Op {
-    /// Makes what must not be there: a file with `O_EXCL`, a directory by renaming a whole one in.
+    /// Creates a name exclusively: a file with `O_EXCL`, or a directory by renaming a complete one
+    /// into place.
     Make(Name, Token),
-    /// Writes the content of a file that was made.
+    /// Writes the content of a newly created file.
     Fill(Token),
-    /// Renames a whole file over the name.
+    /// Renames a complete file over the name.
     Put(Name, Token),
-    /// Removes what is there.
+    /// Removes the file or directory.
     Remove(Name),
-    /// Renames; a file replaces what is there, a directory does not.
+    /// Renames an entry. A file replaces an existing target; a directory does not.
     Move(Name, Name),
-    /// Opens and reads.
+    /// Opens the name and reads its content.
     Look(Name),
-    /// Lists the names of a space.
+    /// Lists all names of a namespace.
     List(Space),
-    /// Overwrites.
+    /// Overwrites a cell.
     Write(Cell, Token),
-    /// Opens and reads.
+    /// Opens the cell file and reads one cell.
     Read(Cell),
-    /// Appends one record.
+    /// Appends one record to the journal.
     Append(Token),
     /// Opens the journal and reads all of it.
     ReadJournal,
-    /// Takes the lock, reads the number, writes the next one, lets go.
+    /// Runs a critical section: takes the lock, reads the value, writes a new one and unlocks.
     Section(Lock, Token),
-    /// One transaction that inserts a row and counts it.
+    /// Runs a transaction that inserts a row and increments the row counter.
     Insert(Token),
     /// Reads the whole database.
     ReadRows,
-    /// Something whose only judgement is that it must not fail.
+    /// Any other operation. The checker only requires that it does not fail.
     Other(&'static str),
 }
 
-/// What was answered.
+/// The result of an operation that completed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// It was done.
+    /// The operation succeeded.
     Done,
-    /// Something is there already.
+    /// The name already exists.
     Taken,
-    /// Nothing is there.
+    /// The name does not exist.
     Absent,
-    /// A file without content.
+    /// The file is empty.
     Empty,
-    /// This content.
+    /// The content that was read.
     Token(Token),
-    /// These names.
+    /// The names that were listed.
     Names(Vec<Name>),
-    /// The first records of the journal, and their [`sum_of`].
+    /// A prefix of the journal, summarized by its length and [`sum_of`].
     Prefix {
-        /// How many.
+        /// Number of records read.
         records: usize,
-        /// Their sum.
+        /// Checksum of the records read.
         sum: u64,
     },
     /// All records of the journal.
     Records(Vec<Token>),
-    /// A section was gone through, or its write was acknowledged at least.
+    /// A critical section ran at least until its write was acknowledged.
     Section(Held),
-    /// The number that the row was given.
+    /// The counter value that the transaction produced.
     Number(u64),
-    /// All rows, and how many were counted.
+    /// All rows, and the value of the row counter.
     Rows(Vec<Token>, u64),
-    /// What no program wrote.
+    /// Data that no workload wrote, with a description.
     Torn(String),
 }
 
-/// A lock that was held.
+/// The record of one critical section.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Held {
-    /// When the call that took it returned.
+    /// When the lock call returned.
     pub since: Time,
-    /// When the write under it was acknowledged; it was held until then.
+    /// When the write under the lock was acknowledged. The lock was held until then.
     pub until: Time,
-    /// What was read.
+    /// The value read under the lock.
     pub read: Token,
 }
 
 /// How an operation ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It has not.
+    /// The operation has not returned.
     Pending,
-    /// With this answer.
+    /// The operation returned this result.
     Answered(Answer),
-    /// With this error; whether it was done is not known.
+    /// The operation failed with this error, and may or may not have taken effect.
     Failed(String),
 }
 
-/// One operation.
+/// One recorded operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// Whose.
+    /// The client that issued the operation.
     pub client: ClientId,
-    /// Before the call.
+    /// Time just before the call.
     pub start: Time,
-    /// After the call.
+    /// Time just after the return, or `None` while pending.
     pub end: Option<Time>,
-    /// What was asked.
+    /// The operation and its arguments.
     pub op: Op,
-    /// What came of it.
+    /// The result or error.
     pub outcome: Outcome,
 }
 
-/// The operations of one round, in the order they began.
+/// The operations of one round, ordered by start time.
 #[derive(Debug)]
 pub struct History {
     began: Instant,
     entries: Mutex<Vec<Entry>>,
 }
 
-/// An operation that was begun.
+/// Handle of an operation that has been started.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryId(usize);
 
@@ -174,12 +175,12 @@ impl Default for History {
 }
 
 impl History {
-    /// The time.
+    /// Returns the time elapsed since the start of the history.
     pub fn now(&self) -> Time {
         Time(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// Notes that an operation begins; call it before the first system call.
+    /// Records the start of an operation. Call this before its first system call.
     pub fn begin(&self, client: ClientId, op: Op) -> EntryId {
         let mut entries = self.lock();
         entries.push(Entry {
@@ -192,7 +193,7 @@ impl History {
         EntryId(entries.len() - 1)
     }
 
-    /// Notes how it ended; call it after the last system call.
+    /// Records the end time and outcome of operation `id`. Call this after its last system call.
     pub fn end(&self, id: EntryId, outcome: Outcome) {
         let now = self.now();
         let mut entries = self.lock();
@@ -200,7 +201,7 @@ impl History {
         entries[id.0].outcome = outcome;
     }
 
-    /// What was recorded so far.
+    /// Returns a copy of all operations recorded so far.
     pub fn entries(&self) -> Vec<Entry> {
         self.lock().clone()
     }
@@ -211,7 +212,8 @@ impl History {
 }
 
 impl Entry {
-    /// When it ended; never, if it did not or if it is not known whether it was done.
+    /// Returns the latest time at which the operation can have taken effect: its end time, or
+    /// [`Time::NEVER`] if it is pending or failed.
     pub fn effect_until(&self) -> Time {
         match self.outcome {
             Outcome::Answered(_) => self.end.unwrap_or(Time::NEVER),
@@ -219,7 +221,7 @@ impl Entry {
         }
     }
 
-    /// The answer, if there was one.
+    /// Returns the operation's result, or `None` if it is pending or failed.
     pub fn answer(&self) -> Option<&Answer> {
         match &self.outcome {
             Outcome::Answered(answer) => Some(answer),
@@ -229,20 +231,20 @@ impl Entry {
 }
 
 impl Time {
-    /// After everything.
+    /// A time later than all others.
     pub const NEVER: Time = Time(u64::MAX);
 
-    /// Earlier by that.
+    /// Returns this time minus `by`, saturating at zero.
     pub fn before(self, by: Duration) -> Time {
         Time(self.0.saturating_sub(nanos(by)))
     }
 
-    /// Later by that.
+    /// Returns this time plus `by`, saturating at [`Time::NEVER`].
     pub fn after(self, by: Duration) -> Time {
         Time(self.0.saturating_add(nanos(by)))
     }
 
-    /// How much later this is than `earlier`; nothing, if it is not.
+    /// Returns the duration from `earlier` to this time, or zero if `earlier` is later.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -252,12 +254,12 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A sum over records in their order.
+/// Returns an order-sensitive checksum of `records`.
 pub fn sum_of(records: &[Token]) -> u64 {
     records.iter().fold(0, |sum, record| next_sum(sum, *record))
 }
 
-/// The sum of one record more.
+/// Returns the checksum `sum` extended by one more record.
 pub fn next_sum(sum: u64, record: Token) -> u64 {
     let bytes = [sum.to_le_bytes(), record.0.to_le_bytes()].concat();
     xxhash_rust::xxh3::xxh3_64(&bytes)
@@ -286,7 +288,7 @@ impl fmt::Display for Entry {
             self.start, self.client.0, self.op
         )?;
         match &self.outcome {
-            Outcome::Pending => f.write_str(": not answered"),
+            Outcome::Pending => f.write_str(": pending"),
             Outcome::Answered(Answer::Records(records)) => {
                 write!(f, ": {} records", records.len())
             }

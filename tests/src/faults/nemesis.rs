@@ -1,4 +1,4 @@
-//! Carries out a plan on a cluster, and notes what was done when.
+//! The nemesis: injects the faults of a plan into a cluster and records what it did and when.
 
 mod act;
 mod roles;
@@ -16,48 +16,49 @@ use crate::cluster::{Cluster, VOLUME};
 use act::Hold;
 use roles::Roles;
 
-/// I/O goes on within this when all is let go, however slow the machine.
+/// Timeout for I/O to resume once all faults are cleared, even on a slow machine.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(120);
-/// A heal comes to its end within this when all is let go.
+/// Timeout for a heal to finish once all faults are cleared.
 const HEALS_WITHIN: Duration = Duration::from_secs(240);
-/// A heal that is not seen within this was over before.
+/// A heal that is not observed within this time is assumed to have finished already.
 const HEAL_SEEN_WITHIN: Duration = Duration::from_secs(10);
-/// Operations of each client that show that it goes on.
+/// Number of operations that each client must complete to count as making progress.
 const PROGRESS: u64 = 12;
-/// From this on I/O must go on while the fault lasts.
+/// If a fault lasts at least this long, I/O must resume while it is still active.
 const LONG: Duration = Duration::from_secs(6);
-/// A client may be put out when it was silent for this long (8 s, but for messages on their way).
+/// A client that is silent for this long may be evicted (8 s, less a margin for in-flight
+/// messages).
 const SILENT: Duration = Duration::from_secs(5);
-/// What a fault did to a client is over so long after it.
+/// How long a client may still see errors after a fault is cleared.
 const AFTERMATH: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// A group as it was carried out.
+/// The record of an executed fault group.
 #[derive(Clone, Debug)]
 pub(super) struct Done {
-    /// What it was, for the table of stalls.
+    /// Description of the group, for the table of stalls.
     pub label: String,
     pub from: Time,
-    /// When all was well again, or the next group began.
+    /// When the cluster was healthy again, or the next group began.
     pub to: Time,
-    /// Clients that were themselves killed, frozen or cut off.
+    /// Clients that were themselves killed, frozen or partitioned.
     pub hit: Vec<usize>,
 }
 
-/// What the nemesis did in a round.
+/// The record of what the nemesis did in one round.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub groups: Vec<Done>,
-    /// Each fault as text, with the host.
+    /// Each injected fault, with the names of its hosts.
     pub faults: Vec<(Fault, String)>,
     pub excuses: Vec<Excuse>,
-    /// Times in which clients stood still.
+    /// Intervals in which clients were frozen.
     pub still: Vec<Span>,
-    /// Heals that were to be disturbed and were over before.
+    /// Number of heals that finished before a fault could interrupt them.
     pub heals_missed: u64,
-    /// What was promised and did not come.
+    /// Liveness guarantees that were violated.
     pub broken: Vec<String>,
-    /// What was done, line by line.
+    /// One line per action taken.
     pub log: Vec<String>,
 }
 
@@ -68,7 +69,7 @@ pub(super) struct Nemesis<'a> {
     report: Report,
     copies: usize,
     lost: Lost,
-    /// When that began.
+    /// Time of the first fault since the cluster was last healthy; `None` while it is healthy.
     unwell_since: Option<Time>,
 }
 
@@ -90,9 +91,9 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Does all of it, or as much as comes before a promise is seen broken.
+    /// Injects the fault groups of `plan` in order, stopping at the first liveness violation.
     pub fn carry_out(mut self, plan: &Plan) -> Report {
-        self.go_on("at the begin", &[]);
+        self.go_on("at the start", &[]);
         for group in &plan.groups {
             if !self.report.broken.is_empty() {
                 break;
@@ -117,7 +118,7 @@ impl<'a> Nemesis<'a> {
                 label = label_of(group, &roles);
             }
             hit.extend(phase.iter().filter_map(|one| one.fault.client()));
-            // A copy that is not healed yet can take nobody's place.
+            // A replica that is not yet healed cannot take over.
             let single = group.single().filter(|_| self.is_whole());
             self.phase(phase, &roles, single);
         }
@@ -152,7 +153,8 @@ impl<'a> Nemesis<'a> {
         });
     }
 
-    /// Makes the faults of a phase and lets them go, each at its time.
+    /// Injects and clears each fault of `phase` at its scheduled time. `single` is set if the phase
+    /// is a lone fault on a healthy cluster, in which case I/O may have to resume during the fault.
     fn phase(&mut self, phase: &[Timed], roles: &Roles, single: Option<Fault>) {
         let start = Instant::now();
         let mut holds: Vec<Option<Hold>> = phase.iter().map(|_| None).collect();
@@ -172,7 +174,7 @@ impl<'a> Nemesis<'a> {
             }
             let long = one.for_ms >= u64::try_from(LONG.as_millis()).unwrap_or(u64::MAX);
             if long && single.is_some_and(Fault::must_go_on) {
-                self.go_on(&format!("while it lasts: {}", one.fault), &[]);
+                self.go_on(&format!("during the fault: {}", one.fault), &[]);
             }
             if let Some(hold) = holds[at].take() {
                 self.let_go(hold);
@@ -196,7 +198,7 @@ impl<'a> Nemesis<'a> {
             None => self
                 .report
                 .log
-                .push(format!("{from} {fault}: was down already")),
+                .push(format!("{from} {fault}: already down")),
         }
         hold
     }
@@ -214,7 +216,7 @@ impl<'a> Nemesis<'a> {
                 .push(format!("after {fault} of {}: {why}", hold.whom));
         }
         let to = self.history.now();
-        self.report.log.push(format!("{to} … is over"));
+        self.report.log.push(format!("{to} … cleared"));
         let Some(client) = fault.client().map(|at| self.clients[at].id) else {
             return;
         };
@@ -243,7 +245,8 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Waits until every client but these was answered some times.
+    /// Waits until every client not listed in `but` has completed some more operations. On timeout,
+    /// records a violation labelled with `when`.
     fn go_on(&mut self, when: &str, but: &[usize]) {
         let others = || {
             self.clients
@@ -259,12 +262,12 @@ impl<'a> Nemesis<'a> {
         };
         if !self.wait(GOES_ON_WITHIN, goes_on) {
             self.report.broken.push(format!(
-                "I/O has not gone on within {GOES_ON_WITHIN:?} ({when})"
+                "I/O did not resume within {GOES_ON_WITHIN:?} ({when})"
             ));
         }
     }
 
-    /// Whether every copy is in sync.
+    /// Returns whether every replica is in sync.
     fn is_whole(&self) -> bool {
         roles::peers(self.cluster)
             .next()
@@ -295,7 +298,7 @@ impl<'a> Nemesis<'a> {
             if roles::a_heal_runs(self.cluster) {
                 self.report
                     .log
-                    .push(format!("{} a heal runs", self.history.now()));
+                    .push(format!("{} heal in progress", self.history.now()));
                 return;
             }
             if self.is_whole() || start.elapsed() > HEAL_SEEN_WITHIN {
@@ -317,12 +320,12 @@ impl<'a> Nemesis<'a> {
     }
 }
 
-/// What went since all was well.
+/// The replicas that were disrupted since the cluster was last healthy.
 #[derive(Debug, Default)]
 struct Lost {
-    /// Hosts whose copy was restarted, or may have been put out.
+    /// Hosts whose replica was restarted or may have been evicted.
     hosts: BTreeSet<String>,
-    /// Pairs cut off from each other: one of the two may have been put out.
+    /// Number of partitioned pairs of replicas. One of each pair may have been evicted.
     pairs: usize,
 }
 
@@ -330,13 +333,14 @@ impl Lost {
     fn add(&mut self, fault: Fault, bricks: Vec<String>) {
         match fault {
             Fault::CutPair(..) => self.pairs += usize::from(bricks.len() > 1),
-            // Standing still all at once, nobody puts another out who forgets something by it.
+            // When all hosts freeze together, no replica loses state through an eviction.
             Fault::FreezeAll => self.pairs += 1,
             _ => self.hosts.extend(bricks),
         }
     }
 
-    /// Sessions live on one copy at least, unless all that had them went before others did.
+    /// Returns whether more than one replica was disrupted, so that every replica holding the
+    /// sessions may have lost them.
     fn may_have_lost_sessions(&self) -> bool {
         self.hosts.len() + self.pairs > 1
     }
@@ -348,15 +352,15 @@ fn label_of(group: &Group, roles: &Roles) -> String {
             let leads = fault
                 .peer()
                 .is_some_and(|peer| roles.host(peer) == roles.leader);
-            let leads = if leads { " (leads the registry)" } else { "" };
+            let leads = if leads { " (registry leader)" } else { "" };
             format!("{fault}{leads}")
         }
         (None, 1) if group.is_isolation() => {
             let words: Vec<String> = group.faults().map(|one| one.fault.to_string()).collect();
             words.join(", then ")
         }
-        (None, 1) => "two at once".to_owned(),
-        (None, 2) => "during the heal".to_owned(),
-        (None, _) => "during the heal of the heal".to_owned(),
+        (None, 1) => "two concurrent faults".to_owned(),
+        (None, 2) => "fault during a heal".to_owned(),
+        (None, _) => "faults during two successive heals".to_owned(),
     }
 }

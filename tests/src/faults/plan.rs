@@ -1,114 +1,115 @@
-//! What the nemesis will do: a pure function of a seed. Whom a part such as "the primary" names is
-//! found when the fault is made.
+//! The fault schedule of a round, derived from the seed alone. Roles such as "primary" are resolved
+//! to hosts only when a fault is injected.
 
 use std::fmt;
 
 use crate::simulator::Random;
 
-/// Which peer.
+/// The role by which a fault selects its target peer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Peer {
-    /// The host of the primary copy.
+    /// The host of the primary replica.
     Primary,
-    /// The host of a copy that is in sync and not the primary.
+    /// The host of an in-sync replica other than the primary.
     Backup,
-    /// The host that leads the registry.
+    /// The registry leader.
     Leader,
-    /// The third peer: a witness, or the third copy.
+    /// The third peer: a witness, or the third replica.
     Third,
-    /// The host of the copy that is being healed.
+    /// The host of the replica that is being healed.
     Healed,
 }
 
-/// Which way a cut loses what is sent.
+/// The direction in which a network partition drops packets.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Way {
-    /// Both.
+    /// Both directions.
     Both,
-    /// What comes in.
+    /// Incoming packets only.
     In,
-    /// What goes out.
+    /// Outgoing packets only.
     Out,
 }
 
-/// One thing that happens to hosts.
+/// A fault that the nemesis can inject.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Fault {
-    /// SIGKILL of a brickd; started again at the end.
+    /// SIGKILL of a brickd, which is restarted when the fault is cleared.
     Kill(Peer),
-    /// SIGTERM of a brickd; started again at the end.
+    /// SIGTERM of a brickd, which is restarted when the fault is cleared.
     Stop(Peer),
-    /// SIGSTOP of a brickd, SIGCONT at the end.
+    /// SIGSTOP of a brickd, with SIGCONT when the fault is cleared.
     Freeze(Peer),
-    /// A whole host is cut off.
+    /// Partitions a host from the whole network.
     Cut(Peer, Way),
-    /// A peer is cut off from all others; clients reach it.
+    /// Partitions a peer from all other peers. Clients still reach it.
     Isolate(Peer),
-    /// Two peers are cut off from each other.
+    /// Partitions two peers from each other.
     CutPair(Peer, Peer, Way),
-    /// SIGKILL of the brickds of all peers at once.
+    /// SIGKILL of every peer's brickd at once.
     KillAll,
-    /// SIGSTOP of the brickds of all peers at once.
+    /// SIGSTOP of every peer's brickd at once.
     FreezeAll,
-    /// SIGKILL of a client; mounted again at the end.
+    /// SIGKILL of a client, which is mounted again when the fault is cleared.
     KillClient(usize),
     /// SIGSTOP of a client.
     FreezeClient(usize),
-    /// A client's host is cut off.
+    /// Partitions a client's host from the whole network.
     CutClient(usize, Way),
-    /// A client and the primary's host are cut off from each other.
+    /// Partitions a client from the primary's host.
     CutClientFromPrimary(usize),
 }
 
-/// A fault with its times.
+/// A fault with its start time and duration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timed {
-    /// What.
+    /// The fault to inject.
     pub fault: Fault,
-    /// From the begin of the phase, ms.
+    /// Delay from the start of the phase, in ms.
     pub after_ms: u64,
-    /// How long it lasts at least, ms.
+    /// Minimum duration, in ms.
     pub for_ms: u64,
 }
 
-/// Faults that are made together, and those that are made during the heal after them.
+/// Faults that are injected together, and those injected during the heals that follow.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Group {
-    /// The first begins when all is well, each other as soon as a copy is being healed.
+    /// The first phase starts with the group; each later one as soon as a replica is being healed.
     pub phases: Vec<Vec<Timed>>,
-    /// Whether all must be well before the next group.
+    /// Whether to wait for the heal before the next group.
     pub then: Then,
 }
 
-/// What comes after a group.
+/// What the nemesis does after a fault group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Then {
-    /// The heal is waited for.
+    /// Waits until all replicas are in sync.
     Calm,
-    /// The next group, at once.
+    /// Starts the next group without waiting for the heal.
     Hurry,
 }
 
-/// The plan of one round.
+/// The fault schedule of one round.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// One after the other.
+    /// The fault groups, in execution order.
     pub groups: Vec<Group>,
 }
 
-/// Besides one isolation.
+/// Range of the number of groups per round, not counting the one that isolates the primary.
 const GROUPS: (u64, u64) = (2, 3);
-/// A silent host is given up after 5 s.
+/// Shorter than the 5 s after which a silent host is evicted.
 const SHORT_MS: (u64, u64) = (200, 4_000);
 const LONG_MS: (u64, u64) = (6_000, 11_000);
 
 impl Plan {
-    /// The plan of round number `round` of a seed, for so many `clients`.
+    /// Generates the fault schedule for round number `round` of `seed`. `clients` is the number of
+    /// mounts.
     pub fn new(seed: u64, round: u64, clients: usize) -> Self {
         let mut random = Random::new(seed.rotate_left(32) ^ round.wrapping_mul(0x9e37_79b9));
         let count = random.between(GROUPS.0, GROUPS.1);
         let mut groups: Vec<Group> = (0..count).map(|_| group(&mut random, clients)).collect();
-        // What a primary acknowledged without its backups only this shows for sure.
+        // Only isolation reliably exposes a primary that acknowledges without its backups.
         let at = random.below(groups.len() + 1);
         groups.insert(at, isolation(&mut random));
         if let Some(last) = groups.last_mut() {
@@ -150,8 +151,9 @@ fn group(random: &mut Random, clients: usize) -> Group {
     Group { phases, then }
 }
 
-/// The primary is cut off from its peers while clients reach it, and as a rule it dies or stands
-/// still then, until another has taken over and was read from.
+/// Generates a group that partitions the primary from its peers while clients still reach it.
+/// Usually the primary is then killed or frozen until another replica has taken over and served
+/// reads.
 fn isolation(random: &mut Random) -> Group {
     let timed = |fault, after_ms, for_ms| Timed {
         fault,
@@ -160,7 +162,7 @@ fn isolation(random: &mut Random) -> Group {
     };
     let lasts = random.between(LONG_MS.0, LONG_MS.1);
     let mut faults = vec![timed(Fault::Isolate(Peer::Primary), 0, lasts)];
-    // It serves for as long as it believes that its backups do not go on without it: 3 s at most.
+    // An isolated primary serves until its lease expires, after at most 3 s.
     let later = random.between(200, 2_800);
     faults.extend(match random.below(5) {
         0 => None,
@@ -218,7 +220,7 @@ fn timed(random: &mut Random, clients: usize, after_ms: u64) -> Timed {
         _ => Fault::CutClientFromPrimary(client),
     };
     let (low, high) = if random.chance(50) { SHORT_MS } else { LONG_MS };
-    // Restarts within 200 ms are a case of their own.
+    // A restart within 200 ms is a separate case.
     let at_once = matches!(fault, Fault::Kill(_) | Fault::KillAll) && random.chance(30);
     Timed {
         fault,
@@ -232,18 +234,18 @@ fn timed(random: &mut Random, clients: usize, after_ms: u64) -> Timed {
 }
 
 impl Group {
-    /// All faults of it.
+    /// Returns the faults of all phases of the group.
     pub fn faults(&self) -> impl Iterator<Item = &Timed> {
         self.phases.iter().flatten()
     }
 
-    /// Whether it cuts the primary off from its peers first of all.
+    /// Returns whether the group starts by partitioning the primary from its peers.
     pub fn is_isolation(&self) -> bool {
         let first = self.faults().next();
         first.is_some_and(|one| one.fault == Fault::Isolate(Peer::Primary))
     }
 
-    /// Its only fault, if it has one.
+    /// Returns the group's only fault, or `None` if it has several.
     pub fn single(&self) -> Option<Fault> {
         match self.phases.as_slice() {
             [phase] => match phase.as_slice() {
@@ -256,12 +258,12 @@ impl Group {
 }
 
 impl Fault {
-    /// Whether I/O of every client must go on while this lasts, if nothing else happens.
+    /// Returns whether every client must keep making progress while this is the only active fault.
     pub fn must_go_on(self) -> bool {
         !matches!(self, Fault::KillAll | Fault::FreezeAll) && self.client().is_none()
     }
 
-    /// The one peer it happens to.
+    /// Returns the peer that the fault targets, or `None` unless it targets exactly one peer.
     pub fn peer(self) -> Option<Peer> {
         match self {
             Fault::Kill(peer)
@@ -273,7 +275,8 @@ impl Fault {
         }
     }
 
-    /// The client it happens to.
+    /// Returns the index of the client that the fault kills, freezes or partitions from the whole
+    /// network, or `None` for any other fault.
     pub fn client(self) -> Option<usize> {
         match self {
             Fault::KillClient(client)
@@ -387,7 +390,7 @@ mod tests {
         for kind in wanted {
             assert!(kinds.contains(kind), "{kind} is never planned");
         }
-        assert!(isolations >= 500, "{isolations}: one in each round");
+        assert!(isolations >= 500, "{isolations} isolations, expected one per round");
         assert!(
             together > 100 && heals_of_heals > 50,
             "{together}, {heals_of_heals}"

@@ -1,4 +1,5 @@
-//! One round: programs work, the nemesis disturbs, then everything is let go and judged.
+//! One round of the fault suite: runs the workloads under faults, clears the faults, and checks the
+//! history.
 
 use std::fmt;
 use std::fs;
@@ -19,50 +20,51 @@ use crate::cluster::{Allowed, Cluster, Host, VOLUME, brick_differences};
 use crate::simulator::Random;
 
 const CLIENTS: usize = 2;
-/// A mount with the defaults believes a name for 1 s; the rest is for a loaded machine, where an
-/// answer waits for its turn.
+/// Dentry TTL that the checker allows. A default mount caches for 1 s; the rest is a margin for
+/// replies that queue on a loaded machine.
 const BELIEVES: Duration = Duration::from_secs(4);
-/// Programs come to their end within this once everything is let go.
+/// Timeout for the workloads to exit once all faults are cleared.
 const ENDS_WITHIN: Duration = Duration::from_secs(120);
-/// A copy writes times back after a second of rest.
+/// Timeout for the bricks to become identical. A replica writes timestamps back after one idle
+/// second.
 const EQUAL_WITHIN: Duration = Duration::from_secs(60);
-/// The last heal comes to its end within this.
+/// Timeout for the final heal.
 const HEALS_WITHIN: Duration = Duration::from_secs(240);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const SHOWN_MAX: usize = 5;
 
-/// Log lines that faults bring about by right.
+/// Log messages that the injected faults are expected to cause.
 const ALLOWED: [Allowed<'static>; 5] = [
     Allowed {
         text: "the replica set that holds the root is down",
-        why: "all bricks of it are killed at times",
+        why: "some faults kill all of its bricks",
     },
     Allowed {
         text: "locks are lost, files they were held on answer EIO",
-        why: "a client that was put out while it held locks says so",
+        why: "logged by a client that was evicted while holding locks",
     },
     Allowed {
         text: "a change was under way when this client was put out",
-        why: "its program gets EIO, which the checker judges",
+        why: "the application gets EIO, which the checker verifies",
     },
     Allowed {
         text: "every copy was started anew and the one that serves has another page cache",
-        why: "a client whose copies all died, and which was never served by the one that takes over",
+        why: "all replicas died, and the new primary never served this client",
     },
     Allowed {
         text: "no brick may serve yet: whoever uses the mount waits",
-        why: "a client that is mounted while the bricks are disturbed",
+        why: "a client may be mounted while a fault affects the bricks",
     },
 ];
 
-/// A volume with clients, which rounds are run on one after the other.
+/// A cluster with a volume and two mounts, on which rounds run one after another.
 pub struct Rig {
     cluster: Cluster,
     clients: Vec<Arc<Client>>,
     copies: usize,
 }
 
-/// What a round found.
+/// The plan, fault log and violations of a failed round.
 #[derive(Debug)]
 pub struct RoundFailed {
     plan: Plan,
@@ -71,10 +73,11 @@ pub struct RoundFailed {
 }
 
 impl Rig {
-    /// Three peers, of which the last is a witness if there are two `copies`.
+    /// Starts three peers and two mounts of a volume with `copies` replicas. With two replicas, the
+    /// third peer is a witness.
     ///
     /// # Panics
-    /// When the volume cannot be made or mounted.
+    /// Panics if the volume cannot be created or mounted.
     pub fn new(copies: usize) -> Self {
         let cluster = Cluster::three_peers_and(copies, &["client1", "client2"]);
         let clients = vec![
@@ -91,10 +94,10 @@ impl Rig {
         }
     }
 
-    /// Runs round number `round` of the plan of `seed`.
+    /// Runs the workloads under the fault schedule for `seed` and `round`, then checks the history.
     ///
     /// # Errors
-    /// When a promise was broken.
+    /// Returns the violations if a consistency or liveness guarantee was broken.
     pub fn round(&self, seed: u64, round: u64) -> Result<Summary, Box<RoundFailed>> {
         let plan = Plan::new(seed, round, CLIENTS);
         let mut random = Random::new(seed ^ round);
@@ -110,7 +113,7 @@ impl Rig {
             violations.extend(self.rest(&history, &folder));
         } else {
             violations.push(broken(format!(
-                "programs do not end within {ENDS_WITHIN:?}"
+                "the workloads did not exit within {ENDS_WITHIN:?}"
             )));
         }
         let entries = history.entries();
@@ -129,7 +132,7 @@ impl Rig {
             .map(|root| fs::remove_dir_all(root.path.join(&folder)));
         if let Some(Err(error)) = removed {
             violations.push(broken(format!(
-                "the round's folder cannot be removed: {error}"
+                "cannot remove the round's directory: {error}"
             )));
             return Err(Box::new(RoundFailed {
                 plan,
@@ -145,14 +148,15 @@ impl Rig {
         ))
     }
 
-    /// When nothing changes any more: everything is read, and the bricks are compared.
+    /// Runs the final checks after the workloads have exited: waits for the heal, reads all data
+    /// into `history`, and compares the bricks.
     fn rest(&self, history: &Arc<History>, folder: &str) -> Vec<Violation> {
         self.cluster.lives_on();
         let since = Instant::now();
         if let Err(why) = self.healed() {
             return vec![broken(why)];
         }
-        // Nothing that a mount believed while things changed is believed any more.
+        // Let all dentries that were cached during the workload expire.
         std::thread::sleep(BELIEVES.saturating_sub(since.elapsed()));
         work::read_all(&self.clients, history, folder);
         let mut found = Vec::new();
@@ -173,7 +177,7 @@ impl Rig {
         found
     }
 
-    /// Waits until every copy is in sync and nothing is marked.
+    /// Waits until every replica is in sync and the heal log is empty.
     fn healed(&self) -> Result<(), String> {
         let peer = self.cluster.any_peer();
         let healed = || {
@@ -184,7 +188,7 @@ impl Rig {
             };
             match peer.heal_info(VOLUME).map(lacks)? {
                 0 => Ok(()),
-                left => Err(format!("{left} entries are to be healed")),
+                left => Err(format!("{left} entries still need healing")),
             }
         };
         let start = Instant::now();
@@ -199,7 +203,8 @@ impl Rig {
         Ok(())
     }
 
-    /// The first brick of each replica set, with each other one of the set.
+    /// Returns the pairs of brick paths to compare: the first brick of each replica set with every
+    /// other brick of that set.
     fn bricks_to_compare(&self) -> Vec<(PathBuf, PathBuf)> {
         let hosts = &self.cluster.hosts()[..self.copies];
         let bricks_of = |host: &Host| self.cluster.bricks(&host.name);
@@ -210,10 +215,11 @@ impl Rig {
             .collect()
     }
 
-    /// Unmounts, and asserts that nothing a human must look at was logged.
+    /// Unmounts the clients, checks the logs, and returns the failover and heal counts found in
+    /// them.
     ///
     /// # Panics
-    /// When something was.
+    /// Panics if a log has an unexpected message that needs attention.
     pub fn finish(self) -> Summary {
         self.clients.iter().for_each(|client| client.unmount());
         self.cluster.assert_logs_clean(&ALLOWED);
@@ -233,7 +239,8 @@ fn broken(what: impl ToString) -> Violation {
     }
 }
 
-/// Whether the programs have ended; those that have not are left to the end of their mounts.
+/// Waits for the workers to exit and returns `false` on timeout. Hung workers end when their mounts
+/// are removed.
 fn end(works: Works) -> bool {
     let start = Instant::now();
     while !works.have_ended() {
@@ -261,7 +268,7 @@ impl fmt::Display for RoundFailed {
             .log
             .iter()
             .try_for_each(|line| writeln!(f, "  {line}"))?;
-        writeln!(f, "{} promises were broken:", self.violations.len())?;
+        writeln!(f, "{} violations:", self.violations.len())?;
         let shown = self.violations.iter().take(SHOWN_MAX);
         shown
             .into_iter()
@@ -269,7 +276,8 @@ impl fmt::Display for RoundFailed {
     }
 }
 
-/// Operations whose time is not another's waiting.
+/// Returns whether the latency of `entry` counts towards the stall statistics. Operations that wait
+/// for another client's lock do not.
 pub(super) fn is_timed(entry: &Entry) -> bool {
     use super::history::Op;
     !matches!(entry.op, Op::Section(..) | Op::Insert(_) | Op::ReadRows)

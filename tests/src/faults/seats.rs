@@ -1,4 +1,4 @@
-//! Where programs sit: a mount that may be killed and made anew under them.
+//! The clients that workloads run on: mounts that may be killed and mounted again at any time.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,34 +10,34 @@ use super::history::{Answer, ClientId, EntryId, History, Op, Outcome};
 use crate::cluster::{Cluster, Mount};
 use crate::simulator::Random;
 
-/// Mounting comes to its end within this, once everything is let go.
+/// Timeout for mounting once all faults are cleared.
 const MOUNT_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Between two operations of one program, ms.
+/// Range of the delay between two operations of one worker, in ms.
 const PACE_MS: (u64, u64) = (2, 25);
 
-/// How long a mount believes names.
+/// How long a mount caches dentries and attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Belief {
-    /// As the defaults are.
+    /// The default TTLs.
     Default,
-    /// Not at all: whatever it answers is of now.
+    /// No caching: every result is current.
     None,
 }
 
-/// A mount that comes back after it was killed.
+/// A mount that can be killed and mounted again.
 pub(super) struct Client {
     pub id: ClientId,
     pub host: String,
     pub belief: Belief,
     mount: Mutex<Option<Mount>>,
-    /// Counts the mounts; odd while there is none.
+    /// Incremented on each mount and unmount; odd while unmounted.
     generation: AtomicU64,
-    /// Operations that were answered.
+    /// Number of completed operations.
     done: AtomicU64,
 }
 
-/// A mount as a program found it.
+/// A mount point, and the mount generation in which a worker obtained it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Root {
     pub path: PathBuf,
@@ -56,10 +56,10 @@ impl Client {
         }
     }
 
-    /// Mounts it, again if that is refused: other faults may go on.
+    /// Mounts the volume, retrying on failure because other faults may still be active.
     ///
     /// # Errors
-    /// What the mount program said last.
+    /// Returns the output of the last mount attempt on timeout.
     pub fn mount(&self, cluster: &Cluster) -> Result<(), String> {
         let options = match self.belief {
             Belief::Default => "",
@@ -80,7 +80,7 @@ impl Client {
         }
     }
 
-    /// SIGKILL, and what is left of the mount is removed.
+    /// Kills the client process with SIGKILL and removes the dead mount.
     pub fn kill(&self) {
         let mount = self.lock().take();
         if let Some(mount) = mount {
@@ -97,7 +97,7 @@ impl Client {
         }
     }
 
-    /// The process that serves it, if it lives.
+    /// Returns the PID of the FUSE client process, or `None` if it is not running.
     pub fn pid(&self) -> Option<u32> {
         self.lock().as_ref().and_then(Mount::find_pid)
     }
@@ -109,7 +109,7 @@ impl Client {
         Some(Root { path, generation })
     }
 
-    /// Operations that were answered until now.
+    /// Returns the number of operations that this client has completed so far.
     pub fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
@@ -119,18 +119,19 @@ impl Client {
     }
 }
 
-/// One program's view of the round.
+/// The context in which one worker thread runs and records its operations.
 pub(super) struct Seat {
     pub client: Arc<Client>,
     pub history: Arc<History>,
     pub random: Random,
-    /// The folder of this round, below the mount.
+    /// The round's directory, relative to the mount point.
     pub folder: String,
     pub stop: Arc<AtomicBool>,
 }
 
 impl Seat {
-    /// The mount, when there is one; none when the round ends.
+    /// Waits until the client is mounted and returns the mount point. Returns `None` once the round
+    /// is stopped.
     pub fn root(&self) -> Option<Root> {
         loop {
             if self.stop.load(Ordering::Relaxed) {
@@ -143,18 +144,21 @@ impl Seat {
         }
     }
 
-    /// Does and records one operation.
+    /// Runs `work` and records it in the history as `op`. Returns its result, or `None` if it
+    /// failed.
     pub fn run(&self, op: Op, work: impl FnOnce() -> io::Result<Answer>) -> Option<Answer> {
         self.noted(op, || work().map_err(|error| error.to_string()))
     }
 
-    /// The same, with an error in words.
+    /// Runs `work`, whose error is a string, and records it in the history as `op`. Returns its
+    /// result, or `None` if it failed.
     pub fn noted(&self, op: Op, work: impl FnOnce() -> Result<Answer, String>) -> Option<Answer> {
         let id = self.history.begin(self.client.id, op);
         self.ended(id, work())
     }
 
-    /// Records how an operation ended that [`History::begin`] noted.
+    /// Records the outcome of an operation started with [`History::begin`]. Returns its result, or
+    /// `None` if it failed.
     pub fn ended(&self, id: EntryId, outcome: Result<Answer, String>) -> Option<Answer> {
         match outcome {
             Ok(answer) => {
@@ -169,7 +173,7 @@ impl Seat {
         }
     }
 
-    /// Rests a little.
+    /// Sleeps for a short random time between two operations.
     pub fn pace(&mut self) {
         let ms = self.random.between(PACE_MS.0, PACE_MS.1);
         std::thread::sleep(Duration::from_millis(ms));

@@ -1,7 +1,7 @@
-//! Faults between replica sets. One history runs on a cluster of its own:
+//! Faults between replica sets. Each history runs on its own cluster:
 //!
-//! 1. Hosts and clients get skewed clocks. Programs create, rename and unlink across the sets.
-//! 2. Events disturb them. After each, a new mount must show exactly what their ledgers say.
+//! 1. Hosts and clients get skewed clocks. Workers create, rename and unlink across the sets.
+//! 2. Events are injected. After each, a fresh mount must match the workers' ledgers exactly.
 //! 3. One set is restored from a backup, or lost. The files of the other sets must survive.
 
 mod disaster;
@@ -24,21 +24,21 @@ const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
 const CLIENTS: [&str; 2] = ["client1", "client2"];
 const SOURCE: &str = "gfs01,gfs02,gfs03,gfs04:/v01";
 const SKEWS: [&str; 5] = ["", "+2m", "-2m", "+3h", "-3h"];
-/// An operation that was interrupted completes within this, and so does a heal.
+/// Timeout for an interrupted operation or a heal to complete.
 const SETTLES_WITHIN: Duration = Duration::from_secs(150);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// How often each thing has happened.
+/// Named counters of the operations and events in one or more histories.
 #[derive(Default, Debug)]
 pub struct Counts(BTreeMap<&'static str, u64>);
 
 impl Counts {
-    /// Of one thing.
+    /// Returns the value of the counter `what`, or 0 if it was never incremented.
     pub fn of(&self, what: &str) -> u64 {
         self.0.get(what).copied().unwrap_or(0)
     }
 
-    /// Adds those of another history.
+    /// Adds every counter of `other` to the counter of the same name.
     pub fn add_all(&mut self, other: &Counts) {
         other
             .0
@@ -61,10 +61,10 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Runs history number `round` of a seed.
+/// Runs history number `round` of `seed` on a fresh cluster and returns its counters.
 ///
 /// # Errors
-/// The promise that was broken, and the events before.
+/// Returns the violation and the events that led to it.
 pub fn run(seed: u64, round: u64) -> Result<Counts, String> {
     let mut random = Random::new(seed.rotate_left(32) ^ round.wrapping_mul(0x9e37_79b9));
     let cluster = Cluster::new(&[&PEERS[..], &CLIENTS].concat());
@@ -93,7 +93,7 @@ pub fn run(seed: u64, round: u64) -> Result<Counts, String> {
 }
 
 fn mount(cluster: &Cluster, client: usize) -> Mount {
-    // Calls on the second mount time out, while the first waits.
+    // Calls on the second mount time out, while those on the first block.
     cluster.mount(CLIENTS[client], SOURCE, ["", "io-timeout=3"][client])
 }
 
@@ -119,7 +119,7 @@ fn disturb(
         }
         threads.into_iter().try_for_each(|thread| {
             let ended = thread.join();
-            ended.unwrap_or_else(|_| Err("a program has panicked".to_owned()))
+            ended.unwrap_or_else(|_| Err("a worker panicked".to_owned()))
         })
     });
     mounts.into_iter().for_each(Mount::unmount);
@@ -127,7 +127,8 @@ fn disturb(
     outcome
 }
 
-/// Ends the programs. After a panic they may wait for a set that stays down, so their mounts go.
+/// Stops the workers when dropped. On a panic it also kills their mounts, since they may be blocked
+/// on a set that stays down.
 struct StopOnDrop<'a>(&'a AtomicBool, &'a [Mount]);
 
 impl Drop for StopOnDrop<'_> {
@@ -152,7 +153,7 @@ fn verify(cluster: &Cluster, programs: &[Program]) -> Result<(), String> {
     verified
 }
 
-/// The last error, unless the check holds in time.
+/// Retries `check` until it succeeds, and returns its last error on timeout.
 fn eventually<T>(mut check: impl FnMut() -> Result<T, String>) -> Result<T, String> {
     let began = Instant::now();
     loop {

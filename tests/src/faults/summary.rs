@@ -1,4 +1,4 @@
-//! Figures of a run: what was done, what happened, how long programs stood still.
+//! Statistics of a fault suite run: operations, faults, heals and I/O stalls.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,17 +10,17 @@ use super::history::{Entry, Op, Outcome};
 use super::nemesis::{Done, Report};
 use super::round::is_timed;
 
-/// Figures of one round, or of many.
+/// Statistics of one or more rounds.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     rounds: u64,
-    /// Of these.
+    /// How many of the rounds used three replicas.
     rounds_of_three_copies: u64,
     faults: BTreeMap<String, u64>,
     operations: BTreeMap<&'static str, u64>,
-    /// Errors that were excused.
+    /// Number of errors that the rules allowed.
     errors: u64,
-    /// By kind of fault: the longest operation, and how often it was.
+    /// Per kind of fault group: the longest operation, and how often the group ran.
     stalls: BTreeMap<String, (Duration, u64)>,
     failovers: u64,
     heals: u64,
@@ -30,7 +30,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Of one round.
+    /// Computes the statistics of one round from its history and the nemesis report.
     pub(super) fn of(copies: usize, entries: &[Entry], report: &Report, undecided: usize) -> Self {
         let mut summary = Summary {
             rounds: 1,
@@ -51,7 +51,7 @@ impl Summary {
         }
         for entry in entries.iter().filter(|entry| is_timed(entry)) {
             let Some(end) = entry.end else { continue };
-            // Of what goes on from one group into the next, the longer part says whose it is.
+            // An operation that spans two groups is attributed to the one it overlaps most.
             let shared = |group: &&Done| end.min(group.to).since(entry.start.max(group.from));
             let Some(group) = report.groups.iter().max_by_key(shared) else {
                 continue;
@@ -64,7 +64,7 @@ impl Summary {
         summary
     }
 
-    /// What the bricks say of themselves.
+    /// Counts the failovers and the finished and interrupted heals in the given log files.
     pub(super) fn of_logs(logs: impl Iterator<Item = PathBuf>) -> Self {
         let mut summary = Summary::default();
         for log in logs {
@@ -78,7 +78,7 @@ impl Summary {
         summary
     }
 
-    /// Adds another's figures.
+    /// Merges `other` into this summary: adds the counters and keeps the longest stalls.
     pub fn add(&mut self, other: &Summary) {
         self.rounds += other.rounds;
         self.rounds_of_three_copies += other.rounds_of_three_copies;
@@ -105,7 +105,7 @@ impl Summary {
         known.1 += count;
     }
 
-    /// In one line.
+    /// Formats the fault count, operation count and longest stall as one line.
     pub fn line(&self) -> String {
         let worst = self.stalls.iter().max_by_key(|(_, (longest, _))| longest);
         let worst = worst.map_or_else(String::new, |(label, (longest, _))| {
@@ -118,17 +118,17 @@ impl Summary {
         )
     }
 
-    /// All of it, for people.
+    /// Formats all statistics as human-readable lines.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![
             format!(
-                "{} rounds, {} of them with three copies",
+                "{} rounds, {} of them with three replicas",
                 self.rounds, self.rounds_of_three_copies
             ),
             format!("{} faults: {}", self.faults(), list(self.faults.iter())),
             format!(
-                "{} operations: {}; {} answered an error that was excused, {} spaces of names were \
-                 not judged",
+                "{} operations: {}; {} returned an allowed error, {} namespaces were left \
+                 unchecked",
                 self.operations(),
                 list(self.operations.iter()),
                 self.errors,
@@ -136,7 +136,8 @@ impl Summary {
             ),
             format!("{} failovers", self.failovers),
             format!(
-                "{} heals ended, {} were interrupted, {} were over before they could be disturbed",
+                "{} heals finished, {} were interrupted, {} finished before a fault could be \
+                 injected",
                 self.heals, self.heals_interrupted, self.heals_missed
             ),
         ];
@@ -147,12 +148,12 @@ impl Summary {
         lines
     }
 
-    /// How many faults were made.
+    /// Returns the total number of injected faults.
     pub fn faults(&self) -> u64 {
         self.faults.values().sum()
     }
 
-    /// How many operations were recorded.
+    /// Returns the total number of recorded operations.
     pub fn operations(&self) -> u64 {
         self.operations.values().sum()
     }

@@ -1,4 +1,4 @@
-//! What the programs do, each in a thread per mount.
+//! The workloads of the fault suite. Each runs in one thread per mount.
 
 mod cells;
 mod journal;
@@ -19,13 +19,13 @@ use super::seats::{Client, Root, Seat};
 use crate::runner::Variant;
 use crate::simulator::Random;
 
-/// One kind of work.
+/// One kind of workload.
 trait Program: Send {
-    /// Does a little. The mount may be gone at any time.
+    /// Runs and records one step of the workload. The mount may disappear at any time.
     fn step(&mut self, seat: &mut Seat, root: &Root);
 }
 
-/// The programs of one client.
+/// Returns a new instance of each workload that a client runs.
 fn programs() -> Vec<Box<dyn Program>> {
     let mut programs: Vec<Box<dyn Program>> = vec![
         Box::new(names::Names::default()),
@@ -39,17 +39,18 @@ fn programs() -> Vec<Box<dyn Program>> {
     programs
 }
 
-/// Programs at work.
+/// The running worker threads of a round.
 pub(super) struct Works {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Works {
-    /// Makes the folder of the round over the first client and starts everything.
+    /// Creates the round's directory through the first client and starts every workload on every
+    /// client.
     ///
     /// # Panics
-    /// When the folder cannot be made.
+    /// Panics if the directory cannot be created.
     pub fn start(
         clients: &[Arc<Client>],
         history: &Arc<History>,
@@ -64,10 +65,11 @@ impl Works {
             folder: folder.to_owned(),
             stop: Arc::clone(&stop),
         };
-        // A program that is started closes what it inherits, and closing a file waits for the mount
-        // that a fault has stopped: the nemesis, which starts brickds, must not have such files.
+        // A spawned process closes the descriptors it inherits, and close blocks on a mount that a
+        // fault has stalled. The nemesis spawns brickds, so it must not share the workers'
+        // descriptors.
         let apart = Arc::new(Barrier::new(clients.len() * programs().len() + 1));
-        let first = clients[0].root().expect("a mount");
+        let first = clients[0].root().expect("the first client is mounted");
         prepare(&seat(&clients[0], random), &first.path.join(folder));
         let mut threads = Vec::new();
         for client in clients {
@@ -88,7 +90,7 @@ impl Works {
         Works { stop, threads }
     }
 
-    /// Lets each end after the step it is at.
+    /// Signals each worker to exit after its current step.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
@@ -97,28 +99,30 @@ impl Works {
         self.threads.iter().all(JoinHandle::is_finished)
     }
 
+    /// Waits for all worker threads to exit.
+    ///
     /// # Panics
-    /// When one panicked.
+    /// Panics if a worker panicked.
     pub fn join(self) {
         for thread in self.threads {
-            thread.join().expect("a program that does not panic");
+            thread.join().expect("a worker panicked");
         }
     }
 }
 
-/// From here on the calling thread has a table of descriptors of its own.
+/// Gives the calling thread its own file descriptor table.
 ///
 /// # Panics
-/// When the kernel refuses.
+/// Panics if `unshare` fails.
 fn keep_descriptors_apart() {
-    // SAFETY: nothing that this thread uses of the old table is closed by another thread: the
-    // programs open what they use themselves, afterwards.
+    // SAFETY: no other thread closes a descriptor of the old table that this thread uses: the
+    // workloads open their own descriptors afterwards.
     let apart = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FILES) };
-    apart.expect("a table of descriptors of its own");
+    apart.expect("unshare the descriptor table");
 }
 
 fn prepare(seat: &Seat, folder: &Path) {
-    fs::create_dir(folder).expect("the round's folder");
+    fs::create_dir(folder).expect("create the round's directory");
     names::prepare(folder);
     cells::prepare(seat, folder);
     journal::prepare(folder);
@@ -128,7 +132,8 @@ fn prepare(seat: &Seat, folder: &Path) {
     }
 }
 
-/// Reads everything, over every mount: the end of a history.
+/// Reads the names, cells, journal and database through every mount, and records the reads as the
+/// end of `history`.
 pub(super) fn read_all(clients: &[Arc<Client>], history: &Arc<History>, folder: &str) {
     for client in clients {
         let Some(root) = client.root() else { continue };
@@ -148,12 +153,12 @@ pub(super) fn read_all(clients: &[Arc<Client>], history: &Arc<History>, folder: 
     }
 }
 
-/// A token that nobody else makes: the client, the program, a count.
+/// Builds a unique token from a client id, a workload id and a counter.
 fn token(client: ClientId, program: u8, count: u64) -> Token {
     Token(u64::from(client.0) << 56 | u64::from(program) << 48 | count)
 }
 
-/// Bytes that are made from a token and hold it, with a sum over all of them.
+/// Returns `len` pseudo-random bytes that start with `token` and end with a checksum.
 fn bytes_of(token: Token, len: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(len);
     bytes.extend(token.0.to_le_bytes());
@@ -167,7 +172,8 @@ fn bytes_of(token: Token, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// The token in bytes of [`bytes_of`], or what they are instead.
+/// Decodes the token from data produced by [`bytes_of`], or describes the data as torn if the
+/// checksum does not match.
 fn token_in(bytes: &[u8]) -> Answer {
     let Some((body, sum)) = bytes.split_last_chunk::<8>() else {
         return Answer::Torn(format!("{} bytes", bytes.len()));
@@ -180,7 +186,7 @@ fn token_in(bytes: &[u8]) -> Answer {
             Answer::Token(Token(token))
         }
         _ => Answer::Torn(format!(
-            "{} bytes that begin with {:02x?}",
+            "{} bytes starting with {:02x?}",
             bytes.len(),
             &bytes[..bytes.len().min(8)]
         )),

@@ -1,4 +1,4 @@
-//! Drawing random sequences.
+//! Proptest strategies that generate random operation sequences.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -7,22 +7,23 @@ use rustix::fs::{FallocateFlags, RenameFlags};
 
 use super::op::{Acl, Act, How, NAMES, Op, Outage, SLOTS, Special, Spot, When, Who, XattrHow};
 
-/// Operations of one sequence.
+/// Maximum number of operations in a sequence.
 const LEN_MAX: usize = 60;
-/// Where in a file something is done: over a few pages.
+/// Maximum file offset. It spans a few pages.
 const OFFSET_MAX: u32 = 40_000;
 const BYTES_MAX: u32 = 20_000;
 
-/// Whether bricks are lost in a sequence.
+/// Whether sequences include brick outages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bricks {
-    /// All stay.
+    /// All bricks stay up.
     Stay,
-    /// They are killed and return.
+    /// Bricks are killed and restarted.
     AreLost,
 }
 
-/// Sequences of operations.
+/// Returns a strategy that generates random sequences of namespace, attribute and data operations.
+/// `bricks` selects whether they include outages.
 pub fn sequences(bricks: Bricks) -> BoxedStrategy<Vec<Op>> {
     let outages = match bricks {
         Bricks::Stay => 0,
@@ -46,7 +47,8 @@ pub fn sequences(bricks: Bricks) -> BoxedStrategy<Vec<Op>> {
     .boxed()
 }
 
-/// What each sequence begins with, so that most of what is drawn meets something.
+/// Returns the operations that run before every sequence. They create and open a few objects, so
+/// that most random operations find a target.
 pub fn founding() -> Vec<Op> {
     let [a, b, c, d] = [0, 1, 2, 3];
     let spot = |names: &[usize]| Spot(names.to_vec());
@@ -160,8 +162,8 @@ fn names() -> BoxedStrategy<Act> {
 fn attributes() -> BoxedStrategy<Act> {
     let uid = proptest::option::of(proptest::sample::select(vec![0u32, 1001, 1002]));
     let gid = proptest::option::of(proptest::sample::select(vec![0u32, 1001, 1003]));
-    // That neither is changed is no change to POSIX; ext4 sets ctime.
-    let owner = (uid, gid).prop_filter("a change", |(uid, gid)| uid.is_some() || gid.is_some());
+    // POSIX treats a chown of neither id as a no-op, but ext4 updates the ctime.
+    let owner = (uid, gid).prop_filter("uid or gid must be set", |(uid, gid)| uid.is_some() || gid.is_some());
     let when = prop_oneof![
         1 => Just(When::Now),
         1 => Just(When::Omit),

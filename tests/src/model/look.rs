@@ -1,4 +1,4 @@
-//! Everything that can be seen of a folder, and where two of them differ.
+//! Snapshots of all observable state of a directory tree, and their comparison.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -12,32 +12,33 @@ use rustix::fs::{lgetxattr, llistxattr};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Times that a sequence sets are before this one, in seconds after 1970; all others are after it.
+/// Unix time that separates explicitly set timestamps (earlier) from those taken from the clock
+/// (later).
 pub const SET_BEFORE: i64 = 1_000_000_000;
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// An object under one of its names.
+/// The state of an object, as seen under one of its paths.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Object {
-    /// Type and permissions.
+    /// File type and permission bits.
     pub mode: u32,
-    /// User and group.
+    /// Owner uid and gid.
     pub owner: (u32, u32),
-    /// Bytes; 0 for a directory, whose size is the disk's own business.
+    /// Size in bytes; 0 for a directory, whose size depends on the file system.
     pub size: u64,
-    /// Names.
+    /// Hard link count.
     pub nlink: u64,
-    /// Of a device.
+    /// Device number, for a device node.
     pub rdev: u64,
-    /// The first of its names.
+    /// The first path under which the inode was found. It identifies hard links.
     pub first: PathBuf,
-    /// A symlink's text.
+    /// Target of a symlink.
     pub target: PathBuf,
-    /// A file's content.
+    /// Hash of a regular file's content.
     pub content: u64,
-    /// Extended attributes, ACLs among them.
+    /// Extended attributes, including ACLs.
     pub xattrs: BTreeMap<String, Vec<u8>>,
-    /// When it was changed, if that time was set.
+    /// The mtime, if it was set explicitly.
     pub mtime: Option<(i64, i64)>,
 }
 
@@ -55,7 +56,7 @@ impl fmt::Debug for Object {
             write!(f, " -> {}", self.target.display())?;
         }
         if let Some(mtime) = self.mtime {
-            write!(f, " of {mtime:?}")?;
+            write!(f, " mtime {mtime:?}")?;
         }
         write!(f, " first {:?} content {:016x}", self.first, self.content)?;
         for (name, value) in &self.xattrs {
@@ -65,32 +66,32 @@ impl fmt::Debug for Object {
     }
 }
 
-/// A folder at one time.
+/// A snapshot of a directory tree.
 #[derive(Debug, Default)]
 pub struct Look {
-    /// By path; the folder itself is the empty path.
+    /// The objects by relative path. The root has the empty path.
     pub objects: BTreeMap<PathBuf, Object>,
     times: BTreeMap<PathBuf, Times>,
 }
 
-/// When an object was changed.
+/// The inode number and timestamps of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Times {
     ino: u64,
-    /// Of content.
+    /// Last change of the content.
     mtime: (i64, i64),
-    /// Of attributes, which nobody can set.
+    /// Last change of the attributes. It cannot be set explicitly.
     ctime: (i64, i64),
 }
 
-/// One of them.
+/// Selects one of an object's timestamps.
 type Which = fn(&Times) -> (i64, i64);
 
 impl Look {
-    /// Looks at everything below `root`.
+    /// Takes a snapshot of the metadata and content of everything under `root`.
     ///
     /// # Errors
-    /// What could not be read, and why.
+    /// Returns the path that could not be read, and the cause.
     pub fn at(root: &Path) -> Result<Look, String> {
         let mut look = Look::default();
         let mut first_names = HashMap::new();
@@ -160,7 +161,8 @@ impl Look {
         Ok(meta)
     }
 
-    /// Objects of which `time` is another than in an earlier look, for those that had this name then.
+    /// Returns the paths whose timestamp `time` has changed since the snapshot `before`, among
+    /// those that still refer to the same inode.
     fn touched_since(&self, before: &Look, time: Which) -> Vec<&Path> {
         let same = self.times.iter().filter(|(path, now)| {
             let earlier = before.times.get(*path);
@@ -170,7 +172,7 @@ impl Look {
     }
 }
 
-/// What differs between the disk and the mount, one line each.
+/// Compares the snapshots of the disk and the mount, and returns one message per differing path.
 pub fn differences(disk: &Look, mount: &Look) -> Vec<String> {
     let mut lines = Vec::new();
     for (path, object) in &disk.objects {
@@ -184,15 +186,17 @@ pub fn differences(disk: &Look, mount: &Look) -> Vec<String> {
     }
     for (path, object) in &mount.objects {
         if !disk.objects.contains_key(path) {
-            lines.push(format!("{path:?} is in the mount only: {object:?}"));
+            lines.push(format!("{path:?} exists only in the mount: {object:?}"));
         }
     }
     lines
 }
 
-/// Objects of which a step changed a time on the disk and not in the mount, one line each. Each place
-/// is given as it was before the step and after it. (That a mount changes it where ext4 sees that
-/// nothing is new, as when an xattr gets the value it has, misleads nobody.)
+/// Returns one message per mtime or ctime that a step updated on the disk but not in the mount.
+/// Each argument holds the snapshots before and after the step.
+///
+/// The reverse is harmless and allowed: the mount may update a timestamp where ext4 detects a
+/// no-op, such as setting an xattr to its current value.
 pub fn times_kept(disk: [&Look; 2], mount: [&Look; 2]) -> Vec<String> {
     let kinds: [(&str, Which); 2] = [
         ("mtime", |times| times.mtime),
@@ -203,12 +207,13 @@ pub fn times_kept(disk: [&Look; 2], mount: [&Look; 2]) -> Vec<String> {
         let in_mount = mount[1].touched_since(mount[0], time);
         let on_disk = disk[1].touched_since(disk[0], time);
         let kept = on_disk.iter().filter(|path| !in_mount.contains(path));
-        lines.extend(kept.map(|path| format!("{path:?} kept its {kind} in the mount")));
+        lines.extend(kept.map(|path| format!("the {kind} of {path:?} was not updated in the mount")));
     }
     lines
 }
 
-/// When an object was changed, if that time was set by utimensat(2).
+/// Returns the mtime as seconds and nanoseconds if it was set by utimensat(2), or `None` if it came
+/// from the clock.
 pub fn time_set(meta: &Metadata) -> Option<(i64, i64)> {
     (meta.mtime() < SET_BEFORE).then(|| (meta.mtime(), meta.mtime_nsec()))
 }

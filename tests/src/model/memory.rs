@@ -1,6 +1,6 @@
-//! The tree as it must be, kept in memory: names, types, contents and links, by what POSIX says an
-//! operation that succeeded does. Who may do what, and what an operation that failed answers, is
-//! the disk's to say; this one cannot be wrong in the same way as the disk.
+//! An in-memory reference model of names, file types, contents and links. It applies the POSIX
+//! effect of each successful operation, so it cannot share a bug with the disk. Permissions and
+//! error codes are not modelled; the disk is the reference for those.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use super::look::Look;
 use super::op::{Act, How, SLOTS, Special, Spot};
 use super::side::{Outcome, Seen};
 
-/// Symlinks followed in one path.
+/// Maximum number of symlinks followed in one path.
 const LINKS_MAX: usize = 40;
 
-/// Number of an object.
+/// Index of a node.
 type Id = usize;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,15 +27,15 @@ enum Node {
     Special(u32),
 }
 
-/// The tree and what is open in it.
+/// The expected directory tree and open files.
 #[derive(Debug)]
 pub struct Memory {
-    /// The first is the folder itself. Objects without a name stay: they may be open.
+    /// Node 0 is the root. Unlinked nodes are kept, because they may still be open.
     nodes: Vec<Node>,
     slots: [Option<(Id, How)>; SLOTS],
 }
 
-/// A name in a directory, and what it names.
+/// A directory entry, and the node that it refers to if it exists.
 struct Place {
     dir: Id,
     name: String,
@@ -52,10 +52,10 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// Does what an operation that succeeded does, and says what its caller must have been told.
+    /// Applies a successful operation to the model, and checks the value that it returned.
     ///
     /// # Errors
-    /// In words, when it cannot have succeeded.
+    /// Fails if the operation cannot have succeeded or returned the wrong value.
     pub fn apply(&mut self, act: &Act, told: &Seen) -> Result<(), String> {
         match act {
             Act::Mkdir { at, .. } => self.make(at, Node::Dir(BTreeMap::new())),
@@ -97,7 +97,7 @@ impl Memory {
         }
     }
 
-    /// Where a look at a folder is not what the tree is, one line each.
+    /// Compares a snapshot with the model, and returns one message per differing path.
     pub fn differences(&self, look: &Look) -> Vec<String> {
         let mut expected = BTreeMap::new();
         self.walk(0, PathBuf::new(), &mut expected);
@@ -108,7 +108,7 @@ impl Memory {
         let mut lines = Vec::new();
         for (path, id) in &expected {
             match look.objects.get(path) {
-                None => lines.push(format!("{path:?} must be there")),
+                None => lines.push(format!("{path:?} is missing")),
                 Some(object) => {
                     let node = &self.nodes[*id];
                     let (kind, size, content, target) = match node {
@@ -130,7 +130,7 @@ impl Memory {
                         object.nlink,
                     );
                     if must != is {
-                        lines.push(format!("{path:?} must be {must:x?} and is {is:x?}"));
+                        lines.push(format!("{path:?} should be {must:x?} but is {is:x?}"));
                     }
                 }
             }
@@ -139,7 +139,7 @@ impl Memory {
             .objects
             .keys()
             .filter(|path| !expected.contains_key(*path));
-        lines.extend(strange.map(|path| format!("{path:?} must not be there")));
+        lines.extend(strange.map(|path| format!("{path:?} should not exist")));
         lines
     }
 
@@ -169,50 +169,51 @@ impl Memory {
     fn entries_mut(&mut self, id: Id) -> &mut BTreeMap<String, Id> {
         match &mut self.nodes[id] {
             Node::Dir(entries) => entries,
-            other => unreachable!("{other:?} was a directory"),
+            other => unreachable!("{other:?} is not a directory"),
         }
     }
 
     fn content(&mut self, id: Id) -> Result<&mut Vec<u8>, String> {
         match &mut self.nodes[id] {
             Node::File(bytes) => Ok(bytes),
-            other => Err(format!("{other:?} has no content")),
+            other => Err(format!("{other:?} is not a regular file")),
         }
     }
 
-    /// Follows a path from the folder; the directory of its last name must be there.
+    /// Resolves a path to its final directory entry, which need not exist. `last` says whether to
+    /// follow a trailing symlink. Fails if the parent directory cannot be resolved.
     fn place(&self, spot: &Spot, last: Last) -> Result<Place, String> {
         let mut left: Vec<String> = spot.names().map(str::to_owned).collect();
         left.reverse();
         let (mut dir, mut links) = (0, 0);
         while let Some(name) = left.pop() {
-            let entries = self.entries(dir).ok_or("a path leads through a file")?;
+            let entries = self.entries(dir).ok_or("a path component is not a directory")?;
             let id = entries.get(&name).copied();
             match id.map(|id| &self.nodes[id]) {
                 Some(Node::Symlink(target)) if !left.is_empty() || last == Last::Followed => {
                     links += 1;
                     if links > LINKS_MAX {
-                        return Err("a path goes in a circle".to_owned());
+                        return Err("too many levels of symbolic links".to_owned());
                     }
                     left.extend(target.split('/').rev().map(str::to_owned));
                 }
                 _ if left.is_empty() => return Ok(Place { dir, name, id }),
-                _ => dir = id.ok_or("a directory of a path is not there")?,
+                _ => dir = id.ok_or("a path component does not exist")?,
             }
         }
-        Err("an empty path".to_owned())
+        Err("empty path".to_owned())
     }
 
     fn existing(&self, spot: &Spot, last: Last) -> Result<(Place, Id), String> {
         let place = self.place(spot, last)?;
-        let id = place.id.ok_or_else(|| format!("{spot:?} is not there"))?;
+        let id = place.id.ok_or_else(|| format!("{spot:?} does not exist"))?;
         Ok((place, id))
     }
 
     fn put(&mut self, at: &Spot, id: Id) -> Result<(), String> {
         let place = self.place(at, Last::Kept)?;
         if place.id.is_some() {
-            return Err(format!("{at:?} is there already"));
+            return Err(format!("{at:?} already exists"));
         }
         self.entries_mut(place.dir).insert(place.name, id);
         Ok(())
@@ -236,13 +237,13 @@ impl Memory {
         let (old, id) = self.existing(from, Last::Kept)?;
         let new = self.place(to, Last::Kept)?;
         if new.id.is_some() && flags.contains(RenameFlags::NOREPLACE) {
-            return Err(format!("{to:?} is there already"));
+            return Err(format!("{to:?} already exists"));
         }
         if new.id == Some(id) {
             return Ok(());
         }
         if flags.contains(RenameFlags::EXCHANGE) {
-            let other = new.id.ok_or_else(|| format!("{to:?} is not there"))?;
+            let other = new.id.ok_or_else(|| format!("{to:?} does not exist"))?;
             self.entries_mut(old.dir).insert(old.name, other);
         } else {
             self.entries_mut(old.dir).remove(&old.name);
@@ -256,7 +257,7 @@ impl Memory {
 
     fn list(&self, at: &Spot, told: &Seen) -> Result<(), String> {
         let id = self.existing(at, Last::Followed)?.1;
-        let entries = self.entries(id).ok_or("a file was listed")?;
+        let entries = self.entries(id).ok_or("listed a non-directory")?;
         let names = entries.keys().map(|name| name.into()).collect();
         same(told, &Seen::Names(names))
     }
@@ -269,7 +270,7 @@ impl Memory {
         };
         let place = self.place(at, last)?;
         let id = match (place.id, how) {
-            (Some(_), How::CreateNew) => return Err(format!("{at:?} is there already")),
+            (Some(_), How::CreateNew) => return Err(format!("{at:?} already exists")),
             (Some(id), _) => id,
             (None, How::Append | How::Create | How::CreateNew) => {
                 self.nodes.push(Node::File(Vec::new()));
@@ -278,7 +279,7 @@ impl Memory {
                 id
             }
             (None, How::Read | How::Write | How::Truncate) => {
-                return Err(format!("{at:?} is not there"));
+                return Err(format!("{at:?} does not exist"));
             }
         };
         if how == How::Truncate {
@@ -360,10 +361,11 @@ impl Memory {
         }
     }
 
-    /// What was passed over on the way to data is zeros; where a hole begins are zeros, or the end.
+    /// Checks the offset returned by `SEEK_DATA` (if `data` is set) or `SEEK_HOLE`. Bytes skipped
+    /// to reach data must be zero; a hole must start at a zero byte or at EOF.
     fn sought(&mut self, slot: usize, offset: u32, told: &Seen, data: bool) -> Result<(), String> {
         let Seen::Number(found) = told else {
-            return Err(format!("{told:?} is no place"));
+            return Err(format!("{told:?} is not an offset"));
         };
         let bytes = self.content(self.slot(slot)?.0)?;
         let (from, found) = (offset as usize, *found as usize);
@@ -381,13 +383,15 @@ impl Memory {
         if right {
             Ok(())
         } else {
-            Err(format!("{found} is not the next place from {from} on"))
+            Err(format!("{found} is not a valid seek result from offset {from}"))
         }
     }
 
-    /// Whether this may be the answer to a search for data or a hole. In space that is allocated
-    /// and not written, a disk finds data where its page cache has a page, and a hole elsewhere:
-    /// two copies may answer differently.
+    /// Returns whether `outcome` is a valid result of the `SEEK_DATA` or `SEEK_HOLE` operation
+    /// `act`; `false` for any other operation.
+    ///
+    /// In allocated but unwritten space, a file system reports data where a page is cached and a
+    /// hole elsewhere, so two replicas may differ.
     pub fn may_be_found(&mut self, act: &Act, outcome: &Outcome) -> bool {
         let (Act::SeekData { slot, offset } | Act::SeekHole { slot, offset }) = act else {
             return false;
@@ -409,11 +413,11 @@ impl Memory {
     }
 
     fn slot(&self, slot: usize) -> Result<(Id, How), String> {
-        self.slots[slot].ok_or_else(|| format!("nothing is open in slot {slot}"))
+        self.slots[slot].ok_or_else(|| format!("no file is open in slot {slot}"))
     }
 }
 
-/// Whether a path's last name is followed when it is a symlink.
+/// Whether to follow a symlink in the last component of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Last {
     Followed,
@@ -424,7 +428,7 @@ fn same(told: &Seen, must: &Seen) -> Result<(), String> {
     if told == must {
         Ok(())
     } else {
-        Err("the caller was told something else than is there".to_owned())
+        Err("the returned value differs from the model".to_owned())
     }
 }
 
@@ -455,7 +459,7 @@ mod tests {
     use super::*;
     use crate::model::draw::founding;
 
-    /// Written are the first 10,000 bytes, allocated 20,000.
+    /// The file has 10,000 bytes written and 20,000 allocated.
     #[test]
     fn what_is_allocated_may_be_data_or_a_hole_but_what_is_written_is_data() {
         let mut memory = Memory::default();
@@ -472,7 +476,7 @@ mod tests {
                 Act::Write { len, .. } => Seen::Number(u64::from(*len)),
                 _ => Seen::Done,
             };
-            memory.apply(act, &told).expect("it can be done");
+            memory.apply(act, &told).expect("the setup operation is valid");
         }
         let mut may = |offset, outcome| {
             let act = Act::SeekData { slot, offset };

@@ -1,6 +1,6 @@
-//! What a random sequence is made of. An operation means something in every state: it names a path
-//! that may or may not be there and a slot whose file may or may not be open, so that a sequence
-//! from which operations were taken is still a sequence.
+//! The operations of a random sequence. Each is valid in every state: its path need not exist, and
+//! its descriptor slot need not be open. A sequence therefore stays valid when shrinking removes
+//! operations.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,33 +9,33 @@ use rustix::fs::{FallocateFlags, RenameFlags};
 
 use crate::users::User;
 
-/// Files that a sequence may have open at a time.
+/// Maximum number of files that a sequence has open at once.
 pub const SLOTS: usize = 3;
-/// Names in one directory.
+/// Number of distinct names in one directory.
 pub const NAMES: usize = 4;
 
-/// One operation and who does it.
+/// An operation and the user who performs it.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// Who.
+    /// The calling user.
     pub who: Who,
-    /// What.
+    /// The system call or outage.
     pub act: Act,
 }
 
-/// Who does something.
+/// The user who performs an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
-    /// Root.
+    /// The superuser.
     Root,
-    /// An ordinary user.
+    /// An unprivileged user.
     Alice,
-    /// Another, who is in a group with Alice.
+    /// Another unprivileged user, who shares a group with Alice.
     Bob,
 }
 
 impl Who {
-    /// As the system knows them.
+    /// Returns the uid, gid, supplementary groups and umask of this user.
     pub fn user(self) -> User {
         match self {
             Who::Root => User::ROOT,
@@ -55,17 +55,17 @@ impl Who {
     }
 }
 
-/// A path below the sequence's own folder, as numbers of names.
+/// A path relative to the sequence's directory, as indexes into the table of names.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Spot(pub Vec<usize>);
 
 impl Spot {
-    /// It as a relative path.
+    /// Converts the name indexes to a relative path.
     pub fn path(&self) -> PathBuf {
         self.names().collect()
     }
 
-    /// Its names, the outermost directory first.
+    /// Returns the path components, outermost first.
     pub fn names(&self) -> impl Iterator<Item = &'static str> + '_ {
         self.0.iter().map(|name| NAME[*name])
     }
@@ -79,7 +79,7 @@ impl fmt::Debug for Spot {
     }
 }
 
-/// How a file is opened into a slot.
+/// The flags with which a file is opened into a descriptor slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
     /// O_RDONLY.
@@ -96,7 +96,7 @@ pub enum How {
     Truncate,
 }
 
-/// What mknod(2) makes.
+/// The type of node that mknod(2) creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Special {
     /// A FIFO.
@@ -105,39 +105,40 @@ pub enum Special {
     Socket,
     /// A character device.
     Device,
-    /// The device 0:0, a whiteout of overlayfs.
+    /// The character device 0:0, which overlayfs uses as a whiteout.
     Whiteout,
-    /// A plain file.
+    /// A regular file.
     File,
 }
 
-/// A time to set.
+/// A timestamp argument of utimensat(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When {
     /// UTIME_NOW.
     Now,
     /// UTIME_OMIT.
     Omit,
-    /// This long after 1970, or before: always before [`super::look::SET_BEFORE`].
+    /// Seconds (possibly negative) and nanoseconds since 1970; always before
+    /// [`super::look::SET_BEFORE`].
     At(i64, i64),
 }
 
 /// An ACL to set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acl {
-    /// What mode bits say.
+    /// Equivalent to plain mode bits.
     Minimal,
-    /// Bob may read and write.
+    /// Grants Bob read and write access.
     Bob,
-    /// The shared group may everything, but the mask takes writing away.
+    /// Grants the shared group full access, but the mask removes write access.
     Group,
-    /// No ACL at all, though it is one by its length.
+    /// An invalid ACL with a valid length.
     Broken,
 }
 
-/// One of the operations.
+/// A system call with its arguments, or a brick outage.
 #[derive(Clone, Debug)]
-#[allow(missing_docs, reason = "each is the system call of its name")]
+#[allow(missing_docs, reason = "each variant is named after its system call")]
 pub enum Act {
     Mkdir {
         at: Spot,
@@ -271,10 +272,10 @@ pub enum Act {
     Outage(Outage),
 }
 
-/// How setxattr(2) treats what is there.
+/// The flags of setxattr(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum XattrHow {
-    /// 0.
+    /// No flags: creates or replaces the attribute.
     Set,
     /// XATTR_CREATE.
     Create,
@@ -282,13 +283,13 @@ pub enum XattrHow {
     Replace,
 }
 
-/// What happens to a brick in the middle.
+/// A brick failure or restart in the middle of a sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// SIGKILL of the primary's brickd; what was lost before is in sync again first.
+    /// SIGKILL of the primary's brickd, after any previously killed brick is back in sync.
     KillPrimary,
-    /// SIGKILL of the backup's; the same.
+    /// SIGKILL of the backup's brickd, after any previously killed brick is back in sync.
     KillBackup,
-    /// What was killed is started; the sequence goes on while it heals.
+    /// Restarts the killed brickd. The sequence continues during the heal.
     Return,
 }

@@ -1,4 +1,4 @@
-//! One of the two places where a sequence is done: system calls, and what came out of them.
+//! Executes operations as system calls in one directory, on either the disk or the mount.
 
 use std::ffi::{CString, OsString};
 use std::fs::{self, File, Permissions};
@@ -18,25 +18,25 @@ use super::look::time_set;
 use super::op::{Acl, Act, How, Op, SLOTS, Special, Spot, When, XattrHow};
 use crate::mapping::{Access, Mapping};
 
-/// What an operation came to.
+/// The return value or errno of an operation.
 pub type Outcome = Result<Seen>;
 
-/// What a caller is told of an operation that succeeded.
+/// The value that a successful operation returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
-    /// Nothing.
+    /// No value.
     Done,
-    /// Bytes.
+    /// The data that was read.
     Bytes(Vec<u8>),
-    /// How many bytes, or an offset.
+    /// A byte count or an offset.
     Number(u64),
-    /// Names, sorted.
+    /// The sorted names in a directory.
     Names(Vec<OsString>),
-    /// Mode, links, size, owner, group, and the time of change if one was set.
+    /// Mode, link count, size, uid and gid, and the mtime if it was set explicitly.
     Stat(u32, u64, u64, (u32, u32), Option<(i64, i64)>),
 }
 
-/// A folder, and what is open in it.
+/// A test directory and the files that are open in it.
 #[derive(Debug)]
 pub struct Side {
     root: PathBuf,
@@ -44,25 +44,25 @@ pub struct Side {
 }
 
 impl Side {
-    /// Makes the folder, for everybody to write to.
+    /// Creates `root` as a world-writable directory in which to execute operations.
     ///
     /// # Panics
-    /// When it cannot be made.
+    /// Panics if the directory cannot be created.
     pub fn new(root: PathBuf) -> Self {
         fs::create_dir(&root).unwrap_or_else(|error| panic!("{}: {error}", root.display()));
-        fs::set_permissions(&root, Permissions::from_mode(0o777)).expect("its mode");
+        fs::set_permissions(&root, Permissions::from_mode(0o777)).expect("chmod the test directory");
         Side {
             root,
             slots: [const { None }; SLOTS],
         }
     }
 
-    /// The folder.
+    /// Returns the path of the test directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Does one operation as who is to do it.
+    /// Executes `op` with the credentials of its user.
     pub fn perform(&mut self, op: &Op) -> Outcome {
         if op.who == super::op::Who::Root {
             self.act(&op.act)
@@ -126,7 +126,7 @@ impl Side {
             Act::Unlink { at } => unlink(self.at(at))?,
             Act::Rmdir { at } => rmdir(self.at(at))?,
             Act::List { at } => return self.list(at),
-            other => unreachable!("{other:?} is not about names"),
+            other => unreachable!("{other:?} is not a namespace operation"),
         }
         Ok(Seen::Done)
     }
@@ -175,7 +175,7 @@ impl Side {
             Act::SetAcl { at, name, acl } => {
                 setxattr(self.at(at), *name, &acl_bytes(*acl), XattrFlags::empty())?;
             }
-            other => unreachable!("{other:?} is not about attributes"),
+            other => unreachable!("{other:?} is not an attribute operation"),
         }
         Ok(Seen::Done)
     }
@@ -191,7 +191,7 @@ impl Side {
         };
         let flags = flags | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let path = self.at(at);
-        // Opening them succeeds, reading them waits or is not the file system's doing.
+        // FIFOs and devices can be opened, but reading them blocks or bypasses the file system.
         let special = fs::metadata(&path)
             .is_ok_and(|meta| meta.mode() & 0o170_000 == 0o010_000 || meta.rdev() != 0);
         if special {
@@ -266,7 +266,7 @@ impl Side {
                 let (uid, gid) = (Uid::from_raw(*uid), Gid::from_raw(*gid));
                 fchown(self.file(*slot)?, Some(uid), Some(gid))?;
             }
-            other => unreachable!("{other:?} is not about an open file"),
+            other => unreachable!("{other:?} is not an operation on an open file"),
         }
         Ok(Seen::Done)
     }
@@ -280,7 +280,8 @@ impl Side {
         Ok(Seen::Stat(meta.mode(), meta.nlink(), size, owner, time))
     }
 
-    /// Where data or a hole is: on a disk only when what was written has its place.
+    /// Seeks to the next data or hole in the file open in `slot`. Syncs first, because the result
+    /// is only reliable once written data has been allocated.
     fn seek(&self, slot: usize, to: SeekFrom) -> Outcome {
         let file = self.file(slot)?;
         if !io(file.metadata())?.is_file() {
@@ -290,7 +291,8 @@ impl Side {
         Ok(Seen::Number(seek(file, to)?))
     }
 
-    /// Stores into a mapping, as far as the file goes.
+    /// Writes `len` bytes of `fill` at `offset` through a memory mapping, stopping at EOF. Returns
+    /// the number of bytes written.
     fn store(&self, slot: usize, offset: u32, len: u32, fill: u8) -> Outcome {
         let file = self.file(slot)?;
         let meta = io(file.metadata())?;
@@ -334,7 +336,7 @@ fn timespec(when: When) -> Timespec {
 
 fn truncate(path: &Path, len: u32) -> Result<()> {
     let path = CString::new(path.as_os_str().as_bytes()).map_err(|_| Errno::INVAL)?;
-    // SAFETY: the path ends with a zero byte and lives for the call.
+    // SAFETY: `path` is NUL-terminated and outlives the call.
     let done = unsafe { libc::truncate(path.as_ptr(), libc::off_t::from(len)) };
     if done == 0 {
         Ok(())
@@ -343,7 +345,8 @@ fn truncate(path: &Path, len: u32) -> Result<()> {
     }
 }
 
-/// An ACL as the kernel takes it: version 2, then (tag, permissions, id) of each entry.
+/// Encodes `acl` in the kernel's xattr format: version 2, then the tag, permissions and id of each
+/// entry.
 fn acl_bytes(acl: Acl) -> Vec<u8> {
     const OWNER: u16 = 1;
     const USER: u16 = 2;

@@ -1,4 +1,4 @@
-//! What must hold when all is calm, and the search for an order that explains what clients saw.
+//! The convergence checks that run after the last fault, and the linearizability checker.
 
 use std::collections::HashSet;
 
@@ -10,12 +10,13 @@ use super::message::{Ask, Event, HostNo, Key, Outcome};
 use super::moving::Stage;
 use super::world::{KEYS, LOCKS, World};
 
-/// After the last fault is mended, all must be in sync and answered within this.
+/// Timeout after the last fault for all replicas to be in sync and all requests to complete.
 const CONVERGE_MS: u64 = 90_000;
-/// A copy that is closed merges well before this; then the operator chooses one.
+/// A fenced replica normally merges well within this time. After it, the operator chooses a
+/// replica.
 const OPERATOR_MS: u64 = 40_000;
 
-/// What one client asked and was told, with the stamps of both.
+/// One client operation, with the logical timestamps of its call and return, and its outcome.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
     pub ask: Ask,
@@ -23,11 +24,12 @@ pub struct Operation {
     pub end: Option<(u64, Outcome)>,
 }
 
-/// Why a set is not in order yet; empty when it is.
+/// The reason why the replica set has not converged yet; empty once it has.
 type Complaint = String;
 
 impl World {
-    /// Looks whether all has become calm.
+    /// Ends the run if the cluster has converged, or fails it on timeout. Otherwise performs any
+    /// operator actions that are due and schedules the next check.
     pub fn watch(&mut self) {
         let complaint = self.complaint();
         if complaint.is_empty() {
@@ -35,7 +37,7 @@ impl World {
             return;
         }
         if self.now > self.calm_at + CONVERGE_MS {
-            return self.fail(format!("the cluster does not come to rest: {complaint}"));
+            return self.fail(format!("the cluster did not converge: {complaint}"));
         }
         self.call_operator();
         self.start_again_what_gave_up();
@@ -48,10 +50,10 @@ impl World {
 
     fn complaint(&self) -> Complaint {
         if self.now < self.calm_at + CLIENTS_GO_ON_MS {
-            return "clients go on".to_owned();
+            return "clients are still running".to_owned();
         }
         if self.moves.is_some_and(|stage| stage != Stage::Done) {
-            return format!("the set moves: {:?}", self.moves);
+            return format!("migration in progress: {:?}", self.moves);
         }
         let primaries: Vec<HostNo> = (0..self.copies.len())
             .filter(|host| self.role(*host) == Some(&Role::Primary))
@@ -86,7 +88,7 @@ impl World {
                 return roles();
             }
             if !copy.memory.jobs.is_empty() {
-                return format!("host {host} applies");
+                return format!("host {host} is still applying changes");
             }
         }
         if let Some(client) = self
@@ -94,7 +96,7 @@ impl World {
             .iter()
             .position(|client| client.waits.is_some())
         {
-            return format!("client {client} waits; {}", roles());
+            return format!("client {client} is waiting for a reply; {}", roles());
         }
         if core.oldest_pending_ms().is_some() {
             "changes are pending".to_owned()
@@ -103,7 +105,8 @@ impl World {
         }
     }
 
-    /// A brick whose disk hung for too long has given up: the operator starts it again.
+    /// Restarts, as an operator would, each brick that stopped itself after its disk hung for too
+    /// long.
     fn start_again_what_gave_up(&mut self) {
         for host in 0..self.copies.len() {
             if matches!(self.role(host), Some(Role::Stopped(_))) {
@@ -113,7 +116,8 @@ impl World {
         }
     }
 
-    /// After both went alone somebody has to choose.
+    /// Has the operator choose a random surviving replica once a two-voter split-brain has stayed
+    /// unresolved for too long.
     fn call_operator(&mut self) {
         let closed = (0..self.copies.len()).any(|host| self.role(host) == Some(&Role::Split));
         if !closed || self.registry.voters != 2 {
@@ -127,12 +131,12 @@ impl World {
         self.stuck_since = None;
         let chosen = self.random.below(self.copies.len());
         self.summary.operator = true;
-        self.trace(|| format!("the operator trusts host {chosen}"));
+        self.trace(|| format!("the operator chooses host {chosen} as the survivor"));
         self.with_core(chosen, |core, now| core.operator_trusts_me(now));
     }
 
-    /// A copy takes over that lost what it had not synced: nobody else lived through. What fsync
-    /// covered must be there.
+    /// Records a rollback: `host` takes over after losing unsynced changes, because no other
+    /// replica survived. Fails the run if fsynced data is missing.
     pub fn roll_back(&mut self, host: HostNo) {
         self.copies[host].lost = false;
         if self.went_two_ways() {
@@ -142,8 +146,8 @@ impl World {
             let held = self.copies[host].disk.cells[key as usize].version;
             if held < version {
                 self.fail(format!(
-                    "host {host} takes over with version {held} of register {key}; \
-                     fsync had covered {version}"
+                    "host {host} takes over with version {held} of register {key}, but version \
+                     {version} was fsynced"
                 ));
             }
         }
@@ -155,7 +159,7 @@ impl World {
             .iter()
             .map(|cell| cell.value)
             .collect();
-        self.trace(|| format!("host {host} takes over with what a power cut or kill left"));
+        self.trace(|| format!("host {host} takes over after losing unsynced changes"));
         self.rollbacks.push((self.stamp, held));
     }
 
@@ -171,7 +175,7 @@ impl World {
             if self.copies[host].disk != self.copies[first].disk {
                 let (a, b) = (&self.copies[first].disk, &self.copies[host].disk);
                 return self.fail(format!(
-                    "the copies differ:\n  {first}: {a:?}\n  {host}: {b:?}"
+                    "the replicas differ:\n  {first}: {a:?}\n  {host}: {b:?}"
                 ));
             }
         }
@@ -184,16 +188,17 @@ impl World {
         }
         for key in 0..KEYS + LOCKS {
             if let Some(segment) = self.unexplained(key) {
-                return self.fail(format!("no order explains register {key}:\n{segment}"));
+                return self.fail(format!("register {key} is not linearizable:\n{segment}"));
             }
         }
     }
 
-    /// How the memory of a copy differs from another one's.
+    /// Compares the sessions and reply caches of the replicas `first` and `host`. Returns a
+    /// description if they differ.
     fn sessions_differ(&self, first: HostNo, host: HostNo) -> Option<String> {
         let replicated = |host: HostNo| {
             let (table, mut states) = self.copies[host].memory.sessions.export();
-            // How far a slot is, when nothing was changed since, the primary alone knows.
+            // Only the primary knows a slot's sequence number if no change has used the slot since.
             states.iter_mut().for_each(|state| state.slots.clear());
             // Two sessions may end in either order.
             states.sort_by_key(|state| (state.ended, state.session));
@@ -207,7 +212,7 @@ impl World {
         };
         let both = |result: &&Recorded| a.0.contains(result) && b.0.contains(result);
         let concerned = [first, host].map(|host| self.role(host) == Some(&Role::Primary));
-        // A primary forgets a result when the client asks for something else, and a backup later.
+        // The primary drops a cached reply at the client's next request; a backup drops it later.
         let is_needed = |result: &&Recorded| {
             let mut clients = self.clients.iter();
             clients.any(|client| client.session == result.session && client.seq <= result.seq)
@@ -215,10 +220,11 @@ impl World {
         let mut needed = primary.iter().filter(is_needed);
         let lacks = concerned.contains(&true) && !needed.all(|result| both(&result));
         (lacks || a.1 != b.1)
-            .then(|| format!("what copies remember differs:\n  {first}: {a:?}\n  {host}: {b:?}"))
+            .then(|| format!("the session state of the replicas differs:\n  {first}: {a:?}\n  {host}: {b:?}"))
     }
 
-    /// The operations on a register that no order explains.
+    /// Checks that the history of register `key` is linearizable between rollbacks. Returns the
+    /// operations of the first segment that is not, or `None`.
     fn unexplained(&self, key: Key) -> Option<String> {
         let mut initial = None;
         let mut from = 0;
@@ -234,7 +240,8 @@ impl World {
                 .filter(|operation| operation.ask.key() == key && operation.start < until)
                 .filter(|operation| operation.end.is_none_or(|end| end.0 > from))
                 .map(|operation| {
-                    // What spans a rollback may have been done, undone, and done again.
+                    // An operation that spans a rollback may have been applied, undone and applied
+                    // again.
                     let spans =
                         operation.start < from || operation.end.is_some_and(|end| end.0 > until);
                     let end = operation.end.filter(|_| !spans);
@@ -263,8 +270,8 @@ impl World {
     }
 }
 
-/// Whether the operations can be put in one order that respects who ended before whom began, and
-/// in which each comes to what its client was told. What was never answered may have been done.
+/// Returns whether `operations` on one register with the value `initial` are linearizable. An
+/// operation without a reply may or may not have taken effect.
 pub fn is_explained(operations: &[Operation], initial: Option<u64>) -> bool {
     let words = operations.len().div_ceil(64);
     let required: Vec<usize> = (0..operations.len())

@@ -1,30 +1,31 @@
-//! Clients: one operation at a time, resent under the same number until it is answered.
+//! Simulated clients. Each has one operation in flight, and retries it under the same sequence
+//! number until it gets a reply.
 
 use super::check::Operation;
 use super::faults::CLIENTS_GO_ON_MS;
 use super::message::{Ask, ClientNo, Event, HostNo, Key, Outcome, Reply, Request, Told};
 use super::world::{KEYS, LOCKS, World};
 
-/// A client waits this long for an answer before it sends again, perhaps to another host.
+/// Timeout after which a client retries a request, possibly on another host.
 const RESEND_MS: u64 = 150;
-/// So long a request is on its way at most.
+/// Maximum time that a request can be delayed in flight.
 const LATE_MAX_MS: u64 = 6_000;
 
-/// One client.
+/// The state of one simulated client.
 #[derive(Debug, Default)]
 pub struct Client {
     pub session: u64,
-    /// The session has begun; until then that is what is asked.
+    /// Whether the session is open. Until it is, the client sends only open requests.
     pub opened: bool,
-    /// Of what is asked now.
+    /// Sequence number of the current request.
     pub seq: u64,
-    /// How often that was sent.
+    /// How many times the current request has been sent.
     sent: u32,
-    /// What it waits for, and where that is in the list of operations.
+    /// The operation in flight, and its index in the list of operations.
     pub waits: Option<(Ask, usize)>,
-    /// The newest request for a change that was sent more than once and is answered.
+    /// Sequence number of the latest modifying request that was retried and has completed.
     pub doubled: Option<u64>,
-    /// The session lived after this stamp.
+    /// A logical timestamp after which the session is known to have been alive.
     lived: u64,
     host: HostNo,
     turn: u64,
@@ -40,7 +41,8 @@ impl World {
         }
     }
 
-    /// A client's timer: begins its next operation, or sends the one it waits for again.
+    /// Handles a client's timer: starts its next operation, or retries the pending one. Ignores the
+    /// timer if `turn` is outdated.
     pub fn on_client(&mut self, client: ClientNo, turn: u64) {
         if self.clients[client].turn != turn {
             return;
@@ -64,7 +66,7 @@ impl World {
             }
             state.waits = Some((ask, self.operations.len() - 1));
         } else {
-            // Unanswered: perhaps another host knows better.
+            // No reply: possibly try another host.
             if self.random.chance(40) {
                 self.clients[client].host = self.random.below(self.copies.len());
             }
@@ -87,8 +89,8 @@ impl World {
         }
     }
 
-    /// Clients on the hosts of two copies work on things of their own as a rule: so not everything is
-    /// changed by both sides when they are apart.
+    /// Picks a register for the next operation of `client`. Clients colocated with replicas mostly
+    /// use their own registers, so that a split-brain does not make every register conflict.
     fn pick_key(&mut self, client: ClientNo) -> Key {
         const OWN: [[Key; 3]; 2] = [[0, 1, 4], [2, 3, 5]];
         if self.seated && self.random.chance(80) {
@@ -110,7 +112,8 @@ impl World {
     fn send_ask(&mut self, client: ClientNo) {
         let state = &self.clients[client];
         if !state.opened && state.sent > 0 {
-            // Sent once under its id: should it come late, it must open nothing that is in use.
+            // An open is sent only once per session id, so a late duplicate cannot reopen a session
+            // in use.
             self.begin_session(client);
             self.ask_in_new_session(client);
         }
@@ -129,7 +132,7 @@ impl World {
         let again = self.now + RESEND_MS + self.random.between(0, 100);
         self.at(again, Event::Client { client, turn });
         if !self.client_is_cut(client, host) {
-            // Now and then the network, or a host that passes it on, keeps a request for long.
+            // Occasionally the network or a relaying host delays a request for a long time.
             let late = if self.random.chance(3) {
                 self.random.between(100, LATE_MAX_MS)
             } else {
@@ -140,7 +143,8 @@ impl World {
         }
     }
 
-    /// An answer to a request goes to its client.
+    /// Sends the reply to `request` from `host` to its client. The reply is lost in a partition,
+    /// and occasionally at random. `by_primary` says whether `host` replies as the primary.
     pub fn tell(&mut self, host: HostNo, request: &Request, told: Told, by_primary: bool) {
         let Request {
             client,
@@ -176,7 +180,8 @@ impl World {
             by_primary,
         } = reply;
         if by_primary {
-            // A free witness: it tells the other copies that it hears the primary.
+            // The client acts as a witness: it reports to the other replicas that it reaches the
+            // primary.
             for other in (0..self.copies.len()).filter(|other| *other != host) {
                 if !self.client_is_cut(client, other) {
                     let at = self.now + self.random.between(1, 4);
@@ -185,7 +190,7 @@ impl World {
             }
         }
         let state = &mut self.clients[client];
-        // The connection of an earlier attempt is given up: nobody reads what comes over it.
+        // The connection of an earlier attempt is closed, so a reply on it is never read.
         let asked = (state.session, state.seq, state.sent) == (session, seq, attempt + 1);
         let Some((ask, number)) = state.waits.filter(|_| asked) else {
             return;
@@ -225,14 +230,15 @@ impl World {
         self.at(self.now + wait, Event::Client { client, turn });
     }
 
-    /// The client learns that its session has ended: its locks are gone. What was sent more than
-    /// once and never answered may have been done, and is not asked again.
+    /// Handles a fenced session: records the loss of its locks and starts a new session. A
+    /// modifying request that was retried without a reply may have been applied, so it is not sent
+    /// again.
     fn end_session(&mut self, client: ClientNo, ask: Ask) {
         self.summary.fenced += 1;
         let state = &self.clients[client];
         let (old, start) = (state.session, state.lived);
         let unknown = state.opened && state.sent > 1 && !matches!(ask, Ask::Read(_));
-        self.trace(|| format!("client {client} learns that {:04x} ended", old & 0xffff));
+        self.trace(|| format!("client {client} learns that session {:04x} ended", old & 0xffff));
         self.stamp += 1;
         for lock in KEYS..KEYS + LOCKS {
             self.operations.push(Operation {
@@ -259,7 +265,8 @@ impl World {
 }
 
 impl Outcome {
-    /// What an operation comes to on a register, and what the register holds afterwards.
+    /// Returns the outcome of an operation on a register whose value is `held`, and the register's
+    /// new value.
     pub fn of(ask: Ask, held: Option<u64>) -> (Outcome, Option<u64>) {
         match ask {
             Ask::Read(_) => (Outcome::Value(held), held),

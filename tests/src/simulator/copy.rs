@@ -1,4 +1,5 @@
-//! The driver double of one copy: its disk, its queues, and the carrying out of commands.
+//! The simulated driver of one replica: its disk, its queues, and the execution of the core's
+//! commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,84 +25,85 @@ use super::world::{KEYS, World};
 
 const TICK_MS: u64 = 50;
 
-/// What is on a disk, page cache included.
+/// The contents of a disk, including its page cache.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Disk {
     pub cells: Vec<Cell>,
 }
 
-/// One copy on one host.
+/// One simulated replica on one host.
 pub struct Copy {
-    /// The incarnation; 0 while the process is down.
+    /// The current incarnation; 0 while the process is down.
     pub life: u64,
-    /// The incarnation before, or this one.
+    /// The most recent incarnation, which is kept while the process is down.
     pub last_life: u64,
     pub core: Option<Core>,
     pub disk: Disk,
-    /// What a power cut leaves for certain.
+    /// The disk contents that are guaranteed to survive a power cut.
     pub durable: Disk,
-    /// What it has written down of what others lack.
+    /// The on-disk heal log.
     pub records: Arc<Records>,
-    /// Power cuts of its host so far.
+    /// Number of power cuts of the host so far.
     pub boots: u64,
     pub stored: StoredState,
-    /// A power cut, or the end of a backup that held changes, took something since it was last in
-    /// sync.
+    /// Whether the replica has lost changes since it was last in sync: through a power cut, or by
+    /// exiting as a backup with unapplied changes.
     pub lost: bool,
     pub memory: Memory,
 }
 
-/// What one life remembers.
+/// The in-memory state of one incarnation.
 pub struct Memory {
-    /// What other copies may lack: the product's own.
+    /// The product's heal log for the other replicas.
     pub absent: Absent,
-    /// Sessions, the results of their requests, and locks: the product's own.
+    /// The product's sessions, reply cache and locks.
     pub sessions: Sessions,
-    /// What time changes are given: the product's own.
+    /// The product's source of change timestamps.
     pub times: SetTime,
-    /// Changes that some in-sync copy may lack.
+    /// Changes that some in-sync replica may still lack.
     pub kept: BTreeMap<u64, Change>,
-    /// Changes that are to be applied, by number, and the product's order among them.
+    /// Changes waiting to be applied, by number. `queue` is the product's conflict queue for them.
     pub jobs: BTreeMap<u64, Job>,
     pub queue: KeyQueue<u64>,
-    /// Received, or ordered here, and not applied.
+    /// Changes that were received or ordered here and are not yet applied.
     pub unapplied: BTreeSet<u64>,
     pub received_to: u64,
-    // Primary.
+    // State of a primary.
     pub waiting: BTreeMap<u64, Request>,
-    /// Sessions with a request at work, and those that are about to end.
+    /// Sessions with a request in progress. `ending` holds those that are about to end.
     pub busy: BTreeSet<u64>,
     pub ending: BTreeSet<u64>,
-    /// When sessions were looked over.
+    /// When sessions were last checked for expiry.
     pub looked_ms: u64,
-    /// Registers as they are after all ordered changes.
+    /// Change number and value of each register once all ordered changes are applied.
     pub ahead: BTreeMap<Key, (u64, Option<u64>)>,
     pub streams: BTreeMap<HostNo, usize>,
     pub opening: BTreeMap<HostNo, usize>,
     pub heals: BTreeMap<HostNo, Heal>,
     pub recovery: Option<BTreeSet<HostNo>>,
-    // Backup.
+    // State of a backup.
     pub incoming: Option<usize>,
     pub was_in_sync: bool,
     pub disk_failed: bool,
-    /// Sent to each copy over its stream, and not answered.
+    /// Changes sent to each replica over its stream and not yet acknowledged.
     pub unanswered: BTreeMap<HostNo, BTreeMap<u64, Change>>,
-    /// Syncs that wait until what was sent before is applied: number and stream.
+    /// Number and stream of each sync that waits for earlier changes to be applied.
     pub syncs: Vec<(u64, usize)>,
-    /// What each copy has confirmed as durable.
+    /// The change number up to which each replica has confirmed durability.
     pub synced: BTreeMap<HostNo, u64>,
     pub queries: BTreeMap<HostNo, u64>,
-    /// What this copy, which is closed, is bringing to the other.
+    /// Progress of the merge into the survivor, while this replica is fenced.
     pub merge: Option<Merge>,
-    /// Copies that said they have no room.
+    /// Replicas that have reported a full disk.
     pub full: BTreeSet<HostNo>,
 }
 
-/// A change in the queue of its register.
+/// A change that is queued to be applied.
 #[derive(Clone, Debug)]
 pub struct Job {
     pub change: Change,
-    /// The stream on which it came; none for the primary's own.
+    /// The stream on which the change arrived, or `None` if it needs no acknowledgement on a
+    /// stream.
     pub stream: Option<usize>,
 }
 
@@ -165,7 +167,8 @@ impl Memory {
 }
 
 impl World {
-    /// A process starts, unless it runs.
+    /// Marks `host` as up and starts its replica with a new incarnation, unless the replica is
+    /// running, wiped, retired or not in the set.
     pub fn start_host(&mut self, host: HostNo) {
         self.hosts[host].up = true;
         let is_member = self.registry.bricks.contains(&host);
@@ -191,14 +194,15 @@ impl World {
         copy.last_life = life;
         copy.core = Some(core);
         copy.memory = Memory::new(host, &copy.records, copy.boots);
-        self.trace(|| format!("host {host} starts as {:04x}", life & 0xffff));
+        self.trace(|| format!("host {host} starts as incarnation {:04x}", life & 0xffff));
         self.at(self.now + 1, Event::Tick { host, life });
         let sync = self.now + self.random.between(300, 2_500);
         self.at(sync, Event::Sync { host, life });
         self.carry_out(host, commands);
     }
 
-    /// A process ends; with a power cut any part of what is not synced goes too.
+    /// Terminates the process on `host`: by a kill if `by_kill` is set, otherwise by a power cut,
+    /// which also loses a random part of the unsynced data.
     pub fn end_host(&mut self, host: HostNo, by_kill: bool) {
         if !self.hosts[host].up {
             return;
@@ -210,7 +214,7 @@ impl World {
         }
         let copy = &mut self.copies[host];
         let life = std::mem::take(&mut copy.life);
-        // What a backup held and had not applied may have been seen on the primary.
+        // Changes that a backup held but had not applied may already have been read on the primary.
         let core = copy.core.take();
         let orders = core.is_some_and(|core| *core.role() == Role::Primary);
         copy.lost |= !orders && !copy.memory.unapplied.is_empty();
@@ -224,7 +228,7 @@ impl World {
                 let copy = &mut self.copies[host];
                 if copy.disk.cells[key] != copy.durable.cells[key] && !keeps {
                     copy.disk.cells[key] = copy.durable.cells[key];
-                    // A part of the old bytes and a part of the new.
+                    // A torn write: a mix of old and new bytes.
                     copy.disk.cells[key].value = torn.or(copy.disk.cells[key].value);
                     copy.lost = true;
                 }
@@ -236,7 +240,8 @@ impl World {
         }
     }
 
-    /// The brick says goodbye and ends a little later.
+    /// Stops the brick on `host` gracefully: it sends goodbye messages and exits shortly
+    /// afterwards.
     pub fn stop_host(&mut self, host: HostNo) {
         let life = self.copies[host].life;
         if life == 0 || !self.runs(host) {
@@ -262,7 +267,7 @@ impl World {
         }
     }
 
-    /// From here on nothing can be applied, and the state machine is told.
+    /// Fails the disk of `host`, so that no further change can be applied, and notifies the core.
     pub fn fail_disk(&mut self, host: HostNo) {
         if self.copies[host].life == 0 || !self.runs(host) {
             return;
@@ -290,7 +295,7 @@ impl World {
         let brick = World::brick(of);
         self.trace(|| {
             format!(
-                "host {at} knows that {:04x} of host {of} died",
+                "host {at} learns that incarnation {:04x} of host {of} died",
                 life & 0xffff
             )
         });
@@ -299,7 +304,8 @@ impl World {
         });
     }
 
-    /// Tells the state machine something and carries out what it says.
+    /// Feeds `event` to the replication core of `host` and executes the resulting commands. Does
+    /// nothing if the replica is down.
     pub fn with_core(&mut self, host: HostNo, event: impl FnOnce(&mut Core, u64) -> Vec<Command>) {
         let now = self.clock(host);
         if let Some(core) = self.copies[host].core.as_mut() {
@@ -418,7 +424,7 @@ impl World {
         copy.stored.history = history.clone();
         copy.stored.last_number = copy.core.as_ref().map_or(0, Core::last_number);
         if alone {
-            self.trace(|| format!("host {host} goes alone in {}", named.number));
+            self.trace(|| format!("host {host} continues standalone in epoch {}", named.number));
             self.lone.push((host, named, history));
         }
         self.with_core(host, |core, now| core.stored(named, now));
@@ -439,7 +445,7 @@ impl World {
                     self.roll_back(host);
                 }
                 if !self.copies[host].memory.was_in_sync {
-                    self.newest_time = (0, 0); // Only the clocks are left.
+                    self.newest_time = (0, 0); // All timestamp state is lost; only the clocks remain.
                 }
                 self.copies[host].memory.was_in_sync = true;
             }
@@ -515,7 +521,7 @@ impl World {
         }
         if !job.change.step.is_memory_only() {
             self.note_for_absent(host, &job.change);
-            // It outlives a power cut too: the page may be written before the data.
+            // The number also survives a power cut: its page may be written back before the data.
             let applied = &mut self.copies[host].stored.applied;
             *applied = number.max(*applied);
         }
@@ -529,7 +535,8 @@ impl World {
         self.go_on_recovering(host, false);
     }
 
-    /// Answers a change on the stream it came by.
+    /// Sends the acknowledgement `answer` for change `number` on the stream that delivered the
+    /// change.
     pub fn answer(&mut self, host: HostNo, stream: usize, number: u64, answer: Answer) {
         let ack = Message::Ack {
             number,

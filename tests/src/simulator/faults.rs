@@ -1,4 +1,4 @@
-//! What goes wrong, when, and its mending.
+//! Schedules, injects and clears the simulated faults.
 
 use brickd::replica::core::Gone;
 
@@ -6,64 +6,64 @@ use super::Bug;
 use super::message::{ClientNo, Event, HostNo};
 use super::world::World;
 
-/// The set is left in peace at first, so that it can start.
+/// No fault is injected before this time, so that the replica set can start.
 const FIRST_FAULT_MS: u64 = 1_500;
-/// A machine that stands still with its clock does so for less than what is between the lease and
-/// the ping timeout: no clock can protect a copy that wakes up later.
+/// Maximum time that a machine freezes together with its clock. It is less than the gap between the
+/// lease and the ping timeout, because no clock can protect a replica that wakes up later.
 const FREEZE_MAX_MS: u64 = 1_800;
-/// A clock jumps or is set by at most three hours.
+/// Maximum size of a clock jump or step: three hours.
 const CLOCK_STEP_MAX_MS: u64 = 3 * 3_600_000;
-/// The last fault begins before this.
+/// Latest start time of a fault.
 const LAST_FAULT_MS: u64 = 22_000;
-/// Two hosts with clients on each are apart for so long.
+/// Range of the duration of a partition between two hosts with colocated clients.
 const APART_MS: (u64, u64) = (6_000, 18_000);
-/// One that is cut off has gone on alone after this, as a rule.
+/// Time after which a partitioned replica has usually continued standalone.
 const ALONE_MS: u64 = 5_000;
-/// After the last mending clients go on for as long as this.
+/// How long clients keep issuing operations after the last fault is cleared.
 pub const CLIENTS_GO_ON_MS: u64 = 3_000;
 
-/// One thing that goes wrong for a time.
+/// A temporary fault.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// SIGKILL; the page cache lives.
+    /// SIGKILL. The page cache survives.
     Kill(HostNo),
-    /// What is not synced is lost, any part of it.
+    /// Power loss. Any part of the unsynced data may be lost.
     PowerCut(HostNo),
-    /// An orderly stop: the others hear a goodbye.
+    /// A graceful stop. The other replicas receive a goodbye.
     Stop(HostNo),
-    /// The disk takes no change any more, until the brick is started again.
+    /// The disk rejects all changes until the brick is restarted.
     DiskFails(HostNo),
-    /// The disk takes no change until then, and does not fail.
+    /// Disk I/O blocks until the given time, without failing.
     DiskHangs(HostNo, u64),
-    /// What the disk does takes long until then.
+    /// Disk I/O is slow until the given time.
     DiskSlow(HostNo, u64),
-    /// The disk has no room for what would make it fuller.
+    /// The disk has no free space for changes that allocate.
     DiskFull(HostNo),
-    /// The process stands still.
+    /// The process is paused until the given time.
     Pause(HostNo, u64),
-    /// The machine stands still, and its clock with it.
+    /// The machine and its clock are frozen until the given time.
     Freeze(HostNo, u64),
-    /// The clock of a machine jumps ahead, as after a suspension.
+    /// The monotonic clock jumps ahead by the given ms, as after a suspend.
     ClockJumps(HostNo, u64),
-    /// The wall clock of a machine is set, by so many ms and ahead or back.
+    /// The wall clock is stepped by the given ms: forward if the flag is set, otherwise back.
     WallClockSteps(HostNo, u64, bool),
-    /// The data directory is gone: the peer is a new one, and its brick is not served until it is
-    /// taken back into the pool.
+    /// The data directory is lost. The peer gets a new identity, and its brick is not served until
+    /// it rejoins the pool.
     Wipe(HostNo),
-    /// One direction is cut.
+    /// A one-way partition from the first host to the second.
     CutWay(HostNo, HostNo),
-    /// A link is cut.
+    /// A two-way partition between two hosts.
     CutLink(HostNo, HostNo),
-    /// A host is cut from all others.
+    /// A host is partitioned from all others.
     Isolate(HostNo),
-    /// A firewall answers for either host: connections break and are refused at once.
+    /// A firewall rejects traffic between two hosts: connections are reset and refused immediately.
     Refuse(HostNo, HostNo),
-    /// A client does not reach a host.
+    /// A client is partitioned from a host.
     CutClient(ClientNo, HostNo),
 }
 
 impl Fault {
-    /// The same fault, lasting until then.
+    /// Sets the end time of a disk hang to `until`. Returns any other fault unchanged.
     fn until(self, until: u64) -> Self {
         match self {
             Fault::DiskHangs(host, _) => Fault::DiskHangs(host, until),
@@ -71,7 +71,7 @@ impl Fault {
         }
     }
 
-    /// A number for each kind.
+    /// Returns the index of this fault's kind in [`Fault::KINDS`].
     fn kind(&self) -> u32 {
         match self {
             Fault::Kill(_) => 0,
@@ -94,7 +94,7 @@ impl Fault {
         }
     }
 
-    /// What each kind is called, by its number.
+    /// The name of each kind of fault, by index.
     pub const KINDS: [&str; 17] = [
         "kill",
         "power cut",
@@ -123,7 +123,7 @@ impl World {
         self.calm_at = FIRST_FAULT_MS;
         let mut begin = FIRST_FAULT_MS;
         if self.seated {
-            // Long enough that both go on alone; whatever else happens, happens to them then.
+            // Long enough for a split-brain, which the other faults then overlap.
             let cut = begin + self.random.between(0, 1_000);
             let lasts = self.random.between(APART_MS.0, APART_MS.1);
             self.add_fault(Fault::CutLink(0, 1), cut, cut + lasts);
@@ -135,7 +135,7 @@ impl World {
             }
         }
         for _ in 0..count {
-            // Often close together: that is where it hurts.
+            // Faults often start close together, because overlaps expose the most bugs.
             begin = if self.random.chance(40) {
                 begin + self.random.between(0, 600)
             } else {
@@ -204,7 +204,8 @@ impl World {
         }
     }
 
-    /// At most one peer is wiped, where a majority stays.
+    /// Returns a fault that wipes `host`, or one that only kills it if a wipe is already planned or
+    /// there are fewer than three voters.
     fn pick_wipe(&mut self, host: HostNo) -> Fault {
         let wiped = self
             .faults
@@ -276,7 +277,7 @@ impl World {
 
     pub fn mend(&mut self, number: usize) {
         let fault = self.faults[number].clone();
-        self.trace(|| format!("mended {number}: {fault:?}"));
+        self.trace(|| format!("fault {number} cleared: {fault:?}"));
         match fault {
             Fault::Kill(host) | Fault::PowerCut(host) => self.start_host(host),
             Fault::Stop(host) | Fault::DiskFails(host) => {
@@ -305,8 +306,8 @@ impl World {
         }
     }
 
-    /// A wiped peer is taken into the pool again, as a new one, and gets its brick back: when a
-    /// quorum of the others can decide it.
+    /// Readmits the wiped `host` as a new peer and restarts its brick. Retries clearing fault
+    /// `number` later if no other host has quorum.
     fn take_back(&mut self, number: usize, host: HostNo) {
         let decided = (0..self.hosts.len()).any(|other| other != host && self.has_quorum(other));
         if decided {
@@ -317,7 +318,7 @@ impl World {
         }
     }
 
-    /// Connections between two hosts break at once, and each attempt is refused.
+    /// Resets all connections between hosts `a` and `b`, and delivers a refused connection to each.
     fn refuse(&mut self, a: HostNo, b: HostNo) {
         for conn in 0..self.network.conns.len() {
             let ends = &self.network.conns[conn];
@@ -332,7 +333,8 @@ impl World {
         }
     }
 
-    /// Nothing, but that the streams broke. They say so themselves.
+    /// Handles a connection that `other` refused to `host`. Does nothing unless
+    /// [`Bug::RefusedIsDead`] is planted; broken streams are reported separately.
     fn on_refused(&mut self, host: HostNo, other: HostNo) {
         let brick = World::brick(other);
         if self.bug == Bug::RefusedIsDead {

@@ -1,5 +1,5 @@
-//! Healing: the product's index of what other copies lack, driven as the product drives it, and a
-//! small healer that carries what is marked.
+//! Simulated healing: the product's heal log, driven as the product drives it, and a minimal healer
+//! that copies the dirty items.
 
 use std::ops::Range;
 
@@ -18,19 +18,19 @@ use super::index::{bytes_of, key_of_name, keys_of, marked, name_of, object_of, p
 use super::message::{Cell, Change, Event, HostNo, Key, Message, Step};
 use super::world::{KEYS, World};
 
-/// Heal changes sent at one go.
+/// Maximum number of heal changes sent in one step.
 const AT_ONCE: usize = 3;
-/// Objects looked at for something to carry.
+/// Number of dirty objects scanned for the next item to heal.
 const LOOKED_AT: usize = 16;
 
-/// A heal under way.
+/// A heal in progress.
 #[derive(Debug, Default)]
 pub struct Heal {
-    /// A confirmed sync was asked for under this number.
+    /// Change number of the outstanding sync request, if any.
     sync: Option<u64>,
 }
 
-/// Something that is marked and can be carried now.
+/// A dirty item that can be healed now.
 #[derive(Debug)]
 enum Carry {
     Everything(u64),
@@ -41,7 +41,8 @@ enum Carry {
 }
 
 impl World {
-    /// What a copy does before it applies a change.
+    /// Records `change` in the heal log of `host` for offline replicas. Called before the change is
+    /// applied.
     pub fn note_for_absent(&mut self, host: HostNo, change: &Change) {
         let core = self.copies[host].core.as_ref();
         if self.bug == Bug::MarkOnOne && core.is_some_and(|core| *core.role() != Role::Primary) {
@@ -56,15 +57,16 @@ impl World {
 
     pub fn must_write(&mut self, host: HostNo, written: bool) {
         if !written {
-            self.fail(format!("host {host} could not write down what others lack"));
+            self.fail(format!("host {host} failed to write its heal log"));
         }
     }
 
-    /// A copy went out.
+    /// Starts the heal log on `host` for the evicted replica `brick`, marking as dirty every
+    /// in-flight change that it may lack.
     pub fn mark(&mut self, host: HostNo, brick: BrickId, went_out: WentOut) {
         self.trace(|| {
             format!(
-                "host {host} marks for {brick}, out of epoch {}",
+                "host {host} starts a heal log for {brick}, evicted from epoch {}",
                 went_out.epoch.number
             )
         });
@@ -91,7 +93,8 @@ impl World {
         self.must_write(host, written.and(marked).is_ok());
     }
 
-    /// Marks exist for every copy that the epoch does not list, before this one serves.
+    /// Ensures that `host` has a heal log for every replica that is not in sync. Called before
+    /// `host` starts serving.
     pub fn ensure_marks(&mut self, host: HostNo) {
         let core = self.copies[host].core.as_ref();
         let listed = core.map_or(Vec::new(), Core::in_sync);
@@ -108,14 +111,16 @@ impl World {
         }
     }
 
-    /// A copy that is to be healed says what it has recorded as durable.
+    /// Notifies the heal log of `host` that the replica `from` has reconnected for a heal and is
+    /// durable up to change `synced`.
     pub fn returned(&mut self, host: HostNo, from: HostNo, synced: u64) {
         let absent = &self.copies[host].memory.absent;
         let written = absent.returned(World::brick(from), synced);
         self.must_write(host, written.is_ok());
     }
 
-    /// The stream to a syncing copy broke: what it did not answer, it may lack.
+    /// Marks as dirty the changes that the healing replica `to` had not acknowledged when its
+    /// stream broke. Does nothing if `to` is in sync.
     pub fn mark_unanswered_of_syncing(&mut self, host: HostNo, to: HostNo) {
         let brick = World::brick(to);
         let core = self.copies[host].core.as_ref();
@@ -157,7 +162,7 @@ impl World {
         self.summary.whole += usize::from(whole);
         self.trace(|| {
             let what = marks.look(marked);
-            format!("host {host} heals host {target} of {what:?}, everything: {whole}")
+            format!("host {host} heals host {target}, dirty: {what:?}, full heal: {whole}")
         });
         if self.bug == Bug::JoinUnhealed {
             self.with_core(host, |core, now| core.heal_quiet(brick, now));
@@ -205,7 +210,8 @@ impl World {
         }
     }
 
-    /// Something is pending, and nothing that is ordered and not applied touches it.
+    /// Returns the next dirty item in `marks` that no ordered but unapplied change touches, or
+    /// `None` if there is none.
     fn next_to_carry(&self, host: HostNo, marks: &PartnerMarks) -> Option<Carry> {
         let memory = &self.copies[host].memory;
         let busy = |key: Key| {
@@ -282,7 +288,7 @@ impl World {
 
     fn believe_too_early(&mut self, marks: &PartnerMarks, number: u64) {
         if self.bug == Bug::ClearEarly && marks.synced(number).is_err() {
-            self.fail("a mark could not be dropped".to_owned());
+            self.fail("failed to clear a dirty record".to_owned());
         }
     }
 
@@ -321,7 +327,8 @@ impl World {
         Some(ordered.number)
     }
 
-    /// Nothing is pending: what was carried is confirmed, and dropped.
+    /// Advances a heal that has nothing left to send: requests a sync from `target`, clears the
+    /// dirty records once it is confirmed, and notifies the core when the heal log is empty.
     fn confirm_heal(&mut self, host: HostNo, target: HostNo, marks: &PartnerMarks) {
         let brick = World::brick(target);
         let memory = &mut self.copies[host].memory;
@@ -337,7 +344,7 @@ impl World {
             Some(number) if confirmed >= number => {
                 heal.sync = None;
                 let written = marks.synced(number).is_ok();
-                self.trace(|| format!("host {host} knows {number} to be durable on host {target}"));
+                self.trace(|| format!("host {host} learns that {number} is durable on host {target}"));
                 self.must_write(host, written);
                 self.check_index(host);
             }
@@ -368,14 +375,15 @@ impl World {
 
     // ------------------------------------------------------------ syncs
 
-    /// Makes all that is applied durable.
+    /// Makes all applied changes and the heal log of `host` durable.
     pub fn sync(&mut self, host: HostNo) {
         let copy = &mut self.copies[host];
         copy.durable = copy.disk.clone();
         copy.records.sync();
     }
 
-    /// Syncs that were asked for, and before which everything is applied.
+    /// Executes and acknowledges each requested sync on `host` whose preceding changes are all
+    /// applied.
     pub fn sync_as_asked(&mut self, host: HostNo) {
         while let Some((number, conn)) = self.copies[host].memory.syncs.first().copied() {
             let memory = &mut self.copies[host].memory;
@@ -404,7 +412,8 @@ impl World {
         self.sync_and_confirm(host);
     }
 
-    /// Makes everything applied so far durable, records it and says so.
+    /// Syncs the disk of `host` and records the durable change number. A backup also reports the
+    /// number to the primary.
     fn sync_and_confirm(&mut self, host: HostNo) {
         let copy = &mut self.copies[host];
         let Some(core) = &copy.core else { return };
@@ -428,7 +437,8 @@ impl World {
         }
     }
 
-    /// A copy confirmed a sync to this primary.
+    /// Handles a report to the primary `host` that the replica `from` is durable up to change
+    /// `number`.
     pub fn on_confirm(&mut self, host: HostNo, from: HostNo, number: u64) {
         let brick = World::brick(from);
         let memory = &mut self.copies[host].memory;
@@ -440,7 +450,7 @@ impl World {
         memory.absent.recorded(brick, number);
     }
 
-    /// A copy that is in sync again has lost nothing any more.
+    /// Clears the lost-changes flag of the replica on `host` once it is an in-sync backup.
     pub fn note_in_sync(&mut self, host: HostNo) {
         let Some(core) = &self.copies[host].core else {
             return;
@@ -451,8 +461,9 @@ impl World {
 
     // ------------------------------------------------------------ checks
 
-    /// What this in-sync copy would heal each other one of, were it to come back now, is all that
-    /// differs even if that one lost power.
+    /// Checks that the heal log of the in-sync replica `host` covers everything that each other
+    /// replica would lack after a power cut now. Also checks its reply cache. Skipped after a
+    /// split-brain.
     pub fn check_index(&mut self, host: HostNo) {
         if self.went_two_ways() || self.summary.operator {
             return;
@@ -469,7 +480,8 @@ impl World {
         if !listed || !acts {
             return;
         }
-        // Two voters: the registry does not know yet that the other side went on alone.
+        // With two voters, the registry may not know yet that the other replica continued
+        // standalone.
         if self.lone.iter().all(|lone| lone.1.number <= newest.number) {
             self.check_results(host);
         }
@@ -488,8 +500,8 @@ impl World {
                 if here.version > there.version && !marked[key as usize] {
                     let epoch = core.epoch().number;
                     return self.fail(format!(
-                        "in epoch {epoch} host {host} does not know that host {other} may lack \
-                         register {key}: {here:?} here, {there:?} durable there"
+                        "in epoch {epoch} the heal log of host {host} misses that host {other} \
+                         may lack register {key}: {here:?} here, {there:?} durable there"
                     ));
                 }
             }

@@ -1,7 +1,8 @@
-//! What the product's heal index needs of a copy: its folder of records, and the product's words
-//! for what happens to a register.
+//! Adapts a simulated replica to the product's heal log: an in-memory record store, and the mapping
+//! from register changes to the product's change types.
 //!
-//! Registers `0..FILES` are blocks of files, two a file; the others are names in the root.
+//! Registers `0..FILES` are file blocks, two per file. The others are entries of the root
+//! directory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -23,12 +24,13 @@ use super::message::{Change, Key, Step};
 use super::random::Random;
 use super::world::KEYS;
 
-/// Registers below this are blocks of files.
+/// Registers below this number are file blocks.
 pub const FILES: Key = 4;
-/// Bytes of one block.
+/// Size of one block in bytes.
 const BLOCK: u64 = 4096;
 
-/// The file that a register is a block of; the root, if it is a name.
+/// Returns the gfid of the file that contains register `key`, or the root's gfid if the register is
+/// a directory entry.
 pub fn object_of(key: Key) -> Gfid {
     if key < FILES {
         Gfid {
@@ -40,7 +42,8 @@ pub fn object_of(key: Key) -> Gfid {
     }
 }
 
-/// The registers of an object; of any object but the files, those that are names.
+/// Returns the registers of `object`: its two blocks if it is a file, otherwise all directory entry
+/// registers.
 pub fn keys_of(object: Gfid) -> Range<Key> {
     if object.hi == 1 {
         let first = object.lo as Key * 2;
@@ -50,28 +53,29 @@ pub fn keys_of(object: Gfid) -> Range<Key> {
     }
 }
 
-/// The bytes of a register that is a block.
+/// Returns the byte range of the block register `key` within its file.
 pub fn bytes_of(key: Key) -> Range<u64> {
     let start = u64::from(key % 2) * BLOCK;
     start..start + BLOCK
 }
 
-/// The name of a register that is one.
+/// Returns the file name of the directory entry register `key`.
 pub fn name_of(key: Key) -> Bytes {
     Bytes::from(vec![b'a' + key])
 }
 
-/// The register of this name, if any: others are those from which an object is moved.
+/// Returns the register of the directory entry `name`, or `None` for other names, such as rename
+/// sources.
 pub fn key_of_name(name: &[u8]) -> Option<Key> {
     (FILES..KEYS).find(|key| name_of(*key) == name)
 }
 
-/// What a name holds.
+/// Returns the gfid that a directory entry register with `value` refers to.
 fn held(value: u64) -> Option<Gfid> {
     Some(Gfid { hi: 2, lo: value })
 }
 
-/// The object that a register which is a lock is on.
+/// Returns the gfid of the object that the lock register `key` locks.
 pub fn locked_object(key: Key) -> Gfid {
     Gfid {
         hi: 3,
@@ -79,7 +83,7 @@ pub fn locked_object(key: Key) -> Gfid {
     }
 }
 
-/// A session's lock, or the giving up of it.
+/// Builds a write lock request for `session`, or an unlock request if `unlock` is set.
 pub fn lock_of(session: u64, unlock: bool) -> Lock {
     let mut lock = Lock {
         session,
@@ -95,7 +99,7 @@ pub fn lock_of(session: u64, unlock: bool) -> Lock {
     lock
 }
 
-/// A change as the product has it.
+/// Converts a simulated change to the product's change message.
 pub fn product_change(change: &Change) -> data::Change {
     let does = match change.step {
         Step::Fsync => Does::Fsync(FsyncStep {
@@ -193,7 +197,8 @@ fn set_name(key: Key, before: Option<u64>, value: Option<u64>) -> Does {
     }
 }
 
-/// The registers that these marks speak of, in any state.
+/// Returns, for each register, whether a dirty record in `marks` covers it, whatever the record's
+/// state.
 pub fn marked(marks: &Marks) -> Vec<bool> {
     let mut found = vec![false; KEYS as usize];
     let all = 0..KEYS;
@@ -220,19 +225,19 @@ pub fn marked(marks: &Marks) -> Vec<bool> {
     found
 }
 
-/// A file of records: how many of them a power cut leaves for certain.
+/// A record file, and the number of its records that are guaranteed to survive a power cut.
 #[derive(Debug, Default)]
 struct File {
     records: Vec<Vec<u8>>,
     durable: usize,
 }
 
-/// The `.mortar/heal` of one copy. Outlives the process.
+/// The simulated `.mortar/heal` directory of one replica. It survives process restarts.
 #[derive(Debug, Default)]
 pub struct Records(Mutex<BTreeMap<String, File>>);
 
 impl Records {
-    /// Of what was not made durable a power cut leaves the first part.
+    /// Simulates a power cut: each file keeps only a random prefix of its unsynced records.
     pub fn lose_power(&self, random: &mut Random) {
         for file in self.lock().values_mut() {
             let unsynced = (file.records.len() - file.durable) as u64;
@@ -242,7 +247,7 @@ impl Records {
         }
     }
 
-    /// All that was written is on the disk.
+    /// Makes all written records durable.
     pub fn sync(&self) {
         for file in self.lock().values_mut() {
             file.durable = file.records.len();
@@ -342,7 +347,7 @@ impl Store for Records {
     fn check(&self) -> Result<(), BrickError> {
         Ok(())
     }
-    // What was touched is not modelled: all is compared where the product compares that.
+    // Dirty time spans are not modelled. Where the product would use them, everything is compared.
     fn read_touched(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError> {
         Ok(None)
     }

@@ -1,19 +1,19 @@
-//! What is kept, ordered and sent.
+//! The simulator's data types: registers, changes, messages and events.
 
 use mortar_proto::data::{CopyState, CopySynced, EpochRef, Recorded, SessionState, Time};
 use mortar_proto::registry::Epoch;
 
 use brickd::replica::core::{Answer, Proposed, RegistryView};
 
-/// A host, by its place: the copies come first.
+/// Index of a host. Hosts with a replica come first.
 pub type HostNo = usize;
-/// A client, by its place.
+/// Index of a client.
 pub type ClientNo = usize;
-/// A register: a name or a block that holds nothing, or a value; or a lock, which holds its owner's
-/// session, or nothing.
+/// Identifies a register: a directory entry or block with an optional value, or a lock, whose value
+/// is its owner's session.
 pub type Key = u8;
 
-/// What a register holds, and the number of the change that put it there.
+/// The value of a register, and the number of the change that wrote it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Cell {
     pub version: u64,
@@ -22,25 +22,25 @@ pub struct Cell {
     pub value: Option<u64>,
 }
 
-/// What a client asks.
+/// An operation that a client requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ask {
     Read(Key),
-    /// Puts a value, whatever is there.
+    /// Sets the value unconditionally.
     Write(Key, u64),
-    /// Puts a value where nothing is.
+    /// Sets the value if the register is empty.
     Create(Key, u64),
-    /// Takes away what is there.
+    /// Removes the value.
     Unlink(Key),
-    /// Makes durable what was acknowledged of this register.
+    /// Makes the acknowledged changes to the register durable.
     Fsync(Key),
-    /// Begins the session.
+    /// Opens the session.
     Open,
-    /// Takes a lock for this session, if nobody else has it.
+    /// Takes a lock for the given session, unless another session holds it.
     Lock(Key, u64),
-    /// Gives up what this session has of a lock.
+    /// Releases a lock if the given session holds it.
     Unlock(Key, u64),
-    /// The session ends, and gives up the lock. No client asks for it.
+    /// Releases a lock because the given session ended. Clients never send this.
     Expire(Key, u64),
 }
 
@@ -49,7 +49,8 @@ impl Ask {
         matches!(self, Ask::Fsync(_))
     }
 
-    /// The same in another session.
+    /// Returns this operation with its lock owner replaced by `session`. Operations other than lock
+    /// and unlock are unchanged.
     pub fn in_session(self, session: u64) -> Self {
         match self {
             Ask::Lock(key, _) => Ask::Lock(key, session),
@@ -73,20 +74,20 @@ impl Ask {
     }
 }
 
-/// What came of it.
+/// The result of a client operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Outcome {
     Done,
     Exists,
     NotFound,
     NoSpace,
-    /// The lock is not free.
+    /// Another session holds the lock.
     Again,
     Value(Option<u64>),
 }
 
 impl Outcome {
-    /// As the product records it.
+    /// Returns the errno that the product's reply cache stores for this outcome; 0 for success.
     pub fn errno(self) -> i32 {
         match self {
             Outcome::Done | Outcome::Value(_) => 0,
@@ -97,7 +98,8 @@ impl Outcome {
         }
     }
 
-    /// What was recorded so.
+    /// Converts an errno from the reply cache back to an outcome. Any unknown value maps to
+    /// success.
     pub fn of_errno(errno: i32) -> Self {
         let refusals = [
             Outcome::Exists,
@@ -110,17 +112,17 @@ impl Outcome {
     }
 }
 
-/// What a client is told.
+/// The content of a reply to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Told {
     Outcome(Outcome),
     Elsewhere(Option<HostNo>),
     Later,
-    /// The session is not known, or has ended.
+    /// The session is unknown or has ended.
     Fenced,
 }
 
-/// What an ordered change does.
+/// The effect of an ordered change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
     Set {
@@ -128,29 +130,29 @@ pub enum Step {
         value: Option<u64>,
     },
     Fsync,
-    /// A session begins.
+    /// Opens a session.
     Begin,
-    /// A session ends.
+    /// Ends the given session.
     End(u64),
-    /// The session of the change takes a lock, or gives it up.
+    /// Takes or releases a lock for the change's session.
     Lock {
         unlock: bool,
     },
-    /// A request that was sent more than once came to this, and changed nothing.
+    /// Records the outcome of a retried request that changed nothing.
     Settled(Outcome),
-    /// The register as the healing primary has it; or something of its object that is no register.
+    /// Heals the register to the primary's value; `None` heals the object's attributes instead.
     Heal(Option<Cell>),
-    /// Make durable all that was sent, and confirm it.
+    /// Makes all changes sent so far durable, and confirms that.
     Sync,
 }
 
 impl Step {
-    /// Whether it is part of a heal, and goes to one copy only.
+    /// Returns whether this step belongs to a heal, and so goes to one replica only.
     pub fn is_heal(self) -> bool {
         matches!(self, Step::Heal(_) | Step::Sync)
     }
 
-    /// Whether no disk has to do with it.
+    /// Returns whether this step changes only session state and never touches the disk.
     pub fn is_memory_only(self) -> bool {
         matches!(
             self,
@@ -163,40 +165,40 @@ impl Step {
 #[derive(Clone, Copy, Debug)]
 pub struct Change {
     pub number: u64,
-    /// Two sides that are alone may use a number twice; this is given once.
+    /// A globally unique id. Numbers may repeat across the two sides of a split-brain.
     pub id: u64,
     pub epoch: EpochRef,
     pub time: Time,
     pub key: Key,
     pub step: Step,
-    /// Whose request it is; 0 = nobody's.
+    /// The session of the originating request; 0 if there is none.
     pub session: u64,
     pub seq: u64,
 }
 
-/// Over a stream, either way.
+/// A message on a replication stream, in either direction.
 #[derive(Clone, Debug)]
 pub enum Message {
     Change {
         change: Change,
         complete: u64,
-        /// What each copy has confirmed as durable.
+        /// The change number up to which each replica has confirmed durability.
         synced: Vec<CopySynced>,
     },
-    /// `synced`: everything up to this number is durable, or 0.
+    /// Acknowledges a change. All changes up to `synced` are durable; 0 reports nothing.
     Ack {
         number: u64,
         answer: Answer,
         synced: u64,
     },
-    /// Results, sessions and locks, for a copy that joins.
+    /// The reply cache, sessions and locks for a joining replica.
     Table(Vec<Recorded>, Vec<SessionState>),
     TableHeld,
-    /// Everything up to this number is durable here, and recorded.
+    /// Confirms that the sender has synced all changes up to this number, and recorded that.
     Confirm(u64),
 }
 
-/// Between two processes, outside streams.
+/// A message between two processes outside a replication stream.
 #[derive(Clone, Debug)]
 pub enum Note {
     Beacon {
@@ -206,7 +208,7 @@ pub enum Note {
     BeaconAnswer {
         epoch: EpochRef,
         sent: u64,
-        /// Its disk has no room.
+        /// Whether the sender's disk is full.
         full: bool,
     },
     Query(u64),
@@ -225,7 +227,7 @@ pub enum Note {
     Opened {
         conn: usize,
         last_number: u64,
-        /// What it has recorded as durable.
+        /// The change number up to which the sender has recorded durability.
         synced: u64,
     },
     NotOpened {
@@ -240,7 +242,7 @@ pub enum Note {
     },
 }
 
-/// What a copy writes to its `.mortar/volume`.
+/// The epoch state that a replica writes to its `.mortar/volume`.
 #[derive(Clone, Debug)]
 pub struct Stored {
     pub epoch: Epoch,
@@ -248,7 +250,7 @@ pub struct Stored {
     pub alone: bool,
 }
 
-/// A proposal on its way to the registry.
+/// An epoch proposal in flight to the registry.
 #[derive(Clone, Debug)]
 pub struct Decision {
     pub host: HostNo,
@@ -256,22 +258,23 @@ pub struct Decision {
     pub expect: EpochRef,
     pub next: Epoch,
     pub lone: Vec<Epoch>,
-    /// It was answered as not decided, and is carried on nevertheless.
+    /// Whether the proposer was already told that there is no quorum. The proposal may still
+    /// commit.
     pub late: bool,
 }
 
-/// What a client sends.
+/// A request from a client.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     pub client: ClientNo,
     pub session: u64,
     pub seq: u64,
     pub ask: Ask,
-    /// How often it was sent before.
+    /// Number of earlier attempts to send this request.
     pub attempt: u32,
 }
 
-/// What a client is sent.
+/// A reply to a client.
 #[derive(Clone, Copy, Debug)]
 pub struct Reply {
     pub client: ClientNo,
@@ -283,7 +286,7 @@ pub struct Reply {
     pub by_primary: bool,
 }
 
-/// Something that happens at a time.
+/// An event in the simulator's time-ordered queue.
 #[derive(Clone, Debug)]
 pub enum Event {
     Tick {
@@ -328,7 +331,7 @@ pub enum Event {
         host: HostNo,
         life: u64,
     },
-    /// A copy that is closed brings what it changed alone.
+    /// A fenced replica merges the next part of its standalone changes.
     Merge {
         host: HostNo,
         life: u64,
@@ -361,15 +364,15 @@ pub enum Event {
     Fault(usize),
     Mend(usize),
     Start(HostNo),
-    /// The process of a stopped brick ends.
+    /// The process of a gracefully stopped brick exits.
     End {
         host: HostNo,
         life: u64,
     },
-    /// A process that stood still goes on.
+    /// A paused process resumes.
     Resume(HostNo),
 
-    /// The administrator looks how far the set has moved.
+    /// The administrator checks and advances the migration of the replica set.
     Move,
     Watch,
 }

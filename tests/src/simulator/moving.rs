@@ -1,37 +1,37 @@
-//! A replica set moves to other disks (`volume remove-brick`): it gets as many copies again, and then loses the old
-//! ones, one after the other.
+//! Migrates a replica set to other disks (`volume remove-brick`): the set doubles its replicas,
+//! then drops the old ones one at a time.
 
 use super::message::{Event, HostNo};
 use super::world::World;
 
-/// The copies that there are at first; as many come.
+/// Initial number of replicas. The same number is added.
 const COPIES: usize = 2;
-/// The administrator types the first command by then.
+/// Latest time at which the administrator starts the migration.
 const BEGINS_BY_MS: u64 = 9_000;
-/// Between two looks.
+/// Interval between two checks of the migration.
 const LOOK_MS: u64 = 100;
-/// A host looks at the registry so often, also when nothing was changed.
+/// Interval at which each host refreshes its registry view, even without changes.
 const VIEWED_MS: u64 = 5_000;
-/// A copy that is stopped is out of the set within this, or runs again.
+/// A stopped replica that has not left the epoch within this time is restarted.
 const OUT_WITHIN_MS: u64 = 22_000;
 
-/// How far the move is.
+/// The progress of a migration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
-    /// The new copies are to come.
+    /// The new replicas have not been added yet.
     Waits,
-    /// They are being filled.
+    /// The new replicas are being healed.
     Fills,
-    /// This old copy goes next.
+    /// This old replica is the next to be stopped.
     Frees(HostNo),
-    /// It was stopped then.
+    /// This old replica was stopped at the given time.
     Stops(HostNo, u64),
-    /// All old copies are gone.
+    /// All old replicas have been removed.
     Done,
 }
 
 impl World {
-    /// Has the set move during the run.
+    /// Schedules a migration of the replica set at a random time in the run.
     pub fn plan_move(&mut self) {
         self.moves = Some(Stage::Waits);
         self.registry.bricks = (0..COPIES).collect();
@@ -41,20 +41,20 @@ impl World {
 
     pub fn on_move(&mut self) {
         let Some(stage) = self.moves else { return };
-        // A host whose brick is stopped lives on.
+        // A host stays up after its brick is stopped.
         for host in 0..COPIES {
             if self.hosts[host].retired && self.copies[host].life == 0 {
                 self.hosts[host].up = true;
             }
         }
-        // Each step is a change of the registry.
+        // Each step changes the registry, so it needs quorum.
         let decides = (0..self.hosts.len()).any(|host| self.has_quorum(host));
         let next = if decides { self.go_on(stage) } else { stage };
         if next != stage {
-            self.trace(|| format!("the set moves: {next:?}"));
+            self.trace(|| format!("migration stage: {next:?}"));
         }
         self.moves = Some(next);
-        // Each host looks at the registry again and again.
+        // Each host refreshes its registry view periodically.
         if self.now % VIEWED_MS < LOOK_MS {
             self.push_views();
         }
@@ -78,7 +78,7 @@ impl World {
             }
             Stage::Fills if new.clone().all(listed) => Stage::Frees(0),
             Stage::Fills => Stage::Fills,
-            // Not while it is needed.
+            // Keep the old replica until a new one is in sync and running.
             Stage::Frees(host) if !new.clone().any(|other| listed(other) && self.runs(other)) => {
                 Stage::Frees(host)
             }

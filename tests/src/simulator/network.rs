@@ -1,28 +1,28 @@
-//! Links between hosts, streams over them, and who notices what.
+//! The simulated network: partitions, replication streams and failure detection.
 
 use std::collections::BTreeMap;
 
 use super::message::{ClientNo, Event, HostNo, Message, Note};
 use super::world::World;
 
-/// A stream between two lives of two copies.
+/// A replication stream between two replica incarnations.
 #[derive(Clone, Debug)]
 pub struct Conn {
     pub from: (HostNo, u64),
     pub to: (HostNo, u64),
     pub alive: bool,
-    /// Accepted by the other end.
+    /// Whether the other end has accepted the stream.
     pub open: bool,
 }
 
-/// What is cut, and what is on its way.
+/// The active partitions and the connections.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// How many faults cut this direction.
+    /// Number of active faults that cut each direction.
     cuts: BTreeMap<(HostNo, HostNo), u32>,
     client_cuts: BTreeMap<(ClientNo, HostNo), u32>,
     pub conns: Vec<Conn>,
-    /// Last delivery: nothing overtakes on one way.
+    /// Time of the last delivery in each direction, which keeps messages in order.
     last: BTreeMap<(usize, HostNo), u64>,
     last_note: BTreeMap<(HostNo, HostNo), u64>,
 }
@@ -64,7 +64,7 @@ impl Network {
 }
 
 impl World {
-    /// A delay of the network: short as a rule, sometimes not.
+    /// Returns a random network delay in ms: usually short, occasionally long.
     pub fn delay(&mut self) -> u64 {
         if self.random.chance(2) {
             self.random.between(5, 120)
@@ -73,7 +73,8 @@ impl World {
         }
     }
 
-    /// Sends over a stream. A cut link loses the message and with it the stream.
+    /// Sends `message` from host `from` to the other end of stream `conn`. A partition loses the
+    /// message and breaks the stream.
     pub fn send(&mut self, conn: usize, from: HostNo, message: Message) {
         let ends = &self.network.conns[conn];
         let to = if ends.from.0 == from {
@@ -95,7 +96,7 @@ impl World {
         self.at(at, Event::Stream { conn, to, message });
     }
 
-    /// The stream delivers nothing any more; both ends notice within this time.
+    /// Breaks stream `conn`. Each end notices after a random delay between `low_ms` and `high_ms`.
     pub fn break_conn(&mut self, conn: usize, low_ms: u64, high_ms: u64) {
         if !self.network.conns[conn].alive {
             return;
@@ -111,7 +112,8 @@ impl World {
         }
     }
 
-    /// Sends between processes; lost when the link is cut.
+    /// Sends a message from host `from` to host `to` outside any stream. It is lost if that
+    /// direction is partitioned.
     pub fn note(&mut self, from: HostNo, to: HostNo, note: Note) {
         if self.network.is_cut(from, to) {
             return;
@@ -123,7 +125,9 @@ impl World {
         self.at(at, Event::Note { from, to, note });
     }
 
-    /// A process ended: by a kill (its kernel says so to whoever can hear it) or a power cut.
+    /// Breaks the streams of an incarnation of `host` that has ended. After a kill (`by_kill`),
+    /// reachable peers notice at once and usually get proof of death; after a power cut they only
+    /// time out.
     pub fn notice_end(&mut self, host: HostNo, life: u64, by_kill: bool) {
         for conn in 0..self.network.conns.len() {
             let ends = &self.network.conns[conn];
@@ -143,7 +147,7 @@ impl World {
             if other == host || !by_kill || hidden || !self.network.connected(host, other) {
                 continue;
             }
-            // FIN, then a refused connect; a quick restart may hide the second.
+            // A FIN, then a refused connection. A quick restart may hide the latter.
             let at = self.now + self.random.between(1, 8);
             let other_life = self.copies[other].life;
             if other_life != 0 {

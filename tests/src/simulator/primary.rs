@@ -1,4 +1,4 @@
-//! The driver double's part as primary and backup: requests, streams, recovery.
+//! The simulated driver's primary and backup paths: client requests, replication and recovery.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ use super::message::{Ask, Change, HostNo, Key, Message, Note, Outcome, Request, 
 use super::world::World;
 
 impl World {
-    /// A client's request arrives.
+    /// Handles a client request on `host`: checks the lease and the session, then serves a read or
+    /// processes a change.
     pub fn on_ask(&mut self, host: HostNo, request: Request) {
         let now = self.clock(host);
         let Some(core) = self.copies[host].core.as_mut() else {
@@ -43,7 +44,8 @@ impl World {
         }
     }
 
-    /// A planted fault lets this copy answer whatever its lease says.
+    /// Returns whether a planted bug makes a replica in `role` serve requests without checking its
+    /// lease.
     fn is_unchecked(&self, role: &Role) -> bool {
         self.bug == Bug::NoLease && *role == Role::Primary
             || self.bug == Bug::ServeSyncing && *role == Role::Syncing
@@ -56,7 +58,8 @@ impl World {
         }
     }
 
-    /// Answers what was only looked up: the lease must hold as the answer leaves.
+    /// Replies to `request` with an `outcome` that needed no ordered change. The lease must be
+    /// valid when the reply is sent; otherwise the client is redirected or told to retry.
     pub fn answer_as_read(&mut self, host: HostNo, request: &Request, outcome: Outcome) {
         let now = self.clock(host);
         let Some(core) = self.copies[host].core.as_ref() else {
@@ -73,7 +76,8 @@ impl World {
                 if number < self.answered_in && !self.went_two_ways() {
                     let newest = self.answered_in;
                     self.fail(format!(
-                        "host {host} answers a read in epoch {number}, after answers in {newest}"
+                        "host {host} serves a read in epoch {number} after replies in epoch \
+                         {newest}"
                     ));
                 }
                 self.answered_in = self.answered_in.max(number);
@@ -83,7 +87,7 @@ impl World {
         self.tell(host, request, told, primary);
     }
 
-    /// Whether an in-sync copy has no room left, by what this one has heard.
+    /// Returns whether any in-sync replica has a full disk, as far as `host` knows.
     fn is_full(&self, host: HostNo) -> bool {
         let core = self.copies[host].core.as_ref();
         let in_sync = core.map_or(Vec::new(), Core::in_sync);
@@ -94,7 +98,8 @@ impl World {
         })
     }
 
-    /// In one epoch only one life of one copy answers.
+    /// Records that `host` replies in `epoch`, and fails the run if another replica or incarnation
+    /// already has.
     fn note_who_answers(&mut self, host: HostNo, epoch: EpochRef) {
         let me = (host, self.copies[host].life);
         let first = *self
@@ -104,12 +109,13 @@ impl World {
         if first != me {
             let (number, other) = (epoch.number, first.0);
             self.fail(format!(
-                "host {host} and host {other} both answer in epoch {number}"
+                "host {host} and host {other} both reply in epoch {number}"
             ));
         }
     }
 
-    /// Judges a change against the state after all ordered changes.
+    /// Validates a modifying request against the state after all ordered changes, then orders,
+    /// rejects or defers it.
     pub fn judge_change(&mut self, host: HostNo, request: &Request) {
         let ask = request.ask;
         let key = ask.key();
@@ -118,12 +124,12 @@ impl World {
         let held = ahead.map_or(copy.disk.cells[key as usize].value, |ahead| ahead.1);
         let (outcome, value) = Outcome::of(ask, held);
         if outcome == Outcome::Done && value.is_some() && !ask.is_fsync() && self.is_full(host) {
-            // Refused before it is ordered, so it is no matter what is on its way.
+            // Rejected before ordering, so in-flight changes do not matter.
             return self.settle(host, request, Outcome::NoSpace);
         }
         if outcome != Outcome::Done {
             if ahead.is_some() {
-                // It would be seen before it is certain.
+                // The rejection would expose a change that is not yet committed.
                 return self.tell(host, request, Told::Later, true);
             }
             return self.settle(host, request, outcome);
@@ -139,7 +145,8 @@ impl World {
         self.order_request(host, request, key, step, value);
     }
 
-    /// Orders what a client asked for; `value` is what the register holds then.
+    /// Orders `step` for a client request, or replies with a redirect or retry if `host` cannot
+    /// order now. `value` is the register's value after the step.
     pub fn order_request(
         &mut self,
         host: HostNo,
@@ -155,7 +162,9 @@ impl World {
         }
     }
 
-    /// Orders a change and sends it.
+    /// Assigns a number and a timestamp to a change on the primary `host`, and sends it to the
+    /// other replicas. The last argument is the client request to reply to, if any, with the
+    /// register's new value.
     pub fn order(
         &mut self,
         host: HostNo,
@@ -183,7 +192,8 @@ impl World {
         let is_seen = !step.is_memory_only();
         if is_seen && (time.secs, time.nanos) <= self.newest_time && !self.went_two_ways() {
             self.fail(format!(
-                "host {host} gives {number} a time that is not after an answered change's"
+                "host {host} gives change {number} a timestamp that is not later than an \
+                 acknowledged change's"
             ));
         }
         let memory = &mut self.copies[host].memory;
@@ -219,7 +229,8 @@ impl World {
         Ok(())
     }
 
-    /// Sends a change to one copy; to one that is being healed only if it can apply it.
+    /// Sends `change` to replica `to`, unless that replica is being healed and cannot apply it yet.
+    /// A skipped change counts as acknowledged; returns the core's commands for that.
     fn send_or_skip(
         &mut self,
         host: HostNo,
@@ -231,12 +242,13 @@ impl World {
         let copy = &mut self.copies[host];
         let required = |core: &Core| core.required().contains(&to);
         let joined = copy.core.as_ref().is_some_and(required);
-        // Sessions, results and locks it gets as a whole when it joins.
+        // A healing replica receives sessions, the reply cache and locks in one snapshot when it
+        // joins.
         let skips = || {
             change.step.is_memory_only() || copy.memory.absent.skips(to, &product_change(&change))
         };
         if !joined && skips() {
-            self.trace(|| format!("host {host} marks {} for {to}", change.number));
+            self.trace(|| format!("host {host} skips {} for the healing replica {to}", change.number));
             let core = self.copies[host].core.as_mut();
             return core.map_or(Vec::new(), |core| {
                 core.answered(to, change.number, Answer::Applied, now)
@@ -246,7 +258,8 @@ impl World {
         Vec::new()
     }
 
-    /// Sends one change over the stream to a copy, if there is one.
+    /// Sends `change` from `host` to replica `to` and tracks it as unacknowledged. Does nothing if
+    /// there is no stream to `to`.
     pub fn send_change(&mut self, host: HostNo, to: HostNo, change: Change, complete: u64) {
         let memory = &mut self.copies[host].memory;
         if let Some(conn) = memory.streams.get(&to).copied() {
@@ -283,7 +296,7 @@ impl World {
         let brick = World::brick(from);
         match core.received(brick, change.number, epoch, complete, now) {
             Err(why) => {
-                self.trace(|| format!("host {host} refuses {}: {why}", change.number));
+                self.trace(|| format!("host {host} rejects {}: {why}", change.number));
                 self.copies[host].memory.incoming = None;
                 self.break_conn(conn, 1, 20);
                 return;
@@ -301,7 +314,7 @@ impl World {
             } else {
                 Answer::Applied
             };
-            // Applied later, it is answered where it is in the queue.
+            // If the change is still queued, acknowledge it on the new stream once it is applied.
             if let Some(job) = memory.jobs.get_mut(&change.number) {
                 job.stream = Some(conn);
             }
@@ -339,7 +352,8 @@ impl World {
         self.with_core(host, |core, now| core.answered(brick, number, answer, now));
     }
 
-    /// All in-sync copies have applied it, says the state machine: it had better be so.
+    /// Replies to the client of change `number`, which the core reports as applied on all in-sync
+    /// replicas. Fails the run if one of them lacks it.
     pub fn answer_client(&mut self, host: HostNo, number: u64) {
         let Some(change) = self.copies[host].memory.kept.get(&number).copied() else {
             return;
@@ -352,7 +366,7 @@ impl World {
             let copy = &self.copies[World::host_of(brick)];
             if copy.life == life.0 && copy.lacks(&change) {
                 self.fail(format!(
-                    "change {number} is answered and brick {brick} lacks it"
+                    "change {number} is acknowledged, but brick {brick} lacks it"
                 ));
             }
         }
@@ -371,7 +385,7 @@ impl World {
         if change.step == Step::Fsync && !self.went_two_ways() {
             let version = self.copies[host].disk.cells[change.key as usize].version;
             let covered = self.fsynced.entry(change.key).or_default();
-            // Only changes ordered before it.
+            // An fsync covers only the changes ordered before it.
             *covered = (*covered).max(if version < number { version } else { 0 });
         }
         self.answered_in = self.answered_in.max(epoch);
@@ -398,7 +412,8 @@ impl World {
                 memory.busy.remove(&request.session);
                 self.tell(host, &request, Told::Elsewhere(None), false);
             }
-            // Commanded to be applied, it stays in its queue: every in-sync copy holds it.
+            // A change that is already queued for applying stays queued: every in-sync replica
+            // holds it.
             let memory = &mut self.copies[host].memory;
             if !memory.jobs.contains_key(number) && memory.unapplied.remove(number) {
                 memory.kept.remove(number);

@@ -1,4 +1,5 @@
-//! The registry: one state, compare-and-set, reachable where a quorum of voters is.
+//! The simulated registry: a single state with compare-and-set, available to hosts that reach a
+//! quorum of voters.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +13,18 @@ use super::Bug;
 use super::message::{Decision, Event, HostNo};
 use super::world::World;
 
-/// The registry's state, and what each host has seen of it.
+/// The registry's state, and each host's view of it.
 #[derive(Debug, Default)]
 pub struct Registry {
     pub epoch: Epoch,
     pub history: Vec<EpochRef>,
-    /// Which epochs each copy was in sync in, oldest first.
+    /// The epochs in which each replica was in sync, oldest first.
     listed: BTreeMap<u64, Vec<EpochRef>>,
-    /// The hosts whose bricks belong to the set.
+    /// The hosts whose bricks belong to the replica set.
     pub bricks: Vec<HostNo>,
-    /// Hosts `0..voters` vote.
+    /// Hosts `0..voters` are voters.
     pub voters: usize,
-    /// Each host's applied state, which lags.
+    /// The state that each host has applied, which may lag.
     seen: Vec<(Epoch, Vec<EpochRef>)>,
 }
 
@@ -71,7 +72,7 @@ impl Registry {
         Proposed::Committed
     }
 
-    /// The newest epoch that lists a copy as in sync, as far as a history knows.
+    /// Returns the latest epoch among `newest` and `history` in which `brick` was in sync, if any.
     fn last_in_sync(
         &self,
         brick: BrickId,
@@ -87,7 +88,7 @@ impl Registry {
 }
 
 impl World {
-    /// Whether a quorum of voters answers this host.
+    /// Returns whether `host` is running and reaches a majority of the voters.
     pub fn has_quorum(&self, host: HostNo) -> bool {
         let voters = self.registry.voters;
         let reached = (0..voters)
@@ -115,19 +116,20 @@ impl World {
         }
     }
 
-    /// The bricks of the set.
+    /// Returns the ids of the bricks in the replica set.
     pub fn bricks(&self) -> Vec<BrickId> {
         let hosts = self.registry.bricks.iter();
         hosts.copied().map(World::brick).collect()
     }
 
-    /// The newest epoch known on a host that lists a copy as in sync.
+    /// Returns the latest epoch in the registry view of `host` in which `brick` was in sync, if
+    /// any.
     pub fn last_in_sync(&self, host: HostNo, brick: BrickId) -> Option<EpochRef> {
         let (epoch, history) = &self.registry.seen[host];
         self.registry.last_in_sync(brick, epoch, history)
     }
 
-    /// A copy asks for a linearizable read.
+    /// Schedules a linearizable registry read for the replica on `host`.
     pub fn read_registry(&mut self, host: HostNo) {
         let life = self.copies[host].life;
         let at = self.now + self.random.between(1, 12);
@@ -175,7 +177,7 @@ impl World {
             if late {
                 return;
             }
-            // Not answered is not undone: the log may carry it on when the voters meet again.
+            // A proposal without a reply is not aborted: the log may commit it when quorum returns.
             if self.random.chance(30) {
                 let at = self.now + self.random.between(200, 9_000);
                 self.at(
@@ -234,7 +236,8 @@ impl World {
         );
     }
 
-    /// Every host that the quorum reaches learns of the change.
+    /// Sends the current registry view to each replica whose host has quorum, dropping a few at
+    /// random.
     pub fn push_views(&mut self) {
         for host in 0..self.copies.len() {
             if !self.has_quorum(host) || self.random.chance(5) {
@@ -249,12 +252,12 @@ impl World {
         }
     }
 
-    /// The brick of a host.
+    /// Returns the id of the brick on `host`.
     pub fn brick(host: HostNo) -> BrickId {
         BrickId(host as u64 + 1)
     }
 
-    /// The host of a brick.
+    /// Returns the index of the host that has `brick`.
     pub fn host_of(brick: BrickId) -> HostNo {
         brick.0 as usize - 1
     }

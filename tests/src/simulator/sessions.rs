@@ -1,5 +1,5 @@
-//! The driver double's part with sessions: results of requests that come again, refusals, locks,
-//! expiry. What is remembered is the product's own.
+//! The simulated driver's session handling: retried requests, rejections, locks and expiry. The
+//! session state itself is the product's.
 
 use brickd::replica::clients::memory::{Begun, Seen, Standing};
 use brickd::replica::core::Role;
@@ -12,13 +12,13 @@ use super::index::{lock_of, locked_object};
 use super::message::{Ask, Cell, Change, HostNo, Key, Outcome, Request, Step, Told};
 use super::world::{KEYS, World};
 
-/// The driver uses one slot of each session.
+/// The driver uses only one slot per session.
 const SLOT: u32 = 0;
-/// A process stood still when its sessions were not looked over for so long.
+/// A gap of this length between two expiry checks means that the process was paused.
 const STOOD_STILL_MS: u64 = 2_000;
 
 impl Copy {
-    /// Whether it has not applied a change.
+    /// Returns whether this replica lacks the data or the cached reply of `change`.
     pub fn lacks(&self, change: &Change) -> bool {
         let session = SessionId(change.session);
         let sessions = &self.memory.sessions;
@@ -35,7 +35,8 @@ impl Copy {
 }
 
 impl World {
-    /// Whether the session of a request is known, or begins with it.
+    /// Returns whether the session of `request` is live on `host`, or is being opened by it.
+    /// Refreshes a live session's timeout.
     pub fn is_known(&mut self, host: HostNo, request: &Request, now: u64) -> bool {
         let sessions = &mut self.copies[host].memory.sessions;
         let session = SessionId(request.session);
@@ -49,11 +50,12 @@ impl World {
         }
     }
 
-    /// A request for a change: it was done before, or refused, or is to be judged.
+    /// Handles a modifying request: replays the cached outcome of a duplicate, drops an outdated
+    /// request, and validates a new one.
     pub fn look_for_result(&mut self, host: HostNo, request: &Request) {
         let memory = &mut self.copies[host].memory;
         if memory.busy.contains(&request.session) {
-            return; // Its turn has not come; the client sends it again.
+            return; // An earlier request is still in progress; the client will retry.
         }
         let session = SessionId(request.session);
         match memory.sessions.begin(session, SLOT, request.seq) {
@@ -85,8 +87,8 @@ impl World {
         }
     }
 
-    /// What this copy has made durable, another that is in sync may merely hold: it is done again,
-    /// by nobody's request.
+    /// Orders a retried fsync again, as a change without a session. Data that is durable on this
+    /// replica may only be cached on another in-sync replica.
     fn sync_again(&mut self, host: HostNo, request: &Request) {
         let key = request.ask.key();
         let copy = &self.copies[host];
@@ -98,8 +100,8 @@ impl World {
         }
     }
 
-    /// The fsync that was ordered as `number` is answered: on every in-sync copy what was ordered
-    /// before it must be durable.
+    /// Checks, when the fsync ordered as `number` is acknowledged, that the earlier changes to
+    /// register `key` are durable on every in-sync replica.
     pub fn check_synced(&mut self, host: HostNo, key: Key, number: u64) {
         let version = |cells: &[Cell]| cells[key as usize].version;
         let covered = version(&self.copies[host].disk.cells);
@@ -111,7 +113,7 @@ impl World {
         });
         if let Some((brick, _)) = lacks {
             self.fail(format!(
-                "an fsync of register {key} is answered, and brick {brick} has not synced it"
+                "an fsync of register {key} is acknowledged, but brick {brick} has not synced it"
             ));
         }
     }
@@ -136,8 +138,8 @@ impl World {
         }
     }
 
-    /// Answers what changes nothing. If the request was sent before, every copy remembers first
-    /// what it came to: the earlier one, wherever it is, must come to the same.
+    /// Replies to a request that changes nothing. For a retry, first replicates `outcome` to all
+    /// replicas, so that a delayed earlier attempt gets the same result.
     pub fn settle(&mut self, host: HostNo, request: &Request, outcome: Outcome) {
         if request.attempt == 0 || self.bug == Bug::ForgetRefusals {
             return self.answer_as_read(host, request, outcome);
@@ -146,11 +148,11 @@ impl World {
         self.order_request(host, request, Key::MAX, Step::Settled(outcome), None);
     }
 
-    /// What a client sent more than once and was answered may still come to this copy, which may be
-    /// primary by then. It must not take it for something new.
+    /// Checks that `host` would recognize a late duplicate of each client's last retried and
+    /// completed request. The duplicate may arrive after `host` has become primary.
     pub fn check_results(&mut self, host: HostNo) {
         let memory = &self.copies[host].memory;
-        // What it holds it applies before it becomes primary.
+        // A replica applies its queued changes before it becomes primary.
         let holds = |session: u64| {
             let mut held = memory.jobs.values().map(|job| &job.change);
             held.any(|change| change.session == session)
@@ -166,12 +168,14 @@ impl World {
         if let Some(client) = forgotten {
             let seq = self.clients[client].doubled;
             self.fail(format!(
-                "host {host} would take a late copy of #{seq:?} of client {client} for new"
+                "host {host} would treat a late duplicate of request #{seq:?} of client {client} \
+                 as new"
             ));
         }
     }
 
-    /// Ends sessions that were silent for too long.
+    /// Ends the sessions that have timed out, if `host` is the primary. Time in which it was paused
+    /// or had no lease does not count.
     pub fn look_over_sessions(&mut self, host: HostNo) {
         let now = self.clock(host);
         let copy = &mut self.copies[host];

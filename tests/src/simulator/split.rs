@@ -1,6 +1,6 @@
-//! Two voters: both hosts went on alone, and meet. The closed copy brings what it changed alone, as the
-//! product's own lists say, to the one that goes on; what was synced on either side must be found in
-//! the end, in the registers or in a conflict.
+//! Split-brain merges with two voters. When the hosts reconnect, the fenced replica sends its
+//! standalone changes, as recorded by the product, to the surviving replica. Everything synced on
+//! either side must end up in a register or in a conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,47 +15,47 @@ use super::index::{FILES, keys_of, name_of, object_of};
 use super::message::{Cell, Event, HostNo, Key, Step};
 use super::world::{KEYS, World};
 
-/// The session in which a copy merges is told from those of clients by this.
+/// Flag bit that distinguishes a merge session from client sessions.
 const MERGER: u64 = 1 << 63;
 
-/// What became of each change of a register, from which it follows whether one is lost.
+/// The ancestry of all register changes, used to detect lost changes.
 #[derive(Debug, Default)]
 pub struct Lineage {
-    /// Which change each one replaced, by the client that made it or by the merge that brought it.
+    /// The change that each change replaced, through a client request or a merge.
     replaced: BTreeMap<u64, u64>,
-    /// Changes that an answered fsync covers.
+    /// Changes covered by an acknowledged fsync.
     synced: BTreeSet<(Key, u64)>,
-    /// The last changes of a side that was closed which are kept as its versions of registers in
-    /// conflict, or removed what was there.
+    /// Final changes of a split-brain side that the merge accounted for: kept as conflict versions,
+    /// identical on both sides, or removals.
     settled: BTreeSet<(Key, u64)>,
-    /// The newest change of all.
+    /// Id of the newest change.
     last: u64,
 }
 
 impl Lineage {
-    /// An id for another change.
+    /// Allocates the id of a new change.
     pub fn next(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
 
-    /// A change is applied somewhere, in the place of another. What is brought by a merge replaces
-    /// nothing but what it replaced on its own side.
+    /// Records that `change` replaced the change `before`. Only the first record counts, so a
+    /// merged change replaces only its predecessor on its own side.
     pub fn replaces(&mut self, change: u64, before: u64) {
         self.replaced.entry(change).or_insert(before);
     }
 
-    /// An fsync was answered that covers this.
+    /// Records that an acknowledged fsync covers the value `cell` of register `key`.
     pub fn is_synced(&mut self, key: Key, cell: Cell) {
-        // That something was removed may be undone where the other side changed it. What no change
-        // made is what a power cut left.
+        // A removal may be undone if the other side changed the register. A value that no change
+        // wrote is the residue of a power cut.
         if cell.value.is_some() && cell.made_by != 0 {
             self.synced.insert((key, cell.made_by));
         }
     }
 
-    /// A change that was synced and is neither in the register nor in a conflict, nor replaced by who
-    /// knew it.
+    /// Returns the id of a synced change to `key` that is lost: it is neither the current value
+    /// `held`, nor in a conflict, nor an ancestor of either.
     fn lost(&self, key: Key, held: Cell) -> Option<u64> {
         let settled = self.settled.range((key, 0)..=(key, u64::MAX));
         let mut found = BTreeSet::new();
@@ -72,18 +72,18 @@ impl Lineage {
     }
 }
 
-/// How far a merge is.
+/// The progress of a merge.
 #[derive(Clone, Copy, Debug)]
 pub struct Merge {
-    /// The life of the copy that goes on, as it was when the merge began.
+    /// The survivor's incarnation at the start of the merge.
     base_life: u64,
     next: Key,
-    /// Something was being changed as it was looked at.
+    /// Whether a register was busy when visited, so that another pass is needed.
     again: bool,
 }
 
 impl World {
-    /// A copy that is closed looks for the other one.
+    /// Resets the merge state of the fenced replica on `host` and schedules its first merge step.
     pub fn begin_merging(&mut self, host: HostNo) {
         self.copies[host].memory.merge = None;
         let life = self.copies[host].life;
@@ -91,7 +91,7 @@ impl World {
         self.at(at, Event::Merge { host, life });
     }
 
-    /// The next piece of a merge.
+    /// Runs one merge step of the fenced replica on `host` and schedules the next.
     pub fn on_merge(&mut self, host: HostNo, life: u64) {
         let core = self.copies[host].core.as_ref();
         if core.is_none_or(|core| *core.role() != Role::Split) {
@@ -114,7 +114,9 @@ impl World {
         self.runs(host) && core.is_some_and(serves)
     }
 
-    /// `false`: it is cut off, and begins anew later.
+    /// Merges the next file or directory entry of the fenced replica `host` into the survivor.
+    /// Returns `false` if the pass has ended or was interrupted; the next pass starts from the
+    /// beginning.
     fn merge_some(&mut self, host: HostNo, base: HostNo) -> bool {
         if !self.network.connected(host, base) || !self.serves(base) {
             return false;
@@ -162,7 +164,8 @@ impl World {
         true
     }
 
-    /// Whether the base has not answered a change yet that a merge brought.
+    /// Returns whether the survivor has yet to apply a change that the fenced replica `host` merged
+    /// into it.
     fn is_bringing(&self, host: HostNo, base: HostNo) -> bool {
         let session = MERGER | self.copies[host].life;
         let memory = &self.copies[base].memory;
@@ -170,7 +173,8 @@ impl World {
         unanswered.any(|change| change.session == session)
     }
 
-    /// One copy is told in which life the other is, and with which page cache.
+    /// Notifies the heal log of `host` of the current incarnation and page cache id of replica
+    /// `other`.
     fn meet(&mut self, host: HostNo, other: HostNo) {
         if self.bug == Bug::ForgetLives {
             return;
@@ -185,7 +189,8 @@ impl World {
         self.must_write(host, written.is_ok());
     }
 
-    /// Whether the copy changed the registers of one object, or one name, alone.
+    /// Returns whether `host` changed the file or directory entry of register `key` while
+    /// standalone from `other`. Returns `true` if that was not tracked.
     fn changed_alone(&mut self, host: HostNo, other: HostNo, key: Key) -> bool {
         let absent = &self.copies[host].memory.absent;
         match absent.changed_alone(World::brick(other)) {
@@ -201,8 +206,9 @@ impl World {
         }
     }
 
-    /// Whether the registers of one object, or one name, are settled; `None`: the base does not take a
-    /// change.
+    /// Merges `keys`, the registers of one file or directory entry, from `host` into the survivor,
+    /// or keeps them as a conflict. Returns `Some(false)` if they are busy and need another pass,
+    /// and `None` if the survivor rejects a change.
     fn bring(&mut self, host: HostNo, base: HostNo, keys: Vec<Key>) -> Option<bool> {
         if !self.changed_alone(host, base, keys[0]) {
             return Some(true);
@@ -218,7 +224,7 @@ impl World {
         let cell = |at: HostNo, key: Key| self.copies[at].disk.cells[key as usize];
         for key in &keys {
             let (mine, theirs) = (cell(host, *key), cell(base, *key));
-            // A request that was sent to both sides puts the same there.
+            // A request that was sent to both sides wrote the same value on each.
             let same = mine.value == theirs.value;
             for cell in [mine, theirs] {
                 if same || cell.value.is_none() {
@@ -239,10 +245,10 @@ impl World {
         let loses = step.map(|step| absent.would_lose(&[World::brick(host)], &step, Link::Last));
         match loses {
             Some(Err(_)) => self.must_write(base, false),
-            // Removed here, changed there: it stays.
+            // Removed here but changed on the survivor: the entry stays.
             Some(Ok(true)) if key >= FILES && mine.value.is_none() => {}
             Some(Ok(true)) => {
-                self.trace(|| format!("host {host} keeps its version of {keys:?}"));
+                self.trace(|| format!("host {host} keeps its version of {keys:?} as a conflict"));
                 for (key, mine, _) in cells {
                     self.lineage.settled.insert((key, mine.made_by));
                 }
@@ -258,7 +264,8 @@ impl World {
         Some(true)
     }
 
-    /// Orders a change at the base that sets a register as it is here.
+    /// Orders a change on the survivor that replaces its value `theirs` of register `key` with the
+    /// value `mine` from `host`. Returns whether the change was ordered.
     fn bring_one(
         &mut self,
         host: HostNo,
@@ -275,15 +282,16 @@ impl World {
         };
         let brought = self.lineage.last + 1;
         self.lineage.replaces(brought, mine.made_by);
-        self.trace(|| format!("host {host} brings {key}: {mine:?} in the place of {theirs:?}"));
+        self.trace(|| format!("host {host} merges register {key}: {mine:?} replaces {theirs:?}"));
         let ordered = self.order(base, (session, 0), key, step, None).is_ok();
         if !ordered {
-            self.lineage.last = brought; // Nobody else is to use it.
+            self.lineage.last = brought; // Reserve the id, so that no other change uses it.
         }
         ordered
     }
 
-    /// Durable at the base, all that was brought settles this copy's way.
+    /// Finishes a merge: syncs the survivor, then notifies its core that the fenced replica `host`
+    /// is merged.
     fn end_merge(&mut self, host: HostNo, base: HostNo) {
         self.sync(base);
         let (brick, core) = (World::brick(host), self.copies[host].core.as_ref());
@@ -294,22 +302,24 @@ impl World {
         self.summary.merges += usize::from(settled);
     }
 
-    /// What was synced on either side is there, or in a conflict.
+    /// Fails the run if a change that was synced on either side is neither in the volume nor in a
+    /// conflict.
     pub fn check_nothing_lost(&mut self) {
         let first = self.registry.bricks[0];
         for key in 0..KEYS {
             let held = self.copies[first].disk.cells[key as usize];
             if let Some(lost) = self.lineage.lost(key, held) {
                 return self.fail(format!(
-                    "change {lost} of register {key} was synced, and is neither in the volume nor in \
-                     a conflict: it holds {held:?}"
+                    "change {lost} of register {key} was synced, but is neither in the volume \
+                     nor in a conflict: the register holds {held:?}"
                 ));
             }
         }
     }
 }
 
-/// What a merge would do to the base for a register, as the product has it; `None`: it only adds.
+/// Returns the product's step by which merging register `key` would overwrite or remove the
+/// survivor's value `theirs`, or `None` if the merge only adds an entry.
 fn takes_away(key: Key, mine: Cell, theirs: Cell) -> Option<Does> {
     if key < FILES {
         return Some(Does::Setattr(SetAttrStep {

@@ -1,4 +1,4 @@
-//! What copies say to each other outside and over streams, and how a stream comes up.
+//! Handles the messages between replicas, and opens and closes replication streams.
 
 use brickd::replica::core::{Core, Gone, Role};
 use mortar_common::{BrickId, Incarnation};
@@ -83,7 +83,8 @@ impl World {
         }
     }
 
-    /// An epoch as this copy understands it.
+    /// Returns `epoch` unchanged, unless [`Bug::SameNumber`] makes `host` mistake it for its own
+    /// epoch of the same number.
     pub fn as_named_here(&self, host: HostNo, epoch: EpochRef) -> EpochRef {
         let core = self.copies[host].core.as_ref();
         let mine = core.map_or(epoch, Core::epoch_ref);
@@ -94,7 +95,8 @@ impl World {
         }
     }
 
-    /// A new primary asks. Only in the new epoch is the old primary's stream shut for good.
+    /// Sends the changes that the backup `host` retains to the new primary `from`. Replies only
+    /// once `host` is in `epoch`, since only then is the old primary's stream closed for good.
     fn on_tail_request(&mut self, host: HostNo, from: HostNo, epoch: EpochRef) {
         let core = self.copies[host].core.as_ref();
         if core.is_some_and(|core| core.epoch_ref() == epoch && *core.role() == Role::Backup) {
@@ -207,7 +209,7 @@ impl World {
             return;
         }
         if let Some(conn) = self.copies[host].memory.opening.get(&to) {
-            // An attempt in progress is left alone, but one that got lost is given up.
+            // Usually let a pending attempt continue, but abandon some in case they were lost.
             if self.random.chance(70) {
                 return;
             }
@@ -251,7 +253,7 @@ impl World {
         let brick = World::brick(from);
         match core.accepts_stream(brick, Incarnation(from_life), epoch, joined, now) {
             Err(why) => {
-                self.trace(|| format!("host {host} refuses the stream of host {from}: {why}"));
+                self.trace(|| format!("host {host} rejects the stream from host {from}: {why}"));
                 self.note(host, from, Note::NotOpened { conn });
             }
             Ok(commands) => {
@@ -294,7 +296,7 @@ impl World {
             .core
             .as_ref()
             .is_some_and(|core| core.required().contains(&brick));
-        // First what it was sent and did not answer, or never got, then anything new.
+        // Resend unacknowledged and unsent changes before any new one.
         if required {
             let complete = self.copies[host].core.as_ref().map_or(0, Core::complete);
             let memory = &self.copies[host].memory;
@@ -305,7 +307,7 @@ impl World {
         } else {
             self.returned(host, from, synced);
         }
-        self.trace(|| format!("host {host} has a stream to host {from}, which has {last_number}"));
+        self.trace(|| format!("host {host} opened a stream to host {from}, whose last change is {last_number}"));
         self.with_core(host, |core, now| {
             core.stream_up(brick, life, last_number, now)
         });

@@ -1,4 +1,4 @@
-//! The cluster as a whole: time, events, and who they are for.
+//! The simulated cluster: virtual time, the event queue and event dispatch.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,46 +16,46 @@ use super::registry::Registry;
 use super::split::Lineage;
 use super::{Bug, Failure, MOVES, Summary, TWO_VOTERS, Tracing};
 
-/// Of one in so many seeds the heal index is looked at after every event; of the others at a tenth of
-/// the ticks and when a heal is confirmed. It costs ten times the run.
+/// One seed in this many checks the heal log after every event, which makes the run ten times
+/// slower. Other seeds check it on a tenth of the ticks and when a heal is confirmed.
 const WATCHED_EVERY: u64 = 100;
 
-/// Registers that clients use.
+/// Number of data registers that clients use.
 pub const KEYS: Key = 6;
-/// Locks that clients use: the keys after the registers.
+/// Number of locks that clients use. Their keys follow those of the data registers.
 pub const LOCKS: Key = 2;
-/// When all begins, by clocks that are right: ms since 1970.
+/// The true wall-clock time at the start of a run, in ms since 1970.
 const WALL_MS: u64 = 1_800_000_000_000;
-/// Lines of trace kept.
+/// Number of trace lines kept.
 const TRACE_LINES: usize = 2_000;
 
-/// One host: a process that may be down or stand still, and a clock of its own.
+/// A simulated host: a process that may be down or paused, and its own clocks.
 #[derive(Debug)]
 pub struct Host {
     pub up: bool,
     pub paused_until: u64,
-    /// What came for it meanwhile.
+    /// Events that arrived while the process was paused.
     backlog: VecDeque<Event>,
     pub offset_ms: u64,
-    /// For how long its clock stood still.
+    /// Total time for which the clock was frozen.
     pub frozen_ms: u64,
-    /// Its disk does nothing before this.
+    /// The disk hangs until this time.
     pub disk_until: u64,
-    /// Its disk is slow until this.
+    /// The disk is slow until this time.
     pub slow_until: u64,
-    /// How many faults fill its disk.
+    /// Number of active disk-full faults.
     pub full: u32,
-    /// Its data directory is gone and it is not in the pool.
+    /// Whether the data directory is lost and the host is out of the pool.
     pub wiped: bool,
-    /// Its brick was stopped for good.
+    /// Whether the brick was stopped permanently.
     pub retired: bool,
-    /// Its wall clock, at the beginning.
+    /// The wall-clock time of the host at simulated time 0.
     pub wall_ms: u64,
-    /// Its clock runs this many thousandths too fast.
+    /// How much too fast the clock runs, in parts per thousand.
     drift: u64,
 }
 
-/// A cluster that follows from its seed.
+/// A simulated cluster, fully determined by its seed.
 pub struct World {
     pub seed: u64,
     pub bug: Bug,
@@ -69,41 +69,43 @@ pub struct World {
     pub copies: Vec<Copy>,
     pub clients: Vec<Client>,
     pub faults: Vec<Fault>,
-    /// When the last fault is mended.
+    /// The time at which the last fault is cleared.
     pub calm_at: u64,
     pub summary: Summary,
     pub failure: Option<String>,
     pub finished: bool,
     trace: Option<VecDeque<String>>,
-    /// Operations, in the order of their start; a stamp orders all starts and ends.
+    /// Client operations in start order. `stamp` is the logical clock for their calls and returns.
     pub operations: Vec<Operation>,
     pub stamp: u64,
-    /// Stamps at which unsynced changes were lost with the power of all who had them, and what
-    /// the registers held then.
+    /// The logical time of each rollback, in which every replica that had some unsynced changes
+    /// lost them, and the register values afterwards.
     pub rollbacks: Vec<(u64, Vec<Option<u64>>)>,
-    /// The version of each register that an answered fsync covers.
+    /// The version of each register that an acknowledged fsync covers.
     pub fsynced: BTreeMap<Key, u64>,
-    /// The newest epoch in which anything was answered.
+    /// The newest epoch in which a reply was sent.
     pub answered_in: u64,
-    /// The newest time of a change that was answered: seconds and ns.
+    /// The newest timestamp of an acknowledged change, as seconds and nanoseconds.
     pub newest_time: (i64, u32),
-    /// Which life of which copy answered in each epoch.
+    /// The host and incarnation that replied in each epoch.
     pub answered_by: BTreeMap<(u64, u64), (HostNo, u64)>,
-    /// Epochs made alone: by whom, with what history.
+    /// Each standalone epoch, with its host and its history.
     pub lone: Vec<(HostNo, EpochRef, Vec<EpochRef>)>,
     pub stuck_since: Option<u64>,
-    /// What replaced what, and what was synced.
+    /// The ancestry and sync state of all changes.
     pub lineage: Lineage,
-    /// Each client is on the host of a copy: a cut between hosts is one between it and the other.
+    /// Whether each client runs on a replica's host, so that a partition between hosts also
+    /// separates it from the other replica.
     pub seated: bool,
-    /// Bounds of the time between two syncs that nobody asked for.
+    /// Range of the interval between two background syncs.
     pub sync_ms: (u64, u64),
-    /// How far the set has moved, if it does.
+    /// The progress of the replica set's migration, if this run has one.
     pub moves: Option<Stage>,
 }
 
 impl World {
-    /// A cluster of 2 or 3 copies and 2, 3 or 5 voters, with its faults, as the seed has it.
+    /// Derives a cluster, its clients and its fault schedule from `seed`. The cluster has 2 or 3
+    /// replicas (4 for a migration) and 2, 3 or 5 voters.
     pub fn new(seed: u64, bug: Bug, tracing: Tracing) -> Self {
         let mut random = Random::new(seed);
         let (copies, voters) = match (random.chance(35), random.below(100)) {
@@ -114,7 +116,7 @@ impl World {
             (three, _) => (if three { 3 } else { 2 }, 3),
         };
         let seated = voters == 2 && random.chance(80);
-        // The product syncs after 30 s at the latest: a power cut may take all since the start.
+        // The product may take 30 s to sync, so a power cut may lose everything since the start.
         let sync_ms = match seated && random.chance(50) {
             true => (5_000, 30_000),
             false => (500, 2_500),
@@ -182,13 +184,14 @@ impl World {
         world
     }
 
-    /// Runs until all is calm and equal, or a promise is broken.
+    /// Processes events until the cluster has converged or an invariant is violated, then runs the
+    /// final checks.
     pub fn run(mut self) -> Result<Summary, Box<Failure>> {
         while let Some(((time, _), event)) = self.events.pop_first() {
             self.now = time;
             self.summary.steps += 1;
             match event_host(&event).map(|host| (host, &mut self.hosts[host])) {
-                // Nothing overtakes what came while the process stood still.
+                // Events that arrived during a pause are handled before newer ones.
                 Some((host, state)) if state.paused_until > time || !state.backlog.is_empty() => {
                     state.backlog.push_back(event);
                     if state.backlog.len() == 1 {
@@ -219,19 +222,19 @@ impl World {
         }
     }
 
-    /// Something is to happen at a time.
+    /// Schedules `event` at the simulated `time`, or now if that has passed.
     pub fn at(&mut self, time: u64, event: Event) {
         self.order += 1;
         self.events.insert((time.max(self.now), self.order), event);
     }
 
-    /// A promise is broken.
+    /// Records an invariant violation, which ends the run. Only the first is kept.
     pub fn fail(&mut self, what: String) {
         let now = self.now;
         self.failure.get_or_insert(format!("at {now} ms: {what}"));
     }
 
-    /// A line of the trace, made only when it is kept.
+    /// Appends a line to the trace. Calls `line` only if tracing is on.
     pub fn trace(&mut self, line: impl FnOnce() -> String) {
         let now = self.now;
         if let Some(trace) = &mut self.trace {
@@ -242,32 +245,33 @@ impl World {
         }
     }
 
-    /// A host's own clock.
+    /// Returns the monotonic clock of `host` in ms, including its offset, drift and freezes.
     pub fn clock(&self, host: HostNo) -> u64 {
         let host = &self.hosts[host];
         host.offset_ms + self.now * (1_000 + host.drift) / 1_000 - host.frozen_ms
     }
 
-    /// The time of the next change that a host orders.
+    /// Returns the timestamp for the next change that `host` orders, based on its wall clock.
     pub fn next_time(&mut self, host: HostNo) -> Time {
         let wall_ms = self.hosts[host].wall_ms + self.now;
         let times = &mut self.copies[host].memory.times;
         times.next(i128::from(wall_ms) * 1_000_000)
     }
 
-    /// Whether a host's process does anything now.
+    /// Returns whether the process on `host` is up and not paused.
     pub fn runs(&self, host: HostNo) -> bool {
         self.hosts[host].up && self.hosts[host].paused_until <= self.now
     }
 
-    /// Whether a client does not reach a host.
+    /// Returns whether `client` is partitioned from `host`.
     pub fn client_is_cut(&self, client: ClientNo, host: HostNo) -> bool {
         let seat = client % self.copies.len();
         let apart = self.seated && !self.network.connected(seat, host);
         apart || self.network.client_is_cut(client, host)
     }
 
-    /// Both sides of a two-voter pool went alone.
+    /// Returns whether a split-brain occurred: two hosts created standalone epochs, neither of
+    /// which descends from the other.
     pub fn is_split(&self) -> bool {
         self.lone
             .iter()
@@ -281,12 +285,13 @@ impl World {
             })
     }
 
-    /// There was, or is, more than one order of changes.
+    /// Returns whether the replicas have ever diverged into more than one order of changes.
     pub fn went_two_ways(&self) -> bool {
         self.is_split() || self.is_overtaken() || self.summary.merges > 0
     }
 
-    /// A copy went alone, and the registry went another way with the other one.
+    /// Returns whether a replica created a standalone epoch that the registry superseded without
+    /// including it.
     fn is_overtaken(&self) -> bool {
         let newest = &self.registry.epoch;
         self.lone.iter().any(|(_, epoch, _)| {
@@ -306,14 +311,14 @@ impl World {
     }
 
     fn handle(&mut self, event: Event) {
-        // What was meant for a process that has ended concerns nobody.
+        // Drop events addressed to an incarnation that has ended.
         let over = |(host, life): (HostNo, u64)| {
             !self.hosts[host].up || life == 0 || self.copies[host].life != life
         };
         if event_life(&event).is_some_and(over) {
             return;
         }
-        // A disk that hangs does it later, in the same order.
+        // A hung disk defers its events and keeps their order.
         if let Some(host) = disk_of(&event)
             && self.hosts[host].disk_until > self.now
         {
@@ -363,7 +368,8 @@ impl World {
     }
 }
 
-/// The life of a process that an event is meant for.
+/// Returns the host and incarnation that `event` is addressed to, or `None` if it is not tied to an
+/// incarnation.
 fn event_life(event: &Event) -> Option<(HostNo, u64)> {
     match event {
         Event::Tick { host, life }
@@ -381,7 +387,7 @@ fn event_life(event: &Event) -> Option<(HostNo, u64)> {
     }
 }
 
-/// The host on whose disk something happens.
+/// Returns the host whose disk `event` writes to, or `None` if it involves no disk I/O.
 fn disk_of(event: &Event) -> Option<HostNo> {
     match event {
         Event::Apply { host, .. } | Event::Stored { host, .. } | Event::Sync { host, .. } => {
@@ -391,7 +397,7 @@ fn disk_of(event: &Event) -> Option<HostNo> {
     }
 }
 
-/// The host whose process an event waits for.
+/// Returns the host whose process handles `event`, or `None` if no paused process can delay it.
 fn event_host(event: &Event) -> Option<HostNo> {
     match event {
         Event::Tick { host, .. }

@@ -1,4 +1,4 @@
-//! What happens in a history: a pure function of the seed.
+//! The event schedule of a two-host history, derived from the seed alone.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,24 +6,26 @@ use std::time::Duration;
 use super::HOSTS;
 use crate::simulator::Random;
 
-/// One thing that happens. Hosts are named by their place; what needs a brickd that runs starts it.
+/// An injected event. Hosts are given by index. An event that needs a running brickd starts it
+/// first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// The hosts are cut off from each other, each with its client.
+    /// Partitions the two hosts from each other. Each client stays with its host.
     Cut,
-    /// They reach each other again.
+    /// Ends the partition.
     Join,
-    /// SIGKILL of a brickd, which stays down; of one that is down, its start.
+    /// Sends SIGKILL to a brickd and leaves it down, or starts it if it is already down.
     Kill(usize),
-    /// An orderly stop of a brickd, and its start.
+    /// Stops a brickd gracefully and starts it again.
     Restart(usize),
-    /// A host loses its power, client included, and stays down; of one that is down, its start.
+    /// Cuts the power of a host and its client and leaves it down, or starts it if it is already
+    /// down.
     PowerLoss(usize),
-    /// `registry recover --force`.
+    /// Runs `registry recover --force`.
     Recover(usize),
-    /// `volume start V force BRICK`, typed on one host, of the brick of one.
+    /// Runs `volume start V force BRICK` on the first host, naming the brick of the second.
     Trust(usize, usize),
-    /// `peer probe` of the other host.
+    /// Runs `peer probe` for the other host.
     Probe(usize),
 }
 
@@ -34,7 +36,7 @@ impl fmt::Display for Event {
             Event::Join => f.write_str("join"),
             Event::Kill(at) => write!(f, "kill {}", HOSTS[*at]),
             Event::Restart(at) => write!(f, "restart {}", HOSTS[*at]),
-            Event::PowerLoss(at) => write!(f, "power of {}", HOSTS[*at]),
+            Event::PowerLoss(at) => write!(f, "power loss on {}", HOSTS[*at]),
             Event::Recover(at) => write!(f, "recover on {}", HOSTS[*at]),
             Event::Trust(at, whose) => write!(f, "trust {} on {}", HOSTS[*whose], HOSTS[*at]),
             Event::Probe(at) => write!(f, "probe on {}", HOSTS[*at]),
@@ -42,14 +44,14 @@ impl fmt::Display for Event {
     }
 }
 
-/// The events of one history, each with the time that passes after it.
+/// The events of one history, each with the delay that follows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
     pub events: Vec<(Event, Duration)>,
 }
 
 impl Plan {
-    /// 3 to 6 events.
+    /// Generates a random plan of 3 to 6 events.
     pub fn new(random: &mut Random) -> Self {
         let count = random.between(3, 6);
         let events = (0..count).map(|number| {
@@ -80,7 +82,8 @@ fn event(random: &mut Random) -> Event {
     }
 }
 
-/// Much is over at once, or in the middle of something; going on alone takes some seconds.
+/// Picks the delay after an event: almost none, short enough to interrupt a transition, or the
+/// several seconds that a host needs to continue standalone.
 fn pause(random: &mut Random) -> Duration {
     Duration::from_millis(match random.below(3) {
         0 => random.between(0, 800),
@@ -112,7 +115,7 @@ mod tests {
         assert_ne!(plan(7), plan(8));
         let events = (0..200).flat_map(|seed| plan(seed).events);
         let kinds: HashSet<String> = events.map(|(event, _)| event.to_string()).collect();
-        // Each on either host; trust is typed on either of either.
+        // Five kinds occur on either host, and `Trust` runs on either host for either brick.
         assert_eq!(kinds.len(), 2 + 2 * 5 + 4, "{kinds:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The rule: whatever was synced is in the volume, or in a conflict that is shown.
+//! Checks that all synced data is in the volume or in a listed conflict.
 
 use std::fs;
 use std::io;
@@ -11,15 +11,17 @@ use super::programs::Synced;
 use super::seat::Seat;
 use crate::cluster::{Cluster, VOLUME, brick_differences, wait_until};
 
-/// Lost things that are named.
+/// Maximum number of lost items to list in a failure.
 const SHOWN_MAX: usize = 8;
-/// A copy writes times back after a second of rest.
+/// Timeout for the bricks to become identical. A replica writes timestamps back after one idle
+/// second.
 const EQUAL_WITHIN: Duration = Duration::from_secs(30);
 
-/// Returns how much was found in a conflict only.
+/// Checks that every synced item is visible from each mount and that the two bricks are identical.
+/// Returns the number of items found only in a conflict.
 ///
 /// # Errors
-/// What was lost, or that the copies differ.
+/// Returns the lost items, or the differences between the replicas.
 pub fn judge(cluster: &Cluster, seats: &[Arc<Seat>], synced: &[Synced]) -> Result<u64, String> {
     let mut in_conflict = 0;
     for seat in seats {
@@ -36,8 +38,9 @@ pub fn judge(cluster: &Cluster, seats: &[Arc<Seat>], synced: &[Synced]) -> Resul
                 see(path.clone(), found.place(path, &|held| held == text));
             }
             for (path, line) in &host.lines {
-                // A line before it that was not synced may be zeros after a power cut, as on any ext4:
-                // the new size was in the journal, the end of the block was not on the disk.
+                // After a power cut, an unsynced preceding line may read as zeros, as on any ext4:
+                // the new size reached the journal, but the end of the block did not reach the
+                // disk.
                 let has = |held: &str| held.lines().any(|it| it.trim_start_matches('\0') == line);
                 see(format!("line '{line}' of {path}"), found.place(path, &has));
             }
@@ -55,8 +58,8 @@ pub fn judge(cluster: &Cluster, seats: &[Arc<Seat>], synced: &[Synced]) -> Resul
         if !lost.is_empty() {
             let shown = lost.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>();
             return Err(format!(
-                "{} things were synced and are neither in the volume, as {} has it, nor in a \
-                 conflict that is shown:\n- {}\n{}",
+                "{} synced items are neither in the volume as seen from {} nor in a listed \
+                 conflict:\n- {}\n{}",
                 lost.len(),
                 seat.host(),
                 shown.join("\n- "),
@@ -74,7 +77,7 @@ pub fn judge(cluster: &Cluster, seats: &[Arc<Seat>], synced: &[Synced]) -> Resul
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    Err(format!("the copies differ:\n{}", differences.join("\n")))
+    Err(format!("the replicas differ:\n{}", differences.join("\n")))
 }
 
 enum Place {
@@ -83,14 +86,14 @@ enum Place {
     Nowhere(String),
 }
 
-/// The volume as one mount shows it.
+/// The volume and its conflicts as seen through one mount.
 struct Found {
     root: PathBuf,
-    /// A brick: the version that the volume goes on with lies there also while reads answer EIO.
+    /// Path of the local brick. It holds the surviving version even while reads return EIO.
     brick: PathBuf,
-    /// What `heal info split-brain` says.
+    /// Output of `heal info split-brain`.
     listed: String,
-    /// Texts of all versions that are listed, or lie in a folder that is.
+    /// Contents of all conflict versions that are listed or lie in a listed directory.
     versions: Vec<String>,
 }
 
@@ -125,14 +128,15 @@ impl Found {
         })
     }
 
-    /// Where something is that was synced as a part of this file.
+    /// Finds where a synced item of the file `path` is now. `is_in` tests whether a file's content
+    /// includes the item.
     fn place(&self, path: &str, is_in: &dyn Fn(&str) -> bool) -> Place {
         let held = fs::read_to_string(self.root.join(path));
         let why = match held {
             Ok(held) if is_in(&held) => return Place::Volume,
-            Ok(held) => format!("it holds {held:?}"),
+            Ok(held) => format!("the file contains {held:?}"),
             Err(error) if error.raw_os_error() == Some(libc::EIO) => {
-                // What is listed is the file that a symlink leads to.
+                // The conflict list names the target of a symlink, not the link.
                 let file = fs::canonicalize(self.brick.join(path)).unwrap_or_default();
                 let listed = file.strip_prefix(&self.brick).ok().and_then(Path::to_str);
                 let is_listed = listed.is_some_and(|path| self.listed.contains(path));

@@ -1,5 +1,5 @@
-//! The administrator, when both hosts run and reach each other: types what `volume status` asks for,
-//! until the volume is well.
+//! Plays the administrator once both hosts are up and connected: runs the commands that `volume
+//! status` suggests until the volume is healthy.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use super::HOSTS;
 use crate::cluster::{Cluster, VOLUME};
 
-/// The volume is well within this.
+/// Timeout for the volume to become healthy.
 const RESTS_WITHIN: Duration = Duration::from_secs(120);
-/// What comes by itself comes within this: then the administrator looks.
+/// Time allowed for automatic recovery before the administrator checks the status.
 const LOOKS_AFTER: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -28,11 +28,12 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Types what `volume status` asks for, and what the recovery of a registry asked for on the hosts
-    /// `recovered`: that the other one is probed. Returns what was typed.
+    /// Waits for the volume to become healthy, running the commands that `volume status` suggests.
+    /// Each host in `recovered` also probes the other host, as `registry recover` instructs.
+    /// Returns the log of the commands run.
     ///
     /// # Errors
-    /// With the same, what is still wrong in the end.
+    /// Returns the same log and the remaining problem on timeout.
     pub fn bring_to_rest(
         mut self,
         recovered: &[usize],
@@ -44,7 +45,7 @@ impl<'a> Operator<'a> {
                 return Ok(self.log);
             };
             if start.elapsed() > RESTS_WITHIN {
-                let why = format!("the volume is not well within {RESTS_WITHIN:?}: {why}");
+                let why = format!("the volume is not healthy after {RESTS_WITHIN:?}: {why}");
                 return Err((self.log, why));
             }
             if Instant::now() > look_at {
@@ -58,14 +59,15 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Whether a copy was closed because both hosts went on alone.
+    /// Returns whether either host's log shows a replica fenced by a split-brain.
     pub fn was_split(&self) -> bool {
         let logs = HOSTS.iter().map(|host| self.cluster.host(host).log());
         logs.filter_map(|log| std::fs::read_to_string(log).ok())
             .any(|log| log.contains("role=Split"))
     }
 
-    /// Both hosts say that all copies are in sync and nothing is to be healed.
+    /// Checks that both hosts report all replicas in sync and no pending heals other than
+    /// conflicts.
     fn is_well(&self) -> Result<(), String> {
         for name in HOSTS {
             let host = self.cluster.host(name);
@@ -75,7 +77,7 @@ impl<'a> Operator<'a> {
             let entries = info.bricks.iter().flat_map(|brick| &brick.entries);
             let left = entries.filter(|entry| !entry.split_brain).count();
             if left > 0 {
-                return Err(say(format!("{left} entries are to be healed")));
+                return Err(say(format!("{left} entries still need healing")));
             }
         }
         Ok(())
@@ -92,21 +94,21 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Each command once.
+    /// Runs a `mortar` command on host `at` and logs its output, unless it already ran there.
     fn types(&mut self, at: usize, words: &str) {
         if self.typed.insert((at, words.to_owned())) {
             let said = self.cluster.mortar(HOSTS[at], words).said();
             let said = said.replace('\n', " ");
             self.log.push(format!(
-                "on {}, as asked: mortar {words}: {said}",
+                "on {}, as suggested: mortar {words}: {said}",
                 HOSTS[at]
             ));
         }
     }
 }
 
-/// The commands in quotes that a text asks to be typed, without the program's name. What only looks,
-/// and what has words to be filled in, is left out.
+/// Extracts the quoted `mortar` commands from `text`, without the program name. Skips read-only
+/// commands and those with placeholders.
 fn asked_for(text: &str) -> Vec<String> {
     let quoted = text.split("'mortar ").skip(1);
     let quoted = quoted.filter_map(|rest| Some(rest.split_once('\'')?.0));

@@ -1,5 +1,5 @@
-//! What a program on each host does all the time: it makes files, appends to a log that the other host
-//! appends to as well, and saves a document anew, each time until it is on the disks.
+//! The workload on each of the two hosts. It creates files, appends to a log shared with the other
+//! host and replaces a document, and syncs after each step.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,45 +13,45 @@ use std::time::{Duration, Instant};
 use super::seat::Seat;
 use crate::simulator::Random;
 
-/// Between two steps, ms.
+/// Range of the delay between two steps, in ms.
 const PACE_MS: (u64, u64) = (5, 60);
-/// Folders that are there from the beginning.
+/// Number of directories created up front.
 const FOLDERS: usize = 3;
-/// Steps until the next folder that both sides make.
+/// Number of steps after which both hosts create the next shared directory.
 const STEPS_A_FOLDER: u64 = 40;
-/// A program ends within this once the volume serves.
+/// Timeout for a worker to exit once the volume is serving.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
-/// What one host's program was told to be on the disks. Paths are from the volume's root.
+/// The data that one host's worker synced successfully. Paths are relative to the volume root.
 #[derive(Debug, Default)]
 pub struct Synced {
-    /// Files made once, with their text.
+    /// Path and content of each write-once file.
     pub files: Vec<(String, String)>,
-    /// Lines of the shared logs.
+    /// Path of the shared log and text of each appended line.
     pub lines: Vec<(String, String)>,
-    /// The document and its newest version.
+    /// Path and latest version of the document.
     pub document: Option<(String, u64)>,
 }
 
 impl Synced {
-    /// How many things that are.
+    /// Returns the number of synced files, log lines and documents.
     pub fn count(&self) -> u64 {
         (self.files.len() + self.lines.len()) as u64 + u64::from(self.document.is_some())
     }
 }
 
-/// The programs of both hosts.
+/// The worker threads of both hosts.
 pub struct Programs {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Synced>>,
 }
 
 impl Programs {
-    /// Starts one on each seat.
+    /// Creates the initial directories and starts one worker thread per mount.
     pub fn start(seats: &[Arc<Seat>; 2], random: &mut Random) -> Self {
-        let root = seats[0].root().expect("a mount to begin with");
+        let root = seats[0].root().expect("the first host is mounted");
         for folder in 0..FOLDERS {
-            fs::create_dir(root.join(format!("d{folder}"))).expect("a folder");
+            fs::create_dir(root.join(format!("d{folder}"))).expect("create an initial directory");
         }
         let stop = Arc::new(AtomicBool::new(false));
         let start = |seat: &Arc<Seat>| {
@@ -69,23 +69,23 @@ impl Programs {
         Programs { stop, threads }
     }
 
-    /// Ends them.
+    /// Stops the workers and returns the data that each one synced.
     ///
     /// # Errors
-    /// When one does not come to its end: the volume does not answer it.
+    /// Fails if a worker panicked, or does not exit because its I/O hangs.
     pub fn stop(self) -> Result<Vec<Synced>, String> {
         self.stop.store(true, Ordering::Relaxed);
         let start = Instant::now();
         while !self.threads.iter().all(JoinHandle::is_finished) {
             if start.elapsed() > ENDS_WITHIN {
-                return Err(format!("a program does not end within {ENDS_WITHIN:?}"));
+                return Err(format!("a worker did not exit within {ENDS_WITHIN:?}"));
             }
             std::thread::sleep(Duration::from_millis(10));
         }
         let ended = self.threads.into_iter().map(JoinHandle::join);
         ended
             .collect::<Result<_, _>>()
-            .map_err(|_| "a program panicked".to_owned())
+            .map_err(|_| "a worker panicked".to_owned())
     }
 }
 
@@ -94,7 +94,7 @@ struct Program {
     random: Random,
     stop: Arc<AtomicBool>,
     step: u64,
-    /// Number of the shared log in use: one that is in conflict is left.
+    /// Number of the shared log in use. A log that is in conflict is abandoned.
     log: u64,
     synced: Synced,
 }
@@ -104,7 +104,7 @@ impl Program {
         while !self.stop.load(Ordering::Relaxed) {
             if let Some(root) = self.seat.root() {
                 self.step += 1;
-                // What fails was not promised.
+                // A failed step guarantees nothing, so it is not recorded.
                 let _ = self.take_step(&root);
             }
             let pace = self.random.between(PACE_MS.0, PACE_MS.1);
@@ -170,7 +170,8 @@ impl Program {
         Ok(())
     }
 
-    /// As editors do: a new file is moved over the old one.
+    /// Saves the document as editors do: writes and syncs a new file, then renames it over the old
+    /// one.
     fn save_document(&mut self, root: &Path) -> io::Result<()> {
         let path = format!("document of {}", self.seat.host());
         let new = root.join(format!("{path}.new"));

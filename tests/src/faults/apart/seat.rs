@@ -1,4 +1,4 @@
-//! Where the client of a host sits: its mount is gone with the host's power and made anew after it.
+//! The client mount of one host. It dies when the host loses power and is mounted again afterwards.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::cluster::{Cluster, Mount};
 
 const SOURCE: &str = "gfs01,gfs02:/v01";
-/// A mount that finds no volume yet says so after this, and is tried again.
+/// No mount options: a mount that finds no volume yet fails after the default timeout and is
+/// retried.
 const OPTIONS: &str = "";
 
-/// The mount on one host.
+/// The mount on one host, and that host's power state.
 pub struct Seat {
     cluster: Arc<Cluster>,
     host: &'static str,
@@ -40,13 +41,13 @@ impl Seat {
         }
     }
 
-    /// The host's name.
+    /// Returns the name of the host.
     pub fn host(&self) -> &'static str {
         self.host
     }
 
-    /// Where the volume is mounted now; it is mounted if need be. `None`: there is no power, or the
-    /// mount is refused.
+    /// Returns the mount point, mounting the volume first if necessary. Returns `None` if the host
+    /// is powered off or mounting fails.
     pub fn root(&self) -> Option<PathBuf> {
         {
             let state = self.lock();
@@ -56,7 +57,8 @@ impl Seat {
                 None => {}
             }
         }
-        // Not under the lock: it may take long, and the power may go meanwhile.
+        // Mount without holding the lock: it may take long, and the power may be cut in the
+        // meantime.
         let mount = self
             .cluster
             .host(self.host)
@@ -71,7 +73,7 @@ impl Seat {
         Some(state.mount.insert(mount).path().to_owned())
     }
 
-    /// The client dies with its host.
+    /// Marks the host as powered off and kills its client process.
     pub fn loses_power(&self) {
         let mount = {
             let mut state = self.lock();
@@ -87,7 +89,7 @@ impl Seat {
         self.lock().power = Power::On;
     }
 
-    /// Takes the mount away, whoever still looks at it, and mounts no more.
+    /// Removes the mount even if it is still in use, and prevents further mounts.
     pub fn leave(&self) {
         let mount = {
             let mut state = self.lock();

@@ -1,6 +1,6 @@
-//! Overwritten places: each is a register. Values are written once, so a register's history is in
-//! one order exactly when (Gibbons and Korach) no two values *must* have been there at overlapping
-//! times, and no value had its only time inside that of another.
+//! Checks that each overwritten file range behaves as a linearizable register. Every value is
+//! written once, so the test of Gibbons and Korach applies: no two values *must* have been current
+//! at overlapping times, and no value's only possible interval lies inside that of another.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,11 +9,13 @@ use super::Violation;
 use crate::faults::history::{Answer, Cell, Entry, Op, Outcome, Time, Token};
 
 const AROUND: Duration = Duration::from_millis(500);
-/// A write of a client that was killed is over by then: its session is.
+/// Time after which a killed client's write can no longer take effect, because its session has
+/// ended.
 const LATE_WRITE: Duration = Duration::from_secs(30);
 
-/// When a value was there: from the first moment somebody was told of it to the last at which
-/// somebody was not told yet. If it begins after it ends, one moment between was enough.
+/// The interval in which a value must have been current: from the earliest return to the latest
+/// call of the operations on it. If the return is later than the call, any single point between the
+/// two suffices.
 #[derive(Clone, Copy, Debug)]
 struct Zone {
     value: Token,
@@ -73,7 +75,7 @@ fn judge_cell(cell: Cell, entries: &[&Entry]) -> Vec<(String, Time, Time)> {
                         zone.asked = zone.asked.max(read.start);
                         continue;
                     }
-                    _ => format!("{cell:?}: {value:?} was read and never written"),
+                    _ => format!("{cell:?}: {value:?} was read but never written"),
                 }
             }
             Some(Answer::Torn(what)) if !is_being_written(entries, read) => {
@@ -97,8 +99,8 @@ fn overlaps(cell: Cell, zones: &[Zone]) -> Option<(String, Time, Time)> {
     for zone in forced {
         if let Some(last) = last.filter(|last| zone.told < last.asked) {
             let what = format!(
-                "{cell:?}: {:?}, known from {} on, was there again at {}, although {:?} was known \
-                 from {} on until {}: an acknowledged write was lost, or a read was stale",
+                "{cell:?}: {:?}, first seen at {}, was seen again at {}, although {:?} was \
+                 current from {} to {}: an acknowledged write was lost, or a read was stale",
                 last.value, last.told, last.asked, zone.value, zone.told, zone.asked
             );
             return Some((what, last.told, last.asked));
@@ -111,8 +113,8 @@ fn overlaps(cell: Cell, zones: &[Zone]) -> Option<(String, Time, Time)> {
         let around = at.checked_sub(1).map(|at| forced_zones[at]);
         if let Some(around) = around.filter(|around| zone.told < around.asked) {
             let what = format!(
-                "{cell:?}: {:?} was written between {} and {}, but {:?} was there from {} to {}: \
-                 an acknowledged write was lost, or a read was stale",
+                "{cell:?}: {:?} was written between {} and {}, but {:?} was current from {} to \
+                 {}: an acknowledged write was lost, or a read was stale",
                 zone.value, zone.asked, zone.told, around.value, around.told, around.asked
             );
             return Some((what, around.told, around.asked));

@@ -1,4 +1,4 @@
-//! An error reaches a program only where the design allows it.
+//! Checks that applications see errors only where the design allows them.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use super::{Rules, Violation};
 use crate::faults::history::{Entry, Op, Outcome};
 
 const AROUND: Duration = Duration::from_millis(500);
-/// What `SQLite` says of EIO. A file that it may not open for writing it tries to open for reading:
-/// what it says then hides the EIO of the first try.
+/// The messages by which `SQLite` reports EIO. If opening a file for writing fails, it retries
+/// read-only, and the resulting message hides the original EIO.
 const OF_SQLITE: [&str; 4] = [
     "disk I/O error",
     "os error 5)",
@@ -38,12 +38,12 @@ pub(super) fn judge(entries: &[Entry], rules: &Rules) -> Vec<Violation> {
     found
 }
 
-/// Whether this is what a client answers that lost its session.
+/// Returns whether `entry` failed with an error that a lost session explains: EIO, or one of
+/// `SQLite`'s messages for it ([`OF_SQLITE`]).
 ///
-/// `SQLite` has words of its own ([`OF_SQLITE`]). That the database is malformed is what it says of a
-/// read that answers EIO, too: then, and only then, its descriptor of the database answers EIO when it
-/// is asked afterwards ([`crate::sqlite`] adds that). The database itself is looked through at the end
-/// of each round.
+/// `SQLite` also reports a read that fails with EIO as a malformed database. In that case, and only
+/// then, its database descriptor returns EIO afterwards, which [`crate::sqlite`] appends to the
+/// message. The database itself gets an integrity check at the end of each round.
 pub(super) fn is_of_a_lost_session(entry: &Entry) -> bool {
     match &entry.outcome {
         Outcome::Failed(error) if matches!(entry.op, Op::Insert(_)) => {

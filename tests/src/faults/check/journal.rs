@@ -1,5 +1,5 @@
-//! The journal: what was acknowledged is in it once, in an order that fits the times, and whoever
-//! read it saw its beginning, as far as it had come.
+//! Checks the append-only journal. Each acknowledged record appears exactly once, in real-time
+//! order, and each read returns a prefix with all the records acknowledged before it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -73,7 +73,8 @@ pub(super) fn judge(entries: &[Entry]) -> Vec<Violation> {
     found
 }
 
-/// A record that was acknowledged before another was begun lies before it.
+/// Finds a record that follows another in the journal although it was acknowledged before the
+/// other's append began. Returns a description and the time, or `None` if the order is valid.
 fn out_of_order(whole: &[Token], appends: &HashMap<Token, &Entry>) -> Option<(String, Time)> {
     let mut latest: Option<&Entry> = None;
     for record in whole {
@@ -103,7 +104,7 @@ fn false_readings<'a>(
     for record in whole {
         sums.push(next_sum(sums[sums.len() - 1], *record));
     }
-    // How many records were acknowledged, in the order of time.
+    // The minimum journal length implied by each acknowledgement, in time order.
     let mut acknowledged: Vec<(Time, usize)> = Vec::new();
     for entry in entries {
         if let (Op::Append(record), Some(_)) = (&entry.op, entry.answer())

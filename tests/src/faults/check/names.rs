@@ -1,9 +1,9 @@
-//! Names: the operations on a space of names are put into one order that explains all answers.
+//! Checks that the operations on a namespace are linearizable.
 //!
-//! Just-in-time linearization (Lowe): going through calls and returns in time, all states that the
-//! names may be in are kept, each with the operations under way that it already contains. At a
-//! return, those stay in which the operation has had its effect. An operation that only observes is
-//! taken as soon as a state fits it: that forbids nothing later.
+//! Uses just-in-time linearization (Lowe). The search walks calls and returns in time order and
+//! keeps every possible state of the namespace, each with the in-flight operations already applied
+//! to it. At a return, only the states that include the operation survive. A read-only operation is
+//! linearized as soon as a state matches its result, since that rules out nothing later.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::faults::history::{Answer, Entry, Name, Op, Space, Time, Token};
 
 const BEFORE: Duration = Duration::from_secs(4);
 const AFTER: Duration = Duration::from_millis(500);
-/// States kept or looked at for one return; more are not judged.
+/// Maximum number of states explored for one return. Beyond it the namespace is left unchecked.
 const STATES_MAX: usize = 50_000;
 
 pub(super) fn judge(entries: &[Entry], rules: &Rules) -> Verdict {
@@ -49,27 +49,27 @@ fn names_of(op: &Op) -> Vec<Name> {
     }
 }
 
-/// What each name holds.
+/// The content of each existing name, by name index.
 type State = BTreeMap<u8, Token>;
 
-/// A state, and which operations under way are in it.
+/// A possible state, with the in-flight operations that are already applied to it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Possible {
     state: State,
-    /// Positions in the list of steps, sorted.
+    /// Sorted indexes into the list of steps.
     contains: Vec<usize>,
 }
 
-/// An operation as the search sees it.
+/// An operation, prepared for the search.
 struct Step<'a> {
     index: usize,
     entry: &'a Entry,
     names: Vec<Name>,
     call: Time,
-    /// None if it is not known whether it was done.
+    /// Return time, or `None` if it is unknown whether the operation took effect.
     ret: Option<Time>,
     changes: Changes,
-    /// How long its client believes names.
+    /// Dentry cache TTL of the operation's client.
     believes: Duration,
 }
 
@@ -86,7 +86,7 @@ enum Failed {
 
 struct Search<'a> {
     steps: Vec<Step<'a>>,
-    /// When the content of a file was there.
+    /// The time by which each file's content had been written.
     filled: HashMap<Token, Time>,
     space: Space,
 }
@@ -108,7 +108,7 @@ impl<'a> Search<'a> {
             }
             let changes = changes(entry);
             let ret = entry.answer().and(entry.end);
-            // Of what was torn only the tearing is judged; an observation that failed says nothing.
+            // Torn reads are checked separately, and a failed read carries no information.
             let says_nothing = ret.is_none() && changes == Changes::No;
             if says_nothing || matches!(entry.answer(), Some(Answer::Torn(_))) {
                 continue;
@@ -158,7 +158,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// All that is possible once the step `at` has returned.
+    /// Returns all candidate states that remain possible once step `at` has returned.
     fn after_return(
         &self,
         possible: HashSet<Possible>,
@@ -188,10 +188,10 @@ impl<'a> Search<'a> {
         Ok(next)
     }
 
-    /// Takes every observation that fits.
+    /// Linearizes into `one` every in-flight read-only operation whose result matches its state.
     fn observe(&self, one: &mut Possible, under_way: &[usize]) {
         let mut goes_on = true;
-        // What one client sees of a name it sees in order, so one may have to wait for another.
+        // A client's operations on one name stay in order, so one step may unblock another.
         while goes_on {
             goes_on = false;
             for at in under_way {
@@ -211,8 +211,11 @@ impl<'a> Search<'a> {
         Some(Possible { state, contains })
     }
 
-    /// A rename does nothing if both names are of the same file. The kernel itself finds that, with
-    /// an old name that it believes in though the file was moved to the new one by somebody else.
+    /// Linearizes step `at` as a no-op rename, or returns `None` if it cannot be one.
+    ///
+    /// A rename does nothing if both names refer to the same file. The kernel decides that locally
+    /// when it has a stale dentry for the old name and another client has already moved the file to
+    /// the new one.
     fn with_nothing_done(
         &self,
         one: &Possible,
@@ -229,7 +232,8 @@ impl<'a> Search<'a> {
         Some(Possible { state, contains })
     }
 
-    /// What is contained with the step `at` besides, unless that is so or it has to wait.
+    /// Returns the applied steps of `one` plus step `at`. Returns `None` if `at` is already applied
+    /// or must wait for an earlier step of its client.
     fn containing(&self, one: &Possible, at: usize, under_way: &[usize]) -> Option<Vec<usize>> {
         let place = one.contains.binary_search(&at).err()?;
         let step = &self.steps[at];
@@ -245,7 +249,8 @@ impl<'a> Search<'a> {
         Some(contains)
     }
 
-    /// The state after the step, if its answer fits.
+    /// Returns the state after applying `step`, or `None` if the step's result is impossible in
+    /// `state`.
     fn apply(&self, state: &State, step: &Step<'_>) -> Option<State> {
         let done = Answer::Done;
         let answer = step.entry.answer().unwrap_or(&done);
@@ -295,8 +300,9 @@ fn changes(entry: &Entry) -> Changes {
     }
 }
 
-/// From when on the step may have had its effect: from its call, but what a mount saw may be as old
-/// as it believes names, though not older than what it did itself to these names.
+/// Returns the earliest time at which `entry` may be linearized. That is its call, except that a
+/// read may be stale by up to the dentry TTL, though never older than the client's own earlier
+/// operations on `names`.
 fn called(entry: &Entry, names: &[Name], rules: &Rules, earlier: &[Step<'_>]) -> Time {
     if changes(entry) == Changes::Yes {
         return entry.start;
@@ -312,8 +318,9 @@ fn called(entry: &Entry, names: &[Name], rules: &Rules, earlier: &[Step<'_>]) ->
         .map_or(oldest, |own| own.max(oldest))
 }
 
-/// Whether one client did this before to a name in common, and knows of it. A rename that the kernel
-/// found to do nothing has taught it nothing.
+/// Returns whether `earlier` is a completed operation of the same client on one of `names`, which
+/// `entry` must therefore observe. A rename that the kernel may have treated as a no-op does not
+/// count.
 fn precedes(earlier: &Step<'_>, entry: &Entry, names: &[Name]) -> bool {
     let may_be_nothing = matches!(earlier.entry.op, Op::Move(..)) && !earlier.believes.is_zero();
     earlier.entry.client == entry.client
@@ -322,7 +329,7 @@ fn precedes(earlier: &Step<'_>, entry: &Entry, names: &[Name]) -> bool {
         && earlier.names.iter().any(|name| names.contains(name))
 }
 
-/// A file is read whole, unless it is being written.
+/// Reports torn reads in `space`, except file reads that overlap a write.
 fn torn(entries: &[Entry], space: Space) -> Vec<Violation> {
     let torn = entries
         .iter()
@@ -358,7 +365,8 @@ fn agrees(listed: &BTreeSet<Name>, (name, presence): &(Name, Presence)) -> bool 
     listed.contains(name) == (*presence == Presence::There)
 }
 
-/// A listing shows no name twice, and when all changes had ended, it shows what is there.
+/// Checks that no listing has duplicate names, and that listings after the last change agree with
+/// the final lookups.
 fn listings(entries: &[Entry], rules: &Rules, space: Space) -> Vec<Violation> {
     let of_space = |entry: &&Entry| names_of(&entry.op).iter().any(|name| name.space == space);
     let changed = entries
@@ -367,7 +375,7 @@ fn listings(entries: &[Entry], rules: &Rules, space: Space) -> Vec<Violation> {
         .filter(|entry| changes(entry) == Changes::Yes);
     let last_change = changed.map(|entry| entry.end.unwrap_or(entry.start)).max();
     let after = |entry: &Entry| last_change.is_none_or(|last| last < entry.start);
-    // A look may show what was there before the last change, for as long as names are believed.
+    // A lookup may return the state before the last change until the dentry TTL has expired.
     let is_fresh = |entry: &&Entry| {
         let oldest = entry
             .start

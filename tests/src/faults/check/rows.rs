@@ -1,5 +1,5 @@
-//! The database: each acknowledged transaction is there once, and the numbers they were given are
-//! in the order of time.
+//! Checks the database: each acknowledged transaction is present exactly once, and transaction
+//! numbers follow real-time order.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub(super) fn judge(entries: &[Entry]) -> Vec<Violation> {
         }
         if there.len() != rows.len() || rows.len() as u64 != *count {
             let what = format!(
-                "{} rows, {} different, {count} were counted",
+                "{} rows, {} distinct, but {count} were counted",
                 rows.len(),
                 there.len()
             );

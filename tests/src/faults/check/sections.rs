@@ -1,4 +1,5 @@
-//! Locks: nobody else wrote while one held the lock, and each found what the last one wrote.
+//! Checks locks: critical sections do not overlap, and each holder reads the previous holder's
+//! write.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -62,7 +63,8 @@ fn judge_lock(entries: &[Entry], rules: &Rules, lock: Lock) -> Vec<Violation> {
     found
 }
 
-/// What is wrong between two sections of which no other is known to lie between.
+/// Describes the violation between two consecutive critical sections: an overlap or a lost write.
+/// Returns `None` if there is none. `unknown` holds the sections whose outcome is unknown.
 fn problem(
     lock: Lock,
     first: &Section<'_>,
@@ -80,7 +82,7 @@ fn problem(
         ));
     }
     let read = second.held.read;
-    // Who failed may have written, at any time after its call.
+    // A failed section may have written at any time after its call.
     let may_be = |entry: &&Entry| entry.start < second.held.until;
     if read == first.wrote || unknown.get(&read).is_some_and(may_be) {
         return None;

@@ -1,4 +1,4 @@
-//! Histories that lie must be found out, and honest ones believed.
+//! Tests that the checker rejects invalid histories and accepts valid ones.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::faults::history::{
     Answer, Cell, Held, Lock, Name, Op, Outcome, Space, Time, Token, sum_of,
 };
 
-/// A history told in seconds.
+/// Builds a history with timestamps in whole seconds.
 #[derive(Default)]
 struct Told(Vec<Entry>);
 
@@ -71,7 +71,7 @@ fn strict() -> Rules {
     Rules::default()
 }
 
-/// Client 0 believes names for 2 s; client 1 never.
+/// Returns rules in which client 0 caches dentries for 2 s and client 1 does not cache them.
 fn believing() -> Rules {
     Rules {
         believes_names: vec![Duration::from_secs(2), Duration::ZERO],
@@ -79,7 +79,7 @@ fn believing() -> Rules {
     }
 }
 
-/// Whatever fails was killed.
+/// Returns rules that allow every error of `client`, as if it had been killed.
 fn killed(client: u8) -> Rules {
     let span = Span {
         client: ClientId(client),
@@ -152,7 +152,7 @@ fn an_unlinked_name_that_comes_back() {
         .was(1, (5, 6), Op::Look(A), Answer::Absent)
         .was(1, (7, 8), Op::Look(A), Answer::Token(Token(1)));
     told.lies(&strict(), NO_ORDER);
-    // Also where the client believes names: absence it has seen itself.
+    // Also invalid with a dentry cache, because the client removed the name itself.
     let mut own = Told::default();
     own.was(0, (1, 2), Op::Put(A, Token(1)), Answer::Done)
         .was(0, (3, 4), Op::Remove(A), Answer::Done)
@@ -170,7 +170,7 @@ fn a_name_is_believed_for_its_time_and_no_longer() {
     told.lies(&strict(), NO_ORDER);
     told.was(0, (16, 17), Op::Look(A), Answer::Token(Token(1)));
     told.lies(&believing(), NO_ORDER);
-    // A client that stood still meanwhile knows no better.
+    // The stale read is valid if the client was paused in between.
     let mut rules = believing();
     rules.still.push(Span {
         client: ClientId(0),
@@ -292,7 +292,7 @@ fn an_overwrite_that_is_lost_or_read_too_late() {
     then((6, 7), 2).holds(&strict());
     then((6, 7), 1).lies(&strict(), "lost, or a read was stale");
     then((6, 7), 9).lies(&strict(), "never written");
-    // Nobody has read the new one yet, and it is acknowledged all the same.
+    // The new value is acknowledged although nobody has read it yet.
     let mut unread = Told::default();
     unread
         .was(0, (0, 1), Op::Write(CELL, Token(1)), Answer::Done)
@@ -393,7 +393,7 @@ fn two_holders_of_one_lock_and_a_write_under_it_that_is_lost() {
     two(5, 6, 1).holds(&strict());
     two(3, 6, 1).lies(&strict(), "held the lock from");
     two(5, 6, 0).lies(&strict(), "the next holder read");
-    // One that stood still was told late of a write that it had made in time; it had the lock then.
+    // A paused holder received the acknowledgement late, but wrote while it still had the lock.
     let mut still = strict();
     still.still.push(Span {
         client: ClientId(0),
@@ -407,7 +407,7 @@ fn two_holders_of_one_lock_and_a_write_under_it_that_is_lost() {
     let mut torn = two(5, 6, 1);
     torn.was(0, (21, 22), section(3), Answer::Torn("zeros".to_owned()));
     torn.lies(&strict(), "a torn number");
-    // Who was killed may have written before the next one had the lock.
+    // A killed client may have written before the next holder took the lock.
     let mut killed_between = two(8, 9, 7);
     killed_between.failed(0, (6, 7), section(7), "killed");
     killed_between.holds(&killed(0));

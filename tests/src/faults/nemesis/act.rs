@@ -1,4 +1,4 @@
-//! One fault: making it and letting it go.
+//! Injects and clears a single fault.
 
 use std::sync::Arc;
 
@@ -10,18 +10,18 @@ use crate::faults::history::Time;
 use crate::faults::plan::{Fault, Peer, Way};
 use crate::faults::seats::Client;
 
-/// A fault that lasts.
+/// A fault that has been injected and not yet cleared.
 #[derive(Debug)]
 pub(super) struct Hold {
     pub fault: Fault,
     pub from: Time,
-    /// Names of hosts, for people.
+    /// Comma-separated names of the affected hosts, for the log.
     pub whom: String,
-    /// The same.
+    /// Names of the affected hosts.
     pub hosts: Vec<String>,
 }
 
-/// Makes it; nothing, when its victim is down already.
+/// Injects `fault` and returns a handle for clearing it, or `None` if the target is already down.
 pub(super) fn make(
     cluster: &Cluster,
     clients: &[Arc<Client>],
@@ -39,7 +39,7 @@ pub(super) fn make(
         }
         Fault::Stop(whom) => {
             peer(whom).brickd_pid()?;
-            // One that is frozen as well would not hear it.
+            // A frozen process would not handle the signal.
             peer(whom).thaw_brickd();
             peer(whom).stop_brickd();
             hosts.push(peer(whom));
@@ -110,10 +110,11 @@ pub(super) fn make(
     })
 }
 
-/// Lets it go. What another fault has let go or killed meanwhile stays so.
+/// Clears an active fault: restarts, thaws, reconnects or remounts its targets. Skips a target that
+/// another fault has already restarted or killed.
 ///
 /// # Errors
-/// In words, when a client cannot be mounted again.
+/// Returns the mount error if a killed client cannot be mounted again.
 pub(super) fn let_go(
     cluster: &Cluster,
     clients: &[Arc<Client>],
@@ -157,7 +158,7 @@ fn cut(host: &Host, way: Way) {
     }
 }
 
-/// `wanted`, or another peer if that is the same one.
+/// Returns `wanted`, or any other peer if `wanted` is the same host as `one`.
 fn some_other<'a>(cluster: &'a Cluster, one: &Host, wanted: &'a Host) -> &'a Host {
     let different = |host: &&Host| host.name != one.name;
     let mut others = all_peers(cluster).filter(different);

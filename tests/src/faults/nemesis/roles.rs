@@ -1,4 +1,4 @@
-//! Which host plays which part at this moment.
+//! Resolves roles such as primary or registry leader to the hosts that currently hold them.
 
 use mortar_proto::control::CopyRole;
 use mortar_proto::registry::Epoch;
@@ -8,7 +8,7 @@ use crate::faults::plan::Peer;
 
 const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
 
-/// The parts, by name of the host.
+/// The name of the host that holds each role.
 #[derive(Clone, Debug)]
 pub(in crate::faults) struct Roles {
     pub primary: String,
@@ -18,7 +18,8 @@ pub(in crate::faults) struct Roles {
 }
 
 impl Roles {
-    /// As the peers that answer say. Who cannot be found is some other peer than the primary.
+    /// Queries the running peers for the current roles. An unknown backup or healing replica
+    /// defaults to a peer other than the primary, and an unknown leader to the primary.
     pub fn find(cluster: &Cluster) -> Self {
         let newest = peers(cluster)
             .filter_map(epoch_of)
@@ -49,7 +50,7 @@ impl Roles {
         }
     }
 
-    /// The host of that part.
+    /// Returns the name of the host that holds the role `peer`.
     pub fn host(&self, peer: Peer) -> &str {
         match peer {
             Peer::Primary => &self.primary,
@@ -68,12 +69,13 @@ pub(super) fn peers(cluster: &Cluster) -> impl Iterator<Item = &Host> {
         .filter(|host| host.brickd_pid().is_some())
 }
 
-/// All peers, whether their brickd runs or not.
+/// Returns all peers, whether or not their brickd is running.
 pub(super) fn all_peers(cluster: &Cluster) -> impl Iterator<Item = &Host> {
     PEERS.iter().map(|name| cluster.host(name))
 }
 
-/// The epoch, its primary's host and the hosts of its copies in sync.
+/// Returns the first replica set's epoch in the registry view of `host`, with the host names of its
+/// primary and its in-sync replicas. Returns `None` if the view is unavailable or incomplete.
 fn epoch_of(host: &Host) -> Option<(Epoch, (String, Vec<String>))> {
     let view = host.view().ok()?;
     let volume = view.volumes.get(VOLUME)?;
@@ -92,7 +94,7 @@ fn epoch_of(host: &Host) -> Option<(Epoch, (String, Vec<String>))> {
     Some((epoch, (primary, in_sync)))
 }
 
-/// The host of a copy that does not serve.
+/// Returns the host of a replica that is neither primary nor backup, if there is one.
 fn unserving(cluster: &Cluster) -> Option<String> {
     states(cluster).into_iter().find_map(|(host, role)| {
         let serves = matches!(role, CopyRole::CopyPrimary | CopyRole::CopyBackup);
@@ -109,7 +111,7 @@ fn states(cluster: &Cluster) -> Vec<(String, CopyRole)> {
         .collect()
 }
 
-/// Whether a copy is being healed at this moment.
+/// Returns whether any replica is being healed right now.
 pub(super) fn a_heal_runs(cluster: &Cluster) -> bool {
     states(cluster)
         .iter()

@@ -1,5 +1,5 @@
-//! A whole set is restored from its backup, or lost. Nothing of the other sets may be destroyed, and
-//! root must find it.
+//! Restores a whole replica set from its backup, or loses it. No file of the other sets may be
+//! destroyed, and root must be able to find each one.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +18,11 @@ pub fn strike(
 ) -> Result<(), String> {
     pool.cluster.lives_on();
     if pool.cluster.volume(VOLUME).rebalance.is_some() {
-        // It may have completed.
+        // The rebalance may have completed already.
         pool.cluster
             .mortar(PEERS[0], &format!("volume rebalance {VOLUME} stop"));
     }
-    // A file that is in the victim too is in the middle of a migration.
+    // A file that is also in the victim set is being migrated.
     let in_victim = stored_in(pool, |set| set == pool.victim);
     let mut survivors = stored_in(pool, |set| set != pool.victim);
     let promised = |id: &String| {
@@ -44,7 +44,7 @@ pub fn strike(
         pool.cluster.lives_on();
         let tree = Tree::read(mount.path());
         match survivors.iter().find(|id| !tree.has(id)) {
-            Some(id) if !is_reported_unreachable(pool) => Err(format!("no mount shows {id}")),
+            Some(id) if !is_reported_unreachable(pool) => Err(format!("{id} is not visible in the mount")),
             _ => Ok(tree),
         }
     });
@@ -55,15 +55,15 @@ pub fn strike(
     let tree = tree.map_err(failed)?;
     if let Some(path) = tree.corrupt.first() {
         return Err(failed(format!(
-            "{} has bytes that nobody wrote",
+            "{} contains data that was never written",
             path.display()
         )));
     }
     for id in &survivors {
         let found = match (tree.named.contains_key(id), tree.has(id)) {
-            (true, _) => "survivors in their place",
+            (true, _) => "survivors in place",
             (false, true) => "survivors in quarantine",
-            (false, false) => "survivors only in a brick",
+            (false, false) => "survivors only on a brick",
         };
         counts.add(found, 1);
     }
@@ -76,7 +76,7 @@ pub fn strike(
     mount.unmount();
     match worked.status.success() {
         true => Ok(()),
-        false => Err(failed(format!("the volume does not work: {worked}"))),
+        false => Err(failed(format!("the volume is unusable: {worked}"))),
     }
 }
 
@@ -88,7 +88,7 @@ fn restore(pool: &Pool<'_>) -> &'static str {
 fn give_up(pool: &Pool<'_>, random: &mut Random) -> Result<&'static str, String> {
     pool.with_victim_down("rm -r $b");
     let bricks = pool.specs(pool.victim);
-    // The registry may need a new leader first.
+    // The registry may have to elect a leader first.
     eventually(|| {
         let words = format!("volume reset-brick {VOLUME} {} start", bricks[0]);
         let ran = pool.cluster.mortar(PEERS[0], &words);
@@ -99,7 +99,7 @@ fn give_up(pool: &Pool<'_>, random: &mut Random) -> Result<&'static str, String>
             "volume remove-brick {VOLUME} {} force",
             bricks.join(" ")
         ));
-        return Ok("sets given up by remove-brick");
+        return Ok("sets abandoned with remove-brick");
     }
     pool.mortar(&format!("volume reset-brick {VOLUME} {} start", bricks[1]));
     for brick in bricks {
@@ -107,10 +107,11 @@ fn give_up(pool: &Pool<'_>, random: &mut Random) -> Result<&'static str, String>
             "volume reset-brick {VOLUME} {brick} {brick} commit force"
         ));
     }
-    Ok("sets given up by reset-brick")
+    Ok("sets abandoned with reset-brick")
 }
 
-/// The whole files in the first brick of each of these sets.
+/// Returns the ids of the directories and complete files on the first brick of each replica set
+/// that `is_wanted` selects.
 fn stored_in(pool: &Pool<'_>, is_wanted: impl Fn(usize) -> bool) -> BTreeSet<String> {
     let sets = (0..pool.sets).filter(|set| is_wanted(*set));
     let bricks = sets.map(|set| pool.hosts(set)[0].brick(&Pool::folder(set)));
@@ -119,7 +120,8 @@ fn stored_in(pool: &Pool<'_>, is_wanted: impl Fn(usize) -> bool) -> BTreeSet<Str
         .collect()
 }
 
-/// A restore can close a cycle of directories, which no quarantine shows.
+/// Returns whether `volume check` reports a directory cycle and no other unreachable object. A
+/// restore can create such a cycle, which the quarantine does not show.
 fn is_reported_unreachable(pool: &Pool<'_>) -> bool {
     let said = pool
         .cluster

@@ -1,4 +1,4 @@
-//! What happens to the pool while programs work.
+//! The events that are injected into the pool while the workers run.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,27 +8,27 @@ use super::PEERS;
 use crate::cluster::{CLI_WITHIN, Cluster, Host, VOLUME};
 use crate::simulator::Random;
 
-/// The hosts of each set. The third set is added later.
+/// The hosts of each replica set. The third set is added later.
 const SETS: [[&str; 2]; 3] = [["gfs01", "gfs02"], ["gfs03", "gfs04"], ["gfs02", "gfs03"]];
-/// On both sides of the 5 s after which a silent host is given up.
+/// Range of fault durations. It spans the 5 s after which a silent host is evicted.
 const FAULT_MS: (u64, u64) = (1_000, 8_000);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// The hosts of sets 0 and 1 cannot reach each other. Clients reach all.
+    /// Partitions the hosts of set 0 from those of set 1. Clients still reach all hosts.
     CutBetweenSets,
     KillHost,
     KillSet,
     Grow,
     Rebalance,
-    /// The bricks of the set that the disaster will hit are copied.
+    /// Backs up the bricks of the set that the disaster will hit.
     BackUpSet,
-    /// All data directories are lost, and the registry comes from a backup of its first moment.
+    /// Wipes all data directories and restores the registry from its initial backup.
     OldRegistry,
 }
 
 impl Event {
-    /// Three faults, a backup, and some of the other events, in any order.
+    /// Generates a random sequence of three faults, a set backup and some of the other events.
     pub fn plan(random: &mut Random) -> Vec<Event> {
         use Event::{BackUpSet, CutBetweenSets, Grow, KillHost, KillSet, OldRegistry, Rebalance};
         let mut fault = || [CutBetweenSets, KillHost, KillSet][random.below(3)];
@@ -48,13 +48,13 @@ impl Event {
 
     pub fn name(self) -> &'static str {
         match self {
-            Event::CutBetweenSets => "cuts between sets",
+            Event::CutBetweenSets => "partitions between sets",
             Event::KillHost => "killed hosts",
             Event::KillSet => "killed sets",
             Event::Grow => "added sets",
             Event::Rebalance => "rebalances",
             Event::BackUpSet => "backups of a set",
-            Event::OldRegistry => "old registries",
+            Event::OldRegistry => "restores of an old registry",
         }
     }
 }
@@ -62,13 +62,14 @@ impl Event {
 pub struct Pool<'a> {
     pub cluster: &'a Cluster,
     pub sets: usize,
-    /// The set that the disaster hits.
+    /// Index of the replica set that the disaster hits.
     pub victim: usize,
     registry_backup: PathBuf,
 }
 
 impl<'a> Pool<'a> {
-    /// A volume of two sets.
+    /// Creates a pool with a volume of two replica sets, picks the victim set, and backs up the
+    /// registry.
     pub fn found(cluster: &'a Cluster, random: &mut Random) -> Self {
         let pool = Pool {
             cluster,
@@ -101,7 +102,8 @@ impl<'a> Pool<'a> {
         self.cluster.mortar(PEERS[0], words).ok()
     }
 
-    /// Runs a script beside each brick of the victim, while its hosts are down. `$b` is the brick.
+    /// Kills the hosts of the victim set, runs `script` in the parent directory of each of its
+    /// bricks, and restarts the hosts. `$b` is the brick directory.
     pub fn with_victim_down(&self, script: &str) {
         let hosts = self.hosts(self.victim);
         hosts.iter().for_each(|host| host.freeze_brickd());
@@ -113,7 +115,7 @@ impl<'a> Pool<'a> {
         hosts.iter().for_each(|host| host.start_brickd());
     }
 
-    /// Returns when all replicas are in sync again.
+    /// Injects `event` while the workers run, then waits until all replicas are in sync.
     pub fn during_work(&mut self, event: Event, random: &mut Random) {
         let lasts = Duration::from_millis(random.between(FAULT_MS.0, FAULT_MS.1));
         let kill = |hosts: &[&Host]| {
@@ -152,7 +154,7 @@ impl<'a> Pool<'a> {
         self.cluster.wait_in_sync(VOLUME);
     }
 
-    /// What needs the volume unmounted.
+    /// Injects `event` if it needs the volume unmounted, as restoring an old registry does.
     pub fn after_work(&self, event: Event) {
         if event != Event::OldRegistry {
             return;
@@ -160,7 +162,7 @@ impl<'a> Pool<'a> {
         let peers = PEERS.map(|name| self.cluster.host(name));
         peers.iter().for_each(|host| host.kill_brickd());
         for host in peers {
-            fs::remove_dir_all(host.data_dir()).expect("the data directory");
+            fs::remove_dir_all(host.data_dir()).expect("remove the data directory");
             host.start_brickd();
         }
         self.mortar(&format!(

@@ -1,7 +1,8 @@
-//! What a program was promised, and what a mount or a brick shows.
+//! The expected location of each file and directory, and the tree actually found on a mount or
+//! brick.
 //!
-//! A directory keeps its unique name for life. A file is written once, and its content says which
-//! file it is. So each can be recognized wherever it is found.
+//! A directory never changes its unique name. A file is written once, and its content identifies
+//! it. Each can therefore be recognized wherever it is found.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,44 +10,45 @@ use std::path::{Path, PathBuf};
 
 use mortar_common::name::{PRIVATE_DIR, QUARANTINE_DIR};
 
-/// The key of the mount's root among the directories.
+/// The id of the mount's root directory.
 pub const ROOT: &str = "/";
-/// Deeper than any program nests directories. A restore can make the tree endless.
+/// Depth limit for a walk, deeper than any worker nests. A restore can create a directory cycle.
 const DEPTH_MAX: usize = 40;
 
-/// An entry of a directory.
+/// A directory entry: the parent directory's id and the name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Place {
     pub directory: String,
     pub name: String,
 }
 
-/// Where a file or directory may be; `None` = nowhere. There are several after a call whose outcome
-/// is unknown. The program leaves it alone then.
+/// The possible locations of a file or directory; `None` means that it does not exist. There are
+/// several after a call with an unknown outcome, and the worker then stops using the object.
 pub type Places = Vec<Option<Place>>;
 
-/// By the ids of files, which begin with `f`, and the names of directories.
+/// The possible locations by object id. File ids start with `f`; a directory's id is its name.
 #[derive(Default)]
 pub struct Ledger(pub BTreeMap<String, Places>);
 
-/// The content of a file. One in eight is large enough for several requests.
+/// Returns the content of the file `id`. One file in eight is large enough to need several
+/// requests.
 pub fn content(id: &str) -> Vec<u8> {
     let is_large = id.bytes().map(usize::from).sum::<usize>() % 8 == 0;
     let line = format!("{id}\n");
     line.repeat(if is_large { 20_000 } else { 50 }).into_bytes()
 }
 
-/// All that is below a directory.
+/// The result of walking a directory tree.
 #[derive(Default)]
 pub struct Tree {
-    /// Whole files and directories, outside of the quarantine.
+    /// Locations of the directories and complete files outside the quarantine.
     pub named: BTreeMap<String, Vec<Place>>,
-    /// The same inside it.
+    /// Locations of the directories and complete files inside the quarantine.
     pub quarantined: BTreeMap<String, Vec<Place>>,
-    /// Relative to the top.
+    /// Path of each directory, relative to the root of the walk.
     pub paths: BTreeMap<String, PathBuf>,
     pub errors: Vec<String>,
-    /// Files that are no prefix of what any program wrote.
+    /// Files whose content is not a prefix of anything that a worker wrote.
     pub corrupt: Vec<PathBuf>,
 }
 
@@ -58,12 +60,12 @@ impl Tree {
         tree
     }
 
-    /// Whether a file or directory is anywhere.
+    /// Returns whether the file or directory `id` was found, in the quarantine or outside it.
     pub fn has(&self, id: &str) -> bool {
         self.named.contains_key(id) || self.quarantined.contains_key(id)
     }
 
-    /// All files and directories, wherever they are.
+    /// Returns the ids of all files and directories found, including quarantined ones.
     pub fn into_ids(self) -> impl Iterator<Item = String> {
         self.named.into_keys().chain(self.quarantined.into_keys())
     }
@@ -100,7 +102,8 @@ impl Tree {
         }
     }
 
-    /// The id of a file, if it is whole.
+    /// Reads the file at `path` and returns its id, or `None` if it is unreadable or incomplete.
+    /// Records read errors and corrupt content.
     fn identify(&mut self, top: &Path, path: &Path) -> Option<String> {
         let bytes = fs::read(top.join(path));
         let bytes = bytes.map_err(|error| self.errors.push(format!("{}: {error}", path.display())));
@@ -115,24 +118,26 @@ impl Tree {
 }
 
 impl Ledger {
-    /// Everything is in one of its places, and in no other.
+    /// Checks that no file in `tree` is corrupt, and that each object is at exactly one of its
+    /// possible locations.
     pub fn verify(&self, tree: &Tree) -> Result<(), String> {
         if let Some(path) = tree.corrupt.first() {
-            return Err(format!("{} has bytes that nobody wrote", path.display()));
+            return Err(format!("{} contains data that was never written", path.display()));
         }
         for (id, places) in &self.0 {
             let found = tree.named.get(id).map_or(&[][..], Vec::as_slice);
             if found.len() > 1 || !places.contains(&found.first().cloned()) {
                 let quarantined = tree.quarantined.get(id);
                 return Err(format!(
-                    "{id} must be at one of {places:?}, and is at {found:?} (in quarantine: {quarantined:?})"
+                    "{id} should be at one of {places:?}, but is at {found:?} (in quarantine: \
+                     {quarantined:?})"
                 ));
             }
         }
         Ok(())
     }
 
-    /// The ids that have exactly one place, with it.
+    /// Returns the id and location of each object whose location is known for certain.
     pub fn certain(&self) -> impl Iterator<Item = (&String, &Place)> {
         self.0.iter().filter_map(|(id, places)| match &places[..] {
             [Some(place)] => Some((id, place)),

@@ -1,4 +1,4 @@
-//! A program that works on files and directories of its own, and keeps a ledger of them.
+//! A worker that operates on its own files and directories and tracks their locations in a ledger.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,9 +17,9 @@ use crate::cluster::{Running, signal_process};
 use crate::simulator::Random;
 
 const DIRECTORIES: usize = 10;
-/// With more files, the program unlinks some.
+/// The worker unlinks files only while it has more than this many.
 const FILES: usize = 40;
-/// Between two operations. Most of a history is waiting, so several can run at once.
+/// Range of the delay between two operations. A history mostly sleeps, so several can run at once.
 const PAUSE_MS: (u64, u64) = (10, 60);
 
 pub struct Program {
@@ -28,7 +28,7 @@ pub struct Program {
     names: u64,
     pub ledger: Ledger,
     pub counts: Counts,
-    /// Its directories, open while it works: their paths may be unknown.
+    /// The worker's directories, held open while it runs because their paths may be unknown.
     open: BTreeMap<String, File>,
 }
 
@@ -44,7 +44,8 @@ impl Program {
         }
     }
 
-    /// Works until `stop` is set. `tree` says where its directories are now.
+    /// Runs random operations on `mount` until `stop` is set. `tree` gives the current paths of the
+    /// worker's directories. Fails if no operation succeeded.
     pub fn work(&mut self, mount: &Path, tree: &Tree, stop: &AtomicBool) -> Result<(), String> {
         let own = |name: &str| {
             name == ROOT
@@ -55,7 +56,7 @@ impl Program {
                     .is_some_and(|it| !it.contains(&None))
         };
         for (name, path) in tree.paths.iter().filter(|(name, _)| own(name)) {
-            // An interrupted rename may have moved it since.
+            // An interrupted rename may have moved the directory since the walk.
             if let Ok(directory) = File::open(mount.join(path)) {
                 self.open.insert(name.clone(), directory);
             }
@@ -67,7 +68,7 @@ impl Program {
                 if done {
                     "operations"
                 } else {
-                    "operations that failed"
+                    "failed operations"
                 },
                 1,
             );
@@ -77,7 +78,7 @@ impl Program {
         self.open.clear();
         match self.counts.of("operations") > before {
             true => Ok(()),
-            false => Err(format!("no operation of program {} has succeeded", self.id)),
+            false => Err(format!("no operation of worker {} succeeded", self.id)),
         }
     }
 
@@ -100,7 +101,8 @@ impl Program {
         }
     }
 
-    /// A file or a directory whose place is known.
+    /// Picks a random file (`kind` is `f`) or directory (`d`) whose location is certain and whose
+    /// parent is open.
     fn pick(&mut self, kind: char) -> Option<(String, Place)> {
         let fits = |(id, place): &(&String, &Place)| {
             id.starts_with(kind) && self.open.contains_key(&place.directory)
@@ -123,7 +125,8 @@ impl Program {
         }
     }
 
-    /// Valid in child processes too.
+    /// Returns a `/proc` path to `place` through its parent's descriptor. The path is also valid in
+    /// child processes.
     fn path(&self, place: &Place) -> PathBuf {
         let fd = self.open[&place.directory].as_raw_fd();
         format!("/proc/{}/fd/{fd}/{}", std::process::id(), place.name).into()
@@ -144,7 +147,8 @@ impl Program {
         result.is_ok()
     }
 
-    /// In the root, where names are spread over the sets.
+    /// Creates a directory in the root, whose entries are spread over the replica sets. Returns
+    /// whether that succeeded.
     fn mkdir(&mut self) -> bool {
         let mut place = self.new_place('d');
         if self.open.contains_key(ROOT) {
@@ -173,7 +177,7 @@ impl Program {
 
     fn rename(&mut self, id: &str, from: Place, to: Place) -> bool {
         match std::fs::rename(self.path(&from), self.path(&to)) {
-            // Into itself.
+            // The target is inside the directory being moved.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => true,
             renamed => self.note(id, &renamed, Some(from), Some(to)),
         }
@@ -187,14 +191,15 @@ impl Program {
         to == from || self.rename(id, from, to)
     }
 
-    /// Kills `mv` at some point, and creates a file under the name that it was to give. If that
-    /// succeeds, the rename must never replace it.
+    /// Kills `mv` at a random point during a rename, then creates a file under the target name. If
+    /// that create succeeds, the rename must never replace the file. Returns whether the rename or
+    /// the create succeeded.
     fn kill_a_rename(&mut self, id: &str, from: Place) -> bool {
         let to = self.new_place('n');
         let mut command = Command::new("mv");
         command.arg("-T").args([self.path(&from), self.path(&to)]);
         let mut mv = Running::start(command);
-        // Early, or when it has waited for a set for some time.
+        // Kill it early, or after it has been blocked on a replica set for a while.
         let patience_ms = match self.random.chance(30) {
             true => self.random.between(0, 6),
             false => self.random.between(100, 1_000),

@@ -1,5 +1,5 @@
-//! Places in one file that are overwritten as a whole and read by everybody: small ones of a page,
-//! and large ones, which also give a heal something to do.
+//! A workload in which all clients overwrite and read whole cells of one file. Small cells are one
+//! page; large ones also give heals some work.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -30,7 +30,7 @@ fn place(cell: Cell) -> (u64, usize) {
 }
 
 pub(super) fn prepare(seat: &Seat, folder: &Path) {
-    let file = File::create_new(folder.join("cells")).expect("the file of cells");
+    let file = File::create_new(folder.join("cells")).expect("create the cell file");
     for cell in (0..SMALL + LARGE).map(Cell) {
         let value = token(seat.client.id, 0xff, u64::from(cell.0));
         let (at, len) = place(cell);
@@ -57,7 +57,7 @@ fn read(seat: &Seat, root: &Root, cell: Cell) {
 
 impl Program for Cells {
     fn step(&mut self, seat: &mut Seat, root: &Root) {
-        // Most changes meet on few cells, some make the heal longer.
+        // Most operations contend on a few small cells; the rest make heals longer.
         let cell = if seat.random.chance(70) {
             Cell(seat.random.below(usize::from(SMALL)) as u16)
         } else {

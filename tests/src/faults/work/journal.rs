@@ -1,4 +1,4 @@
-//! A journal that all clients append to, some of it fsynced record by record.
+//! A workload in which all clients append to one journal and fsync some of the records.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,13 +13,14 @@ const PROGRAM: u8 = 2;
 
 #[derive(Default)]
 pub(super) struct Journal {
-    /// Open for as long as its mount lives, through every failover.
+    /// The journal and its mount generation. It stays open across failovers until the mount is
+    /// killed.
     file: Option<(u64, File)>,
     appended: u64,
 }
 
 pub(super) fn prepare(folder: &Path) {
-    File::create_new(folder.join("journal")).expect("the journal");
+    File::create_new(folder.join("journal")).expect("create the journal");
 }
 
 pub(super) fn read_all(seat: &Seat, root: &Root) {
@@ -29,7 +30,7 @@ pub(super) fn read_all(seat: &Seat, root: &Root) {
     });
 }
 
-/// The records; a torn one in words.
+/// Parses the journal into records, or describes the first torn record.
 fn records_of(bytes: &[u8]) -> Result<Vec<Token>, String> {
     let mut records = Vec::new();
     for (number, bytes) in bytes.chunks(RECORD_BYTES).enumerate() {

@@ -1,4 +1,4 @@
-//! Names that several clients make, replace, move and remove.
+//! A workload in which several clients create, replace, rename and remove the same names.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -9,7 +9,7 @@ use crate::faults::history::{Answer, Name, Op, Space, Token};
 use crate::faults::seats::{Root, Seat};
 
 const NAMES: u8 = 8;
-/// Names of [`Space::Files`] in each of its folders.
+/// Number of names of [`Space::Files`] in each of its directories.
 const NAMES_A_FOLDER: u8 = 4;
 const PROGRAM: u8 = 3;
 const ID: &str = "id";
@@ -21,7 +21,7 @@ pub(super) struct Names {
 
 pub(super) fn prepare(folder: &Path) {
     for name in ["files0", "files1", "trees", "private"] {
-        fs::create_dir(folder.join(name)).expect("a folder");
+        fs::create_dir(folder.join(name)).expect("create a workload directory");
     }
 }
 
@@ -36,7 +36,7 @@ fn path_of(folder: &Path, name: Name) -> PathBuf {
     }
 }
 
-/// A place that nobody else knows.
+/// Returns a staging path for `token` that no other worker uses.
 fn private(folder: &Path, token: Token) -> PathBuf {
     folder.join(format!("private/{:016x}", token.0))
 }
@@ -85,7 +85,7 @@ fn list(seat: &Seat, folder: &Path, space: Space) {
                     .and_then(|name| name.strip_prefix('n')?.parse().ok());
                 match index {
                     Some(index) => names.push(Name { space, index }),
-                    None => return Ok(Answer::Torn(format!("a name {}", name.display()))),
+                    None => return Ok(Answer::Torn(format!("unexpected name {}", name.display()))),
                 }
             }
         }
@@ -168,7 +168,7 @@ impl Names {
             0 => {
                 let token = self.next(seat);
                 let whole = private(folder, token);
-                let prepared = seat.run(Op::Other("make a tree"), || {
+                let prepared = seat.run(Op::Other("create a tree"), || {
                     fs::create_dir(&whole)?;
                     fs::write(whole.join(ID), content(token)).map(|()| Answer::Done)
                 });
@@ -205,7 +205,7 @@ fn move_name(seat: &mut Seat, folder: &Path, from: Name) {
     });
 }
 
-/// Removes a tree that is this program's alone.
+/// Removes a staged directory and its one file. No other worker uses the directory.
 fn remove_tree(seat: &Seat, tree: &Path) {
     seat.run(Op::Other("remove a tree"), || {
         fs::remove_file(tree.join(ID))?;

@@ -1,4 +1,4 @@
-//! An `SQLite` database that all clients insert into.
+//! A workload in which all clients insert into one `SQLite` database.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::faults::seats::{Root, Seat};
 use crate::sqlite::Sqlite;
 
 const PROGRAM: u8 = 5;
-/// How long a transaction waits for the others, ms: longer than any fault.
+/// `SQLite` busy timeout in ms, longer than any fault.
 const BUSY_MS: u32 = 600_000;
 
 #[derive(Default)]
@@ -58,7 +58,7 @@ impl Rows {
                 sqlite
             }
         };
-        // The last line is printed when the commit was done.
+        // The last line is printed after the commit has completed.
         let [number, _done] = sqlite.ask_for(&format!(
             "BEGIN IMMEDIATE; INSERT INTO t VALUES({}); UPDATE c SET n = n + 1; SELECT n FROM c; \
              COMMIT; SELECT 'done';",
@@ -68,7 +68,7 @@ impl Rows {
         number
             .parse()
             .map(Answer::Number)
-            .map_err(|_| format!("sqlite3 said {number}"))
+            .map_err(|_| format!("unexpected sqlite3 output: {number}"))
     }
 }
 

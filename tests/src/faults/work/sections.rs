@@ -1,4 +1,4 @@
-//! Locks that guard a number: each holder reads it, writes the next one, and lets go.
+//! A workload of critical sections: each lock holder reads a value, writes a new one and unlocks.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,9 +14,9 @@ use crate::faults::seats::{Root, Seat};
 
 const BYTES: usize = 64;
 const PROGRAM: u8 = 4;
-/// What the files hold at first.
+/// The initial content of the lock files.
 const NOBODY: Token = Token(0);
-/// Longest time between reading and writing, ms.
+/// Maximum delay between the read and the write, in ms.
 const THINKS_MS: u64 = 8;
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(super) struct Sections {
 
 pub(super) fn prepare(folder: &Path) {
     for lock in [Lock::Flock, Lock::Fcntl] {
-        fs::write(folder.join(file_of(lock)), bytes_of(NOBODY, BYTES)).expect("a lock's file");
+        fs::write(folder.join(file_of(lock)), bytes_of(NOBODY, BYTES)).expect("create a lock file");
     }
 }
 
@@ -37,8 +37,9 @@ fn file_of(lock: Lock) -> &'static str {
     }
 }
 
-/// Goes through the section. That it was held counts until its write was acknowledged: who is put
-/// out later has written nothing since.
+/// Runs one critical section: locks `path`, reads its token, sleeps, writes the token `wrote` and
+/// unlocks. The lock counts as held only until the write is acknowledged, since a client evicted
+/// later has written nothing more.
 fn go_through(
     history: &History,
     path: &Path,
@@ -61,7 +62,7 @@ fn go_through(
     std::thread::sleep(thinks);
     file.write_all_at(&bytes_of(wrote, BYTES), 0)?;
     let until = history.now();
-    // The lock goes with the file at the latest.
+    // If the unlock fails, closing the file releases the lock.
     let _ = match lock {
         Lock::Flock => flock(&file, FlockOperation::Unlock),
         Lock::Fcntl => fcntl_lock(&file, FlockOperation::Unlock),

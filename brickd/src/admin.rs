@@ -1,10 +1,10 @@
-//! The admin service: every command an administrator can give, carried out over the registry,
-//! the other peers and this host's bricks.
+//! The admin service: executes administrative commands using the registry, the other peers and this
+//! host's bricks.
 //!
-//! It decides nothing about epochs or data. A command either does what it says or refuses with a
-//! sentence and leaves nothing half-done. All calls are offered on the admin socket (root only)
-//! and, for now, on the port too, so that `mortar --host` works; the port is therefore to be
-//! reached by the pool's own network alone.
+//! It makes no decisions about epochs or data. A command either completes or fails with an error
+//! message and leaves no partial state. All RPCs are served on the admin socket (root only) and
+//! also on the TCP port, so that `mortar --host` works. The port should therefore be reachable only
+//! from the pool's own network.
 
 pub mod bricks;
 mod check;
@@ -54,33 +54,36 @@ pub use serve::{ServeError, serve_socket};
 
 /// Name of the admin socket in the data directory.
 pub const SOCKET_NAME: &str = "admin.sock";
-/// Where brickd keeps its data unless told otherwise.
+/// Default data directory of brickd.
 pub const DATA_DIR: &str = "/var/lib/mortar";
-/// The port of brickd unless told otherwise.
+/// Default TCP port of brickd.
 pub const PORT: u16 = 24017;
-/// Largest message of the control plane: a heal report holds 1000 paths of up to 4 KiB a brick.
+/// Maximum size of a control-plane message. A heal report holds 1000 paths of up to 4 KiB per
+/// brick.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// How long one question to a peer (or to this host's disks) may take. A frozen peer delays a
-/// command by this much and then counts as offline.
+/// Timeout of one request to a peer or to this host's disks. A frozen peer delays a command by this
+/// long and is then treated as offline.
 const PEER_ANSWER_MAX: Duration = Duration::from_millis(2500);
-/// How long a change of the registry may take: an election and a commit fit in easily.
+/// Timeout of a registry change. Leaves ample time for an election and a commit.
 const REGISTRY_ANSWER_MAX: Duration = Duration::from_secs(15);
-/// How long `volume start` waits for the bricks to be up before it answers all the same.
+/// How long `volume start` waits for the bricks to come online before it replies anyway.
 const START_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Calls to this host's bricks under way at once; a hung disk must not eat every thread.
+/// Maximum number of concurrent calls to this host's bricks, so that a hung disk cannot exhaust the
+/// thread pool.
 const LOCAL_CALLS_MAX: usize = 16;
 
-/// A boxed future, so that the traits below can be used as objects.
+/// A boxed future, which keeps the traits below usable as trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Why a command is not carried out: one sentence for the administrator. Nothing was changed.
+/// The error of a failed admin command: a message for the administrator. Nothing was changed,
+/// unless the message says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Refusal(pub String);
 
 impl Refusal {
-    /// From any sentence or error.
+    /// Creates a command error from any message or error value.
     pub fn new(sentence: impl ToString) -> Self {
         Refusal(sentence.to_string())
     }
@@ -92,60 +95,65 @@ impl From<InvalidOption> for Refusal {
     }
 }
 
-/// Why a change of the registry was not confirmed.
+/// The reason why a proposed registry change was not confirmed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// It was not made and will not be ("no quorum: 1 of 2 voters reachable").
+    /// The change was not applied and never will be ("no quorum: 1 of 2 voters reachable").
     #[error("{0}")]
     NotMade(String),
-    /// It may have been made, or may yet be: the answer was lost.
+    /// The reply was lost: the change may have been applied, or may be applied later.
     #[error("{0}")]
     Unknown(String),
 }
 
-/// What became of an invitation to the pool.
+/// The result of probing a host to add it to the pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invited {
-    /// It was alone and is now in the pool.
+    /// The host was in no pool and has joined this one.
     Joined,
-    /// It had lost its data directory and takes its old place; the words for it.
+    /// The host had lost its data directory and has rejoined as its former peer. Holds the message
+    /// for the administrator.
     Returned(String),
-    /// It is in this pool already, with this port.
+    /// The host is already in this pool. Holds its port.
     AlreadyMember(u32),
-    /// It is the host that was asked.
+    /// The probed host is this host.
     Itself,
 }
 
-/// What the admin service needs of the registry.
+/// The registry operations that the admin service depends on.
 pub trait Registry: Send + Sync + 'static {
-    /// The applied state of this peer; needs no quorum.
+    /// Returns the registry state that this peer has applied. Needs no quorum, so it may be stale.
     fn view(&self) -> Arc<View>;
-    /// The view as it is or became after this was called: needs a quorum. An error says why not.
+    /// Returns a registry view that is at least as recent as this call (a linearizable read). Fails
+    /// with the reason if there is no quorum.
     fn current_view(&self) -> BoxFuture<'_, Result<Arc<View>, String>>;
-    /// Peers of this pool that live in another generation of it: they are to be probed.
+    /// Returns the ids of the peers that are in a different pool generation since a `registry
+    /// recover`, and must be probed again.
     fn apart(&self) -> BTreeSet<u64>;
-    /// This host, as the pool knows it, or would if there were one yet.
+    /// Returns this host's peer record, or the record it would have if it is not in a pool yet.
     fn local(&self) -> Peer;
-    /// Makes one change. A refusal by the state itself is in the outcome.
+    /// Proposes one registry change and waits for the result. If the state machine rejects the
+    /// command, the reason is in the `Outcome`.
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>>;
-    /// What this peer finds out about the ways to the others.
+    /// Tests name resolution and connectivity from this peer to every other peer, for `mortar
+    /// doctor`.
     fn examine(&self) -> BoxFuture<'_, Examined>;
-    /// Who leads, who follows, who lags.
+    /// Returns the Raft status of the registry: the leader, the followers and their lag.
     fn status(&self) -> BoxFuture<'_, RegistryStatusReply>;
-    /// Brings the brickd at `host` (HOST or HOST:PORT) into the pool.
+    /// Adds the brickd at `host` (HOST or HOST:PORT) to the pool.
     fn invite(&self, host: String) -> BoxFuture<'_, Result<Invited, Refusal>>;
-    /// Takes a peer out of the pool; with `force` also one that does not answer.
+    /// Removes a peer from the pool. With `force`, also removes an unreachable peer.
     fn remove(&self, peer: PeerId, force: bool) -> BoxFuture<'_, Result<(), Refusal>>;
-    /// Starts a new generation of the pool from this peer's state alone. The sentence says what
-    /// was done.
+    /// Starts a new pool generation from this peer's registry state only (`registry recover`).
+    /// Returns a message that describes the result.
     fn recover(&self) -> BoxFuture<'_, Result<String, Refusal>>;
-    /// Starts a new generation of the pool that a view shows, from a peer that is in none.
+    /// Restores the pool from a saved `view` as a new generation. This peer must not be in a pool.
     fn restore(&self, view: View) -> BoxFuture<'_, Result<(), Refusal>>;
 }
 
-/// The way to another peer's `Pool` service.
+/// Provides gRPC channels to the `Pool` service of other peers.
 pub trait Peers: Send + Sync + 'static {
-    /// A channel to the peer's port; it may be connected only at its first use.
+    /// Returns a gRPC channel to `peer`. The channel may connect lazily, on first use.
     fn channel(&self, peer: &Peer) -> Result<Channel, Refusal>;
 }
 
@@ -159,7 +167,7 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Puts the service together.
+    /// Creates the admin service from the registry, the peer channels and this host's bricks.
     pub fn new(
         registry: Arc<dyn Registry>,
         peers: Arc<dyn Peers>,
@@ -174,7 +182,8 @@ impl AdminService {
         }
     }
 
-    /// The tonic service, for the socket and for the port.
+    /// Wraps the admin service in a tonic server, for use on both the admin socket and the TCP
+    /// port.
     pub fn server(&self) -> AdminServer<AdminService> {
         AdminServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -188,7 +197,8 @@ impl AdminService {
             .ok_or_else(|| Refusal(format!("Volume {name} does not exist")))
     }
 
-    /// Makes one change, bounded in time; a refusal of the state is a `NotMade`.
+    /// Proposes one registry change with a timeout. Returns `NotMade` if the state machine rejects
+    /// the change, and `Unknown` on timeout.
     async fn propose(
         &self,
         what: mortar_proto::registry::command::What,
@@ -196,8 +206,8 @@ impl AdminService {
         let command = Command { what: Some(what) };
         match tokio::time::timeout(REGISTRY_ANSWER_MAX, self.registry.propose(command)).await {
             Err(_) => Err(ProposeError::Unknown(format!(
-                "the registry did not answer in {} s, so it is not known whether the change was \
-                 made: look at 'mortar registry status' and 'mortar volume info'",
+                "the registry did not reply within {} s, so the change may or may not have been \
+                 applied: check 'mortar registry status' and 'mortar volume info'",
                 REGISTRY_ANSWER_MAX.as_secs()
             ))),
             Ok(Err(error)) => Err(error),

@@ -1,5 +1,5 @@
-//! The options a volume has: the one table behind `volume set`, `get`, `reset` and `set help`,
-//! and the typed values the rest of Mortar reads.
+//! Volume options: the table behind `volume set`, `get`, `reset` and `set help`, and the typed
+//! values that the rest of Mortar reads.
 
 mod hosts;
 mod pace;
@@ -13,44 +13,44 @@ use crate::split::decide::{Favorite, Unit};
 pub use hosts::{Clients, HostList};
 pub use pace::{Pace, Programs};
 
-/// Why there is no such option, or not with this value: one sentence for the administrator.
+/// The error for an unknown option or an invalid value: a message for the administrator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidOption(pub String);
 
-/// What values an option takes.
+/// The value type of an option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Whole seconds.
     Seconds,
     /// Whole percent.
     Percent,
-    /// Bytes; `64MiB`, `64MB` and `64M` are understood (all binary, as gluster has it).
+    /// Bytes. Accepts `64MiB`, `64MB` and `64M`, all as binary units, like GlusterFS.
     Bytes,
     /// A plain number.
     Count,
     /// `on` or `off` (also enable, disable, yes, no, true, false, 1, 0).
     Switch,
-    /// One of these words; its number is its place among them.
+    /// One of the listed keywords. The numeric value is its index in the list.
     Word(&'static [&'static str]),
-    /// Hosts, as [`HostList`] reads them.
+    /// A list of hosts in [`HostList`] syntax.
     Hosts,
 }
 
-/// One option. Numbers are in the unit of its kind.
+/// The definition of one option. Numbers are in the unit of its kind.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
-    /// The full name.
+    /// The full option name, such as `network.ping-timeout`.
     pub key: &'static str,
-    /// What values it takes.
+    /// The value type.
     pub kind: Kind,
     /// Lowest value allowed.
     pub min: u64,
     /// Highest value allowed.
     pub max: u64,
-    /// The value when it is not set, as it is printed.
+    /// The default value, as it is printed.
     pub default: &'static str,
-    /// What it does.
+    /// The description that `volume set help` prints.
     pub sentence: &'static str,
 }
 
@@ -60,7 +60,8 @@ const PING_TIMEOUT: Spec = Spec {
     min: 1,
     max: 60,
     default: "5",
-    sentence: "How long a peer or brick may be unreachable before the others go on without it. Bricks read it when they start.",
+    sentence: "Time after which an unreachable peer or brick is evicted and the other replicas \
+         continue without it. Takes effect when a brick starts.",
 };
 const STALL_TIMEOUT: Spec = Spec {
     key: "storage.stall-timeout",
@@ -68,7 +69,8 @@ const STALL_TIMEOUT: Spec = Spec {
     min: 1,
     max: 600,
     default: "20",
-    sentence: "How long a brick's disk may sit on one change before the brick is put out. Bricks read it when they start.",
+    sentence: "I/O timeout: a brick whose disk stalls on one change for this long is evicted. Takes \
+         effect when a brick starts.",
 };
 const RESERVE: Spec = Spec {
     key: "storage.reserve",
@@ -76,7 +78,8 @@ const RESERVE: Spec = Spec {
     min: 0,
     max: 50,
     default: "1",
-    sentence: "Share of a brick's bytes and inodes kept free, 256 MiB at least: writes into it get ENOSPC. Bricks read it when they start.",
+    sentence: "Percentage of a brick's space and inodes that is reserved, at least 256 MiB. Writes \
+         that would use it fail with ENOSPC. Takes effect when a brick starts.",
 };
 const SELF_HEAL: Spec = Spec {
     key: "cluster.self-heal-daemon",
@@ -84,7 +87,7 @@ const SELF_HEAL: Spec = Spec {
     min: 0,
     max: 1,
     default: "on",
-    sentence: "Whether copies that lack changes, and new ones, are healed by themselves.",
+    sentence: "Whether out-of-sync and new replicas are healed automatically.",
 };
 const IO_TIMEOUT: Spec = Spec {
     key: "client.io-timeout",
@@ -92,7 +95,8 @@ const IO_TIMEOUT: Spec = Spec {
     min: 0,
     max: 86_400,
     default: "0",
-    sentence: "How long a client waits for bricks before it answers EIO; 0 = until they serve.",
+    sentence: "How long a client waits for unavailable bricks before it returns EIO; 0 waits \
+         indefinitely.",
 };
 const INODE_LIMIT: Spec = Spec {
     key: "client.inode-limit",
@@ -100,7 +104,7 @@ const INODE_LIMIT: Spec = Spec {
     min: 1_000,
     max: 100_000_000,
     default: "500000",
-    sentence: "How many inodes a client remembers before it gives the oldest back to the kernel.",
+    sentence: "Number of inodes that a client caches before it asks the kernel to evict the oldest.",
 };
 const READDIR_MEMORY: Spec = Spec {
     key: "brick.readdir-memory",
@@ -108,7 +112,8 @@ const READDIR_MEMORY: Spec = Spec {
     min: 1 << 20,
     max: 16 << 30,
     default: "64MiB",
-    sentence: "Memory of a brick for sorted directory listings; beyond it they take several passes.",
+    sentence: "Memory limit per brick for sorted directory listings. Larger listings take several \
+         passes.",
 };
 
 const FAVORITE_CHILD: Spec = Spec {
@@ -117,7 +122,7 @@ const FAVORITE_CHILD: Spec = Spec {
     min: 0,
     max: 4,
     default: "none",
-    sentence: "Which version of a file that both sides of a split changed is taken without asking.",
+    sentence: "Policy that automatically picks the winning version of a file in split-brain.",
 };
 const SPLIT_UNIT: Spec = Spec {
     key: "cluster.split-unit",
@@ -125,7 +130,8 @@ const SPLIT_UNIT: Spec = Spec {
     min: 0,
     max: 1,
     default: "file",
-    sentence: "What is decided at once after a split; with volume nothing is merged (databases).",
+    sentence: "Granularity of split-brain resolution: per file, or the whole volume without merging \
+         (for databases).",
 };
 
 const SCRUB_FREQUENCY: Spec = Spec {
@@ -136,9 +142,10 @@ const SCRUB_FREQUENCY: Spec = Spec {
     min: 0,
     max: 6,
     default: "monthly",
-    sentence: "How often the replicas of every file are compared and checksummed. New files are within a day.",
+    sentence: "How often the replicas of every file are compared and checksummed. New files are \
+         scrubbed within a day.",
 };
-/// The seconds that the words of [`SCRUB_FREQUENCY`] stand for.
+/// The scrub interval in seconds for each keyword of [`SCRUB_FREQUENCY`], except `never`.
 const SCRUB_INTERVAL_SECS: [u64; 6] = [30 * 86_400, 14 * 86_400, 7 * 86_400, 86_400, 3_600, 60];
 
 const REBAL_THROTTLE: Spec = Spec {
@@ -147,7 +154,8 @@ const REBAL_THROTTLE: Spec = Spec {
     min: 0,
     max: 2,
     default: "normal",
-    sentence: "How much of its time a rebalance, or the move of a replica set, leaves to programs: most of it, half, or none.",
+    sentence: "How much of the time a rebalance or remove-brick pauses in favor of client I/O: most \
+         (lazy), half (normal) or none (aggressive).",
 };
 
 const REBAL_MIN_FILE_SIZE: Spec = Spec {
@@ -156,7 +164,8 @@ const REBAL_MIN_FILE_SIZE: Spec = Spec {
     min: 0,
     max: 1 << 50,
     default: "16KiB",
-    sentence: "A rebalance leaves smaller files where they are: a name that leads to another replica set takes room too.",
+    sentence: "Minimum size of a file that a rebalance migrates. The pointer that a migrated file \
+         leaves behind uses space too.",
 };
 
 const AUTH_ALLOW: Spec = Spec {
@@ -165,7 +174,7 @@ const AUTH_ALLOW: Spec = Spec {
     min: 0,
     max: 0,
     default: "*",
-    sentence: "Which hosts may mount the volume. Those of the pool always may.",
+    sentence: "Hosts that may mount the volume. The pool's own hosts are always allowed.",
 };
 const AUTH_REJECT: Spec = Spec {
     key: "auth.reject",
@@ -173,7 +182,7 @@ const AUTH_REJECT: Spec = Spec {
     min: 0,
     max: 0,
     default: "none",
-    sentence: "Which hosts may not mount the volume, also if auth.allow has them.",
+    sentence: "Hosts that may not mount the volume, even if auth.allow lists them.",
 };
 
 const ROOT_SQUASH: Spec = Spec {
@@ -182,10 +191,10 @@ const ROOT_SQUASH: Spec = Spec {
     min: 0,
     max: 1,
     default: "off",
-    sentence: "Whether root may do on a mount only what nobody (65534) may. Hosts of the pool are left out.",
+    sentence: "Map root on clients to the user nobody (65534). The pool's own hosts are exempt.",
 };
 
-/// Every option there is, in the order `volume set help` shows them.
+/// All volume options, in the order in which `volume set help` lists them.
 pub const TABLE: &[Spec] = &[
     PING_TIMEOUT,
     STALL_TIMEOUT,
@@ -204,13 +213,14 @@ pub const TABLE: &[Spec] = &[
     ROOT_SQUASH,
 ];
 
-/// Options that older peers would not heed: they are set when every peer knows them.
+/// The access-control options. Older peers would ignore them, so they can be set only when every
+/// peer supports them.
 pub const OF_ACCESS: [&str; 2] = [AUTH_ALLOW.key, AUTH_REJECT.key];
 
-/// An option that older clients would not heed.
+/// The name of the root squash option, which older clients would ignore.
 pub const ROOT_SQUASH_KEY: &str = ROOT_SQUASH.key;
 
-/// Whether root of clients is nobody.
+/// Returns whether `server.root-squash` is on, which maps root on clients to the user `nobody`.
 pub fn squashes_root(volume: &Volume) -> bool {
     value(volume, &ROOT_SQUASH) == 1
 }
@@ -218,17 +228,17 @@ pub fn squashes_root(volume: &Volume) -> bool {
 /// The name of the option that `volume heal V enable|disable` sets.
 pub const SELF_HEAL_KEY: &str = SELF_HEAL.key;
 
-/// Whether healing starts by itself.
+/// Whether self-heal starts automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SelfHeal {
-    /// It does.
+    /// Out-of-sync replicas are healed automatically.
     On,
-    /// It waits.
+    /// Healing is suspended.
     Off,
 }
 
-/// A volume's options as values. What is not set, or was set by a newer version to something this
-/// one cannot read, has its default.
+/// The typed option values of a volume. An option that is unset, or whose value from a newer
+/// release cannot be parsed, has its default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// `network.ping-timeout`.
@@ -247,7 +257,7 @@ pub struct Options {
     pub rebalance_pace: Pace,
     /// `cluster.rebal-min-file-size`.
     pub rebalance_file_bytes_min: u64,
-    /// `client.io-timeout`; `None` = wait.
+    /// `client.io-timeout`; `None` waits indefinitely.
     pub io_timeout_ms: Option<u64>,
     /// `client.inode-limit`.
     pub inode_limit: u64,
@@ -256,7 +266,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The options of a volume.
+    /// Parses the options of `volume`, using the default for any that is unset or invalid.
     pub fn of(volume: &Volume) -> Self {
         let value = |spec: &Spec| value(volume, spec);
         let io_timeout_secs = value(&IO_TIMEOUT);
@@ -293,19 +303,22 @@ impl Options {
     }
 }
 
-/// How often every file is scrubbed; `None` = never.
+/// Returns the interval at which every file of `volume` is scrubbed, or `None` if scrubbing is
+/// disabled.
 pub fn scrub_interval(volume: &Volume) -> Option<Duration> {
     let secs = SCRUB_INTERVAL_SECS.get(value(volume, &SCRUB_FREQUENCY) as usize);
     secs.copied().map(Duration::from_secs)
 }
 
-/// Whether two hosts that both went on alone merge what they changed. Of three copies only two can be
-/// compared: the operator chooses.
+/// Returns whether a split-brain of `volume` is merged file by file, which requires exactly two
+/// bricks and `cluster.split-unit` set to `file`. A merge can compare only two replicas; otherwise
+/// the administrator chooses one.
 pub fn merges_splits(volume: &Volume) -> bool {
     volume.bricks.len() == 2 && Options::of(volume).split_unit == Unit::File
 }
 
-/// The value of one option of a volume, in the unit of its kind (a switch is 1 or 0).
+/// Returns the numeric value of option `spec` for `volume`, in the option's unit (1 or 0 for a
+/// switch). Falls back to the default if it is unset or invalid.
 pub fn value(volume: &Volume, spec: &Spec) -> u64 {
     let set = volume
         .options
@@ -315,10 +328,10 @@ pub fn value(volume: &Volume, spec: &Spec) -> u64 {
         .unwrap_or(spec.min)
 }
 
-/// The option called `key`: by its full name, or by the part after the dot if only one has it.
+/// Looks up an option by its full name, or by the part after the dot if that is unambiguous.
 ///
 /// # Errors
-/// A sentence that names the nearest option.
+/// Fails for an unknown option, suggesting the closest name.
 pub fn find(key: &str) -> Result<&'static Spec, InvalidOption> {
     if let Some(spec) = TABLE.iter().find(|spec| spec.key == key) {
         return Ok(spec);
@@ -338,10 +351,11 @@ pub fn find(key: &str) -> Result<&'static Spec, InvalidOption> {
 }
 
 impl Spec {
-    /// Reads a value; the number is in the unit of the option's kind.
+    /// Parses and range-checks a value of this option. Returns the number in the option's unit, or
+    /// 0 for a host list.
     ///
     /// # Errors
-    /// A sentence with the range.
+    /// Fails for an invalid value, stating the allowed range.
     pub fn parse(&self, text: &str) -> Result<u64, InvalidOption> {
         let read = match self.kind {
             Kind::Seconds => number(text, &[("s", 1), ("sec", 1), ("min", 60)]),
@@ -361,7 +375,7 @@ impl Spec {
         match read {
             Some(value) if (self.min..=self.max).contains(&value) => Ok(value),
             _ => Err(InvalidOption(format!(
-                "'{}' is not a value of {}: it takes {}",
+                "'{}' is not a valid value for {}: expected {}",
                 text.escape_debug(),
                 self.key,
                 self.range()
@@ -369,7 +383,8 @@ impl Spec {
         }
     }
 
-    /// The range with its unit, for people.
+    /// Returns a description of the option's allowed values for help and error messages, such as "1
+    /// to 60 seconds".
     pub fn range(&self) -> String {
         match self.kind {
             Kind::Switch => "on or off".to_owned(),
@@ -380,7 +395,7 @@ impl Spec {
         }
     }
 
-    /// The unit, for people.
+    /// Returns the name of the option's unit for display, such as "seconds".
     pub fn unit(&self) -> &'static str {
         match self.kind {
             Kind::Seconds => "seconds",
@@ -447,9 +462,10 @@ fn bytes_text(bytes: u64) -> String {
     }
 }
 
-/// The option whose name takes the fewest edits, if it is near enough to be what was meant.
+/// Returns the option name with the smallest edit distance to `key`, or `None` if none is close
+/// enough to be a likely typo.
 fn nearest(key: &str) -> Option<&'static str> {
-    /// Names longer than this are not guessed at: the work grows with the length.
+    /// Longer names get no suggestion, because the cost grows with the length.
     const GUESSED_BYTES_MAX: usize = 64;
     if key.len() > GUESSED_BYTES_MAX {
         return None;
@@ -459,7 +475,7 @@ fn nearest(key: &str) -> Option<&'static str> {
     (near(best) <= 3 + key.len() / 4).then_some(best.key)
 }
 
-/// Levenshtein's distance in bytes.
+/// Returns the Levenshtein distance between two strings, compared byte by byte.
 fn edits(one: &str, other: &str) -> usize {
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (at, left) in one.bytes().enumerate() {

@@ -1,5 +1,5 @@
-//! What brickd tells over HTTP, on the same port as everything else: figures for a monitoring system, and a page that
-//! shows the live pool.
+//! The HTTP endpoints of brickd, served on the same port as everything else: Prometheus metrics and
+//! a live status page of the pool.
 
 mod latencies;
 mod metrics;
@@ -22,11 +22,11 @@ use crate::admin::AdminService;
 use crate::registry::{LocalBricks, Registry};
 use metrics::{Copy, Host};
 
-/// Prometheus asks for it, and reads it.
+/// The OpenMetrics content type, which Prometheus requests and parses.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// All who look at the page within this time see the same: each look asks every peer.
+/// How long `/pool.json` is cached for all viewers, because each refresh queries every peer.
 const SAME_PICTURE: Duration = Duration::from_millis(1500);
-/// Names that people choose are shown on the page: nothing but its own script runs there.
+/// The Content-Security-Policy. The page shows user-chosen names, so only its own script may run.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
@@ -36,14 +36,14 @@ struct Source {
     local: Arc<dyn LocalBricks>,
 }
 
-/// The figures of this host, for everybody.
+/// Returns the router for `/metrics`, which serves this host's metrics to any client.
 pub fn figures(registry: Registry, local: Arc<dyn LocalBricks>) -> Router {
     Router::new()
         .route("/metrics", get(tell_metrics))
         .with_state(Source { registry, local })
 }
 
-/// The page and what it shows.
+/// Returns the router for the status page: its static files and `/pool.json`.
 pub fn page(admin: AdminService) -> Router {
     let file = |kind, text| get(move || async move { ([(header::CONTENT_TYPE, kind)], text) });
     let html = "text/html; charset=utf-8";
@@ -61,8 +61,8 @@ pub fn page(admin: AdminService) -> Router {
         })
 }
 
-/// Lets only HTTP/2 through, which is how gRPC comes. A browser speaks HTTP/1 to this port: no page that somebody
-/// visits can have it send a command.
+/// Middleware that passes only HTTP/2 requests, as gRPC uses, and answers others with 404. Browsers
+/// use HTTP/1 on this port, so a malicious web page cannot make one send an admin command.
 pub async fn only_http2(request: Request, next: Next) -> Response {
     match request.version() == Version::HTTP_2 {
         true => next.run(request).await,
@@ -105,7 +105,7 @@ async fn tell_pool(State(pictures): State<Pictures>) -> Response {
 
 async fn tell_metrics(State(source): State<Source>) -> Response {
     let members = source.registry.status().await.unwrap_or_default().members;
-    // Disks are asked for their room, which may take a while.
+    // Querying the disks for free space may block.
     let text = tokio::task::spawn_blocking(move || metrics::text(&source.look(&members))).await;
     match text {
         Ok(Ok(text)) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
@@ -114,7 +114,8 @@ async fn tell_metrics(State(source): State<Source>) -> Response {
 }
 
 impl Source {
-    /// This host as it is now.
+    /// Collects the current metric values of this host and its bricks. `members` are the registry's
+    /// Raft members, used for the peer and quorum gauges.
     fn look(&self, members: &[RegistryMember]) -> Host {
         let view = self.registry.view();
         let mut copies = Vec::new();

@@ -1,4 +1,4 @@
-//! Brick specifications as `volume create` takes them, and the rules a set of them must obey.
+//! Parsing and validation of the brick specifications that `volume create` accepts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,17 +7,17 @@ use mortar_proto::registry::{Peer, View};
 
 use super::Refusal;
 
-/// Longest path of a brick, in bytes: the files in it must have room below PATH_MAX.
+/// Maximum length of a brick path in bytes. Paths inside the brick must still fit in PATH_MAX.
 pub const BRICK_PATH_BYTES_MAX: usize = 1024;
-/// Most copies of a file.
+/// Maximum replica count of a volume.
 pub const REPLICA_MAX: u32 = 3;
 
-/// One brick as it is written: `HOST:/ABSOLUTE/PATH`, its path without superfluous slashes.
+/// A brick specification, `HOST:/ABSOLUTE/PATH`, with a normalized path.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BrickSpec {
     /// The host's name or address.
     pub host: String,
-    /// The absolute path, plain: no `.`, `..`, double or trailing slash.
+    /// The normalized absolute path: no `.`, `..`, double slash or trailing slash.
     pub path: String,
 }
 
@@ -28,7 +28,7 @@ impl fmt::Display for BrickSpec {
 }
 
 impl BrickSpec {
-    /// What a host says of this brick, with the host's name.
+    /// Rewrites an error from the brick's host so that it names the brick as `HOST:/PATH`.
     pub(super) fn named_in(&self, refusal: &Refusal) -> Refusal {
         let (text, name) = (&refusal.0, self.to_string());
         Refusal(match text.contains(&self.path) {
@@ -65,10 +65,11 @@ impl FromStr for BrickSpec {
     }
 }
 
-/// Checks what can be checked without a pool: counts, transport and doubles, and parses each brick.
+/// Parses the brick arguments of a command and runs the checks that need no pool state: transport,
+/// replica count, brick count and duplicates.
 ///
 /// # Errors
-/// The first thing wrong, in the words the CLI prints.
+/// The first problem found, as the message that the CLI prints.
 pub fn check_request(
     replica: u32,
     transport: &str,
@@ -76,7 +77,7 @@ pub fn check_request(
 ) -> Result<Vec<BrickSpec>, Refusal> {
     if !matches!(transport, "" | "tcp") {
         return Err(Refusal(format!(
-            "incorrect transport protocol specified: '{transport}'; Mortar speaks tcp only"
+            "incorrect transport protocol specified: '{transport}'; Mortar supports only tcp"
         )));
     }
     if !(1..=REPLICA_MAX).contains(&replica) {
@@ -94,14 +95,14 @@ pub fn check_request(
     Ok(specs)
 }
 
-/// The bricks, each named once.
+/// Parses a non-empty list of `HOST:/PATH` brick arguments and rejects duplicates.
 ///
 /// # Errors
-/// The first thing wrong, in the words the CLI prints.
+/// The first problem found, as the message that the CLI prints.
 pub fn parse(bricks: &[String]) -> Result<Vec<BrickSpec>, Refusal> {
     if bricks.is_empty() {
         return Err(Refusal::new(
-            "no bricks given: name each as HOST:/ABSOLUTE/PATH",
+            "no bricks given: specify each as HOST:/ABSOLUTE/PATH",
         ));
     }
     let specs = bricks
@@ -116,25 +117,28 @@ pub fn parse(bricks: &[String]) -> Result<Vec<BrickSpec>, Refusal> {
     Ok(specs)
 }
 
-/// What is said of a new volume where two hosts may both go on alone, and no set by itself can merge.
+/// Returns the split-brain warning for a replicated volume with several replica sets in a two-peer
+/// pool, where diverged replicas cannot be merged set by set. Returns "" for any other volume.
 pub(super) fn words_of_two_hosts(sets: u32, replica: u32, peers: usize) -> &'static str {
     match sets > 1 && replica > 1 && peers == 2 {
         true => {
-            "\nIf the two hosts lose sight of each other and both go on, the volume goes on with what one host \
-             has. What was changed on the other one is kept until you decide. A third peer prevents this: \
-             'mortar peer probe HOST'."
+            "\nIf the network between the two hosts is partitioned and both continue standalone \
+             (split-brain), the volume continues with one host's data. The other host's changes \
+             are kept until you resolve the split-brain. A third peer prevents this: 'mortar peer \
+             probe HOST'."
         }
         false => "",
     }
 }
 
-/// The sentence that refuses two bricks of one replica set on one host.
+/// The error message for two bricks of one replica set on the same host.
 pub(super) const SAME_HOST: &str = "Multiple bricks of a replicate volume are present on the same \
     server. This setup is not optimal. Bricks should be on different nodes to have best fault \
     tolerant configuration. Use 'force' at the end of the command if you want to override this \
     behavior.";
 
-/// Refuses bricks that lie in one another or in a brick of an existing volume of the same peer.
+/// Fails if the path of a new brick equals, contains or is inside the path of another new or
+/// existing brick on the same peer.
 pub(super) fn check_places(view: &View, bricks: &[(Peer, BrickSpec)]) -> Result<(), Refusal> {
     for (at, (peer, spec)) in bricks.iter().enumerate() {
         for (other_peer, other) in &bricks[..at] {
@@ -143,7 +147,7 @@ pub(super) fn check_places(view: &View, bricks: &[(Peer, BrickSpec)]) -> Result<
             }
             if other_peer.id == peer.id && nested(&spec.path, &other.path) {
                 return Err(Refusal(format!(
-                    "brick {spec} and brick {other} lie in one another"
+                    "brick {spec} and brick {other} overlap: one is inside the other"
                 )));
             }
         }
@@ -182,19 +186,20 @@ fn nested(one: &str, other: &str) -> bool {
     inside(one, other) || inside(other, one)
 }
 
-/// The path after the leading slash, made plain.
+/// Validates and normalizes a brick path. `rest` is the path after its leading slash; `whole` is
+/// the full specification, for error messages.
 fn plain_path(rest: &str, whole: &str) -> Result<String, Refusal> {
     let shown = whole.escape_debug();
     let mut path = String::new();
     for part in rest.split('/').filter(|part| !part.is_empty()) {
         if matches!(part, "." | "..") {
             return Err(Refusal(format!(
-                "the brick path in {shown} may not hold '.' or '..'"
+                "the brick path in {shown} must not contain '.' or '..'"
             )));
         }
         if part.chars().any(char::is_control) {
             return Err(Refusal(format!(
-                "the brick path in {shown} holds a control character"
+                "the brick path in {shown} contains a control character"
             )));
         }
         path.push('/');
@@ -207,7 +212,7 @@ fn plain_path(rest: &str, whole: &str) -> Result<String, Refusal> {
     }
     if path.len() > BRICK_PATH_BYTES_MAX {
         return Err(Refusal(format!(
-            "the brick path has {} bytes; at most {BRICK_PATH_BYTES_MAX} are allowed",
+            "the brick path is {} bytes long; at most {BRICK_PATH_BYTES_MAX} are allowed",
             path.len()
         )));
     }

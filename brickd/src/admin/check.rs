@@ -1,5 +1,6 @@
-//! `volume check`: asks every brick that is in sync for its objects, page by page, lays them side
-//! by side, and looks again at what seems wrong before it says so. Then it compares the replica sets (`sets`).
+//! `volume check`: pages through the objects of every in-sync brick and compares the replicas. An
+//! apparent mismatch is rechecked before it is reported. Then the references between replica sets
+//! are checked (`sets`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -22,33 +23,35 @@ use sets::BetweenSets;
 
 mod sets;
 
-/// What the administrator is told of a check that runs, and then of its end.
+/// The reply stream of a volume check: progress reports, then the final result.
 pub(super) type Told = ReceiverStream<Result<VolumeCheckReply, Status>>;
 
-/// How often it is said how far a check is.
+/// Interval between progress reports.
 const TELL_EVERY: Duration = Duration::from_secs(1);
-/// Between two looks at what seems wrong; and what is under way is waited for.
+/// Minimum delay between two rechecks of a suspect object. In-flight changes are also waited for.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// What is as it was in so many looks, one after the other, is said.
+/// Number of consecutive rechecks with an identical result after which a mismatch is reported.
 const SAME_LOOKS: u32 = 3;
-/// How long changes that are under way are waited for: a disk that stalls for longer puts its copy
-/// out.
+/// Maximum wait for in-flight changes. A replica whose disk stalls for longer is evicted.
 const UNDER_WAY_MAX: Duration = Duration::from_secs(60);
 const UNDER_WAY_POLL: Duration = Duration::from_millis(50);
-/// Looks after which what changes every time is let be.
+/// Number of rechecks after which an object that keeps changing is skipped.
 const LOOKS_MAX: u32 = 10;
-/// Objects that are looked at again, in one question and in all. What is above is counted.
+/// Maximum number of objects rechecked per request and in total. Further suspects are reported
+/// without a recheck.
 const LOOK_OBJECTS: usize = 256;
 const SUSPECTS_MAX: usize = 10_000;
-/// Findings that are told.
+/// Maximum number of findings listed in a report.
 const FINDINGS_MAX: usize = 1_000;
 const OTHER_RELEASE: &str =
-    "a brick was restarted with another release during the check: run it again";
-/// How often links are counted: once all in doubtful cells, then what was wrong there.
+    "a brick was restarted with a different release during the check: run the check again";
+/// Maximum number of link-count passes: the first covers all objects in suspect hash cells, the
+/// others only the remaining mismatches.
 const COUNTS_MAX: usize = 4;
 
 impl AdminService {
-    /// Checks a volume on a task of its own, which ends when nobody listens any more.
+    /// Spawns a consistency check of volume `name` and returns its stream of progress reports and
+    /// final result. Dropping the stream cancels the check.
     pub(super) fn check_volume(&self, name: String) -> Told {
         let (tell, told) = channel(1);
         let admin = self.clone();
@@ -64,7 +67,7 @@ impl AdminService {
                     ..VolumeCheckReply::default()
                 });
                 let last = VolumeCheckReply { end: true, ..reply };
-                // Who went away needs no answer.
+                // A client that has disconnected needs no reply.
                 let _ = tell.send(Ok(last)).await;
             };
             tokio::select! {
@@ -129,7 +132,7 @@ impl AdminService {
     }
 }
 
-/// Adds findings to a report.
+/// Adds findings to a check report, counting all of them but listing at most `FINDINGS_MAX`.
 trait Findings {
     fn add(&mut self, findings: impl IntoIterator<Item = CheckFinding>);
 }
@@ -145,7 +148,7 @@ impl Findings for VolumeCheckReply {
     }
 }
 
-/// A brick that is checked.
+/// An in-sync brick under check, with the totals accumulated for it.
 struct Side {
     brick: u64,
     peer: Peer,
@@ -158,7 +161,8 @@ struct Side {
     nesting: Nesting,
 }
 
-/// The brick as a side of the check; a finding when it is not in sync.
+/// Returns the initial check state for brick `id`, or a finding if the brick is unknown, offline or
+/// out of sync.
 fn side_of(
     view: &View,
     volume: &Volume,
@@ -169,7 +173,7 @@ fn side_of(
     let peer = brick.and_then(|brick| view.peers.get(&brick.peer));
     let (Some(brick), Some(peer)) = (brick, peer) else {
         return Err(CheckFinding {
-            what: format!("the registry does not know where brick {id:016x} is"),
+            what: format!("the registry has no host or path for brick {id:016x}"),
             ..CheckFinding::default()
         });
     };
@@ -193,7 +197,7 @@ fn side_of(
             nesting: Nesting::default(),
         });
     }
-    let why = state.map_or("it does not answer", |state| state.detail.as_str());
+    let why = state.map_or("its host does not respond", |state| state.detail.as_str());
     let why = if why.is_empty() { "it is down" } else { why };
     Err(CheckFinding {
         what: format!("the brick is not in sync, so it was not checked: {why}"),
@@ -202,22 +206,22 @@ fn side_of(
     })
 }
 
-/// How far a replica set is with its changes.
+/// The replication progress of a replica set.
 struct Progress {
-    /// The highest change number.
+    /// The highest change number assigned so far.
     ordered: u64,
-    /// All copies have applied the changes up to this one.
+    /// All replicas have applied the changes up to this number.
     complete: u64,
-    /// The primary frees files without a name, or will soon.
+    /// Whether the primary is freeing orphans, or is about to.
     frees: bool,
 }
 
-/// The check of one replica set.
+/// The state of the check of one replica set.
 struct Check<'a> {
     admin: &'a AdminService,
     volume: &'a str,
     sides: Vec<Side>,
-    /// In which all of them tell of their objects.
+    /// The order in which all bricks list their objects.
     order: CheckOrder,
     bricks: Vec<String>,
     layout: &'a Layout,
@@ -236,7 +240,8 @@ impl Check<'_> {
         self.leftovers(all_in_sync).await
     }
 
-    /// Lays all objects of all bricks side by side. Returns those that seem wrong.
+    /// Scans all objects on all bricks of the replica set and compares the replicas. Returns the
+    /// gfids of the objects that appear inconsistent.
     async fn walk(&mut self) -> Result<BTreeSet<Gfid>, Refusal> {
         let mut merge = Merge::of(self.sides.len(), self.order);
         let mut cursors: Vec<Option<CheckCursor>> = vec![None; self.sides.len()];
@@ -254,7 +259,8 @@ impl Check<'_> {
                 if self.order == CheckOrder::CheckByGfid || cursors.iter().any(Option::is_some) {
                     return Err(Refusal(OTHER_RELEASE.to_owned()));
                 }
-                // One of them is of an older release. Nothing of these pages has been used.
+                // One brick runs an older release, so restart in gfid order. None of these pages
+                // has been used yet.
                 self.order = CheckOrder::CheckByGfid;
                 merge = Merge::of(self.sides.len(), self.order);
                 continue;
@@ -280,22 +286,23 @@ impl Check<'_> {
                     suspects.insert(row.gfid);
                 } else {
                     self.report
-                        .add([finding(&row, "it seems to differ", String::new())]);
+                        .add([finding(&row, "the replicas appear to differ (not rechecked: too many mismatches)", String::new())]);
                 }
             }
             self.tell().await;
         }
     }
 
-    /// Looks at what seems wrong until it is right, or stays as it is, or has changed every time.
+    /// Rechecks each suspect object until it is consistent, shows the same mismatch repeatedly
+    /// (reported as a finding), or has changed on every recheck (only counted).
     async fn look_again(&mut self, mut suspects: BTreeSet<Gfid>) -> Result<(), Refusal> {
         let mut before: BTreeMap<Gfid, (Row, u32)> = BTreeMap::new();
         let mut wrong: BTreeMap<Gfid, Row> = BTreeMap::new();
         let started = Instant::now();
         let mut looks = 0;
         while !suspects.is_empty() && looks < LOOKS_MAX {
-            // A new primary frees what lost its last name one by one, after sessions had time to
-            // say what they have open.
+            // A new primary frees orphans one by one, after sessions have had time to report their
+            // open files.
             let frees = self.pause().await?.frees && started.elapsed() < UNDER_WAY_MAX;
             let mut all_wait = true;
             let mut left = BTreeSet::new();
@@ -332,7 +339,7 @@ impl Check<'_> {
             let rows = self.rows(CheckAsk::CheckExplain, gfids).await?;
             let whole = self.rows(CheckAsk::CheckSome, gfids).await?;
             for (row, mut whole) in rows.into_iter().zip(whole) {
-                // This is one look more: what it finds counts only if it is what the others found.
+                // This is one more recheck: its result counts only if it matches the earlier ones.
                 if wrong.get(&whole.gfid) != Some(&whole) {
                     self.report.restless += u64::from(!whole.problems(&self.bricks).is_empty());
                     continue;
@@ -349,7 +356,8 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Finds what has more or fewer names on a brick than links.
+    /// Reports the objects on one brick whose link count differs from their number of directory
+    /// entries. `side` is the brick's index in the check.
     async fn count_links(&mut self, side: usize) -> Result<(), Refusal> {
         let Some(mut counted) = self.sides[side].links.suspects() else {
             return Ok(());
@@ -398,7 +406,8 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Finds steps that are never ended, and marks while all copies are in sync.
+    /// Reports stale files in each brick's `.mortar`: records of steps that never finished and, if
+    /// `all_in_sync`, heal log entries.
     async fn leftovers(&mut self, all_in_sync: bool) -> Result<(), Refusal> {
         for side in 0..self.sides.len() {
             let mut left: Option<BTreeSet<String>> = None;
@@ -423,7 +432,7 @@ impl Check<'_> {
                 .into_iter()
                 .map(|what| CheckFinding {
                     brick: brick.clone(),
-                    what: format!("stale mark: {what}"),
+                    what: format!("stale internal record: {what}"),
                     ..CheckFinding::default()
                 });
             self.report.add(findings.collect::<Vec<_>>());
@@ -431,8 +440,9 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Waits a while, and until all copies have applied every change that had a number when this
-    /// began: what differs before and after just the same is not under way.
+    /// Sleeps for the recheck interval, then waits until all replicas have applied every change
+    /// that was ordered before the call. A mismatch seen both before and after is therefore not an
+    /// in-flight change.
     async fn pause(&mut self) -> Result<Progress, Refusal> {
         let ordered = self.progress().await?.ordered;
         tokio::time::sleep(LOOK_EVERY).await;
@@ -444,7 +454,8 @@ impl Check<'_> {
             }
             if started.elapsed() >= UNDER_WAY_MAX {
                 return Err(Refusal::new(
-                    "changes are not applied on all bricks: look at 'volume status'",
+                    "timed out waiting for all bricks to apply in-flight changes: check 'volume \
+                     status'",
                 ));
             }
             tokio::time::sleep(UNDER_WAY_POLL).await;
@@ -465,7 +476,8 @@ impl Check<'_> {
         })
     }
 
-    /// Some objects as all bricks have them, in the order asked for.
+    /// Queries every brick of the replica set for the objects `gfids`. Returns one row of per-brick
+    /// states for each gfid, in the order of `gfids`.
     async fn rows(&self, ask: CheckAsk, gfids: &[Gfid]) -> Result<Vec<Row>, Refusal> {
         let sides = (0..self.sides.len()).map(|side| self.objects(side, ask, gfids));
         let sides = try_join_all(sides).await?;
@@ -518,7 +530,7 @@ impl Check<'_> {
         self.admin.check_at(&side.peer, request).await
     }
 
-    /// Says how far the check is, now and then.
+    /// Sends a progress report to the client, at most once per `TELL_EVERY`.
     async fn tell(&mut self) {
         if self.told.elapsed() < TELL_EVERY {
             return;
@@ -529,7 +541,7 @@ impl Check<'_> {
             bricks: bricks.collect(),
             ..VolumeCheckReply::default()
         };
-        // Who went away is noticed elsewhere.
+        // A disconnected client is detected by the task that runs the check.
         let _ = self.tell.send(Ok(so_far)).await;
     }
 }
@@ -543,7 +555,7 @@ fn finding(row: &Row, what: &str, path: String) -> CheckFinding {
     }
 }
 
-/// The path that some brick has for the object.
+/// Returns the first path that any brick reported for the row's object, or "" if none did.
 fn path_of(row: &Row) -> String {
     let mut paths = row.sides.iter().flatten().map(|side| &side.path);
     paths
@@ -552,7 +564,8 @@ fn path_of(row: &Row) -> String {
         .unwrap_or_default()
 }
 
-/// Gives a row the names of directories, which only an explanation has.
+/// Copies each brick's directory entry list from `explained` into `row`. Only `CheckExplain`
+/// replies contain these lists.
 fn explain(row: &mut Row, explained: Row) {
     for (side, explained) in row.sides.iter_mut().zip(explained.sides) {
         if let (Some(side), Some(explained)) = (side, explained) {

@@ -1,8 +1,8 @@
-//! `volume add-brick V replica N` and `volume remove-brick V replica N … force`: a volume gets more or
-//! fewer copies of its files.
+//! `volume add-brick V replica N` and `volume remove-brick V replica N … force`: raise or lower the
+//! replica count of a volume.
 //!
-//! A new copy is filled by the heal like any other that was never in sync. One that goes is stopped first,
-//! and its set goes on without it, as in [`super::replace`].
+//! A new replica is filled by self-heal, like any replica that was never in sync. A replica that is
+//! removed is stopped first, and its set continues without it, as in [`super::replace`].
 
 use futures::future::join_all;
 use mortar_common::BrickId;
@@ -60,7 +60,7 @@ impl AdminService {
         let limits = self.step(&making, PrepareStep::PrepareCheck).await?;
         for planned in &making.planned {
             let new = making.request(planned, PrepareStep::PrepareCheck);
-            let who = || format!("{} cannot hold a copy", planned.spec);
+            let who = || format!("{} is too small for a replica", planned.spec);
             self.check_room(volume, &planned.peer, new, who).await?;
         }
         let new_copy = |planned: &Planned| NewCopy {
@@ -75,7 +75,7 @@ impl AdminService {
             limits: Some(limits),
         };
         self.take_in(&making, What::ChangeCopies(command)).await?;
-        tracing::info!(volume = volume.name, replica, "copies added");
+        tracing::info!(volume = volume.name, replica, "replica count increased");
         Ok(String::new())
     }
 
@@ -103,8 +103,8 @@ impl AdminService {
             let of_set = set.bricks.iter().filter(|id| ids.contains(id)).count();
             if of_set != fewer as usize {
                 return Err(Refusal(format!(
-                    "each of the {} replica sets has to lose {fewer}, but set {} would lose {of_set}: \
-                     'mortar volume info {}' lists the bricks of each set",
+                    "each of the {} replica sets must lose {fewer} brick(s), but set {} would \
+                     lose {of_set}: 'mortar volume info {}' lists the bricks of each set",
                     volume.sets.len(),
                     set.index,
                     volume.name
@@ -125,9 +125,9 @@ impl AdminService {
         tracing::info!(
             volume = volume.name,
             replica = request.replica,
-            "copies removed"
+            "replica count reduced"
         );
-        // It is done, whatever the registry says of the volume now.
+        // The bricks have been removed, so a failed volume lookup is not an error.
         let lone = self
             .volume(&volume.name)
             .map_or_else(|_| String::new(), |now| lone_copies(&now));
@@ -138,8 +138,9 @@ impl AdminService {
         })
     }
 
-    /// Stops these bricks and has the registry drop them with this command. If that fails, they run again.
-    /// Returns what could not be tidied up, in words.
+    /// Stops the `leaving` bricks, proposes `command` to remove them from the registry, and
+    /// releases their directories. Restarts the bricks if the removal is rejected. Returns a
+    /// message about directories that could not be released, or "".
     pub(super) async fn take_out(
         &self,
         leaving: &[Leaving],
@@ -174,35 +175,39 @@ impl AdminService {
     }
 }
 
-/// Refuses what needs as many bricks in each set, while one moves.
+/// Fails if a replica set of `volume` is being moved by `remove-brick start`. Guards operations
+/// that need the same number of bricks in every set.
 pub(super) fn check_settled(volume: &Volume) -> Result<(), Refusal> {
     let name = &volume.name;
     let moves = |set: &&ReplicaSet| !volume.old_and_new(set).1.is_empty();
     match volume.sets.iter().find(moves) {
         Some(set) => Err(Refusal(format!(
-            "replica set {} of volume {name} moves to other disks: end that first with 'mortar volume remove-brick \
-             {name} HOST:/PATH... commit', or 'stop'",
+            "replica set {} of volume {name} is being moved to other disks: finish the move \
+             first with 'mortar volume remove-brick {name} HOST:/PATH... commit', or cancel it \
+             with 'stop'",
             set.index
         ))),
         None => Ok(()),
     }
 }
 
-/// Says so when a replica set is left with one whole copy, while others are still filled.
+/// Returns a warning if a replica set has only one in-sync replica while the others are still being
+/// healed, or "" otherwise.
 fn lone_copies(volume: &Volume) -> String {
     let in_sync = |set: &ReplicaSet| set.epoch.as_ref().map_or(0, |epoch| epoch.in_sync.len());
     let mut sets = volume.sets.iter();
     match sets.any(|set| set.bricks.len() > 1 && in_sync(set) == 1) {
         true => format!(
-            "one copy alone is whole until 'mortar volume heal {} info' lists nothing: if its host is lost before, \
-             programs wait for it",
+            "only one replica is in sync until 'mortar volume heal {} info' lists nothing: if \
+             its host fails before then, I/O blocks until the host is back",
             volume.name
         ),
         false => String::new(),
     }
 }
 
-/// How many bricks each set gets.
+/// Returns the number of bricks to add to each replica set to reach the replica count `replica`.
+/// Fails if that count is out of range or below the current one.
 fn more_copies(volume: &Volume, replica: u32) -> Result<u32, Refusal> {
     let (name, now) = (&volume.name, volume.replica);
     if !(1..=REPLICA_MAX).contains(&replica) {
@@ -212,36 +217,40 @@ fn more_copies(volume: &Volume, replica: u32) -> Result<u32, Refusal> {
     }
     replica.checked_sub(now).ok_or_else(|| {
         Refusal(format!(
-            "the replica count of volume {name} is {now}, and {replica} is less: use 'mortar volume remove-brick \
-             {name} replica {replica} HOST:/PATH... force'"
+            "the replica count of volume {name} is {now}; to reduce it to {replica}, use 'mortar \
+             volume remove-brick {name} replica {replica} HOST:/PATH... force'"
         ))
     })
 }
 
-/// How many bricks each set loses.
+/// Returns the number of bricks to remove from each replica set to reach the replica count
+/// `replica`. Fails unless that count is at least 1 and below the current one.
 fn fewer_copies(volume: &Volume, replica: u32) -> Result<u32, Refusal> {
     let (name, now) = (&volume.name, volume.replica);
     match now.checked_sub(replica) {
         Some(fewer) if fewer > 0 && replica > 0 => Ok(fewer),
         _ => Err(Refusal(format!(
-            "the replica count of volume {name} is {now}: give one that is less, and at least 1"
+            "the replica count of volume {name} is {now}: the new count must be lower, and at \
+             least 1"
         ))),
     }
 }
 
-/// `what` is done to so many bricks of each set.
+/// Checks that the number of bricks given (`named`) equals `of_each` for every replica set. `what`
+/// is the verb for the error message: "added" or "removed".
 fn check_count(volume: &Volume, what: &str, of_each: u32, named: usize) -> Result<(), Refusal> {
     let needed = volume.sets.len() * of_each as usize;
     match named == needed {
         true => Ok(()),
         false => Err(Refusal(format!(
-            "{needed} bricks are to be {what}, {of_each} for each replica set of volume {}, and {named} were named",
+            "{needed} bricks must be {what}, {of_each} for each replica set of volume {}, but \
+             {named} were given",
             volume.name
         ))),
     }
 }
 
-/// Whether a new brick lies on the same host as another one of its set.
+/// Returns whether a new brick would be on the same host as another brick of its replica set.
 fn shares_a_host(volume: &Volume, planned: &[Planned]) -> bool {
     let old = volume
         .bricks

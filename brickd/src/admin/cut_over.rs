@@ -1,7 +1,8 @@
-//! Chooses the cut-over of a new layout: the gfid clock from which on it holds.
+//! Chooses the cut-over time of a new layout: the gfid timestamp from which the layout applies.
 //!
-//! An existing object with a later clock would be looked for in the wrong set. So creates are
-//! fenced, every brick in sync reports its newest gfid, and the cut-over is put behind them all.
+//! An existing object with a later timestamp would be looked up in the wrong replica set. So
+//! creates are fenced, every in-sync brick reports its newest gfid, and the cut-over is placed
+//! after all of them.
 
 use futures::future::join_all;
 use mortar_common::ids::{GfidMaker, is_before, later};
@@ -12,26 +13,30 @@ use mortar_proto::wire::LEVEL_RECOVERY;
 
 use super::{AdminService, Refusal};
 
-/// Lead over this host's clock. In a pool with older peers it is the only protection.
+/// Minimum lead of the cut-over over this host's clock. In a pool with older peers it is the only
+/// protection.
 const LEAD_US: u64 = 2_000_000;
-/// Clocks in gfids compare only within 17 years, and old objects need their share of these.
+/// Maximum lead of the cut-over over this host's clock. Gfid timestamps are comparable only within
+/// 17 years, and old objects need part of that range.
 const AHEAD_MAX_US: u64 = 5 * 365 * 86_400 * 1_000_000;
 
-/// What `AddSets` is to say.
+/// The cut-over parameters of an `AddSets` command.
 pub(super) struct CutOver {
     pub from_us: u64,
-    /// The version of the layout that it replaces.
+    /// The version of the layout that is replaced.
     pub layout_version: u64,
 }
 
 impl AdminService {
-    /// Leaves the layout fenced if it succeeds.
+    /// Chooses the time from which a new layout of `volume` applies, later than the timestamp of
+    /// every existing gfid. If creates had to be fenced for this, they stay fenced on success.
     pub(super) async fn cut_over(&self, volume: &Volume) -> Result<CutOver, Refusal> {
         let former = volume.former_layouts.iter().map(|former| former.until_us);
         let now_us = GfidMaker::clock_us();
         let from_us = former.fold(now_us + LEAD_US, later);
         let mut layout_version = volume.layout_version;
-        // The objects of a volume of one set stay there whatever their clocks.
+        // In a volume with one replica set, existing objects stay in that set whatever their
+        // timestamps.
         if volume.sets.len() < 2 || self.has_older_peer().await {
             return Ok(CutOver {
                 from_us,
@@ -46,13 +51,14 @@ impl AdminService {
             match is_before(now_us + AHEAD_MAX_US, from_us) {
                 false => Ok(from_us),
                 true => Err(Refusal::new(
-                    "the clock of this host, or of a client that created files, is wrong by more \
-                     than five years: correct it, and replace such files with copies",
+                    "the clock of this host, or of a client that created files, is off by more \
+                     than five years: correct the clock, and replace the affected files with \
+                     fresh copies",
                 )),
             }
         });
         if from_us.is_err() {
-            // If this fails too, the hosts lift it.
+            // If this fails too, the hosts lift the fence themselves.
             let _ = self.fence(volume, layout_version, false).await;
         }
         Ok(CutOver {
@@ -78,7 +84,9 @@ impl AdminService {
         Ok(self.propose(What::FenceLayout(command)).await?)
     }
 
-    /// Asks the bricks that are in sync now. A later primary knows of the fence.
+    /// Queries every in-sync brick of `volume` for its newest gfid timestamp, in microseconds,
+    /// under the fenced layout `version`. Other bricks are skipped: one that becomes primary later
+    /// already knows of the fence.
     async fn newest_gfids_us(&self, volume: &Volume, version: u64) -> Result<Vec<u64>, Refusal> {
         let volume = &self.volume(&volume.name)?;
         let is_in_sync = |brick: &&Brick| {
@@ -92,8 +100,8 @@ impl AdminService {
             .map(|brick| async move {
                 self.newest_gfid_us(volume, brick, version).await.map_err(|why| {
                 Refusal(format!(
-                    "replica set {} must answer before the volume can grow, but {why}: see 'mortar \
-                     volume status {}'",
+                    "replica set {} must be reachable to expand the volume, but {why}: see \
+                     'mortar volume status {}'",
                     volume.set_of(brick.id),
                     volume.name
                 ))
@@ -103,7 +111,8 @@ impl AdminService {
         Ok(answers?.into_iter().flatten().collect())
     }
 
-    /// Fails unless the brick's host answers and can read its folder.
+    /// Queries `brick` for its newest gfid timestamp in microseconds; `None` if it has none. Fails
+    /// if the brick's host is unreachable or cannot read the brick directory.
     pub(super) async fn newest_gfid_us(
         &self,
         volume: &Volume,

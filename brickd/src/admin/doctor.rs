@@ -1,4 +1,4 @@
-//! `mortar doctor`: finds the usual mistakes, each with what cures it.
+//! `mortar doctor`: diagnoses common problems and suggests a fix for each.
 
 mod network;
 
@@ -14,9 +14,9 @@ use super::{AdminService, exposure, lost_set};
 use crate::options::Clients;
 use network::Host;
 
-/// Longest wait for a name's address.
+/// Timeout of a host name lookup.
 const LOOKUP_MAX: Duration = Duration::from_secs(1);
-/// With this many voters or more one can break the tie.
+/// Minimum number of voters with which a tie can be broken.
 const VOTERS_SAFE: usize = 3;
 
 impl AdminService {
@@ -25,10 +25,11 @@ impl AdminService {
         if view.peers.is_empty() {
             let me = self.registry.local().host;
             let cure = format!(
-                "'mortar peer probe {me}' on a host of the pool, or 'mortar peer probe HOST' here"
+                "run 'mortar peer probe {me}' on a host of the pool, or 'mortar peer probe HOST' \
+                 on this host"
             );
             return DoctorReply {
-                findings: vec![hint("this host is in no pool", &cure)],
+                findings: vec![hint("this host belongs to no pool", &cure)],
                 who_may: exposure::who_may(&view, view.volumes.values()),
             };
         }
@@ -46,8 +47,9 @@ impl AdminService {
         findings.extend(of_releases(&hosts));
         if view.peers.len() + 1 == VOTERS_SAFE && !view.volumes.is_empty() {
             findings.push(hint(
-                "two peers cannot tell a dead host from a cut cable: each may go on alone",
-                "'mortar peer probe HOST' on a third host, which needs no brick",
+                "a two-peer pool cannot distinguish a host failure from a network partition, so \
+                 split-brain is possible",
+                "add a third peer, which needs no brick, with 'mortar peer probe HOST'",
             ));
         }
         DoctorReply {
@@ -71,7 +73,9 @@ impl AdminService {
     }
 }
 
-/// How far a peer's clock is ahead of ours for certain, in milliseconds: its answer was made within `took`.
+/// Returns the smallest possible offset of a peer's clock from the local clock, in milliseconds
+/// (positive: the peer is ahead). The peer read its clock during the round trip of length `took`
+/// that ended at `now`.
 fn off(examined: &Examined, now: Duration, took: Duration) -> i64 {
     let theirs_ms = (examined.now_us / 1000) as i64;
     let (latest_ms, earliest_ms) = (now.as_millis() as i64, (now - took).as_millis() as i64);
@@ -82,17 +86,18 @@ fn off(examined: &Examined, now: Duration, took: Duration) -> i64 {
     }
 }
 
-/// A lost quorum, and hosts that refuse connections.
+/// Returns the pool-wide faults: a lost registry quorum, and peers that refuse connections.
 fn of_pool(picture: &Picture) -> Vec<Finding> {
     let no_quorum = picture.no_quorum.iter().map(|why| {
-        let cure = "bring the peers back ('mortar registry status' shows which ones vote); if they are lost \
-                    for good, run 'mortar registry recover --force' here, and probe the peers that are left";
+        let cure = "bring the offline peers back ('mortar registry status' lists the voters); if they \
+             are permanently lost, run 'mortar registry recover --force' on this host and probe \
+             the remaining peers";
         fault(&format!("the registry has no quorum ({why})"), cure)
     });
     let overloaded = picture.peers.iter().filter(|peer| peer.connected);
     let overloaded = overloaded.filter_map(troubles::of_peer).map(|words| {
-        let cure = "its log says which limit was reached; 'ss -tn sport = :24017' there shows who \
-                    holds the connections";
+        let cure = "the host's brickd log shows which limit was reached; 'ss -tn sport = :24017' on \
+             that host shows which clients hold the connections";
         fault(&words, cure)
     });
     no_quorum.chain(overloaded).collect()
@@ -107,24 +112,27 @@ fn silent(picture: &Picture) -> Vec<&str> {
         .collect()
 }
 
-/// Bricks of hosts that do not answer are told of with their host.
+/// Returns the doctor findings for one volume. Skips bricks on the unreachable hosts in `silent`,
+/// which are reported per host. If `is_network` is set, a network fault was found, and advice meant
+/// for permanently lost hosts is withheld.
 fn of_volume(volume: &PicturedVolume, silent: &[&str], is_network: bool) -> Vec<Finding> {
     let Some(known) = &volume.status.volume else {
         return Vec::new();
     };
     let name = &known.name;
     if let Some(problem) = &volume.status.problem {
-        let cure = format!("'mortar volume start {name}', if it is to be used");
+        let cure = format!("run 'mortar volume start {name}' if you want to use the volume");
         return vec![hint(&problem.message, &cure)];
     }
     let mut findings = Vec::new();
     let bricks = volume.status.bricks.iter();
     for brick in bricks.filter(|brick| !silent.contains(&brick.host.as_str())) {
         for trouble in troubles::of_brick(brick) {
-            // What helps when a host is lost for good must not be done while it is only out of sight.
+            // The advice for a permanently lost host must not be followed during a network
+            // partition.
             let (trouble, cure) = match trouble.split_once(". If ") {
                 Some((trouble, _)) if is_network => {
-                    (trouble.to_owned(), "cure the fault above first".to_owned())
+                    (trouble.to_owned(), "fix the network fault above first".to_owned())
                 }
                 _ => (trouble.clone(), cure_of(name, brick, &trouble)),
             };
@@ -133,7 +141,8 @@ fn of_volume(volume: &PicturedVolume, silent: &[&str], is_network: bool) -> Vec<
     }
     for trouble in troubles::unserved_sets(&volume.status) {
         let mut cure = format!(
-            "bring one of its bricks back ('mortar volume status {name}' says why they do not serve)"
+            "bring one of the set's bricks back online ('mortar volume status {name}' shows why \
+             they are not serving)"
         );
         if known.sets.len() > 1 && !is_network {
             cure += &format!("; {}", lost_set::cure(name));
@@ -148,41 +157,45 @@ fn of_volume(volume: &PicturedVolume, silent: &[&str], is_network: bool) -> Vec<
             true => "info split-brain",
             false => "info",
         };
-        let cure = format!("'mortar volume heal {name} {which}' lists them");
+        let cure = format!("'mortar volume heal {name} {which}' lists the affected files");
         findings.push(fault(&format!("{name}: {trouble}"), &cure));
     }
     findings
 }
 
-/// Empty = the trouble says it itself.
+/// Returns the suggested fix for the brick problem described by `trouble`, or "" if the description
+/// already contains a command.
 fn cure_of(volume: &str, brick: &BrickState, trouble: &str) -> String {
     let is_of_disk = trouble.starts_with("the disk of");
     let place = brick_name(&brick.host, &brick.path);
     match brick.role() {
         _ if is_of_disk => format!(
-            "remove files, or 'mortar volume add-brick {volume} HOST:/PATH...' and 'mortar volume rebalance {volume} \
-             start'"
+            "remove files, or expand the volume with 'mortar volume add-brick {volume} \
+             HOST:/PATH...' and 'mortar volume rebalance {volume} start'"
         ),
         _ if trouble.contains("'mortar ") => String::new(),
         CopyRole::CopySyncing | CopyRole::CopyOut | CopyRole::CopyStarting => {
-            format!("wait: 'mortar volume heal {volume} info' tells how far it is")
+            format!("wait for the heal to finish: 'mortar volume heal {volume} info' shows its \
+                 progress")
         }
         CopyRole::CopyDown if trouble.contains("it has no .mortar") => format!(
-            "mount its disk and run 'mortar volume start {volume} force'; if the disk is a new one, 'mortar volume \
-             reset-brick {volume} {place} start' and 'mortar volume reset-brick {volume} {place} {place} commit force' \
-             fill it"
+            "mount the brick's disk and run 'mortar volume start {volume} force'; if the disk \
+             was replaced, rebuild the brick with 'mortar volume reset-brick {volume} {place} \
+             start' and 'mortar volume reset-brick {volume} {place} {place} commit force'"
         ),
         CopyRole::CopyDown => format!(
-            "'mortar volume start {volume} force'; if that does not help, see the log of brickd on {}",
+            "run 'mortar volume start {volume} force'; if that does not help, check the log of \
+             brickd on {}",
             brick.host
         ),
         CopyRole::CopyWaiting | CopyRole::CopyPrimary | CopyRole::CopyBackup => {
-            format!("see what 'mortar volume status {volume}' says of {place}")
+            format!("check the state of {place} in 'mortar volume status {volume}'")
         }
     }
 }
 
-/// Entries of `auth.allow` and `auth.reject` that match no host.
+/// Returns a fault for each `auth.allow` or `auth.reject` entry that can match no host: an
+/// unresolvable host name or an impossible address pattern.
 async fn unknown_clients(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     for volume in view.volumes.values() {
@@ -205,8 +218,9 @@ async fn unknown_clients(view: &View) -> Vec<Finding> {
             let volume = &volume.name;
             findings.extend(unknown.iter().map(|entry| {
                 fault(
-                    &format!("{key} of {volume} has {entry}, which has no address here"),
-                    &format!("correct it with 'mortar volume set {volume} {key} HOST,...'"),
+                    &format!("{key} of volume {volume}: entry '{entry}' does not resolve to any \
+                         address on this host"),
+                    &format!("correct the list with 'mortar volume set {volume} {key} HOST,...'"),
                 )
             }));
         }
@@ -227,7 +241,7 @@ fn of_releases(hosts: &[Host]) -> Option<Finding> {
         .map(|(host, release)| format!("{host} runs {release}"))
         .collect();
     let words = format!("the peers run different releases: {}", all.join(", "));
-    differ.then(|| hint(&words, "upgrade them one after the other"))
+    differ.then(|| hint(&words, "upgrade the peers one at a time"))
 }
 
 fn fault(words: &str, cure: &str) -> Finding {

@@ -1,11 +1,12 @@
-//! Who may mount volumes and administer the pool, in one line with the commands that change it.
+//! A one-line summary of which hosts may mount volumes and administer the pool.
 
 use mortar_proto::registry::{View, Volume};
 
 use super::PORT;
 use crate::options::Clients;
 
-/// Of these volumes.
+/// Returns a one-line summary of which hosts may mount `volumes` and administer the pool, with the
+/// commands that restrict any unrestricted access.
 pub fn who_may<'a>(view: &View, volumes: impl Iterator<Item = &'a Volume>) -> String {
     let (closed, open): (Vec<&Volume>, Vec<&Volume>) =
         { volumes }.partition(|volume| Clients::of(volume).is_some());
@@ -29,7 +30,7 @@ pub fn who_may<'a>(view: &View, volumes: impl Iterator<Item = &'a Volume>) -> St
     let mut words = match may.is_empty() {
         true => String::new(),
         false => format!(
-            "Every host that reaches port {PORT} may {}; {} {} that.",
+            "Any host that can reach port {PORT} may {}; {} {} that.",
             may.join(" and "),
             commands.join(" and "),
             if commands.len() == 1 {
@@ -42,13 +43,13 @@ pub fn who_may<'a>(view: &View, volumes: impl Iterator<Item = &'a Volume>) -> St
     if !closed.is_empty() {
         let space = if words.is_empty() { "" } else { " " };
         words += &format!(
-            "{space}auth.allow and auth.reject say who may mount {}.",
+            "{space}auth.allow and auth.reject control which hosts may mount {}.",
             names(&closed)
         );
     }
     if !view.admin_allow.is_empty() {
         let hosts = view.admin_allow.join(", ");
-        words += &format!(" Beside root on the pool's hosts, these may administer it: {hosts}.");
+        words += &format!(" Besides root on the pool's hosts, these hosts may administer the pool: {hosts}.");
     }
     words.trim_start().to_owned()
 }

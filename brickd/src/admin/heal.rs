@@ -1,4 +1,5 @@
-//! `volume heal`: launching, switching, and the reports of all bricks put together.
+//! `volume heal`: triggers, enables and disables self-heal, resolves split-brain, and combines the
+//! heal reports of all bricks.
 
 use std::collections::HashMap;
 
@@ -15,7 +16,7 @@ use super::volumes::find_brick;
 use super::{AdminService, Refusal};
 use crate::options::{Options, SELF_HEAL_KEY, SelfHeal, merges_splits};
 
-/// What stands for a brick whose host gives no answer, as `heal info` prints it.
+/// The status that `heal info` prints for a brick whose host does not reply.
 const NOT_CONNECTED: &str = "Transport endpoint is not connected";
 
 impl AdminService {
@@ -34,12 +35,13 @@ impl AdminService {
 
     async fn heal_or_refuse(&self, request: VolumeHealRequest) -> Result<VolumeHealReply, Refusal> {
         let action = HealAction::try_from(request.action)
-            .map_err(|_| Refusal::new("this brickd does not know that heal command"))?;
+            .map_err(|_| Refusal::new("this brickd does not support the requested heal command"))?;
         let volume = self.volume(&request.volume)?;
         let name = &volume.name;
         let is_replicated =
             volume.replica > 1 || volume.sets.iter().any(|set| set.bricks.len() > 1);
-        // A single brick can wait for a predecessor that is lost for good.
+        // `source-brick` also applies to an unreplicated brick, which may be waiting for a
+        // permanently lost predecessor.
         let names_a_source =
             action == HealAction::HealSplitSourceBrick && request.argument.is_empty();
         if !is_replicated && !names_a_source {
@@ -72,8 +74,8 @@ impl AdminService {
         })
     }
 
-    /// `volume heal V split-brain …`: about a file, about every file in conflict, or, when the two
-    /// sides are not merged, about the whole volume.
+    /// Runs `volume heal V split-brain …`: resolves the split-brain of one file, of all conflicting
+    /// files or, if the diverged replicas are not merged, of the whole volume.
     async fn settle_split(
         &self,
         volume: &Volume,
@@ -106,23 +108,25 @@ impl AdminService {
             if request.argument.is_empty() && is_merging(volume, states.values()) {
                 let name = &volume.name;
                 return Err(Refusal(format!(
-                    "Volume {name} is being merged, and what one side alone changed is kept: repeat this for \
-                     the files in conflict when 'mortar volume status {name}' no longer says split-brain. \
-                     To give up all that the other side changed, set cluster.split-unit to volume first."
+                    "Volume {name} is being merged after a split-brain; non-conflicting changes \
+                     of both replicas are kept. Repeat this command for the conflicting files \
+                     when 'mortar volume status {name}' no longer shows split-brain. To discard \
+                     all changes of the other replica instead, set cluster.split-unit to volume \
+                     first."
                 )));
             }
             if request.argument.is_empty() && states.values().any(apart) {
                 request.set_action(HealAction::HealSplitTrust);
                 at = view.peers.get(&brick.peer).cloned().ok_or_else(|| {
-                    Refusal::new("the brick's host is no peer of this pool any more")
+                    Refusal::new("the brick's host is no longer a peer of this pool")
                 })?;
             }
         }
         let trusts = request.action() == HealAction::HealSplitTrust;
         let mut reply = self.decide_at(&at, request).await?;
         if trusts && let Some(done) = &mut reply.done {
-            done.message = "the volume goes on with this brick; the others are healed from it, \
-                            and what they changed alone is given up"
+            done.message = "the volume continues from this brick; the other bricks are healed from it, and \
+                 their diverging changes are discarded"
                 .to_owned();
         }
         Ok(reply)
@@ -173,8 +177,8 @@ impl AdminService {
     }
 }
 
-/// Whether a copy that is closed brings what it changed alone to one that serves. To choose a brick now
-/// would give up what is not there yet.
+/// Returns whether a split-brain merge is in progress: a fenced replica is transferring its changes
+/// to a serving one. Choosing a source brick now would discard the changes not yet transferred.
 fn is_merging<'a>(volume: &Volume, states: impl Iterator<Item = &'a BrickState> + Clone) -> bool {
     let closed = |state: &BrickState| reason_of(state) == CopyReason::ReasonSplit;
     let serves = |state: &BrickState| state.role() == CopyRole::CopyPrimary;
@@ -183,12 +187,13 @@ fn is_merging<'a>(volume: &Volume, states: impl Iterator<Item = &'a BrickState> 
 
 type Answers<'a> = Vec<(&'a Peer, Result<VolumeHealReply, Refusal>)>;
 
-/// The words for the peers that did not take a launch; refused when none did.
+/// Returns a message that lists the peers that failed to start a heal, or "" if all started it.
+/// Fails if none did.
 fn launched(answers: &Answers<'_>) -> Result<String, Refusal> {
     let refusals: Vec<String> = answers
         .iter()
         .filter_map(|(_, answer)| match answer {
-            Err(refusal) => Some(format!("{refusal}: it heals when it is back")),
+            Err(refusal) => Some(format!("{refusal}: its heal starts when it is back online")),
             Ok(reply) => reply
                 .done
                 .as_ref()
@@ -204,7 +209,8 @@ fn launched(answers: &Answers<'_>) -> Result<String, Refusal> {
     }
 }
 
-/// One report a brick, in the order of the volume; those that nobody speaks for included.
+/// Combines the peers' heal replies into one report per brick, in volume order. A brick whose host
+/// did not reply is reported as not connected.
 fn merged(view: &View, volume: &Volume, answers: Answers<'_>) -> Vec<BrickHeal> {
     let mut reports: HashMap<(u64, String), BrickHeal> = HashMap::new();
     for (peer, answer) in answers {
@@ -237,8 +243,9 @@ fn merged(view: &View, volume: &Volume, answers: Answers<'_>) -> Vec<BrickHeal> 
     reports
 }
 
-/// Where a split-brain is not merged, choosing the closed brick discards every change of the serving
-/// one, also those since the hosts met. So these are in split-brain too.
+/// If a replica of the set is fenced, flags the pending heal entries of the in-sync replicas as
+/// split-brain too. For volumes that do not merge: there, choosing the fenced brick discards every
+/// change of the serving one, including those made since the partition ended.
 fn list_both_sides(reports: &mut [BrickHeal]) {
     if !reports.iter().any(|report| report.closed) {
         return;
@@ -252,8 +259,9 @@ fn list_both_sides(reports: &mut [BrickHeal]) {
     }
 }
 
-/// A copy that was started anew lacks what the others list. Until they know of it, it speaks for
-/// itself: nothing listed means that all copies are in sync.
+/// Adds a heal entry for "/" to each out-of-sync replica if no brick of the set lists any entry,
+/// because an empty listing must mean that all replicas are in sync. Covers a restarted replica
+/// that the others have not noticed yet.
 fn say_who_is_not_in_sync(reports: &mut [BrickHeal]) {
     if reports.iter().any(|report| report.total > 0) {
         return;
@@ -262,7 +270,7 @@ fn say_who_is_not_in_sync(reports: &mut [BrickHeal]) {
         report.total = 1;
         report.entries.push(HealEntry {
             path: "/".to_owned(),
-            why: "this copy is not in sync yet".to_owned(),
+            why: "this replica is not in sync yet".to_owned(),
             ..HealEntry::default()
         });
     }
@@ -290,7 +298,7 @@ mod tests {
             ..Default::default()
         };
         assert!(is_merging(&volume, [&serving, &closed].into_iter()));
-        // Nobody brings anything: the operator may go on with what there is.
+        // No merge is in progress, so the administrator may choose a source brick.
         assert!(!is_merging(&volume, [&down, &closed].into_iter()));
         assert!(!is_merging(&volume, [&closed, &closed].into_iter()));
         assert!(!is_merging(&volume, [&serving, &down].into_iter()));

@@ -1,8 +1,8 @@
-//! A replica set whose bricks are all lost. `remove-brick force`, `replace-brick` and `reset-brick`
-//! start it empty, so that the rest of the volume works again.
+//! Recovery from the loss of all bricks of a replica set. `remove-brick force`, `replace-brick` and
+//! `reset-brick` recreate the set empty, so that the rest of the volume works again.
 //!
-//! A host that is only rebooting looks the same as a lost one. So each brick of the set must
-//! have been named by the administrator, and none may be readable. No old folder is touched.
+//! A rebooting host is indistinguishable from a lost one. So the administrator must have named
+//! every brick of the set, and none may be readable. The old brick directories are not modified.
 
 use std::time::{Duration, Instant};
 
@@ -17,30 +17,34 @@ use super::troubles::brick_name;
 use super::volumes::START_POLL;
 use super::{AdminService, Refusal};
 
-/// The first new brick of a set serves within this.
+/// Maximum wait for the first new brick of a set to start serving.
 const SERVES_WITHIN: Duration = Duration::from_secs(20);
 
-/// What the administrator reads when a set starts empty.
+/// Returns the message shown after the lost replica set of `brick` has been recreated empty. It
+/// explains how to find the lost files.
 pub(super) fn given_up_words(volume: &Volume, brick: u64) -> String {
     format!(
-        "replica set {} starts empty. 'mortar volume check {}' lists the names of the lost files; \
-         they return EIO and can be removed. Files of other sets whose directory is lost appear in \
-         /.mortar-quarantine-N of the mount within a minute",
+        "replica set {} has been recreated empty. 'mortar volume check {}' lists the directory \
+         entries of the lost files; they return EIO and can be removed. Files in other sets whose \
+         parent directory was lost appear in /.mortar-quarantine-N on the mount within a minute",
         volume.set_of(brick),
         volume.name
     )
 }
 
-/// How to give up a set of which no brick runs.
+/// Returns the instructions for replacing a replica set whose bricks are all permanently lost.
 pub(super) fn cure(volume: &str) -> String {
     format!(
-        "if all its bricks are lost for good, run 'mortar volume reset-brick {volume} BRICK start' \
-         for each, then 'mortar volume replace-brick {volume} BRICK NEW-BRICK commit force' for each"
+        "if all its bricks are permanently lost, run 'mortar volume reset-brick {volume} BRICK \
+         start' for each, then 'mortar volume replace-brick {volume} BRICK NEW-BRICK commit \
+         force' for each"
     )
 }
 
 impl AdminService {
-    /// `remove-brick V BRICK… force`: the set starts empty beside the bricks of other sets.
+    /// Runs `remove-brick V BRICK… force` for a lost replica set: recreates the set empty, on the
+    /// disks of other sets' bricks. `named` must list all bricks of the set, and none may be
+    /// running or readable.
     pub(super) async fn remove_lost_set(
         &self,
         volume: &Volume,
@@ -56,9 +60,10 @@ impl AdminService {
             .ok_or_else(|| Refusal::new("no brick given"))?;
         if !self.is_set_down(first).await {
             return Err(Refusal::new(
-                "'force' would lose the files that only these bricks have: 'start' moves them to other disks first. To \
-                 keep fewer copies of all files add 'replica' and a number: 'volume remove-brick <NAME> replica <COUNT> \
-                 <HOST:/PATH>... force'. To replace a brick that is lost, use 'volume replace-brick'",
+                "'force' would lose the files stored only on these bricks: use 'start' to move \
+                 them to other disks first. To reduce the replica count, use 'volume remove-brick \
+                 <NAME> replica <COUNT> <HOST:/PATH>... force'. To replace a lost brick, use \
+                 'volume replace-brick'",
             ));
         }
         let set = self.set_of(volume, &leaving)?;
@@ -87,20 +92,22 @@ impl AdminService {
             };
             self.replace_brick(request).await.map_err(|Refusal(why)| {
                 Refusal(format!(
-                    "{why}. To go on, run 'mortar volume replace-brick {name} BRICK NEW-BRICK commit \
-                     force' for each lost brick that 'mortar volume info {name}' still lists"
+                    "{why}. To continue, run 'mortar volume replace-brick {name} BRICK NEW-BRICK \
+                     commit force' for each lost brick that 'mortar volume info {name}' still \
+                     lists"
                 ))
             })?;
             self.wait_for_primary(name, set.index).await;
         }
         Ok(format!(
-            "{}. The set is on {} now",
+            "{}. The replica set is now on {}",
             given_up_words(volume, first.brick.id),
             new.join(" and ")
         ))
     }
 
-    /// Returns when a running brick is the primary of the set, or the time is up.
+    /// Waits until a running brick is the primary of replica set `set`, for at most
+    /// `SERVES_WITHIN`.
     async fn wait_for_primary(&self, volume: &str, set: u32) {
         let serves = |volume: Volume| {
             let set = volume.sets.get(set as usize)?;
@@ -117,7 +124,8 @@ impl AdminService {
         }
     }
 
-    /// Whether the volume has other sets, and no brick of this one's runs.
+    /// Returns whether all bricks in the replica set of `leaving` are offline. Always `false` for a
+    /// volume with a single replica set.
     pub(super) async fn is_set_down(&self, leaving: &Leaving) -> bool {
         let volume = &leaving.volume;
         if volume.sets.len() < 2 {
@@ -128,15 +136,16 @@ impl AdminService {
         !bricks_of_set(leaving).any(runs)
     }
 
-    /// Refuses to give up a set that may still have its files.
+    /// Checks that the replica set of `leaving` may be abandoned: none of its bricks is readable,
+    /// and the administrator has stopped all of them.
     pub(super) async fn check_lost(&self, leaving: &Leaving) -> Result<(), Refusal> {
         self.check_unreadable(leaving).await?;
         let volume = &leaving.volume;
         match bricks_of_set(leaving).find(|brick| brick.status() != BrickStatus::BrickDown) {
             None => Ok(()),
             Some(brick) => Err(Refusal(format!(
-                "{} cannot go: no other up-to-date copy answers. Bring {} back. Or give up \
-                 all files of replica set {}: {}",
+                "cannot remove {}: no other in-sync replica is reachable. Bring {} back online, \
+                 or abandon all files of replica set {}: {}",
                 leaving.spec,
                 self.shown(brick),
                 volume.set_of(brick.id),
@@ -150,8 +159,9 @@ impl AdminService {
         for brick in bricks_of_set(leaving) {
             if self.newest_gfid_us(volume, brick, 0).await.is_ok() {
                 return Err(Refusal(format!(
-                    "no brick of replica set {} runs, but {} still holds files: start it with \
-                     'mortar volume start {} force', or move its folder away to give them up",
+                    "no brick of replica set {} is running, but {} still holds files: start it \
+                     with 'mortar volume start {} force', or move its directory away to abandon \
+                     them",
                     volume.set_of(brick.id),
                     self.shown(brick),
                     volume.name

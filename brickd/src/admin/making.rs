@@ -1,4 +1,5 @@
-//! Folders on their way to being bricks of a volume, or out of it.
+//! Brick provisioning: checks and initializes brick directories, and releases them on failure or
+//! removal.
 
 use std::collections::HashMap;
 
@@ -15,7 +16,7 @@ use mortar_proto::registry::{
 use super::bricks::BrickSpec;
 use super::{AdminService, ProposeError, Refusal};
 
-/// A brick to be: where, and with which ids.
+/// A brick to be provisioned: its location and ids.
 pub(super) struct Planned {
     pub peer: Peer,
     pub spec: BrickSpec,
@@ -25,7 +26,7 @@ pub(super) struct Planned {
 }
 
 impl Planned {
-    /// As the registry holds it.
+    /// Returns the registry record for the planned brick, with status up.
     pub fn brick(&self) -> Brick {
         Brick {
             id: self.id.0,
@@ -37,8 +38,9 @@ impl Planned {
 }
 
 impl AdminService {
-    /// One step on all bricks at once; the first refusal in the order of the bricks counts. Of a
-    /// check: what all of the bricks' disks can hold.
+    /// Runs one provisioning step on all planned bricks concurrently, and returns the first error
+    /// in brick order. For the check step, returns the file system limits that all the bricks
+    /// support.
     pub(super) async fn step(&self, making: &Making, step: PrepareStep) -> Result<Limits, Refusal> {
         let asks = making.planned.iter().map(|planned| async move {
             let named = |refusal: Refusal| planned.spec.named_in(&refusal);
@@ -54,13 +56,15 @@ impl AdminService {
         Ok(limits)
     }
 
-    /// Makes the folders and has the registry take the bricks in with this command. If that fails, the folders
-    /// are given back.
+    /// Initializes the planned brick directories, then proposes `command` to add the bricks to the
+    /// registry. Releases the directories on failure, unless the proposal's outcome is unknown.
     pub(super) async fn take_in(&self, making: &Making, command: What) -> Result<(), Refusal> {
         self.take_in_with(making, async { Ok(command) }).await
     }
 
-    /// The same with a command that is put together once the folders exist.
+    /// Initializes the planned brick directories, then awaits `command` and proposes it to add the
+    /// bricks to the registry. Releases the directories on failure, unless the proposal's outcome
+    /// is unknown.
     pub(super) async fn take_in_with(
         &self,
         making: &Making,
@@ -77,12 +81,13 @@ impl AdminService {
         match self.propose(command).await {
             Ok(()) => Ok(()),
             Err(ProposeError::NotMade(why)) => Err(self.undo(making, Refusal(why)).await),
-            // The registry may have them: their folders must be in place then.
+            // The registry may have added the bricks, so their directories must stay.
             Err(ProposeError::Unknown(why)) => Err(Refusal(why)),
         }
     }
 
-    /// Takes back what was made, and adds to the refusal what could not be taken back.
+    /// Releases the planned brick directories after a failure. Returns `refusal`, extended with any
+    /// directories that could not be released.
     async fn undo(&self, making: &Making, refusal: Refusal) -> Refusal {
         let left = self.give_back(making).await;
         if left.is_empty() {
@@ -92,14 +97,15 @@ impl AdminService {
         }
     }
 
-    /// Frees the folders; the sentence names those that could not be freed, empty = none.
+    /// Releases the brick directories, so that they no longer belong to the volume. Returns a
+    /// message that lists those that could not be released, or "".
     pub(super) async fn give_back(&self, making: &Making) -> String {
         let asks = making.planned.iter().map(|planned| async move {
             let request = making.request(planned, PrepareStep::PrepareUndo);
             let undone = self.prepare(&planned.peer, request).await;
             undone
                 .err()
-                .map(|why| format!("{} could not be given back: {why}", planned.spec))
+                .map(|why| format!("brick directory {} could not be released: {why}", planned.spec))
         });
         let left: Vec<String> = join_all(asks).await.into_iter().flatten().collect();
         left.join("; ")
@@ -111,7 +117,7 @@ pub(super) fn id_of(volume: &Volume) -> Result<VolumeId, Refusal> {
         .ok_or_else(|| Refusal(format!("volume {} has no id", volume.name)))
 }
 
-/// A volume's bricks on their way into being, or out of it.
+/// A batch of bricks of one volume that are being provisioned or released.
 pub(super) struct Making {
     pub name: String,
     pub id: VolumeId,
@@ -120,7 +126,7 @@ pub(super) struct Making {
 }
 
 impl Making {
-    /// Bricks that a volume gets.
+    /// Creates a provisioning batch that adds the `planned` bricks to an existing volume.
     pub fn for_volume(
         volume: &Volume,
         planned: Vec<Planned>,
@@ -134,7 +140,8 @@ impl Making {
         })
     }
 
-    /// The bricks of a volume that exists; those of a peer that left the pool are left out.
+    /// Creates a batch of all current bricks of `volume`, for releasing them. Skips bricks whose
+    /// peer has left the pool.
     pub fn of(view: &View, volume: &Volume) -> Result<Self, Refusal> {
         let planned = volume.bricks.iter().filter_map(|brick| {
             let peer = view.peers.get(&brick.peer)?.clone();
@@ -165,13 +172,14 @@ impl Making {
         }
     }
 
-    /// How many replica sets it has.
+    /// Returns the number of replica sets that the planned bricks form.
     pub fn sets(&self) -> u32 {
         let count = self.planned.iter().map(|planned| planned.set + 1).max();
         count.unwrap_or(1)
     }
 
-    /// As the registry holds it: replica sets of equal shares, in epochs that nobody serves.
+    /// Builds the registry record of a new volume from the planned bricks. The slots are divided
+    /// evenly among the replica sets, whose initial epochs have no primary.
     pub fn volume(&self, replica: u32, limits: Limits) -> Volume {
         let sets = new_sets(&self.planned);
         Volume {
@@ -195,14 +203,15 @@ impl Making {
     }
 }
 
-/// The replica sets of bricks to be, in the order of their indexes: in epochs that nobody serves.
+/// Groups the planned bricks into replica sets, in index order. Each set gets an initial epoch with
+/// no primary.
 pub(super) fn new_sets(planned: &[Planned]) -> Vec<ReplicaSet> {
     let mut sets: Vec<ReplicaSet> = Vec::new();
     for one in planned {
         if sets.last().is_none_or(|set| set.index != one.set) {
             sets.push(ReplicaSet {
                 index: one.set,
-                // As a brick that was never started has it: the same epoch.
+                // Equal to the epoch stored on a brick that was never started.
                 epoch: Some(Epoch::default()),
                 ..ReplicaSet::default()
             });

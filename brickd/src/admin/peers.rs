@@ -1,4 +1,4 @@
-//! Peers: probing, detaching, and how they are.
+//! Peer commands: probe, detach, status and `pool admin-allow`.
 
 use futures::future::join_all;
 use mortar_proto::control::{PeerDetachRequest, PeerState, PeerStatusReply};
@@ -9,10 +9,10 @@ use super::{AdminService, Invited, REGISTRY_ANSWER_MAX, Refusal};
 use crate::options::HostList;
 use crate::registry::is_called;
 
-/// What `peer probe` says of this host itself.
+/// The reply of `peer probe` when the target is this host.
 const PROBE_SELF: &str = "Probe on localhost not needed";
 
-/// In `pool admin-allow`: no other hosts than those of the pool.
+/// The `pool admin-allow` keyword that allows only the pool's own hosts.
 const PEERS: &str = "peers";
 
 impl AdminService {
@@ -23,15 +23,16 @@ impl AdminService {
         match known {
             _ if host.eq_ignore_ascii_case("localhost") => return Ok(PROBE_SELF.to_owned()),
             Some(peer) if self.is_local(peer) => return Ok(PROBE_SELF.to_owned()),
-            // It may be another peer than the one that was, or have been left behind by a recovery: the
-            // registry knows.
+            // A known name may now belong to a different peer, or to one left behind by a registry
+            // recovery. The registry decides.
             Some(_) | None => {}
         }
         let invited =
             tokio::time::timeout(REGISTRY_ANSWER_MAX, self.registry.invite(host.to_owned()));
         match invited.await {
             Err(_) => Err(Refusal(format!(
-                "{host} was asked, but joining did not end in {} s: look at 'mortar peer status'",
+                "{host} was probed but did not finish joining within {} s: check 'mortar peer \
+                 status'",
                 REGISTRY_ANSWER_MAX.as_secs()
             ))),
             Ok(Err(refusal)) => Err(refusal),
@@ -42,15 +43,16 @@ impl AdminService {
         }
     }
 
-    /// `pool admin-allow`: `all`, `peers`, or hosts as `auth.allow` takes them. Peers always may.
+    /// Runs `pool admin-allow`: sets which hosts may administer the pool over the network. `hosts`
+    /// is `all`, `peers`, or entries in `auth.allow` syntax. Peers are always allowed.
     pub(super) async fn allow_administrators(&self, hosts: Vec<String>) -> Result<String, Refusal> {
         let is_all = |host: &String| host == "all" || host == "*";
         let hosts: Vec<String> = match &hosts[..] {
-            [] => return Err(Refusal::new("say who may: all, peers, or hosts")),
+            [] => return Err(Refusal::new("specify who may administer the pool: all, peers, or a list of hosts")),
             [all] if is_all(all) => Vec::new(),
             several if several.iter().any(is_all) => {
                 return Err(Refusal::new(
-                    "'all' stands alone: it would make the other words pointless",
+                    "'all' cannot be combined with other entries",
                 ));
             }
             _ => hosts,
@@ -62,10 +64,10 @@ impl AdminService {
             hosts: hosts.clone(),
         };
         self.propose(What::SetAdminAllow(command)).await?;
-        tracing::info!(?hosts, "who may administer the pool over the network");
+        tracing::info!(?hosts, "changed the list of hosts allowed to administer the pool over the network");
         Ok(match hosts.is_empty() {
-            true => "every host that reaches the port may administer the pool".to_owned(),
-            false => "other hosts can not administer the pool over the network any more".to_owned(),
+            true => "any host that can reach the port may administer the pool".to_owned(),
+            false => "other hosts can no longer administer the pool over the network".to_owned(),
         })
     }
 
@@ -92,8 +94,8 @@ impl AdminService {
         }
         if !request.force && !self.is_connected(peer).await {
             return Err(Refusal(format!(
-                "One of the peers is probably down: {host} does not answer. Check with 'peer \
-                 status'; 'force' detaches it all the same"
+                "One of the peers is probably down: {host} does not respond. Check with 'peer \
+                 status', or use 'force' to detach it anyway"
             )));
         }
         let removed = self
@@ -102,7 +104,7 @@ impl AdminService {
         match tokio::time::timeout(REGISTRY_ANSWER_MAX, removed).await {
             Ok(done) => done.map(|()| String::new()),
             Err(_) => Err(Refusal(format!(
-                "detaching {host} did not end in {} s: look at 'mortar peer status'",
+                "detaching {host} did not finish within {} s: check 'mortar peer status'",
                 REGISTRY_ANSWER_MAX.as_secs()
             ))),
         }
@@ -134,10 +136,12 @@ impl AdminService {
     }
 }
 
-/// What is said of a peer that lives in another generation of the pool.
+/// Returns the status message for a peer that is in a different pool generation since a `registry
+/// recover`.
 pub(super) fn apart_words(host: &str) -> String {
     format!(
-        "{host} and this peer are apart since 'registry recover': run 'mortar peer probe {host}'"
+        "{host} and this peer have had separate registries since 'registry recover': run 'mortar \
+         peer probe {host}'"
     )
 }
 
@@ -157,7 +161,7 @@ fn check_host(host: &str) -> Result<(), Refusal> {
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
     if host.is_empty() || host.len() > 262 || host.starts_with('-') || !host.chars().all(of_host) {
         return Err(Refusal(format!(
-            "'{}' is not a host's name",
+            "'{}' is not a valid host name",
             host.escape_debug()
         )));
     }

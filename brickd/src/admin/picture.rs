@@ -1,4 +1,4 @@
-//! The whole pool as it is now: peers, volumes, heals, and what is wrong.
+//! An overview of the pool's current state: peers, volumes, pending heals and problems.
 
 use futures::future::join_all;
 use mortar_proto::control::{
@@ -8,30 +8,31 @@ use mortar_proto::registry::VolumeStatus;
 
 use super::{AdminService, troubles};
 
-/// What one peer knows of the pool, and the others say.
+/// The state of the whole pool, as collected by one peer.
 pub struct Picture {
-    /// Who answers.
+    /// The name of the host that collected the overview.
     pub host: String,
-    /// By their names.
+    /// All peers, sorted by host name.
     pub peers: Vec<PeerState>,
-    /// By their names.
+    /// All volumes, sorted by name.
     pub volumes: Vec<PicturedVolume>,
-    /// Why the registry has no majority, if it has none.
+    /// The reason why the registry has no quorum; `None` if it has one.
     pub no_quorum: Option<String>,
-    /// Sentences; none = all is well.
+    /// One message per problem; empty if the pool is healthy.
     pub troubles: Vec<String>,
 }
 
-/// One volume.
+/// The state of one volume.
 pub struct PicturedVolume {
-    /// Its bricks and clients.
+    /// The state of the volume's bricks and clients.
     pub status: VolumeStatusReply,
-    /// What is to be healed, by brick.
+    /// The pending heal counts of each brick.
     pub heals: Vec<BrickHeal>,
 }
 
 impl AdminService {
-    /// Asks all peers.
+    /// Queries all peers and returns an overview of the pool: peer states, volume status, pending
+    /// heals and problems.
     pub async fn picture(&self) -> Picture {
         let peers = self.peer_status();
         let (peers, status) = tokio::join!(peers, self.volume_status(""));
@@ -69,7 +70,7 @@ impl AdminService {
 }
 
 impl PicturedVolume {
-    /// One that was stopped on purpose is as it should be.
+    /// Returns one message per problem of the volume. A volume that is not started has no problems.
     fn troubles(&self) -> Vec<String> {
         match self.status.problem {
             None => troubles::of_volume(&self.status, &self.heals),

@@ -1,4 +1,4 @@
-//! Asking other peers and this host's bricks, each question bounded in time.
+//! Requests to other peers and to this host's bricks, each with a timeout.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -16,25 +16,27 @@ use tonic::transport::{Channel, Endpoint};
 use super::{AdminService, MESSAGE_BYTES_MAX, PEER_ANSWER_MAX, Peers, Refusal};
 use crate::registry::LocalBricks;
 
-/// How long connecting to a peer may take.
+/// Timeout for connecting to a peer.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// A connection whose other end says nothing to a ping for this long is given up, so that a peer
-/// that was cut off is found again at once when it is back.
+/// Interval and timeout of HTTP/2 keepalive pings. Dead connections are dropped, so that a
+/// partitioned peer is reachable as soon as the partition ends.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// How long a page of `volume check` may take: a second of work on a disk that has other work too.
+/// Timeout of one `volume check` page: about a second of work, on a disk that may be busy.
 const CHECK_ANSWER_MAX: Duration = Duration::from_secs(60);
-/// A peer looks up and asks all others before it answers.
+/// Timeout of a connectivity test, in which a peer resolves and contacts all others before it
+/// replies.
 const EXAMINE_MAX: Duration = Duration::from_secs(5);
-/// How long work on a peer's disks may take: a new brick is tried with syncs, which wait for all that
-/// others have written there, and a decision about a split writes each file. Less than a command waits.
+/// Timeout of disk-bound requests. Testing a new brick calls sync, which waits for all other writes
+/// to that disk, and resolving a split-brain writes every affected file. Shorter than the CLI's
+/// command timeout.
 const DISK_WORK_MAX: Duration = Duration::from_secs(100);
-/// Channels kept; a pool is far smaller, so beyond this they are those of peers long gone.
+/// Maximum number of cached channels. A pool is far smaller, so any excess belongs to former peers.
 const CHANNELS_MAX: usize = 256;
 
-/// Channels to peers, one each, connected at first use and kept.
+/// A cache of lazily connected gRPC channels, one per peer.
 #[derive(Debug, Default)]
 pub struct DirectPeers {
-    /// By peer id, with the address it was made for.
+    /// Each channel and the address it connects to, by peer id.
     channels: Mutex<HashMap<u64, (String, Channel)>>,
 }
 
@@ -48,7 +50,7 @@ impl Peers for DirectPeers {
             return Ok(channel.clone());
         }
         let channel = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| Refusal(format!("'{address}' is not an address: {error}")))?
+            .map_err(|error| Refusal(format!("'{address}' is not a valid peer address: {error}")))?
             .connect_timeout(CONNECT_MAX)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(SILENCE_MAX)
@@ -62,7 +64,7 @@ impl Peers for DirectPeers {
     }
 }
 
-/// `HOST:PORT`, with brackets around an IPv6 address.
+/// Formats `HOST:PORT`, with brackets around an IPv6 address.
 pub fn address(host: &str, port: u32) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -72,7 +74,8 @@ pub fn address(host: &str, port: u32) -> String {
 }
 
 impl AdminService {
-    /// The states of a volume's bricks (empty = all), by brick id, from every peer that answers.
+    /// Queries all hosts of `volume` (empty: all volumes) for their brick states and returns them
+    /// by brick id. Bricks of unreachable hosts are omitted.
     pub(super) async fn brick_states(&self, view: &View, volume: &str) -> HashMap<u64, BrickState> {
         let ask = holders(view, volume)
             .into_iter()
@@ -85,7 +88,7 @@ impl AdminService {
             .collect()
     }
 
-    /// What one peer says of its bricks of a volume (empty = all).
+    /// Queries `peer` for the states of its bricks of `volume` (empty: all volumes).
     pub(super) async fn states_of(
         &self,
         peer: &Peer,
@@ -105,7 +108,8 @@ impl AdminService {
         Ok(reply.bricks)
     }
 
-    /// One step of making a brick, on the peer that is to hold it.
+    /// Runs one brick provisioning step on the `peer` that hosts the brick. A rejection by the peer
+    /// is returned as an error.
     pub(super) async fn prepare(
         &self,
         peer: &Peer,
@@ -119,7 +123,8 @@ impl AdminService {
         }
     }
 
-    /// The same, with the peer's own refusal in the answer: a check tells more than that.
+    /// Runs one brick provisioning step on `peer` and returns the reply even if the peer rejected
+    /// the step, because a failed check still reports free space.
     pub(super) async fn ask_to_prepare(
         &self,
         peer: &Peer,
@@ -135,7 +140,7 @@ impl AdminService {
         bounded_within(DISK_WORK_MAX, peer, client.prepare_brick(request)).await
     }
 
-    /// Asks one peer to heal, or to report on its bricks' heal.
+    /// Sends `peer` a request to start a heal or to report the heal status of its bricks.
     pub(super) async fn heal_at(
         &self,
         peer: &Peer,
@@ -144,7 +149,8 @@ impl AdminService {
         self.heal_within(PEER_ANSWER_MAX, peer, request).await
     }
 
-    /// Has one peer carry out a decision about a split.
+    /// Sends a split-brain resolution request to `peer` and waits for the result, using the long
+    /// timeout for disk-bound work.
     pub(super) async fn decide_at(
         &self,
         peer: &Peer,
@@ -169,7 +175,7 @@ impl AdminService {
         bounded_within(within, peer, client.local_heal(request)).await
     }
 
-    /// One page of what a brick of a peer holds.
+    /// Fetches one page of `volume check` data from a brick on `peer`.
     pub(super) async fn check_at(
         &self,
         peer: &Peer,
@@ -188,7 +194,8 @@ impl AdminService {
         }
     }
 
-    /// What a peer finds out about the ways from it to the others; `None` = it does not answer.
+    /// Requests a test of the connectivity from `peer` to all other peers. Returns `None` if `peer`
+    /// does not reply.
     pub(super) async fn examine(&self, peer: &Peer) -> Option<Examined> {
         if self.is_local(peer) {
             return Some(self.registry.examine().await);
@@ -200,7 +207,8 @@ impl AdminService {
             .ok()
     }
 
-    /// Before a question that may take long: a peer that is gone is found at once.
+    /// Fails if `peer` is unreachable. Called before a request with a long timeout, so that a dead
+    /// peer is detected quickly.
     async fn must_answer(&self, peer: &Peer) -> Result<(), Refusal> {
         match self.is_connected(peer).await {
             true => Ok(()),
@@ -208,12 +216,13 @@ impl AdminService {
         }
     }
 
-    /// Whether a peer answers, and is who it should be.
+    /// Returns whether `peer` is this host, or replies with the expected peer id.
     pub(super) async fn is_connected(&self, peer: &Peer) -> bool {
         self.is_local(peer) || self.identify(peer).await.is_some()
     }
 
-    /// The greeting of another peer, if it answers.
+    /// Requests the identity of a remote peer. Returns `None` if it does not reply, or replies with
+    /// a different peer id.
     pub(super) async fn identify(&self, peer: &Peer) -> Option<Identity> {
         let mut client = self.pool_client(peer).ok()?;
         let who = bounded(peer, client.identify(Empty {})).await.ok();
@@ -229,7 +238,8 @@ impl AdminService {
         Ok(PoolClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Asks this host's bricks, on a thread that may block.
+    /// Runs the closure `ask` against this host's bricks on a blocking thread, with the standard
+    /// peer timeout. `peer` is this host, named in errors.
     async fn ask_local<T: Send + 'static>(
         &self,
         peer: &Peer,
@@ -258,15 +268,15 @@ impl AdminService {
         match tokio::time::timeout(within, answer).await {
             Ok(Some(answer)) => Ok(answer),
             Ok(None) => Err(Refusal(format!(
-                "the bricks of {} could not be asked",
+                "the request to the bricks on {} failed unexpectedly",
                 peer.host
             ))),
-            Err(_) => Err(Refusal(format!("the disks of {} do not answer", peer.host))),
+            Err(_) => Err(Refusal(format!("the disks of {} do not respond", peer.host))),
         }
     }
 }
 
-/// The peers that hold bricks of a volume (empty = of any), each once.
+/// Returns the distinct peers that host bricks of `volume` (empty: of any volume).
 pub(super) fn holders<'a>(view: &'a View, volume: &str) -> Vec<&'a Peer> {
     let mut peers: Vec<&Peer> = Vec::new();
     for (name, of_view) in &view.volumes {
@@ -284,9 +294,9 @@ pub(super) fn holders<'a>(view: &'a View, volume: &str) -> Vec<&'a Peer> {
     peers
 }
 
-/// The sentence for a peer that gives no answer.
+/// Returns the error message for a peer that does not reply.
 pub(super) fn no_answer(host: &str) -> String {
-    format!("{host} does not answer")
+    format!("{host} does not respond")
 }
 
 async fn bounded<T>(
@@ -308,12 +318,12 @@ async fn bounded_within<T>(
             tonic::Code::Unavailable | tonic::Code::DeadlineExceeded | tonic::Code::Cancelled => {
                 Err(Refusal(no_answer(&peer.host)))
             }
-            // Only what went wrong on the way has a cause that is known here: the host died while it answered.
+            // Only transport errors have a local source: the host died while it was replying.
             _ if std::error::Error::source(&status).is_some() => {
                 Err(Refusal(no_answer(&peer.host)))
             }
             _ => Err(Refusal(format!(
-                "{} refuses: {}",
+                "{} rejected the request: {}",
                 peer.host,
                 status.message()
             ))),

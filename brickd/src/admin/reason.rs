@@ -1,8 +1,9 @@
-//! Why a copy does not serve, as commands decide by it.
+//! The machine-readable reason why a replica is not serving.
 
 use mortar_proto::control::{BrickState, CopyReason};
 
-/// The reason that a peer tells. One of release 0.1.0 tells it only by how its detail begins.
+/// Returns the reason why a brick is not serving. A peer of release 0.1.0 sends no reason code, so
+/// the reason is then derived from the prefix of its `detail` text.
 pub(super) fn reason_of(state: &BrickState) -> CopyReason {
     const OF_0_1_0: [(&str, CopyReason); 3] = [
         ("split-brain", CopyReason::ReasonSplit),

@@ -1,4 +1,5 @@
-//! `volume rebalance V start|pause|stop`: whether full replica sets give files to those with more room.
+//! `volume rebalance V start|pause|stop`: controls the migration of files from fuller replica sets
+//! to those with more free space.
 
 use std::collections::HashMap;
 
@@ -49,23 +50,25 @@ impl AdminService {
             rebalance: Some(rebalance),
         };
         self.propose(What::SetRebalance(command)).await?;
-        tracing::info!(volume = name, status = ?wanted, "rebalance");
+        tracing::info!(volume = name, status = ?wanted, "rebalance status changed");
         Ok(match wanted {
             RebalanceStatus::RebalanceRuns => format!(
                 "Rebalance on {name} has been started successfully. Use rebalance status command to check \
                  status of the rebalance process."
             ),
             RebalanceStatus::RebalancePaused => {
-                format!("Rebalance on {name} is paused. 'start' goes on with it.")
+                format!("Rebalance on {name} is paused. Use 'start' to resume it.")
             }
             RebalanceStatus::RebalanceStopped => {
-                format!("Rebalance on {name} has been stopped. What has moved stays where it is.")
+                format!("Rebalance on {name} has been stopped. Files that were already migrated are \
+                     not moved back.")
             }
         })
     }
 }
 
-/// Whether a replica set may still give files away. One that is even can be asked to look again.
+/// Returns whether a rebalance is unfinished: some replica set still has files to migrate, or none
+/// has reported yet. A finished rebalance may be started again to rescan.
 fn has_work(states: &HashMap<u64, BrickState>) -> bool {
     let givers = states.values().filter_map(|it| it.relocations.as_ref());
     let mut done = givers.map(|relocations| relocations.is_done).peekable();

@@ -1,10 +1,10 @@
-//! `volume replace-brick` and `volume reset-brick`: a new, empty copy takes an old one's place.
+//! `volume replace-brick` and `volume reset-brick`: replace a replica with a new, empty one.
 //!
-//! The old copy is stopped first, and whoever is primary puts it out of the epoch as it does with
-//! any copy that is gone: only the set itself knows what was acknowledged where, and with two
-//! voters an epoch that somebody else made could be committed after a copy went on alone. Then the
-//! registry gives its place to a brick with a new id, which was never in sync and is filled by the
-//! heal like any other.
+//! The old replica is stopped first, and the primary evicts it from the epoch like any offline
+//! replica. The admin service does not write that epoch itself: only the replica set knows which
+//! replicas hold the acknowledged changes, and with two voters an externally proposed epoch could
+//! be committed after a replica has continued standalone. The registry then substitutes a brick
+//! with a new id, which was never in sync and is filled by self-heal.
 
 use std::time::Duration;
 
@@ -26,13 +26,13 @@ use super::volumes::{START_POLL, find_brick, place};
 use super::{AdminService, ProposeError, Refusal};
 use crate::options::Options;
 
-/// A stopped brick is out of its set's epoch after the ping timeout and this at the latest: its
-/// host may be gone without a word, and the registry may need a new leader.
+/// Maximum wait, beyond the ping timeout, for a stopped brick to be evicted from its set's epoch.
+/// Its host may have failed silently, and the registry may need to elect a leader.
 const OUT_WAIT_MAX: Duration = Duration::from_secs(20);
-/// A stopped brick lets go of its folder within this: it writes everything back first.
+/// Maximum wait for a stopped brick to flush its data and close its directory.
 pub(super) const FOLDER_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// A brick that is to go.
+/// A brick that is being removed or replaced.
 pub(super) struct Leaving {
     pub volume: Volume,
     id: VolumeId,
@@ -41,21 +41,21 @@ pub(super) struct Leaving {
     pub spec: BrickSpec,
 }
 
-/// What takes its place.
+/// The brick that replaces the outgoing one.
 struct Coming {
     peer: Peer,
     spec: BrickSpec,
     id: BrickId,
 }
 
-/// A copy that is to go, as the registry has its set.
+/// The status of an outgoing replica in its set's epoch, according to the registry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
-    /// It is not in sync any more.
+    /// The replica has been evicted: it is no longer in sync.
     IsOut,
-    /// Another copy that is in sync is to run.
+    /// The replica is in sync, but so is another one that has not been stopped.
     IsNeededNoMore,
-    /// Two commands at once have stopped the others.
+    /// No other in-sync replica is running: a concurrent command has stopped them.
     NoneElseRuns,
 }
 
@@ -86,8 +86,8 @@ impl AdminService {
         let coming = self.coming(&request.with).await?;
         if is_same(&leaving, &coming) {
             return Err(Refusal(format!(
-                "{0} is to be replaced by itself; to fill the same folder anew use 'mortar volume \
-                 reset-brick {1} {0} start'",
+                "cannot replace {0} with itself; to rebuild the brick in the same directory, use \
+                 'mortar volume reset-brick {1} {0} start'",
                 leaving.spec, leaving.volume.name
             )));
         }
@@ -116,14 +116,14 @@ impl AdminService {
                 self.let_run_again(&leaving).await;
                 return Err(self.take_back(&leaving, &coming, Refusal(why)).await);
             }
-            // It may have been done: the new folder must be in place then.
+            // The change may have been applied, so the new brick directory must stay.
             Err(ProposeError::Unknown(why)) => return Err(Refusal(why)),
         }
         let mut done = "replace-brick commit force operation successful".to_owned();
         if leaving.adds_copy_to(&coming.peer) {
             done.push_str(&format!(
-                ". Another copy is on {} too: if that host is lost, both are. Replace one by a brick on \
-                 another host",
+                ". Another replica is also on {}: if that host fails, both are lost. Replace one \
+                 of them with a brick on another host",
                 coming.peer.host
             ));
         }
@@ -147,15 +147,16 @@ impl AdminService {
                 )
                 .await?;
                 Ok(format!(
-                    "reset-brick start operation successful. No brick of its replica set runs, so a \
-                     commit gives up the set's files; 'mortar brick start {}' takes this back",
+                    "reset-brick start operation successful. No brick of this replica set is \
+                     running, so a commit abandons all files of the set; to cancel, run 'mortar \
+                     brick start {}'",
                     leaving.spec
                 ))
             }
             ResetBrickStep::ResetBrickStart => {
                 self.check_not_needed(&leaving, &[leaving.brick.id]).await?;
                 self.put_out(&leaving).await?;
-                // Who empties the folder next must not meet the brick in it.
+                // The administrator may empty the directory next, so the brick must have closed it.
                 let _ = tokio::time::timeout(FOLDER_WAIT_MAX, self.wait_ended(&leaving)).await;
                 Ok("reset-brick start operation successful".to_owned())
             }
@@ -195,7 +196,7 @@ impl AdminService {
         self.check_room_for(leaving, coming).await?;
         self.put_out(leaving).await?;
         if force {
-            // What the brick was is given up: it is not in sync, and is asked to be filled anew.
+            // Discard the old brick's state: it is out of sync, and a rebuild was requested.
             self.give_folder_back(leaving, true).await?;
         }
         let limits = self.check_folder(leaving, coming, force).await?;
@@ -213,7 +214,8 @@ impl AdminService {
         }
     }
 
-    /// Gives up a lost set: an empty brick becomes its only copy in sync.
+    /// Abandons the data of a lost replica set: replaces `leaving` with the empty brick `coming`,
+    /// which becomes the set's only in-sync replica. Returns the message for the administrator.
     async fn start_set_empty(&self, leaving: &Leaving, coming: &Coming) -> Result<String, Refusal> {
         self.check_lost(leaving).await?;
         let limits = self.check_folder(leaving, coming, true).await?;
@@ -228,8 +230,8 @@ impl AdminService {
         let volume = self.volume(&leaving.volume.name)?;
         self.trust(&volume, coming.id.0).await.map_err(|why| {
             Refusal(format!(
-                "the brick is replaced, but does not serve yet ({why}): run 'mortar volume start {} \
-                 force {}'",
+                "the brick was replaced but is not serving yet ({why}): run 'mortar volume start \
+                 {} force {}'",
                 volume.name, coming.spec
             ))
         })?;
@@ -238,12 +240,13 @@ impl AdminService {
 
     async fn check_room_for(&self, leaving: &Leaving, coming: &Coming) -> Result<(), Refusal> {
         let new = coming.request(leaving, PrepareStep::PrepareCheck, true);
-        let who = || format!("{} cannot take the place of {}", coming.spec, leaving.spec);
+        let who = || format!("{} cannot replace {}", coming.spec, leaving.spec);
         self.check_room(&leaving.volume, &coming.peer, new, who)
             .await
     }
 
-    /// The brick that goes, of a volume that runs.
+    /// Looks up the brick to remove or replace, given as `HOST:/PATH`. Fails if the volume is not
+    /// started or has no such brick.
     pub(super) fn leaving(&self, volume: &str, brick: &str) -> Result<Leaving, Refusal> {
         let spec: BrickSpec = brick.parse()?;
         let volume = self.volume(volume)?;
@@ -282,7 +285,9 @@ impl AdminService {
         })
     }
 
-    /// Refuses to let a copy go that holds what no other one holds. `all` go with it.
+    /// Checks that `leaving` can be removed without data loss: another in-sync replica is online,
+    /// and `leaving` is not in split-brain. `all` lists the ids of all bricks being removed,
+    /// including this one.
     pub(super) async fn check_not_needed(
         &self,
         leaving: &Leaving,
@@ -297,8 +302,8 @@ impl AdminService {
             .collect();
         if others.is_empty() {
             return Err(Refusal(format!(
-                "{} cannot go: it holds the only up-to-date copy; wait until 'mortar \
-                 volume heal {} info' lists nothing on another brick",
+                "cannot remove {}: it is the only in-sync replica; wait until another brick is \
+                 healed and 'mortar volume heal {} info' lists nothing",
                 leaving.spec, leaving.volume.name
             )));
         }
@@ -308,7 +313,7 @@ impl AdminService {
                 .get(&id)
                 .is_some_and(|state| reason_of(state) == CopyReason::ReasonSplit)
         };
-        // One that is dead already and not put out yet could not go on without this one.
+        // A replica that is dead but not yet evicted could not take over from this one.
         let lives = |copy: &&Copy| {
             states
                 .get(&copy.brick)
@@ -316,30 +321,30 @@ impl AdminService {
         };
         if !others.iter().any(lives) {
             return Err(Refusal(format!(
-                "{} cannot go: no other up-to-date copy answers; look at 'mortar volume \
+                "cannot remove {}: no other in-sync replica is reachable; check 'mortar volume \
                  status {}'",
                 leaving.spec, leaving.volume.name
             )));
         }
         if apart(leaving.brick.id) {
             return Err(Refusal(format!(
-                "{} cannot go: it went on alone and holds changes that no other copy \
-                 has; decide the split-brain first ('mortar volume heal {} info split-brain')",
+                "cannot remove {}: it holds changes that no other replica has; resolve the \
+                 split-brain first ('mortar volume heal {} info split-brain')",
                 leaving.spec, leaving.volume.name
             )));
         }
         Ok(())
     }
 
-    /// Stops the old brick and waits until its set goes on without it. If that does not come to
-    /// be, it runs again.
+    /// Stops the outgoing brick and waits until its replica set has evicted it from the epoch. If
+    /// the eviction does not happen, restarts the brick and fails.
     pub(super) async fn put_out(&self, leaving: &Leaving) -> Result<(), Refusal> {
         let name = &leaving.volume.name;
         let runs = leaving.brick.status() == BrickStatus::BrickUp;
         let conflict = || {
             Refusal(format!(
-                "another command stops the other copies of {} at the same moment: see what it has done with 'mortar \
-                 volume info {name}', and try again",
+                "a concurrent command is stopping the other replicas of {}: check its result \
+                 with 'mortar volume info {name}' and try again",
                 leaving.spec
             ))
         };
@@ -360,13 +365,14 @@ impl AdminService {
             return Err(conflict());
         }
         Err(Refusal(format!(
-            "the other copies of volume {name} do not go on without {}: it may hold what they \
-             lack, or they are not reachable; look at 'mortar volume status {name}'",
+            "the other replicas of volume {name} did not take over from {}: they may be missing \
+             changes, or be unreachable; check 'mortar volume status {name}'",
             leaving.spec
         )))
     }
 
-    /// Returns when the set goes on without the copy, or cannot.
+    /// Polls until the outgoing replica is evicted from its set's epoch (`IsOut`), or no other
+    /// replica is left to take over (`NoneElseRuns`).
     async fn wait_out(&self, leaving: &Leaving) -> Standing {
         loop {
             match standing(&self.registry.view(), leaving) {
@@ -382,8 +388,8 @@ impl AdminService {
         }
     }
 
-    /// Whether every other replica in sync runs in a new incarnation. Another command has then stopped
-    /// and started them, and they wait for this one.
+    /// Returns whether every other in-sync replica runs in a new incarnation. If so, a concurrent
+    /// command has stopped and restarted them, and they are waiting for `leaving`.
     async fn others_have_restarted(&self, leaving: &Leaving) -> bool {
         let view = self.registry.view();
         let epoch = set_of(&view, leaving).and_then(|set| set.epoch.as_ref());
@@ -421,8 +427,9 @@ impl AdminService {
         }
     }
 
-    /// As it was before [`AdminService::put_out`]. A registry that cannot take this either is told
-    /// of by the refusal that led here; `brick start` does the same later.
+    /// Restarts the outgoing brick if it was running before [`AdminService::put_out`]. A failure is
+    /// only logged: the caller's error already reports the registry problem, and `brick start` can
+    /// restart the brick later.
     pub(super) async fn let_run_again(&self, leaving: &Leaving) {
         if leaving.brick.status() != BrickStatus::BrickUp {
             return;
@@ -430,7 +437,7 @@ impl AdminService {
         let up = BrickStatus::BrickUp;
         let done = self.set_brick(&leaving.volume.name, leaving.brick.id, up);
         if let Err(refusal) = done.await {
-            tracing::info!(brick = %leaving.spec, %refusal, "the brick stays stopped");
+            tracing::info!(brick = %leaving.spec, %refusal, "cannot restart the brick after its removal failed; it remains stopped");
         }
     }
 
@@ -456,7 +463,7 @@ impl AdminService {
         let make = coming.request(leaving, PrepareStep::PrepareMake, force);
         match self.prepare(&coming.peer, make).await {
             Ok(_) => Ok(()),
-            // A host that did not answer in time may have made it.
+            // A host that timed out may still have initialized the directory.
             Err(refusal) => Err(self.take_back(leaving, coming, coming.named(refusal)).await),
         }
     }
@@ -486,20 +493,22 @@ impl AdminService {
         Ok(())
     }
 
-    /// Frees the new folder again, and adds to the refusal why it could not be freed.
+    /// Releases the replacement brick's directory after a failure. Returns `refusal`, extended with
+    /// the reason if the release fails too.
     async fn take_back(&self, leaving: &Leaving, coming: &Coming, refusal: Refusal) -> Refusal {
         let undo = coming.request(leaving, PrepareStep::PrepareUndo, false);
         match self.prepare(&coming.peer, undo).await {
             Ok(_) => refusal,
             Err(why) => Refusal(format!(
-                "{refusal}; {} could not be given back: {why}",
+                "{refusal}; brick directory {} could not be released: {why}",
                 coming.spec
             )),
         }
     }
 
-    /// The old folder is no brick any more; its files stay. A brick that still comes to an end is
-    /// waited for. With `force` it may be a copy of another brick of the volume.
+    /// Releases the outgoing brick's directory by removing its `.mortar` metadata; user files are
+    /// kept. Retries while the brick is still shutting down. With `force`, the metadata may also
+    /// belong to another brick of the volume, as in a copied directory.
     pub(super) async fn give_folder_back(
         &self,
         leaving: &Leaving,
@@ -531,7 +540,8 @@ impl AdminService {
 }
 
 impl Leaving {
-    /// Whether another host would have two copies of the set.
+    /// Returns whether moving this brick to a different `host` would put two replicas of its set on
+    /// that host.
     fn adds_copy_to(&self, host: &Peer) -> bool {
         let set = self.volume.set_of(self.brick.id);
         let mut others = self.volume.bricks.iter();
@@ -541,10 +551,12 @@ impl Leaving {
         self.brick.peer != host.id && others.any(is_there)
     }
 
-    /// What is said when its folder could not be given back.
+    /// Returns the warning for a removed brick whose `.mortar` directory could not be deleted
+    /// because of `why`.
     pub fn kept(&self, why: &Refusal) -> String {
         format!(
-            "{} is not part of the volume any more, but its .mortar could not be removed: {why}",
+            "{} is no longer part of the volume, but its .mortar directory could not be removed: \
+             {why}",
             self.spec
         )
     }

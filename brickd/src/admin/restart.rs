@@ -1,6 +1,7 @@
-//! Bricks that closed themselves, as their disk failed, run again when the administrator says so.
+//! Restarts bricks that shut themselves down after a disk failure, on the administrator's command.
 //!
-//! Never by themselves: a disk that fails now and then would be put out and healed for ever.
+//! They never restart automatically: a disk that fails intermittently would be evicted and healed
+//! forever.
 
 use mortar_proto::control::BrickState;
 use mortar_proto::registry::{Brick, BrickStatus, Volume, VolumeStatus};
@@ -10,8 +11,8 @@ use super::volumes::START_POLL;
 use super::{AdminService, Refusal};
 
 impl AdminService {
-    /// Starts the bricks of a volume (or the one meant) anew that run and have closed themselves;
-    /// returns how many these were.
+    /// Restarts the bricks of `volume` that shut themselves down after a disk failure, or just the
+    /// brick with id `only`. Returns the number of bricks restarted.
     pub(super) async fn restart_closed(
         &self,
         volume: &Volume,
@@ -31,7 +32,7 @@ impl AdminService {
             }
             self.set_brick(&volume.name, brick.id, BrickStatus::BrickDown)
                 .await?;
-            // One that does not end in time is started as soon as it has.
+            // A brick that does not stop in time is started as soon as it has stopped.
             let ended = self.wait_until_closed_brick_ends(volume, brick);
             let _ = tokio::time::timeout(FOLDER_WAIT_MAX, ended).await;
             self.set_brick(&volume.name, brick.id, BrickStatus::BrickUp)
@@ -53,7 +54,8 @@ impl AdminService {
     }
 }
 
-/// Whether a brick's process has it open, and answers nothing: it closed itself.
+/// Returns whether a brick has shut itself down after a disk failure: brickd still has it open, but
+/// it is offline.
 fn is_closed(state: &BrickState) -> bool {
     !state.online && state.incarnation != 0
 }

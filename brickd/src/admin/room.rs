@@ -1,4 +1,4 @@
-//! Whether the disk of a new brick has room for what its replica set holds.
+//! Checks that the disk of a new brick is large enough for the data of its replica set.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -12,12 +12,13 @@ use mortar_proto::registry::{Peer, Volume};
 
 use super::{AdminService, Refusal};
 
-/// The objects of a volume are counted for so long. What is known by then decides.
+/// Time limit for summing the space used by a volume's objects. After it, the partial sum decides.
 const COUNT_WITHIN: Duration = Duration::from_secs(60);
 
 impl AdminService {
-    /// Refuses a disk that the replica set does not fit on. `new` asks the peer about the folder; `who`
-    /// cannot do what, in words.
+    /// Fails if the data of a replica set does not fit on the disk of the new brick that the
+    /// request `new` describes on `peer`. Passes if the sizes are unknown. `who` builds the start
+    /// of the error message.
     pub(super) async fn check_room(
         &self,
         volume: &Volume,
@@ -26,7 +27,7 @@ impl AdminService {
         who: impl FnOnce() -> String,
     ) -> Result<(), Refusal> {
         let set = new.set;
-        // Whether the folder can be a brick is asked elsewhere, and an older release tells no room.
+        // The directory's suitability is checked elsewhere. An older release reports no free space.
         let check = PrepareBrickRequest {
             step: PrepareStep::PrepareCheck.into(),
             force: true,
@@ -51,7 +52,8 @@ impl AdminService {
         let copies = states
             .values()
             .filter(|state| state.online && in_sync.contains(&state.id));
-        // A disk may hold more than its brick: the objects are counted only in doubt.
+        // A disk may hold other data besides its brick, so count the objects only if the whole
+        // disk's usage does not fit.
         if copies.clone().any(|copy| lacks(room, used(copy)).is_none()) {
             return Ok(());
         }
@@ -70,7 +72,9 @@ impl AdminService {
         Ok(())
     }
 
-    /// What the volume's objects take on the disk of a copy; `None` when it does not say.
+    /// Sums the bytes and inodes that the volume's objects use on the replica `copy`. Returns
+    /// `None` if the brick does not report them. On timeout, returns the partial sum if it already
+    /// exceeds `room`, else `None`.
     async fn count(
         &self,
         volume: &Volume,
@@ -94,7 +98,7 @@ impl AdminService {
                 Ok(page) => page,
                 Err(refusal) => {
                     let brick = BrickId(copy.id);
-                    tracing::info!(%brick, %refusal, "what a brick holds could not be counted");
+                    tracing::info!(%brick, %refusal, "cannot determine the space used by the brick for the capacity check");
                     return None;
                 }
             };
@@ -106,14 +110,14 @@ impl AdminService {
                 return Some(taken);
             }
             if started.elapsed() > COUNT_WITHIN {
-                // What does not fit by now does not fit at all.
+                // A partial sum that does not fit is conclusive.
                 return lacks(room, taken).map(|_| taken);
             }
         }
     }
 }
 
-/// What a copy's disk holds, whoever put it there.
+/// Returns the bytes and inodes in use on a replica's whole disk, including data outside the brick.
 fn used(copy: &BrickState) -> DiskSpace {
     DiskSpace {
         bytes: copy.bytes_total.saturating_sub(copy.bytes_free),
@@ -121,18 +125,19 @@ fn used(copy: &BrickState) -> DiskSpace {
     }
 }
 
-/// What there is too much of, in words with both sizes; `None`: it fits.
+/// Returns a message with both sizes if the bytes or inodes in `taken` exceed those in `room`, or
+/// `None` if they fit.
 fn lacks(room: DiskSpace, taken: DiskSpace) -> Option<String> {
     if taken.bytes > room.bytes {
         return Some(format!(
-            "holds {} MiB, and that disk has room for {} MiB beside what is kept free",
+            "holds {} MiB, but the new disk has only {} MiB available, excluding reserved space",
             taken.bytes.div_ceil(1 << 20),
             room.bytes >> 20
         ));
     }
     (taken.objects > room.objects).then(|| {
         format!(
-            "needs {} inodes, and that disk has {} beside what is kept free",
+            "needs {} inodes, but the new disk has only {} available, excluding reserved inodes",
             taken.objects, room.objects
         )
     })

@@ -1,4 +1,4 @@
-//! The admin socket.
+//! Serves the admin service on a Unix socket.
 
 use std::future::Future;
 use std::io;
@@ -13,35 +13,35 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-/// Connections that wait to be taken.
+/// The listen backlog of the admin socket.
 const BACKLOG: i32 = 64;
-/// How long a command under way may take once the socket is told to stop.
+/// Grace period for in-flight commands after shutdown is requested.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
 
-/// Why the admin socket is not served.
+/// The reason why the admin socket cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// Another brickd answers on it.
-    #[error("another brickd serves {0} already: stop it, or give this one another --socket")]
+    /// Another brickd is listening on the socket.
+    #[error("admin socket {0} is in use by another brickd: stop that one, or use a different --socket")]
     Taken(PathBuf),
-    /// Something else has that name.
-    #[error("{0} is not a socket: give another --socket, or move it away")]
+    /// The path exists and is not a socket.
+    #[error("{0} exists and is not a socket: move it away, or use a different --socket")]
     NotSocket(PathBuf),
-    /// The system refuses.
+    /// A system call failed.
     #[error("cannot serve the admin socket {path}: {source}")]
     System {
-        /// The socket.
+        /// The path of the socket.
         path: PathBuf,
-        /// The system's words.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// Serves on a unix socket (mode 0600) until `shutdown` resolves; then what is
-/// under way gets 2 s to end and the socket is removed.
+/// Serves `services` on a Unix socket (mode 0600) at `path` until `shutdown` resolves. In-flight
+/// requests then get 2 s to finish, and the socket file is removed.
 ///
 /// # Errors
-/// When the socket cannot be made, or another brickd answers on it.
+/// Fails if the socket cannot be created, or another brickd is listening on it.
 pub async fn serve_socket(
     path: &Path,
     services: Routes,
@@ -62,7 +62,7 @@ pub async fn serve_socket(
             drop(told);
         });
     let too_long = async {
-        // Ends when the sender is dropped, which is the sign to stop.
+        // Ends when the sender is dropped, which signals shutdown.
         while tell.changed().await.is_ok() {}
         tokio::time::sleep(DRAIN_MAX).await;
     };
@@ -76,7 +76,8 @@ pub async fn serve_socket(
     }
 }
 
-/// A socket file that nobody answers on is what a killed brickd left.
+/// Removes a stale socket file left at `path` by a killed brickd. Fails if a process is still
+/// listening on it, or if `path` is not a socket.
 fn remove_stale(path: &Path) -> Result<(), ServeError> {
     let failed = |source| ServeError::System {
         path: path.to_owned(),
@@ -100,8 +101,8 @@ fn remove_stale(path: &Path) -> Result<(), ServeError> {
     }
 }
 
-/// Binds, narrows the mode, and only then listens: nobody can connect to a bound socket that does
-/// not listen, so there is no moment at which others than root could (brickd's umask is 0).
+/// Creates a Unix listener at `path` that only root can connect to. The mode is set to 0600 between
+/// `bind` and `listen`, when no connection is possible yet (brickd's umask is 0).
 fn listen(path: &Path) -> io::Result<std::os::unix::net::UnixListener> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&SockAddr::unix(path)?)?;

@@ -1,4 +1,4 @@
-//! The gRPC face of the admin service: one line a call.
+//! The gRPC interface of the admin service: one thin wrapper per RPC.
 
 use mortar_proto::control::admin_server::Admin;
 use mortar_proto::control::{
@@ -151,7 +151,7 @@ impl Admin for AdminService {
         match tokio::time::timeout(REGISTRY_ANSWER_MAX, self.registry.status()).await {
             Ok(reply) => Ok(Response::new(reply)),
             Err(_) => Err(Status::deadline_exceeded(
-                "the registry of this host does not answer",
+                "the registry on this host does not respond",
             )),
         }
     }
@@ -183,9 +183,9 @@ impl AdminService {
             .map(|it| format!("'mortar peer probe {it}'"))
             .collect();
         Ok(match probes.is_empty() {
-            true => "the pool is as the file has it".to_owned(),
+            true => "the pool has been restored from the file".to_owned(),
             false => format!(
-                "the pool is as the file has it; bring the other hosts back with {}",
+                "the pool has been restored from the file; add the other hosts again with {}",
                 probes.join(", ")
             ),
         })
@@ -194,15 +194,15 @@ impl AdminService {
     async fn recover(&self, force: bool) -> Result<String, Refusal> {
         if !force {
             return Err(Refusal::new(
-                "recovering the registry from this peer alone forgets what the others know: it \
-                 takes --force",
+                "recovering the registry from this peer discards any changes that only the other \
+                 peers have: use --force to confirm",
             ));
         }
         self.registry.recover().await
     }
 
-    /// Carries a change out on a task of its own: a CLI that is interrupted in the middle drops
-    /// its call, and what was begun must still be ended or undone.
+    /// Runs a mutating admin command on a separate task and converts its result to a `Done` reply.
+    /// An interrupted CLI cancels its RPC, but the command must still complete or roll back.
     async fn to_the_end<F>(&self, change: impl FnOnce(AdminService) -> F) -> Answer<Done>
     where
         F: Future<Output = Result<String, Refusal>> + Send + 'static,
@@ -216,7 +216,7 @@ impl AdminService {
                 failed: true,
                 message,
             })),
-            Err(error) => Err(Status::internal(format!("the command failed: {error}"))),
+            Err(error) => Err(Status::internal(format!("the admin command terminated unexpectedly: {error}"))),
         }
     }
 }

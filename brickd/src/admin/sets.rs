@@ -1,6 +1,6 @@
-//! `volume add-brick V BRICK…`: a volume gets more replica sets, and with them more room.
+//! `volume add-brick V BRICK…`: expands a volume with more replica sets.
 //!
-//! New files and folders begin in the new sets at once. What is there already stays where it is.
+//! New files and directories are placed in the new sets immediately. Existing data is not moved.
 
 use mortar_common::BrickId;
 use mortar_common::placement::Layout;
@@ -46,7 +46,8 @@ impl AdminService {
         self.take_sets_in(&volume, making).await
     }
 
-    /// Files in conflict are decided with both of their copies, which a volume of several sets does not merge.
+    /// Fails if a replicated volume with a single replica set has files in split-brain. Resolving
+    /// them needs both versions, and a volume with several sets does not merge diverged replicas.
     async fn check_conflicts(&self, volume: &Volume) -> Result<(), Refusal> {
         if volume.sets.len() > 1 || volume.replica < 2 {
             return Ok(());
@@ -59,8 +60,8 @@ impl AdminService {
         let report = self.heal_volume(request).await;
         match report.bricks.iter().any(|brick| brick.split_brain > 0) {
             true => Err(Refusal(format!(
-                "volume {0} has files in conflict: decide about them first ('mortar volume heal {0} info \
-                 split-brain')",
+                "volume {0} has files in split-brain: resolve them first ('mortar volume heal \
+                 {0} info split-brain')",
                 volume.name
             ))),
             false => Ok(()),
@@ -93,7 +94,7 @@ impl AdminService {
             "replica sets added"
         );
         if volume.status() == VolumeStatus::VolumeStarted {
-            // Only a courtesy to what follows in a script.
+            // Only a convenience for the next command of a script.
             let _ = tokio::time::timeout(START_WAIT_MAX, self.wait_online(&volume.name)).await;
         }
         let peers = self.registry.view().peers.len();
@@ -102,12 +103,14 @@ impl AdminService {
             _ => "",
         };
         Ok(format!(
-            "new files and folders of the root begin there too. What is there already stays where it is.{one_side}"
+            "new files and directories in the root directory are now also placed on the new \
+             bricks. Existing data is not moved.{one_side}"
         ))
     }
 }
 
-/// Whether a volume may get more sets, by what its bricks say.
+/// Checks from the brick `states` that replica sets can be added to `volume`: no replica is in
+/// split-brain, and no mounted client is too old.
 fn check_grows<'a>(
     volume: &Volume,
     states: impl Iterator<Item = &'a BrickState> + Clone,
@@ -115,28 +118,30 @@ fn check_grows<'a>(
     let name = &volume.name;
     let is_split = |it: &BrickState| reason_of(it) == CopyReason::ReasonSplit;
     if states.clone().any(is_split) {
-        // What is made in the new sets meanwhile would lose its names if the other side is chosen. And a volume of
-        // one set is merged file by file, one of several sets is not.
+        // Objects created in the new sets would lose their directory entries if the other replica
+        // were chosen later. Also, only a volume with a single set is merged file by file.
         return Err(Refusal(format!(
-            "the two sides of volume {name} went on alone: decide that first ('mortar volume heal {name} info \
+            "volume {name} is in split-brain: resolve it first ('mortar volume heal {name} info \
              split-brain')"
         )));
     }
     check_clients(states)
 }
 
-/// Refuses what clients of older releases do not know, while one is mounted.
+/// Fails if any brick in `states` reports a mounted client whose release is too old for `add-brick`
+/// and rebalance.
 pub(super) fn check_clients<'a>(
     states: impl Iterator<Item = &'a BrickState>,
 ) -> Result<(), Refusal> {
-    // A copy to which a client never connected does not know its release. The primary does.
+    // A replica that a client never connected to does not know the client's release. The primary
+    // does.
     let known = |it: &&ClientState| it.mount_point != OF_REPLICA_SETS && !it.release.is_empty();
     let clients = states.flat_map(|it| &it.clients).filter(known);
     let mut old = clients.filter(|it| it.level < LEVEL_SETS);
     match old.next() {
         Some(client) => Err(Refusal(format!(
-            "{}:{} is mounted by a client that does not know volumes that grow (Mortar {}): unmount it, upgrade \
-             Mortar on {}, and mount it again",
+            "{}:{} is mounted by a client that does not support volume expansion (Mortar {}): \
+             unmount it, upgrade Mortar on {}, and mount it again",
             client.host, client.mount_point, client.release, client.host
         ))),
         None => Ok(()),

@@ -1,9 +1,10 @@
-//! `volume remove-brick V BRICK… start|stop|commit`: a replica set moves to the disks of other bricks, and its own
-//! disks are free.
+//! `volume remove-brick V BRICK… start|stop|commit`: frees the disks of a replica set by moving the
+//! set to the disks of other bricks.
 //!
-//! The set gets as many copies again, beside other bricks. The heal fills them while programs work on, like any
-//! copy that was never in sync. So files that are open, locked or linked move like all others, and no file has
-//! fewer copies meanwhile. Then the old copies go.
+//! The set temporarily gets a second group of replicas, in directories next to other bricks.
+//! Self-heal fills them while the volume stays in use, like any replica that was never in sync. So
+//! open, locked and hard-linked files need no special handling, and redundancy never drops. The old
+//! replicas are then removed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -22,7 +23,7 @@ use super::making::{Making, Planned};
 use super::replace::Leaving;
 use super::{AdminService, Refusal};
 
-/// A new copy, and the brick beside which it is made.
+/// A planned replica, and the existing brick whose disk it will share.
 pub(super) struct Place<'a> {
     pub planned: Planned,
     pub beside: &'a Brick,
@@ -37,7 +38,7 @@ impl AdminService {
         let replica = volume.replica.max(1);
         if request.replica != 0 && request.replica != replica {
             return Err(Refusal(format!(
-                "to keep {} copies instead of {replica} end the command with 'force'",
+                "to change the replica count to {} from {replica}, end the command with 'force'",
                 request.replica
             )));
         }
@@ -51,11 +52,12 @@ impl AdminService {
             RemoveBrickStep::RemoveStart => self.start_move(&volume, set).await,
             RemoveBrickStep::RemoveStop => self.stop_move(&volume, set).await,
             RemoveBrickStep::RemoveCommit => self.commit_move(&volume, set, &named).await,
-            RemoveBrickStep::RemoveCopies => Err(Refusal::new("say start, stop or commit")),
+            RemoveBrickStep::RemoveCopies => Err(Refusal::new("specify start, stop or commit")),
         }
     }
 
-    /// The replica set that has these bricks and no others, but for the copies that it gets.
+    /// Returns the replica set that consists of exactly the `named` bricks, not counting the new
+    /// replicas of a move in progress. Fails if there is no such set.
     pub(super) fn set_of<'a>(
         &self,
         volume: &'a Volume,
@@ -65,13 +67,14 @@ impl AdminService {
         let mut sets = volume.sets.iter();
         let set = sets
             .find(|set| set.bricks.iter().any(|id| ids.contains(id)))
-            .ok_or_else(|| Refusal::new("these bricks are in no replica set"))?;
+            .ok_or_else(|| Refusal::new("the given bricks do not belong to any replica set"))?;
         let (own, _) = volume.old_and_new(set);
         if own.iter().copied().collect::<BTreeSet<u64>>() == ids {
             return Ok(set);
         }
         Err(Refusal(format!(
-            "one whole replica set moves at a time, and replica set {} of volume {} has these bricks: {}",
+            "specify all bricks of exactly one replica set; replica set {} of volume {} consists \
+             of: {}",
             set.index,
             volume.name,
             self.names_of(volume, own).join(" ")
@@ -82,23 +85,25 @@ impl AdminService {
         let (name, index) = (&volume.name, set.index);
         if volume.sets.len() < 2 {
             return Err(Refusal(format!(
-                "volume {name} has no other replica set to which the files could move: 'mortar volume replace-brick' \
-                 moves a single brick"
+                "volume {name} has no other replica set to move the files to: use 'mortar volume \
+                 replace-brick' to move a single brick"
             )));
         }
         let (_, new) = volume.old_and_new(set);
         if !new.is_empty() {
             return Err(Refusal(format!(
-                "replica set {index} of volume {name} moves already: 'status' shows how far it is"
+                "replica set {index} of volume {name} is already being moved: 'status' shows the \
+                 progress"
             )));
         }
-        // Two could find the same room.
+        // Two concurrent moves could count on the same free space.
         check_settled(volume)?;
         let view = self.registry.view();
         if volume.replica > 1 && view.peers.len() == 2 {
             return Err(Refusal::new(
-                "with two peers a replica set cannot have more than two copies, which it needs while it moves: probe \
-                 a third peer first, which needs no brick ('mortar peer probe HOST')",
+                "moving a replica set temporarily needs more than two replicas, which a two-peer \
+                 pool does not allow: add a third peer first, which needs no brick ('mortar peer \
+                 probe HOST')",
             ));
         }
         let states = self.brick_states(&view, name).await;
@@ -127,21 +132,24 @@ impl AdminService {
             .iter()
             .map(|it| it.spec.to_string())
             .collect();
-        tracing::info!(volume = name, set = index, to = ?new, "a replica set moves");
+        tracing::info!(volume = name, set = index, to = ?new, "remove-brick started: moving the replica set to new bricks");
         let mut words = format!(
-            "replica set {index} moves to {}. 'status' shows how far it is; then 'commit' frees its old bricks.",
+            "replica set {index} is being moved to {}. 'status' shows the progress; when the \
+             move is complete, 'commit' releases the old bricks.",
             new.join(" and ")
         );
         if stays {
             words.push_str(
-                "\nNo disk is free then: the volume has no bricks on other ones. To free a disk say 'stop', give the \
-                 volume bricks on other disks with 'mortar volume add-brick', and begin again.",
+                "\nThis move will not free a disk, because the volume has no bricks on other \
+                 disks. To free one, run 'stop', add bricks on other disks with 'mortar volume \
+                 add-brick', and start again.",
             );
         }
         Ok(words)
     }
 
-    /// Whether a new copy fits there.
+    /// Checks that the `planned` replica can be created on the disk of the brick `beside`, and that
+    /// its replica set's data fits there. Returns that file system's limits.
     async fn check_place(
         &self,
         volume: &Volume,
@@ -151,12 +159,13 @@ impl AdminService {
     ) -> Result<Limits, Refusal> {
         let request = making.request(planned, PrepareStep::PrepareCheck);
         let limits = self.check_beside(request.clone(), planned, beside).await?;
-        let who = || format!("{} cannot take replica set {}", planned.spec, planned.set);
+        let who = || format!("{} is too small for replica set {}", planned.spec, planned.set);
         self.check_room(volume, &planned.peer, request, who).await?;
         Ok(limits)
     }
 
-    /// Whether a new brick can be made on the disk of another one.
+    /// Checks that the `planned` brick can be created on the same disk as the existing brick
+    /// `beside`. Returns that file system's limits.
     pub(super) async fn check_beside(
         &self,
         request: PrepareBrickRequest,
@@ -170,9 +179,9 @@ impl AdminService {
         let checked = self.prepare(&planned.peer, check).await;
         let checked = checked.map_err(|why| {
             Refusal(format!(
-                "there is no place for another brick beside {}:{}: {why}. Add bricks in subdirectories of \
-                 disks with more free space ('mortar volume add-brick') and start again, or, with several replicas, \
-                 move each brick with 'mortar volume replace-brick'",
+                "cannot create another brick next to {}:{}: {why}. Add bricks in subdirectories \
+                 of disks with more free space ('mortar volume add-brick') and start again or, on \
+                 a replicated volume, move each brick with 'mortar volume replace-brick'",
                 planned.peer.host, beside.path
             ))
         })?;
@@ -188,13 +197,15 @@ impl AdminService {
             .collect::<Result<Vec<Leaving>, Refusal>>()?;
         self.take_copies_out(volume, set, &coming).await?;
         Ok(format!(
-            "replica set {} stays where it is. What was copied is left in {}, and can be removed.",
+            "the move of replica set {} is cancelled. The data copied so far remains in {} and \
+             can be deleted.",
             set.index,
             new.join(" and ")
         ))
     }
 
-    /// A commit that was cut off has stopped old bricks: they are whole again before the new ones go.
+    /// Restarts any old bricks of a moving replica set that an interrupted commit has stopped, and
+    /// fails unless all old bricks are in sync. Required before `stop` removes the new replicas.
     async fn check_old_copies(&self, volume: &Volume, set: &ReplicaSet) -> Result<(), Refusal> {
         let (old, _) = volume.old_and_new(set);
         let old = volume.bricks.iter().filter(|brick| old.contains(&brick.id));
@@ -212,8 +223,8 @@ impl AdminService {
         match missing.is_empty() {
             true => Ok(()),
             false => Err(Refusal(format!(
-                "{} lacks changes, and is being healed: say 'stop' again when 'mortar volume heal {} info' lists \
-                 nothing, or 'commit'",
+                "{} is out of sync and being healed: run 'stop' again when 'mortar volume heal \
+                 {} info' lists nothing, or run 'commit'",
                 self.names_of(volume, &missing).join(" and "),
                 volume.name
             ))),
@@ -232,7 +243,7 @@ impl AdminService {
         let missing: Vec<u64> = new.iter().copied().filter(lacks).collect();
         if !missing.is_empty() {
             return Err(Refusal(format!(
-                "not everything is on {} yet: 'status' shows how far it is",
+                "the data has not been fully copied to {} yet: 'status' shows the progress",
                 self.names_of(volume, &missing).join(" and ")
             )));
         }
@@ -241,7 +252,7 @@ impl AdminService {
         let freed: Vec<String> = leaving.iter().map(|it| it.spec.to_string()).collect();
         let are = if freed.len() == 1 { "is" } else { "are" };
         let words = format!(
-            "{} {are} free. What was there is still in the folder.",
+            "{} {are} no longer in use. The old data has not been deleted.",
             freed.join(" and ")
         );
         Ok(match left.is_empty() {
@@ -250,7 +261,8 @@ impl AdminService {
         })
     }
 
-    /// The new bricks lack the lost ranges of a damaged file, which an old one may still hold.
+    /// Fails if the replica set has damaged files. The new bricks lack the unreadable ranges of
+    /// such a file, which an old brick may still hold.
     async fn check_undamaged(&self, volume: &Volume, set: &ReplicaSet) -> Result<(), Refusal> {
         let request = VolumeHealRequest {
             volume: volume.name.clone(),
@@ -263,8 +275,9 @@ impl AdminService {
         match of_set.map(|(_, report)| report.unreadable).sum::<u64>() {
             0 => Ok(()),
             damaged => Err(Refusal(format!(
-                "{damaged} files are damaged, and an old brick may hold their only sound version: replace or \
-                 remove the files that 'mortar volume heal {} info' lists, then commit again",
+                "{damaged} files are damaged, and an old brick may hold their only intact \
+                 version: replace or remove the files that 'mortar volume heal {} info' lists, \
+                 then commit again",
                 volume.name
             ))),
         }
@@ -289,15 +302,16 @@ impl AdminService {
         };
         let left = self.take_out(leaving, What::MoveSet(command)).await?;
         let names: Vec<String> = leaving.iter().map(|it| it.spec.to_string()).collect();
-        tracing::info!(volume = volume.name, set = set.index, bricks = ?names, "copies removed");
+        tracing::info!(volume = volume.name, set = set.index, bricks = ?names, "remove-brick: replicas removed from the replica set");
         Ok(left)
     }
 
-    /// The copies to which the set moves, as `HOST:/PATH`.
+    /// Returns the `HOST:/PATH` of each brick that `set` is being moved to. Fails if no move is in
+    /// progress.
     fn new_copies(&self, volume: &Volume, set: &ReplicaSet) -> Result<Vec<String>, Refusal> {
         match volume.old_and_new(set) {
             (_, []) => Err(Refusal(format!(
-                "replica set {} of volume {} does not move: begin with 'start'",
+                "replica set {} of volume {} is not being moved: run 'start' first",
                 set.index, volume.name
             ))),
             (_, new) => Ok(self.names_of(volume, new)),
@@ -315,8 +329,8 @@ impl AdminService {
     }
 }
 
-/// Where the new copies of a set lie: beside the bricks whose disks have most room, each on another host if that
-/// can be.
+/// Chooses the locations of the new replicas of `set`: next to the online bricks of other sets that
+/// have the most free space, on distinct hosts if possible.
 pub(super) fn places<'a>(
     view: &View,
     volume: &'a Volume,
@@ -332,7 +346,7 @@ pub(super) fn places<'a>(
         .filter_map(|brick| Some((brick, states.get(&brick.id)?)))
         .filter(|(_, state)| state.online)
         .collect();
-    // A disk that is to be free is the last choice.
+    // A disk that is being freed is the last choice.
     others.sort_by_key(|(_, state)| (freed.contains(&disk_of(state)), Reverse(state.bytes_free)));
     let mut hosts = BTreeSet::new();
     let (first, mut second): (Vec<_>, Vec<_>) = others
@@ -365,8 +379,8 @@ pub(super) fn places<'a>(
     match places.len() == replica {
         true => Ok(places),
         false => Err(Refusal(format!(
-            "replica set {} needs {replica} other bricks beside which it can lie, and {} answer: look at 'mortar \
-             volume status {}'",
+            "moving replica set {} needs the disks of {replica} bricks of other sets, but only \
+             {} are online: check 'mortar volume status {}'",
             set.index,
             places.len(),
             volume.name
@@ -374,7 +388,8 @@ pub(super) fn places<'a>(
     }
 }
 
-/// A host that does not answer must not be the reason why copies come to lie on fewer hosts than before.
+/// Fails if offline hosts would cause the moved replica set to span fewer hosts than it does now.
+/// `answer` holds the ids of the peers with an online brick of another set.
 fn check_hosts(
     view: &View,
     volume: &Volume,
@@ -395,26 +410,28 @@ fn check_hosts(
         .map(|peer| view.peers.get(peer).map_or("?", |peer| &peer.host))
         .collect();
     Err(Refusal(format!(
-        "the copies of replica set {} would lie on fewer hosts than now, as no brick of {} answers: look at 'mortar \
-         volume status {}'",
+        "the replicas of set {} would be on fewer hosts than now, because no brick on {} is \
+         online: check 'mortar volume status {}'",
         set.index,
         silent.join(" and "),
         volume.name
     )))
 }
 
-/// The disks of a set.
+/// Returns the (host, device) pairs of the disks that hold the bricks of `set`.
 fn disks_of(set: &ReplicaSet, states: &HashMap<u64, BrickState>) -> BTreeSet<(String, String)> {
     let states = set.bricks.iter().filter_map(|id| states.get(id));
     states.map(disk_of).collect()
 }
 
-/// Its host and device.
+/// Returns the (host, device) pair that identifies a brick's disk.
 fn disk_of(brick: &BrickState) -> (String, String) {
     (brick.host.clone(), brick.device.clone())
 }
 
-/// The folder of a new copy. Beside one that was made so it is not called after that.
+/// Returns the directory for a new replica next to the brick at `path`: `PATH.set<set>-<4 hex
+/// digits of id>`. An existing suffix of that form is replaced, so that paths do not grow with each
+/// move.
 fn path_beside(path: &str, set: u32, id: BrickId) -> String {
     let named_so = |end: &str| {
         let (set, id) = end.split_once('-').unwrap_or_default();
@@ -434,7 +451,8 @@ mod tests {
 
     use super::*;
 
-    /// Brick `id` of each host with the room on its disk, two a set.
+    /// Returns the ids of the bricks next to which replica set `set` would be placed. `bricks`
+    /// lists (peer id, free bytes), two per set; 0 free bytes means offline.
     fn chosen(bricks: &[(u64, u64)], set: usize) -> Result<Vec<u64>, Refusal> {
         let brick = |(at, (peer, _)): (usize, &(u64, u64))| Brick {
             id: at as u64 + 1,
@@ -491,17 +509,17 @@ mod tests {
     fn a_set_moves_to_the_disks_with_most_room_on_different_hosts() {
         let hosts = [(1, 10), (2, 20), (3, 50), (3, 40), (4, 5), (5, 5)];
         assert_eq!(chosen(&hosts, 2).unwrap(), [3, 2]);
-        // Two hosts: the disk that is to be free is not taken.
+        // Two hosts: the disk that is being freed is not chosen.
         assert_eq!(
             chosen(&[(1, 10), (2, 10), (1, 90), (2, 90)], 1).unwrap(),
             [1, 2]
         );
-        // The others are all on one host.
+        // All other bricks are on one host.
         assert_eq!(
             chosen(&[(1, 10), (1, 20), (2, 90), (3, 90)], 1).unwrap(),
             [2, 1]
         );
-        // … and not on one disk.
+        // On one host, distinct disks are preferred.
         let one_host = [(1, 10), (1, 10), (1, 9), (1, 9), (2, 90), (3, 90)];
         assert_eq!(chosen(&one_host, 2).unwrap(), [1, 3]);
         let refusal = chosen(&[(1, 10), (1, 0), (3, 90), (4, 90)], 1).unwrap_err();

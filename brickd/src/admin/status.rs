@@ -1,4 +1,5 @@
-//! `volume status`: what the registry wants of each brick beside what its host says of it.
+//! `volume status`: combines each brick's configured state in the registry with the runtime state
+//! that its host reports.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,11 +13,12 @@ use super::peers::apart_words;
 use super::reach::no_answer;
 use super::trust::{Quorum, add_advice};
 
-/// How long a report waits for the registry.
+/// How long a status report waits for an up-to-date registry view.
 const NEWEST_VIEW_WITHIN: Duration = Duration::from_millis(1_500);
 
 impl AdminService {
-    /// One volume, or (empty name) all of them in `others`, sorted by name.
+    /// Returns the status of volume `name`. If `name` is empty, returns the status of all volumes
+    /// in the reply's `others`, sorted by name.
     pub(super) async fn volume_status(&self, name: &str) -> VolumeStatusReply {
         let apart = self.registry.apart();
         let (view, old) = self.newest_view().await;
@@ -54,23 +56,25 @@ impl AdminService {
         }
     }
 
-    /// The view as a majority of the registry has it; or this peer's own, and the words for that,
-    /// when no majority answers. A peer that was cut off believes for some seconds after its return
-    /// in copies that went out meanwhile: whoever then takes down another host by what it says
-    /// takes down the only copy in sync.
+    /// Returns the registry view confirmed by a quorum or, without a quorum, the local view and a
+    /// staleness warning.
+    ///
+    /// For a few seconds after a partition ends, the local view may list evicted replicas as in
+    /// sync. An administrator who relied on it could shut down the only in-sync replica.
     pub(super) async fn newest_view(&self) -> (Arc<View>, Option<String>) {
         let current = self.registry.current_view();
         let why = match tokio::time::timeout(NEWEST_VIEW_WITHIN, current).await {
             Ok(Ok(view)) => return (view, None),
             Ok(Err(why)) => why,
-            Err(_) => "no majority has answered in time".to_owned(),
+            Err(_) => "timed out waiting for a registry quorum".to_owned(),
         };
-        let note = format!("what this peer knows of the volume may be old: {why}");
+        let note = format!("this volume status may be stale: {why}");
         (self.registry.view(), Some(note))
     }
 }
 
-/// What peers that live in another generation of the pool say of their bricks does not count here.
+/// Returns `states` with the bricks of the peers in `apart` marked offline and evicted. Those peers
+/// are in a different pool generation, so their reports do not apply here.
 pub(super) fn without(
     view: &View,
     mut states: HashMap<u64, BrickState>,
@@ -127,7 +131,7 @@ fn of_brick(
         .to_owned();
     let stopped = brick.status() == BrickStatus::BrickDown;
     let stopped_detail = format!(
-        "stopped; 'mortar brick start {host}:{}' starts it",
+        "stopped; start it with 'mortar brick start {host}:{}'",
         brick.path
     );
     match states.get(&brick.id) {
@@ -142,7 +146,7 @@ fn of_brick(
             }
             if believes_in_sync(&state) && is_put_out(volume, &state) {
                 state.set_role(CopyRole::CopyOut);
-                state.detail = "not in sync; it has not heard of that yet".to_owned();
+                state.detail = "not in sync; the brick has been evicted but has not noticed yet".to_owned();
             }
             if stopped && !state.online && state.detail.is_empty() {
                 state.detail = stopped_detail;
@@ -170,8 +174,8 @@ fn believes_in_sync(state: &BrickState) -> bool {
     matches!(state.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup)
 }
 
-/// Whether the registry knows an epoch without this life of the brick that is not older than the
-/// brick's own.
+/// Returns whether the brick has been evicted: the registry's epoch is at least as new as the
+/// brick's and does not list the brick's current incarnation.
 fn is_put_out(volume: &Volume, state: &BrickState) -> bool {
     let set = volume.set_with(state.id);
     set.and_then(|set| set.epoch.as_ref()).is_some_and(|epoch| {

@@ -1,5 +1,5 @@
-//! The admin service over a registry in memory, this host's bricks and two other peers: one that
-//! answers over a real port and one that is frozen (its port takes connections and says nothing).
+//! Tests of the admin service with an in-memory registry, fake local bricks and two other peers:
+//! one that replies on a real port, and a frozen one that accepts connections but never replies.
 
 mod check;
 mod fixture;
@@ -22,7 +22,7 @@ use super::{ProposeError, Refusal, ServeError, serve_socket};
 use fixture::{Pool, until};
 use tonic::service::Routes;
 
-/// A frozen peer may delay a command by about this much.
+/// Maximum delay that a frozen peer may add to a command.
 const FROZEN_DELAY_MAX: Duration = Duration::from_millis(3500);
 
 fn create(name: &str, replica: u32, bricks: &[&str]) -> VolumeCreateRequest {
@@ -84,8 +84,8 @@ async fn a_volume_lives_from_create_to_delete() {
     assert_eq!(volume.sets[0].bricks, ids);
     let epoch = volume.sets[0].epoch.as_ref().unwrap();
     assert_eq!((epoch.number, epoch.primary), (0, 0));
-    assert_eq!(epoch.id, 0, "as a brick that was never started has it");
-    // The smallest over both bricks; 0 means that a brick does not know.
+    assert_eq!(epoch.id, 0, "equals the epoch of a brick that was never started");
+    // The minimum over both bricks; 0 means that a brick's limit is unknown.
     let limits = volume.limits.unwrap();
     assert_eq!(
         (limits.links, limits.xattr_bytes, limits.file_bytes),
@@ -190,7 +190,7 @@ async fn a_create_that_fails_leaves_nothing() {
     assert_eq!(why, "gfs02:/b: disk full");
     assert!(
         pool.here.made().is_empty(),
-        "the brick of the other host was given back"
+        "the brick directory on the other host was released"
     );
     pool.there.refuse_make("");
 
@@ -201,7 +201,7 @@ async fn a_create_that_fails_leaves_nothing() {
     assert_eq!(why, no_quorum);
     assert!(pool.here.made().is_empty() && pool.there.made().is_empty());
 
-    // The answer was lost: the volume may exist, and then its bricks must.
+    // The reply was lost: the volume may exist, so its brick directories must stay.
     pool.registry
         .fail_next(ProposeError::Unknown("no answer".to_owned()));
     assert_eq!(
@@ -222,10 +222,10 @@ async fn an_interrupted_command_is_carried_to_its_end() {
             .await
             .is_err()
     );
-    until("the volume is made all the same", || pool.has_volume("v")).await;
+    until("the volume is created anyway", || pool.has_volume("v")).await;
 }
 
-/// A new brick is tried with syncs, which wait for all that others have written to its disk.
+/// Testing a new brick calls sync, which waits for all other writes to its disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_volume_is_made_on_disks_that_are_busy() {
     let pool = Pool::new().await;
@@ -245,7 +245,7 @@ async fn a_frozen_peer_delays_little_and_shows_as_offline() {
         &[("gfs01", "/b"), ("gfs03", "/b")],
         VolumeStatus::VolumeStarted,
     );
-    // Together, because each takes as long as the frozen peer is waited for.
+    // Run concurrently, because each command waits for the frozen peer to time out.
     let began = Instant::now();
     let (status, peers, why, info, launch) = tokio::join!(
         pool.admin.volume_status("v"),
@@ -548,7 +548,7 @@ async fn the_socket_is_private_and_replaced_only_when_stale() {
         "{refused:?}"
     );
     std::fs::remove_file(&path).unwrap();
-    // What a killed brickd leaves: a socket file without anybody behind it.
+    // Simulate a killed brickd: a socket file with no listener.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -559,7 +559,7 @@ async fn the_socket_is_private_and_replaced_only_when_stale() {
         })
         .await
     });
-    until("the socket answers", || {
+    until("the socket accepts connections", || {
         std::os::unix::net::UnixStream::connect(&path).is_ok()
     })
     .await;

@@ -1,17 +1,17 @@
-//! What is not as it should be, in the words of `volume status --check`, the page and `doctor`.
+//! The health problem messages shared by `volume status --check`, the status page and `doctor`.
 
 use mortar_common::name::{AWAY_DIR, QUARANTINE_DIR};
 use mortar_proto::control::{BrickHeal, BrickState, CopyRole, PeerState, VolumeStatusReply};
 
-/// A disk with less than this part of its room is told of.
+/// A disk with less than this percentage of its space or inodes free is reported.
 const LEFT_PERCENT_MIN: u64 = 10;
 
-/// A brick as it is named everywhere.
+/// Formats a brick's name as `HOST:/PATH`.
 pub fn brick_name(host: &str, path: &str) -> String {
     format!("{host}:{path}")
 }
 
-/// What a copy is to its replica set.
+/// Returns the status word for a replica's role, such as "primary" or "syncing".
 pub fn role_word(role: CopyRole) -> &'static str {
     match role {
         CopyRole::CopyDown => "down",
@@ -24,23 +24,23 @@ pub fn role_word(role: CopyRole) -> &'static str {
     }
 }
 
-/// What users can still write to the brick's disk.
+/// Returns the free bytes on the brick's disk that users can write to, excluding reserved space.
 pub fn bytes_usable(brick: &BrickState) -> u64 {
     brick.bytes_free.saturating_sub(brick.bytes_reserved)
 }
 
-/// A peer that does not answer, or refuses connections. A witness counts too: without it the next
-/// failure stops the registry.
+/// Returns a problem message if `peer` is unreachable or has recently refused connections. This
+/// includes a witness: without it, the next failure costs the registry its quorum.
 pub fn of_peer(peer: &PeerState) -> Option<String> {
     let host = peer.peer.as_ref().map_or("?", |peer| peer.host.as_str());
     match (peer.connected, peer.overloaded) {
-        (false, _) => Some(format!("{host} does not answer")),
+        (false, _) => Some(format!("{host} does not respond")),
         (true, true) => Some(format!("{host} has refused connections in the last minute")),
         (true, false) => None,
     }
 }
 
-/// Replica sets of a started volume that have no primary.
+/// Returns a problem message for each replica set of a started volume that has no primary.
 pub fn unserved_sets(status: &VolumeStatusReply) -> Vec<String> {
     let is_primary = |id: &u64| {
         let mut bricks = status.bricks.iter();
@@ -58,24 +58,27 @@ pub fn unserved_sets(status: &VolumeStatusReply) -> Vec<String> {
         .collect()
 }
 
-/// Replica sets with objects that have lost their names, each with the cure.
+/// Returns a (problem, suggested fix) pair for each brick that reports quarantined objects, which
+/// are objects that no directory entry refers to.
 pub fn quarantines(status: &VolumeStatusReply) -> Vec<(String, String)> {
     let bricks = status.bricks.iter().filter(|brick| brick.quarantined > 0);
     let of_brick = |brick: &BrickState| {
         let set = status.volume.as_ref().map_or(0, |it| it.set_of(brick.id));
         let (count, name) = (brick.quarantined, brick_name(&brick.host, &brick.path));
         (
-            format!("replica set {set} has quarantined {count} files or directories"),
+            format!("replica set {set} has quarantined {count} files or directories that lost their \
+                 directory entries"),
             format!(
-                "as root, move them out of /{QUARANTINE_DIR}{set} in the mount, or remove them; any \
-                 that are not there are in {name}/{AWAY_DIR}{set}, and the log names them"
+                "as root, move them out of /{QUARANTINE_DIR}{set} on the mount, or remove them; \
+                 any that are missing there are in {name}/{AWAY_DIR}{set} and are listed in the \
+                 log"
             ),
         )
     };
     bricks.map(of_brick).collect()
 }
 
-/// All that is wrong with a started volume.
+/// Returns all problem messages for a started volume, each prefixed with the volume name.
 pub fn of_volume(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
     let name = status.volume.as_ref().map_or("?", |it| it.name.as_str());
     let found = status.bricks.iter().flat_map(of_brick);
@@ -85,7 +88,8 @@ pub fn of_volume(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String>
     found.map(|trouble| format!("{name}: {trouble}")).collect()
 }
 
-/// Why a brick of a started volume does not serve, and whether its disk is nearly full.
+/// Returns the problem messages for a brick of a started volume: why it is not serving normally,
+/// and whether its disk is low on space or inodes.
 pub fn of_brick(brick: &BrickState) -> Vec<String> {
     let name = brick_name(&brick.host, &brick.path);
     let serves = matches!(brick.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup);
@@ -99,7 +103,7 @@ pub fn of_brick(brick: &BrickState) -> Vec<String> {
     }
     let left = |free: u64, of: u64| (of > 0).then(|| free.saturating_mul(100) / of);
     for (left, what) in [
-        (left(bytes_usable(brick), brick.bytes_total), "room"),
+        (left(bytes_usable(brick), brick.bytes_total), "space"),
         (left(brick.inodes_free, brick.inodes), "inodes"),
     ] {
         if let Some(left) = left.filter(|left| *left < LEFT_PERCENT_MIN) {
@@ -111,11 +115,12 @@ pub fn of_brick(brick: &BrickState) -> Vec<String> {
     troubles
 }
 
-/// Files in conflict or with bad blocks, and what `heal full` found.
+/// Returns the problem messages in a brick's heal report: split-brain files, mismatches found by
+/// `heal full`, and files with bad blocks or checksums.
 pub fn of_heal(heal: &BrickHeal) -> Vec<String> {
     let name = brick_name(&heal.host, &heal.path);
     let conflicts = format!(
-        "{name} has {} files or folders in conflict",
+        "split-brain: {name} has {} files or directories in conflict",
         heal.split_brain
     );
     let differing = format!(
@@ -125,7 +130,7 @@ pub fn of_heal(heal: &BrickHeal) -> Vec<String> {
     let conflicts = (heal.split_brain > 0).then_some(conflicts);
     let differing = (heal.differing > 0).then_some(differing);
     let unreadable = format!(
-        "{name} lists {} files with unreadable blocks or wrong checksums",
+        "{name} has {} files with unreadable blocks or checksum mismatches",
         heal.unreadable
     );
     let unreadable = (heal.unreadable > 0).then_some(unreadable);

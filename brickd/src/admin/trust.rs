@@ -1,5 +1,5 @@
-//! When no copy of a volume may serve by itself: what helps is told, and the administrator's word for
-//! one brick is carried out.
+//! Handles a replica set in which no replica can safely become primary: adds recovery advice to the
+//! status, and makes a brick primary on the administrator's command.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ use super::status::without;
 use super::volumes::START_POLL;
 use super::{AdminService, Refusal, START_WAIT_MAX};
 
-/// A volume whose bricks run serves within this if it can: copies that started together take over
-/// one after the other, and the registry may need a leader first.
+/// Maximum wait for running bricks to elect a primary. Replicas that started together take over one
+/// after another, and the registry may need to elect a leader first.
 const SERVE_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Whether a majority of the registry's voters answers.
+/// Whether a majority of the registry's voters is reachable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Quorum {
     Answers,
     Missing,
 }
 
-/// The replica sets that no brick serves.
+/// Returns the replica sets of `volume` that have no primary among `bricks`.
 fn unserved<'v, 'b>(
     volume: &'v Volume,
     bricks: impl Iterator<Item = &'b BrickState>,
@@ -36,7 +36,8 @@ fn unserved<'v, 'b>(
     sets.filter(|set| !is_served(set)).collect()
 }
 
-/// A replica set as people are told of it: the volume, where that has no other.
+/// Returns the name of a replica set for messages: "replica set N of volume V", or "volume V" if it
+/// is the only set.
 fn name_of(set: &ReplicaSet, volume: &Volume) -> String {
     match volume.sets.len() {
         0 | 1 => format!("volume {}", volume.name),
@@ -44,7 +45,8 @@ fn name_of(set: &ReplicaSet, volume: &Volume) -> String {
     }
 }
 
-/// Adds to each brick that waits, of a replica set that nobody serves, what would have it serve.
+/// Appends recovery commands to the `detail` text of each waiting or split-brain brick whose
+/// replica set has no primary.
 pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quorum) {
     if volume.status() != VolumeStatus::VolumeStarted {
         return;
@@ -71,27 +73,29 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
             ),
         };
         let choice = choice_of_side(&volume.name, &brick.host, &brick.path);
-        brick.detail += &format!(". If the other side is lost for good, {recover}{choice}");
+        brick.detail += &format!(". If the other replica is permanently lost, {recover}{choice}");
     }
     for brick in bricks.iter_mut().filter(is_unserved).filter(waits) {
         let (name, host, path) = (&volume.name, &brick.host, &brick.path);
         let trust = format!("'mortar volume start {name} force {host}:{path}'");
         let advice = match quorum {
-            Quorum::Answers => format!("{trust} goes on with what this brick has"),
+            Quorum::Answers => format!("{trust} resumes service with this brick's data"),
             Quorum::Missing => format!(
-                "run 'mortar registry recover --force' on {host}, then {trust}: they go on with what \
-                 this host has"
+                "run 'mortar registry recover --force' on {host}, then {trust} to resume service \
+                 with this host's data"
             ),
         };
-        brick.detail += &format!(". If that is lost for good, {advice}");
+        brick.detail += &format!(". If the awaited brick or peer is permanently lost, {advice}");
         if never_complete(volume, brick.id) {
             brick.detail +=
-                ". This brick was never complete: the files that did not come to it would be lost";
+                ". This brick was never fully healed: files that were not yet copied to it would \
+                 be lost";
         }
     }
 }
 
-/// Whether a brick has been in no epoch of its set, as far as the registry remembers, while others have.
+/// Returns whether `brick` has never been in sync although other bricks of its set have, according
+/// to the epoch history in the registry.
 fn never_complete(volume: &Volume, brick: u64) -> bool {
     let set = volume.set_with(brick);
     let mut epochs = set
@@ -101,38 +105,42 @@ fn never_complete(volume: &Volume, brick: u64) -> bool {
     served && !epochs.any(|epoch| epoch.lists(brick))
 }
 
-/// Whether the brick is closed, as both sides went on alone.
+/// Returns whether the brick is fenced because of a split-brain.
 fn is_split(brick: &BrickState) -> bool {
     reason_of(brick) == CopyReason::ReasonSplit
 }
 
-/// What goes on with one of two sides, and what that costs.
+/// Returns the advice on resolving a split-brain in favor of the brick `host:path`: the command,
+/// and a warning that the other replica's changes are discarded.
 fn choice_of_side(volume: &str, host: &str, path: &str) -> String {
     format!(
-        "'mortar volume heal {volume} split-brain source-brick {host}:{path}' goes on with this brick, and \
-         gives up what the other side changed alone"
+        "'mortar volume heal {volume} split-brain source-brick {host}:{path}' resumes service \
+         with this brick and discards the other replica's diverging changes"
     )
 }
 
-/// Whether the brick's host does not run it, as the pool went on without that host.
+/// Returns whether the brick's host refuses to start it because the pool has moved on without that
+/// host. Such a brick is waiting and has no incarnation.
 pub(super) fn is_left_behind(brick: &BrickState) -> bool {
     brick.role() == CopyRole::CopyWaiting && brick.incarnation == 0
 }
 
-/// What each brick says of a replica set that nobody serves.
+/// Returns a message that explains why `set` has no primary, with the status detail of each of its
+/// bricks.
 fn why_unserved(set: &ReplicaSet, volume: &Volume, bricks: &[BrickState]) -> String {
     let of_set = bricks.iter().filter(|brick| set.bricks.contains(&brick.id));
     let word = |brick: &BrickState| format!("{}:{}: {}", brick.host, brick.path, brick.detail);
     let words: Vec<String> = of_set.map(word).collect();
     let what = match volume.sets.len() {
-        0 | 1 => "it".to_owned(),
+        0 | 1 => "the volume".to_owned(),
         _ => format!("replica set {}", set.index),
     };
-    format!("no copy of {what} may serve: {}", words.join("; "))
+    format!("no replica of {what} can become primary: {}", words.join("; "))
 }
 
 impl AdminService {
-    /// Refuses when no copy of a replica set of a started volume comes to serve.
+    /// Waits briefly until every replica set of the started volume `name` has a primary. Fails with
+    /// each brick's reason if a set still has none.
     pub(super) async fn check_served(&self, name: &str) -> Result<(), Refusal> {
         let began = tokio::time::Instant::now();
         loop {
@@ -173,7 +181,8 @@ impl AdminService {
         }
     }
 
-    /// Makes one brick the only in-sync copy of its set by the administrator's word.
+    /// Forces `brick` to become the primary and only in-sync replica of its set, by committing a
+    /// new epoch on the administrator's command. Fails if the set already has a primary.
     pub(super) async fn trust(&self, volume: &Volume, brick: u64) -> Result<(), Refusal> {
         let name = &volume.name;
         let view = self.registry.view();
@@ -183,7 +192,7 @@ impl AdminService {
         let unserved = unserved(volume, states.values());
         if let Some(set) = set.filter(|set| !unserved.contains(set)) {
             return Err(Refusal(format!(
-                "{} serves already: no brick needs trust",
+                "{} already has a primary: there is no need to force a brick",
                 name_of(set, volume)
             )));
         }
@@ -193,7 +202,7 @@ impl AdminService {
         }
         let absent = || {
             Refusal(format!(
-                "the brick to trust does not run: 'mortar volume status {name}' says why"
+                "the specified brick is not running: 'mortar volume status {name}' shows why"
             ))
         };
         let place = volume.bricks.iter().find(|of_volume| of_volume.id == brick);
@@ -201,10 +210,11 @@ impl AdminService {
             .and_then(|place| view.peers.get(&place.peer))
             .ok_or_else(absent)?;
         if let Some(place) = place.filter(|_| states.get(&brick).is_some_and(is_split)) {
-            // An epoch of its own would be no way that this copy came: it would stay closed.
+            // A forced epoch would not descend from this replica's history, so the replica would
+            // stay fenced.
             return Err(Refusal(format!(
-                "{}:{} is closed, as both sides went on alone: start the other side. If that is lost for good, \
-                 {}",
+                "{}:{} is fenced because of a split-brain: start the other replica. If that one \
+                 is permanently lost, {}",
                 peer.host,
                 place.path,
                 choice_of_side(name, &peer.host, &place.path)
@@ -213,8 +223,8 @@ impl AdminService {
         if let Err(why) = self.registry.current_view().await {
             let host = &peer.host;
             return Err(Refusal(format!(
-                "{why}. If the other peers are lost for good, run 'mortar registry recover --force' \
-                 on {host}, then this command again"
+                "{why}. If the other peers are permanently lost, run 'mortar registry recover \
+                 --force' on {host}, then repeat this command"
             )));
         }
         let waited =
@@ -242,13 +252,14 @@ impl AdminService {
         tracing::info!(
             volume = name,
             host = peer.host,
-            "its brick is trusted by command"
+            "administrator forced this host's brick to become primary and the only in-sync replica"
         );
         Ok(())
     }
 
-    /// Asks only the brick's own host: another that is frozen, which is why trust is needed, must
-    /// not use up the time.
+    /// Polls `peer` until its `brick` of volume `name` is running, and returns the brick's
+    /// incarnation. Other hosts are not queried, because a frozen one would use up the caller's
+    /// timeout.
     async fn wait_incarnation(&self, peer: &Peer, name: &str, brick: u64) -> u64 {
         loop {
             let states = self.states_of(peer, name).await.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Creating, starting, stopping, deleting and configuring volumes; taking bricks down and up.
+//! Commands that create, start, stop, delete and configure volumes, and that stop and start bricks.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write;
@@ -25,11 +25,11 @@ use super::{AdminService, Refusal, START_WAIT_MAX, exposure};
 use crate::options::{self, InvalidOption};
 use crate::registry::is_called;
 
-/// How often `volume start` looks whether its bricks are up.
+/// Polling interval while waiting for bricks to start or stop.
 pub(super) const START_POLL: Duration = Duration::from_millis(100);
-/// Bricks that are stopped are waited for so long.
+/// Maximum wait for stopped bricks to shut down.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long the addresses of a brick's host may take to be found.
+/// Timeout for resolving a brick's host name.
 const RESOLVE_MAX: Duration = Duration::from_secs(2);
 
 impl AdminService {
@@ -71,7 +71,8 @@ impl AdminService {
         self.make_volume(making, replica).await
     }
 
-    /// The pool's peers. A host in no pool yet is a pool of one as soon as it has a volume.
+    /// Returns the pool's peers, or only this host if it is not in a pool yet. Creating a volume
+    /// then forms a single-peer pool.
     pub(super) fn known_peers(&self, view: &View) -> Vec<Peer> {
         if view.peers.is_empty() {
             vec![self.registry.local()]
@@ -106,7 +107,7 @@ impl AdminService {
         };
         if trusted.is_some() && !request.force {
             return Err(Refusal::new(
-                "to trust one brick over the others takes 'force'",
+                "starting the volume from a specific brick requires 'force'",
             ));
         }
         let started = volume.status() == VolumeStatus::VolumeStarted;
@@ -132,7 +133,7 @@ impl AdminService {
             self.trust(&volume, brick).await?;
             return Ok(String::new());
         }
-        // Only a courtesy to what follows in a script: the volume is started either way.
+        // Only a convenience for the next command of a script: the volume is started either way.
         let _ = tokio::time::timeout(START_WAIT_MAX, self.wait_online(&name)).await;
         self.check_served(&name).await?;
         Ok(self.who_does_not_run(&name).await)
@@ -150,8 +151,9 @@ impl AdminService {
         Ok(String::new())
     }
 
-    /// Waits until these bricks have closed their directories, as far as their hosts answer: the next
-    /// command may unmount the disks. `volume status` shows a brick that takes longer.
+    /// Waits until the bricks whose ids satisfy `is_meant` have closed their directories, because
+    /// the next command may unmount their disks. Ignores unreachable hosts and gives up after
+    /// `STOP_WAIT_MAX`; `volume status` shows a brick that takes longer.
     async fn wait_stopped(&self, volume: &str, is_meant: impl Fn(u64) -> bool) {
         let still_runs = |state: &BrickState| {
             is_meant(state.id) && (state.online || reason_of(state) == CopyReason::ReasonStopping)
@@ -187,7 +189,7 @@ impl AdminService {
     pub(super) async fn set_options(&self, request: VolumeSetRequest) -> Result<String, Refusal> {
         if request.volume == "all" {
             return Err(Refusal::new(
-                "there are no options for all volumes: name one",
+                "options cannot be set for all volumes at once: specify a volume",
             ));
         }
         self.volume(&request.volume)?;
@@ -199,12 +201,12 @@ impl AdminService {
             let spec = options::find(&key)?;
             spec.parse(&text)?;
             let text = match text.trim() {
-                // Older releases take `all` for a host name.
+                // Older releases would treat `all` as a host name.
                 all if spec.kind == options::Kind::Hosts && all.eq_ignore_ascii_case("all") => "*",
                 text => text,
             };
             if set.insert(spec.key.to_owned(), text.to_owned()).is_some() {
-                return Err(Refusal(format!("{} is given twice", spec.key)));
+                return Err(Refusal(format!("option {} is specified twice", spec.key)));
             }
         }
         let command = SetOptions {
@@ -212,7 +214,7 @@ impl AdminService {
             options: set.clone(),
         };
         self.propose(What::SetOptions(command)).await?;
-        tracing::info!(volume = request.volume, options = ?set, "options set");
+        tracing::info!(volume = request.volume, options = ?set, "volume options set");
         Ok(String::new())
     }
 
@@ -236,7 +238,8 @@ impl AdminService {
         Ok("reset volume successful".to_owned())
     }
 
-    /// `brick stop` and `brick start`.
+    /// Runs `brick stop` or `brick start`: sets the status of the brick given as `HOST:/PATH` in
+    /// `text`. Starting also restarts a brick that shut down after a disk failure.
     pub(super) async fn move_brick(
         &self,
         text: &str,
@@ -257,7 +260,7 @@ impl AdminService {
                 let is = if status == BrickStatus::BrickUp {
                     "not stopped"
                 } else {
-                    "stopped already"
+                    "already stopped"
                 };
                 return Err(Refusal(format!("{spec} of volume {} is {is}", volume.name)));
             }
@@ -320,7 +323,8 @@ impl AdminService {
             })
     }
 
-    /// The bricks that do not run though they should, and why, in sentences; empty = none.
+    /// Returns a message that lists each brick of volume `name` that should be running but is not,
+    /// with the reason. Returns "" if there is none.
     async fn who_does_not_run(&self, name: &str) -> String {
         let view = self.registry.view();
         let bricks = view.volumes.get(name).map_or(&[][..], |it| &it.bricks);
@@ -334,7 +338,7 @@ impl AdminService {
         };
         let states = self.volume_status(name).await.bricks;
         let failed = states.iter().filter(|state| fails(state));
-        let words = failed.map(|it| format!("{}:{} does not run: {}", it.host, it.path, it.detail));
+        let words = failed.map(|it| format!("{}:{} is not running: {}", it.host, it.path, it.detail));
         words.collect::<Vec<String>>().join("; ")
     }
 
@@ -357,19 +361,21 @@ impl AdminService {
     }
 }
 
-/// What is said of a new volume: people look into the bricks, and are to know where files appear.
+/// Returns the success message of `volume create`. With several replica sets it also explains file
+/// placement, since administrators look for their files on the bricks.
 fn made_words(sets: u32, replica: u32) -> String {
     let mut words = "please start the volume to access data".to_owned();
     if sets > 1 {
         let each = match replica {
-            1 => "bricks, each file on one of them alone ('replica 2' keeps it twice)",
+            1 => "bricks, with each file on only one of them ('replica 2' keeps two copies)",
             _ => "replica sets",
         };
         let _ = write!(
             words,
-            "\nFiles and folders of the root are spread over {sets} {each}. What is made in a folder stays \
-             with that folder. Where it holds large images, 'setfattr -n user.mortar.placement -v spread \
-             FOLDER' spreads its new files."
+            "\nFiles and directories in the root directory are distributed over {sets} {each}. \
+             Entries created in a subdirectory are stored with that directory. For a directory of \
+             large images, 'setfattr -n user.mortar.placement -v spread FOLDER' distributes its \
+             new files too."
         );
     }
     words
@@ -389,7 +395,8 @@ pub(super) fn find_brick<'a>(
     })
 }
 
-/// Whether two bricks of one set are on the same host. Each set is a run of bricks.
+/// Returns whether two bricks of one replica set are on the same host. Each run of `replica`
+/// consecutive bricks in `placed` forms a set.
 pub(super) fn shares_a_host_in_its_set(placed: &[(Peer, BrickSpec)], replica: u32) -> bool {
     let mut sets = placed.chunks(replica.max(1) as usize);
     sets.any(|set| {
@@ -398,7 +405,8 @@ pub(super) fn shares_a_host_in_its_set(placed: &[(Peer, BrickSpec)], replica: u3
     })
 }
 
-/// Finds the peer of each brick: by name, else by address.
+/// Pairs each brick specification with the peer that hosts it, matching by host name first and then
+/// by resolved address. Fails if a host is not a peer.
 pub(super) async fn place(
     peers: &[Peer],
     specs: Vec<BrickSpec>,
@@ -409,8 +417,8 @@ pub(super) async fn place(
             Some(peer) => peer.clone(),
             None => peer_by_address(peers, &spec.host).await.ok_or_else(|| {
                 Refusal(format!(
-                    "Host {0} is not in 'Peer in Cluster' state: it is no peer of this pool; run \
-                     'mortar peer probe {0}' first",
+                    "Host {0} is not in 'Peer in Cluster' state: it is not a peer of this pool; \
+                     run 'mortar peer probe {0}' first",
                     spec.host
                 ))
             })?,
@@ -420,7 +428,8 @@ pub(super) async fn place(
     Ok(placed)
 }
 
-/// The one peer that has an address of `host`; none when several do.
+/// Returns the peer that shares a resolved IP address with `host`, or `None` if no peer or more
+/// than one does.
 async fn peer_by_address(peers: &[Peer], host: &str) -> Option<Peer> {
     let wanted = addresses(host).await;
     let resolved = peers

@@ -1,4 +1,4 @@
-//! Lists of hosts, as `auth.allow` takes them: addresses, networks and names.
+//! Host lists in `auth.allow` syntax: addresses, networks and host names.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,15 +8,16 @@ use mortar_proto::registry::Volume;
 
 use super::{AUTH_ALLOW, AUTH_REJECT, InvalidOption, OF_ACCESS, Spec};
 
-/// What a list takes, for people.
-pub const WORDS: &str = "*, none, or addresses (10.0.0.7), networks (10.0.0.0/24, 10.0.0.*) and host names with commas between them";
-/// Entries of a list.
+/// A description of the host list syntax, for help and error messages.
+pub const WORDS: &str = "*, none, or a comma-separated list of addresses (10.0.0.7), networks (10.0.0.0/24, \
+     10.0.0.*) and host names";
+/// Maximum number of entries in a list.
 const ENTRIES_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 253;
-/// The prefix of an IPv4-mapped IPv6 address.
+/// The prefix length of an IPv4-mapped IPv6 address.
 const MAPPED_BITS: u32 = 96;
 
-/// Hosts, by their addresses.
+/// A list of host patterns that IP addresses are matched against.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct HostList(Vec<Entry>);
 
@@ -24,39 +25,41 @@ pub struct HostList(Vec<Entry>);
 enum Entry {
     /// `*`
     All,
-    /// An address is a network of one host.
+    /// A network in CIDR form. A single address has the full prefix length.
     Network {
         address: IpAddr,
         prefix_bits: u32,
     },
-    /// What comes before the `*`, with the dot or colon.
+    /// A wildcard pattern: the text before the `*`, including the final dot or colon.
     Beginning(String),
     Name(String),
 }
 
 impl HostList {
-    /// Every host.
+    /// Returns a list that matches every host.
     pub fn all() -> Self {
         HostList(vec![Entry::All])
     }
 
-    /// Reads a list that an administrator has typed. Unlike a stored one, it must not have a pattern
-    /// that no address can match.
+    /// Parses a host list entered by an administrator. Unlike the parser for stored lists, it
+    /// rejects wildcard patterns that no address can match.
     ///
     /// # Errors
-    /// A sentence that names the entry.
+    /// Fails with a message that names the invalid entry.
     pub fn typed(text: &str) -> Result<Self, InvalidOption> {
         let list: HostList = text.parse()?;
         let never_matches = list.patterns_without_match().next().map(str::to_owned);
         match never_matches {
             None => Ok(list),
             Some(beginning) => Err(InvalidOption(format!(
-                "'{beginning}*' matches no address: write the network as in 10.0.0.0/24 or fd00::/64"
+                "'{beginning}*' cannot match any address: use CIDR notation, such as 10.0.0.0/24 \
+                 or fd00::/64"
             ))),
         }
     }
 
-    /// The beginnings with which no canonical address is printed.
+    /// Returns the wildcard prefixes in the list (without the `*`) that no IP address in canonical
+    /// text form can start with.
     pub fn patterns_without_match(&self) -> impl Iterator<Item = &str> {
         let can_match = |beginning: &str| {
             let endings = ["1", "1.1", "1.1.1", ":1", "1::1"].into_iter();
@@ -72,7 +75,7 @@ impl HostList {
         })
     }
 
-    /// The names in it, whose addresses have to be looked up.
+    /// Returns the host name entries of the list, which must be resolved before matching.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(|entry| match entry {
             Entry::Name(name) => Some(name.as_str()),
@@ -80,7 +83,7 @@ impl HostList {
         })
     }
 
-    /// Whether it has this address. `resolve` gives the addresses of a name.
+    /// Returns whether any entry matches `address`. `resolve` maps a host name to its addresses.
     pub fn contains(&self, address: IpAddr, resolve: &dyn Fn(&str) -> Vec<IpAddr>) -> bool {
         let address = address.to_canonical();
         self.0.iter().any(|entry| match entry {
@@ -105,14 +108,14 @@ impl FromStr for HostList {
         let entries: Vec<&str> = text.split(',').collect();
         if entries.len() > ENTRIES_MAX {
             return Err(InvalidOption(format!(
-                "the list has {} entries: {ENTRIES_MAX} are the most",
+                "the host list has {} entries; at most {ENTRIES_MAX} are allowed",
                 entries.len()
             )));
         }
         let entries = entries.into_iter().map(|entry| {
             Entry::read(entry.trim()).ok_or_else(|| {
                 InvalidOption(format!(
-                    "'{}' is no host: the list takes {WORDS}",
+                    "'{}' is not a valid host: expected {WORDS}",
                     entry.escape_debug()
                 ))
             })
@@ -151,7 +154,7 @@ impl Entry {
                 },
             });
         }
-        // An address that was cut short is no name.
+        // A truncated address, such as `10.0.0`, is not a host name.
         let is_name = prefix.is_none()
             && !text.is_empty()
             && text.len() <= NAME_BYTES_MAX
@@ -193,7 +196,7 @@ fn same_network(one: IpAddr, other: IpAddr, prefix_bits: u32) -> bool {
     one.is_ipv4() == other.is_ipv4() && unlike.leading_zeros() >= prefix_bits
 }
 
-/// Which hosts may mount a volume.
+/// The access lists that control which hosts may mount a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Clients {
     /// `auth.allow`.
@@ -203,7 +206,8 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Those of a volume; `None` = all hosts.
+    /// Returns the `auth.allow` and `auth.reject` lists of `volume`, or `None` if neither is set
+    /// and all hosts may mount it.
     pub fn of(volume: &Volume) -> Option<Self> {
         if !OF_ACCESS
             .iter()
@@ -211,7 +215,7 @@ impl Clients {
         {
             return None;
         }
-        // A list that a newer release has written, and this one cannot read, has no host.
+        // Fail closed: a list from a newer release that cannot be parsed admits no host.
         let list = |spec: &Spec, unreadable: HostList| {
             let text = volume
                 .options

@@ -1,29 +1,30 @@
-//! How much of the time a rebalance leaves to programs: `cluster.rebal-throttle`.
+//! `cluster.rebal-throttle`: how much a rebalance yields to client I/O.
 
 use std::time::Duration;
 
-/// How much of its time a rebalance, or the move of a replica set, rests.
+/// The throttle level of a rebalance or a replica set move: how much of the time it pauses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// Most of it.
+    /// Pauses most of the time.
     Lazy,
-    /// Half of it, and more while programs work.
+    /// Pauses half of the time, and more while clients are active.
     Normal,
-    /// Never.
+    /// Never pauses.
     Aggressive,
 }
 
-/// Whether programs use a replica set.
+/// Whether applications are using a replica set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Programs {
-    /// They do.
+    /// Applications have sent requests recently.
     Work,
-    /// Nothing has come from them for a while.
+    /// No application has sent a request for a while.
     Rest,
 }
 
 impl Pace {
-    /// So many small files go at once.
+    /// Returns the number of small files that a rebalance migrates concurrently at this throttle
+    /// level.
     pub fn files_at_once(self) -> usize {
         match self {
             Pace::Lazy => 1,
@@ -32,7 +33,8 @@ impl Pace {
         }
     }
 
-    /// How long programs have the disks and the network after so much work.
+    /// Returns how long a rebalance pauses after working for `work`, to leave the disks and the
+    /// network to applications.
     pub fn rest_after(self, work: Duration, programs: Programs) -> Duration {
         match (self, programs) {
             (Pace::Lazy, _) => work * 4,

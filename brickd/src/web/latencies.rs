@@ -1,4 +1,4 @@
-//! How long operations took, as histograms of Prometheus.
+//! Operation latencies as Prometheus histograms.
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ struct OfClient {
     operation: String,
 }
 
-/// Histograms of one name.
+/// A histogram metric family: one histogram per label set.
 #[derive(Debug)]
 pub struct Histograms<Labels> {
     name: &'static str,
@@ -36,7 +36,8 @@ pub struct Histograms<Labels> {
     all: Vec<(Labels, OperationTimes)>,
 }
 
-/// What clients asked of the bricks of this host.
+/// Returns a collector of the latency histograms of client requests on this host's bricks, by brick
+/// and operation.
 pub fn of_bricks(copies: &[Copy]) -> impl Collector {
     let of = |copy: &Copy| {
         let labels = |it: &OperationTimes| OfBrick {
@@ -50,12 +51,13 @@ pub fn of_bricks(copies: &[Copy]) -> impl Collector {
     };
     Histograms {
         name: "brick_operation",
-        help: "How long requests of clients took in the brick",
+        help: "Latency of client requests, measured in the brick",
         all: copies.iter().flat_map(of).collect(),
     }
 }
 
-/// How long programs have waited for mounts, as these say. The host with the primary of the first replica set tells it.
+/// Returns a collector of the operation latency histograms that mounts report. Only the host with
+/// the primary of a volume's first replica set exports them.
 pub fn of_clients(copies: &[Copy]) -> impl Collector {
     let tells = |copy: &&Copy| copy.set == 0 && copy.state.role() == CopyRole::CopyPrimary;
     let mut all = Vec::new();
@@ -74,7 +76,7 @@ pub fn of_clients(copies: &[Copy]) -> impl Collector {
     }
     Histograms {
         name: "client_operation",
-        help: "How long programs have waited for the mount",
+        help: "Latency of file system operations, measured in the client",
         all,
     }
 }

@@ -1,4 +1,4 @@
-//! The figures of one host in the text format of Prometheus.
+//! The metrics of one host in the Prometheus text format.
 
 use std::fmt;
 
@@ -14,38 +14,38 @@ use prometheus_client::registry::{Registry, Unit};
 use super::latencies;
 use crate::admin::troubles::brick_name;
 
-/// What is told of.
+/// The metric values of one host.
 pub struct Host {
-    /// As the pool knows it.
+    /// The host's name in the pool.
     pub name: String,
-    /// In the pool, with this one.
+    /// Number of peers in the pool, including this one.
     pub peers: usize,
-    /// Members of the registry that answer, with this one.
+    /// Number of reachable registry members, including this one.
     pub peers_up: usize,
-    /// Whether a majority of the voters answers.
+    /// Whether a majority of the voters is reachable.
     pub has_quorum: bool,
-    /// For lack of descriptors or threads.
+    /// Number of connections refused for lack of file descriptors or threads.
     pub refused_connections: u64,
     /// The bricks of this host.
     pub copies: Vec<Copy>,
 }
 
-/// One brick.
+/// The metric values of one brick.
 pub struct Copy {
-    /// Its volume's name.
+    /// The name of the brick's volume.
     pub volume: String,
     /// Whether that volume is started.
     pub is_started: bool,
     /// Index of its replica set.
     pub set: u32,
-    /// What `volume status` says.
+    /// The state that `volume status` shows.
     pub state: BrickState,
-    /// What `volume heal info` says, while it runs.
+    /// The report that `volume heal info` shows; `None` if the brick is not running.
     pub heal: Option<BrickHeal>,
 }
 
 impl Copy {
-    /// The brick, as it is named everywhere.
+    /// Returns the brick's name as `HOST:/PATH`.
     pub fn name(&self) -> String {
         brick_name(&self.state.host, &self.state.path)
     }
@@ -61,7 +61,7 @@ struct Labels {
 type Number = Family<Labels, Gauge>;
 type Total = Family<Labels, Counter>;
 
-/// One figure of every brick that has it.
+/// The definition of a per-brick metric. `of` returns `None` for a brick that has no value.
 struct Figure {
     name: &'static str,
     help: &'static str,
@@ -74,7 +74,7 @@ fn serves(copy: &Copy) -> bool {
     copy.state.online && matches!(role, CopyRole::CopyPrimary | CopyRole::CopyBackup)
 }
 
-/// What is so now.
+/// The per-brick gauges.
 const NUMBERS: [Figure; 15] = [
     Figure {
         name: "brick_started",
@@ -84,7 +84,8 @@ const NUMBERS: [Figure; 15] = [
     },
     Figure {
         name: "brick_quarantined_entries",
-        help: "Files and directories of the replica set that have lost their names",
+        help: "Quarantined files and directories of the replica set, which no directory entry \
+             refers to",
         unit: None,
         of: |copy| Some(copy.state.quarantined),
     },
@@ -96,13 +97,13 @@ const NUMBERS: [Figure; 15] = [
     },
     Figure {
         name: "brick_in_sync",
-        help: "Whether the brick has every change, 0 or 1",
+        help: "Whether the brick is online and in sync, 0 or 1",
         unit: None,
         of: |copy| Some(serves(copy).into()),
     },
     Figure {
         name: "brick_primary",
-        help: "Whether the brick serves its replica set, 0 or 1",
+        help: "Whether the brick is the primary of its replica set, 0 or 1",
         unit: None,
         of: |copy| Some((serves(copy) && copy.state.role() == CopyRole::CopyPrimary).into()),
     },
@@ -114,13 +115,13 @@ const NUMBERS: [Figure; 15] = [
     },
     Figure {
         name: "brick_disk_free",
-        help: "Free room of the brick's disk",
+        help: "Free space on the brick's disk",
         unit: Some(Unit::Bytes),
         of: |copy| Some(copy.state.bytes_free),
     },
     Figure {
         name: "brick_disk_inodes",
-        help: "Inodes of the brick's disk, 0 where they are not counted",
+        help: "Total inodes of the brick's disk, 0 if the file system does not report them",
         unit: None,
         of: |copy| Some(copy.state.inodes),
     },
@@ -132,43 +133,43 @@ const NUMBERS: [Figure; 15] = [
     },
     Figure {
         name: "brick_clients",
-        help: "Mounts that the brick knows",
+        help: "Client mounts known to the brick",
         unit: None,
         of: |copy| Some(copy.state.clients.len() as u64),
     },
     Figure {
         name: "brick_heal_entries",
-        help: "Files and folders that other bricks lack",
+        help: "Files and directories pending heal from this brick to other replicas",
         unit: None,
         of: |copy| copy.heal.as_ref().map(|heal| heal.total),
     },
     Figure {
         name: "brick_heal_left",
-        help: "What a heal still has to copy",
+        help: "Bytes that remain to be healed",
         unit: Some(Unit::Bytes),
         of: |copy| copy.heal.as_ref().map(|heal| heal.bytes_pending),
     },
     Figure {
         name: "brick_split_brain_entries",
-        help: "Files and folders in conflict",
+        help: "Files and directories in split-brain",
         unit: None,
         of: |copy| copy.heal.as_ref().map(|heal| heal.split_brain),
     },
     Figure {
         name: "brick_rebalance_left",
-        help: "What is to go to other replica sets",
+        help: "Bytes that the rebalance still has to migrate to other replica sets",
         unit: Some(Unit::Bytes),
         of: |copy| copy.state.relocations.as_ref().map(|it| it.bytes_left),
     },
     Figure {
         name: "brick_rebalance_skipped_files",
-        help: "Files that could not go when they were last tried",
+        help: "Files that the rebalance skipped on its last attempt to migrate them",
         unit: None,
         of: |copy| copy.state.relocations.as_ref().map(|it| it.skipped),
     },
 ];
 
-/// What only grows, until brickd starts anew or another brick is primary.
+/// The per-brick counters. They reset when brickd restarts or another brick becomes primary.
 const TOTALS: [Figure; 4] = [
     Figure {
         name: "brick_read",
@@ -178,28 +179,28 @@ const TOTALS: [Figure; 4] = [
     },
     Figure {
         name: "brick_written",
-        help: "Bytes of clients that the brick has written",
+        help: "Bytes of client data written to the brick",
         unit: Some(Unit::Bytes),
         of: |copy| copy.state.online.then_some(copy.state.bytes_written),
     },
     Figure {
         name: "brick_rebalance_moved",
-        help: "Bytes that went to other replica sets",
+        help: "Bytes that the rebalance has migrated to other replica sets",
         unit: Some(Unit::Bytes),
         of: |copy| copy.state.relocations.as_ref().map(|it| it.bytes),
     },
     Figure {
         name: "brick_rebalance_moved_files",
-        help: "Files that went to other replica sets",
+        help: "Files that the rebalance has migrated to other replica sets",
         unit: None,
         of: |copy| copy.state.relocations.as_ref().map(|it| it.files),
     },
 ];
 
-/// All figures.
+/// Encodes all metrics of `host` in the OpenMetrics text format.
 ///
 /// # Errors
-/// None: a text takes all that is written to it.
+/// None in practice: writing to a `String` cannot fail.
 pub fn text(host: &Host) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("mortar");
     let release = [
@@ -208,15 +209,15 @@ pub fn text(host: &Host) -> Result<String, fmt::Error> {
     ];
     registry.register(
         "build",
-        "The release that runs, and where",
+        "Version and host name of the running brickd",
         Info::new(release.to_vec()),
     );
     for (name, help, value) in [
-        ("peers", "Hosts of the pool", host.peers),
-        ("peers_up", "Hosts of the pool that answer", host.peers_up),
+        ("peers", "Peers in the pool", host.peers),
+        ("peers_up", "Reachable peers in the pool, including this one", host.peers_up),
         (
             "registry_quorum",
-            "Whether a majority of the voters answers, 0 or 1",
+            "Whether a majority of the registry's voters is reachable, 0 or 1",
             host.has_quorum.into(),
         ),
     ] {
@@ -226,7 +227,7 @@ pub fn text(host: &Host) -> Result<String, fmt::Error> {
     }
     let refused = Counter::<u64>::default();
     refused.inc_by(host.refused_connections);
-    let help = "Connections that were refused for lack of descriptors or threads";
+    let help = "Connections refused for lack of file descriptors or threads";
     registry.register("connections_refused", help, refused);
     for figure in &NUMBERS {
         let family = Number::default();
@@ -336,7 +337,7 @@ mod tests {
         }
         assert!(
             !text.contains("heal_entries{"),
-            "it does not run a heal\n{text}"
+            "a brick without a heal report exports no heal metrics\n{text}"
         );
         assert!(text.ends_with("# EOF\n"));
     }

@@ -1,22 +1,22 @@
-// The status page of a pool: asks brickd for pool.json every two seconds and shows the answer.
+// The status page of a pool: polls brickd for pool.json every two seconds and renders it.
 //
-// Users choose the names of volumes, hosts and folders. All text gets into the page through `make`, as text nodes:
-// no name can become markup. What is null in an answer is not known, and shown as a dash.
+// Users choose the names of volumes, hosts and directories. All text enters the page through `make`, as text nodes,
+// so a name cannot inject markup. A null in the reply means unknown and is shown as a dash.
 
 const ASK_EVERY_MS = 2_000;
 const ANSWER_WITHIN_MS = 10_000;
-const RATES_OF_MS = 10_000; // a rate is the mean of so long
-const CLIENTS_MAX = 20; // shown of one volume
+const RATES_OF_MS = 10_000; // window over which rates are averaged
+const CLIENTS_MAX = 20; // clients shown per volume
 
 const NOT_KNOWN = "–";
 const WELL = "well";
 const BUSY = "busy";
 const WRONG = "wrong";
 
-// ---- Asking ----
+// ---- Polling ----
 
 let lastHost = "brickd";
-let bounds = []; // of the buckets that operations are counted in, by their time in microseconds
+let bounds = []; // upper bounds of the latency histogram buckets, in microseconds
 let lastAnswer = Date.now();
 
 async function ask() {
@@ -27,12 +27,12 @@ async function ask() {
 }
 
 async function askAndShow() {
-  let trouble = "does not answer";
+  let trouble = "does not respond";
   try {
     const pool = await ask();
     lastHost = pool.host;
     bounds = pool.bounds_us;
-    trouble = "tells what this page cannot show";
+    trouble = "sent a reply that this page cannot display";
     showPool(pool);
     lastAnswer = Date.now();
   } catch (error) {
@@ -49,10 +49,10 @@ async function askForEver() {
 
 // ---- Rates ----
 
-const samples = new Map(); // of each counter: [{ at, value }], oldest first
+const samples = new Map(); // per counter: [{ at, value }], oldest first
 
-/// How much a counter grew lately, and in how many seconds. Null for one round after it started anew.
-/// To be called once for each counter and answer.
+/// Records a counter sample and returns the increase over the rate window as { by, seconds }.
+/// Returns null for the first sample after a counter reset. Call once per counter and reply.
 function growth(key, value, now) {
   const name = JSON.stringify(key);
   const before = samples.get(name) ?? [];
@@ -70,29 +70,29 @@ function perSecond(key, value, now) {
   return grown && grown.by / grown.seconds;
 }
 
-/// Forgets clients and bricks that are gone.
+/// Drops the samples of clients and bricks that were not in the latest reply.
 function forgetOldSamples(now) {
   for (const [name, kept] of samples) {
     if (kept.length === 0 || kept.at(-1).at < now) samples.delete(name);
   }
 }
 
-// ---- The page, from its top to its end ----
+// ---- Page sections, top to bottom ----
 
 function showPool(pool) {
   const problems = pool.problems.length;
-  const says = problems === 0 ? "All is well" : count(problems, "problem");
+  const says = problems === 0 ? "Healthy" : count(problems, "problem");
   document.title = `${says} – ${pool.host}`;
   update("header", "header", { role: "status", class: problems === 0 ? WELL : WRONG }, [
-    make("h1", {}, says, " ", note("in the pool of ", name(pool.host))),
+    make("h1", {}, says, " ", note("pool status from ", name(pool.host))),
     problems > 0 && make("ul", {}, pool.problems.map((problem) => make("li", {}, problem))),
   ]);
   update("main", "main", {}, [
     peersPart(pool),
     pool.volumes.length === 0 ? noVolume() : pool.volumes.map((volume) => volumePart(volume, pool.time_ms)),
     make("footer", {}, `Mortar ${pool.release} at ${clock(pool.time_ms)}. `,
-      `Rates and means are of the last ${RATES_OF_MS / 1000} seconds. `,
-      "99 %: so many operations took no longer."),
+      `Rates and means cover the last ${RATES_OF_MS / 1000} seconds. `,
+      "99 %: 99th percentile latency."),
   ]);
   forgetOldSamples(pool.time_ms);
 }
@@ -102,8 +102,8 @@ function showTrouble(says, why) {
   document.title = says;
   update("header", "header", { role: "status", class: WRONG }, [
     make("h1", {}, says),
-    make("p", {}, `Since ${clock(lastAnswer)}. `, main.hasChildNodes() && "What is below was so then. ",
-      "This page goes on asking. ", note(why)),
+    make("p", {}, `Since ${clock(lastAnswer)}. `, main.hasChildNodes() && "The data below is from that time. ",
+      "Retrying. ", note(why)),
   ]);
   main.classList.add("old");
 }
@@ -119,14 +119,14 @@ function peersPart(pool) {
 
 function noVolume() {
   return make("section", {}, make("h2", {}, "No volume yet"),
-    make("p", {}, "This command makes one of a folder on each of two hosts:"),
+    make("p", {}, "To create a replicated volume from one directory on each of two hosts, run:"),
     make("pre", {}, "mortar volume create v01 replica 2 gfs01:/glusterfs/v01 gfs02:/glusterfs/v01"));
 }
 
 function volumePart(volume, now) {
   const sets = [...new Set(volume.bricks.map((brick) => brick.set))].sort((one, other) => one - other);
   const isStarted = volume.status === "Started";
-  const is = [volume.status, count(volume.replica, "copy", "copies"), sets.length > 1 && `${sets.length} replica sets`];
+  const is = [volume.status, count(volume.replica, "replica"), sets.length > 1 && `${sets.length} replica sets`];
   return make("section", { class: "volume" },
     make("h2", {}, name(volume.name), " ", note(is.filter(Boolean).join(", "))),
     isStarted ? room(volume) : make("p", {}, make("code", {}, `mortar volume start ${volume.name}`), " starts it."),
@@ -134,8 +134,8 @@ function volumePart(volume, now) {
       make("div", {}, sets.map((set) => setPart(volume, set, sets.length > 1, now)), rebalancePart(volume),
         isStarted && clientsPart(volume, now)),
       make("div", { class: "operations" },
-        operationsPart("Operations of programs", [volume.name, "clients"], volume.clients, now),
-        operationsPart("Operations in bricks", [volume.name, "bricks"], volume.bricks, now))));
+        operationsPart("Client operations", [volume.name, "clients"], volume.clients, now),
+        operationsPart("Brick operations", [volume.name, "bricks"], volume.bricks, now))));
 }
 
 function setPart(volume, set, isOneOfSeveral, now) {
@@ -146,7 +146,7 @@ function setPart(volume, set, isOneOfSeveral, now) {
     ...traffic([volume.name, brick.host, brick.path], brick, now),
   ]);
   return [
-    make("h3", {}, isOneOfSeveral ? `Replica set ${set}` : "Copies"),
+    make("h3", {}, isOneOfSeveral ? `Replica set ${set}` : "Replicas"),
     table(["Brick", "Free", "Read", "Written"], rows),
     healLine(bricks),
     conflictsLine(bricks, volume),
@@ -165,13 +165,14 @@ function roleWords(brick) {
   return brick.detail ? `${role}: ${brick.detail}` : role;
 }
 
-/// Every copy in sync tells what others lack. The primary heals them, and knows the pace.
+/// Renders the heal progress of a replica set. Every in-sync replica reports pending heals, but the primary is
+/// preferred: it runs the heal and knows the rate.
 function healLine(bricks) {
   const heals = bricks.filter((brick) => brick.heal?.entries);
   const heal = (heals.find((brick) => brick.role === "primary") ?? heals[0])?.heal;
   if (!heal) return null;
   const words = [
-    `${count(heal.entries, "file or folder", "files and folders")} to heal`,
+    `${count(heal.entries, "entry", "entries")} to heal`,
     heal.bytes_left > 0 && `${bytes(heal.bytes_left)} to copy`,
     ...pace(heal.bytes_per_s, heal.seconds_left),
   ];
@@ -181,15 +182,15 @@ function healLine(bricks) {
 function conflictsLine(bricks, volume) {
   const conflicts = Math.max(...bricks.map((brick) => brick.split_brain));
   if (conflicts === 0) return null;
-  const words = `${count(conflicts, "file or folder", "files and folders")} in conflict. `;
+  const words = `${count(conflicts, "entry", "entries")} in split-brain. `;
   return make("p", {}, state(WRONG, words), make("code", {}, `mortar volume heal ${volume.name} info split-brain`),
-    " names them.");
+    " lists them.");
 }
 
 function rebalancePart(volume) {
   if (!volume.rebalance) return null;
   const moving = volume.bricks.filter((brick) => brick.moves);
-  const is = { runs: "runs", paused: "is paused", stopped: "was stopped" }[volume.rebalance] ?? volume.rebalance;
+  const is = { runs: "in progress", paused: "paused", stopped: "stopped" }[volume.rebalance] ?? volume.rebalance;
   return [make("h3", {}, `Rebalance ${is}`), moving.map((brick) => movesLine(brick, volume.rebalance === "runs"))];
 }
 
@@ -199,7 +200,7 @@ function movesLine({ set, moves }, runs) {
   if (all === 0) return make("p", {}, from, moves.detail || "nothing to move");
   const secondsLeft = moves.bytes_per_s ? moves.bytes_left / moves.bytes_per_s : null;
   const words = [
-    `${count(moves.files, "file")} of ${bytes(moves.bytes)} moved`,
+    `${count(moves.files, "file")} (${bytes(moves.bytes)}) moved`,
     moves.is_done ? "done" : `${bytes(moves.bytes_left)} to move`,
     ...(runs && !moves.is_done ? pace(moves.bytes_per_s, secondsLeft) : []),
     moves.skipped > 0 && `${count(moves.skipped, "file")} skipped`,
@@ -238,7 +239,7 @@ function operationsPart(title, key, parts, now) {
   return make("div", {}, make("h3", {}, title), table(["Operation", "Per s", "Mean", "99 %"], rows));
 }
 
-/// Of each operation, over all these clients or bricks.
+/// Returns the recent count, total time, rate and histogram of each operation, summed over `parts` (clients or bricks).
 function latencies(key, parts, now) {
   const all = new Map();
   for (const part of parts) {
@@ -269,7 +270,7 @@ function latencyCells({ done, us, perSecond, buckets }) {
   ];
 }
 
-/// The bound of the bucket below which this share of the operations lies.
+/// Formats the upper bound of the histogram bucket that contains the quantile `share` (0 to 1).
 function within(buckets, share) {
   const wanted = buckets.reduce((sum, inBucket) => sum + inBucket, 0) * share;
   let counted = 0;
@@ -277,13 +278,13 @@ function within(buckets, share) {
   return at < bounds.length ? `≤ ${micros(bounds[at])}` : `> ${micros(bounds.at(-1))}`;
 }
 
-// ---- Words and numbers ----
+// ---- Formatting ----
 
 function count(number, one, several = `${one}s`) {
   return `${number.toLocaleString("en")} ${number === 1 ? one : several}`;
 }
 
-/// Three digits, or all that are before the point.
+/// Formats a number with up to two decimals, aiming for three digits. The integer part is never shortened.
 function digits(number) {
   const after = number === 0 || number >= 99.95 ? 0 : number >= 9.995 ? 1 : 2;
   return number.toLocaleString("en", { minimumFractionDigits: after, maximumFractionDigits: after });
@@ -322,7 +323,7 @@ function clock(ms) {
 /// Characters that hide or reorder text.
 const CONTROLS = /[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu;
 
-/// An element. Children are elements, texts, lists of both, or nothing (null, false).
+/// Creates a DOM element. Children may be elements, strings or nested arrays of both; null and false are skipped.
 function make(tag, attributes, ...children) {
   const element = document.createElement(tag);
   for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
@@ -336,7 +337,7 @@ function make(tag, attributes, ...children) {
 const name = (text) => make("bdi", {}, text);
 const note = (...words) => make("small", {}, ...words);
 
-/// A mark beside words that say the same.
+/// Renders `words` with the status icon for `how` (WELL, BUSY or WRONG). The text must convey the status too.
 const state = (how, ...words) => make("span", { class: `state ${how}` }, ...words);
 
 function room(volume) {
@@ -350,8 +351,8 @@ function meter({ bytes_total, bytes_free }) {
   return make("meter", { value: used.toFixed(3), high: 0.9, optimum: 0, "aria-label": "used" });
 }
 
-/// The first cell of each row is its heading. The roles are named because the narrow layout (`display: flex`) would
-/// take them from some browsers.
+/// Builds a table in which the first cell of each row is a row header. The ARIA roles are explicit because some
+/// browsers drop the implicit ones in the narrow layout (`display: flex`).
 function table(headings, rows) {
   const row = (...cells) => make("tr", { role: "row" }, ...cells);
   const head = headings.map((words) => make("th", { role: "columnheader", scope: "col" }, words));
@@ -362,7 +363,8 @@ function table(headings, rows) {
     make("thead", { role: "rowgroup" }, row(head)), make("tbody", { role: "rowgroup" }, body));
 }
 
-/// Changes what differs and leaves the rest, so that marked text stays marked and nothing is read out twice.
+/// Patches the element at `selector` in place, changing only the nodes that differ. This preserves text selections
+/// and keeps screen readers from repeating themselves.
 function update(selector, tag, attributes, children) {
   become(document.querySelector(selector), make(tag, attributes, children));
 }

@@ -1,4 +1,4 @@
-//! `/pool.json`: the live pool, for the page.
+//! `/pool.json`: the current state of the pool, for the status page.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use crate::admin::picture::{Picture, PicturedVolume};
 use crate::admin::troubles::{bytes_usable, role_word};
 
-/// `{host, release, time_ms, bounds_us, problems, peers, volumes}`; see the functions below.
+/// Serializes the pool overview as the body of `/pool.json`: `{host, release, time_ms, bounds_us,
+/// problems, peers, volumes}`.
 pub fn to_json(picture: &Picture) -> Value {
     let now = UNIX_EPOCH.elapsed().unwrap_or(Duration::ZERO);
     json!({
@@ -67,7 +68,8 @@ fn volume(pictured: &PicturedVolume) -> Option<Value> {
     }))
 }
 
-/// What programs can use: of each replica set its smallest disk. Sets that lie on the same disks count once.
+/// Returns the usable (total, free) bytes of a volume: the sum over its replica sets of each set's
+/// smallest disk. Sets on the same disks count once.
 fn room(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
     let mut counted: Vec<Vec<(&str, &str)>> = Vec::new();
     let mut room = (0, 0);
@@ -126,7 +128,8 @@ fn moves(relocations: &Relocations) -> Value {
     })
 }
 
-/// Each mount once: every copy of every replica set knows it. Bytes are those of all sets.
+/// Returns one entry per mount of `volume`, with its byte counts summed over all replica sets.
+/// Removes the duplicates that arise because every replica of every set lists each mount.
 fn clients<'a>(
     volume: &'a Volume,
     bricks: &'a [BrickState],
@@ -134,7 +137,7 @@ fn clients<'a>(
     let mut mounts: Vec<ClientState> = Vec::new();
     for set in 0..volume.sets.len() as u32 {
         let of_set = bricks.iter().filter(|it| volume.set_of(it.id) == set);
-        // Of the copies only the primary serves clients.
+        // Only the primary serves clients, so prefer its list.
         let Some(most) =
             { of_set }.max_by_key(|it| (it.role() == CopyRole::CopyPrimary, it.clients.len()))
         else {

@@ -1,5 +1,5 @@
-//! What replica sets have of each other: every pointer has its object, and every remote object can be
-//! reached from the root.
+//! Checks the references between replica sets: every pointer has a target, and every remote object
+//! is reachable from the root directory.
 
 use mortar_common::Gfid;
 use mortar_common::name::{AWAY_DIR, QUARANTINE_DIR};
@@ -12,10 +12,11 @@ use mortar_proto::registry::Peer;
 use super::{AdminService, Findings, LOOK_EVERY, Refusal, Side};
 use crate::check::{Name, Nested, Nesting, PointerSums, Unmatched, remote_above};
 
-/// How often names are matched one by one: what is alone each time and at the end is wrong.
+/// Number of passes that match pointers to objects individually. An entry that is unmatched in
+/// every pass and in the final recheck is reported.
 const MATCHES: usize = 2;
 
-/// One brick for each replica set.
+/// The state of the cross-set check, which queries one brick per replica set.
 pub(super) struct BetweenSets<'a> {
     admin: &'a AdminService,
     volume: &'a str,
@@ -45,7 +46,8 @@ impl<'a> BetweenSets<'a> {
         }
     }
 
-    /// Takes in a replica set that was walked.
+    /// Adds a scanned replica set to the cross-set check, represented by the scan results of one of
+    /// its bricks.
     pub fn add(&mut self, side: &Side) {
         self.sums.join(&side.pointers);
         self.nesting.join(&side.nesting);
@@ -57,12 +59,13 @@ impl<'a> BetweenSets<'a> {
         });
     }
 
-    /// How many sets are there.
+    /// Returns the number of replica sets added so far.
     pub fn sets(&self) -> usize {
         self.sets.len()
     }
 
-    /// Looks for what is wrong once all sets are there.
+    /// Adds cross-set inconsistencies to `report`: stray root entries, directory cycles,
+    /// unreferenced objects and dangling pointers. Call after all replica sets have been added.
     pub async fn run(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
         self.top_folders(report).await?;
         self.cycles(report).await?;
@@ -91,7 +94,8 @@ impl<'a> BetweenSets<'a> {
     async fn cycles(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
         if self.nesting.is_partial {
             report.add([CheckFinding {
-                what: "the volume has too many remote directories to rule out a cycle".to_owned(),
+                what: "the volume has too many remote directories (stored in another replica set \
+                     than their parent) to check for directory cycles".to_owned(),
                 ..CheckFinding::default()
             }]);
         }
@@ -101,7 +105,8 @@ impl<'a> BetweenSets<'a> {
         Ok(())
     }
 
-    /// The findings of a cycle; none if a directory has only moved during the walk.
+    /// Rechecks a suspected directory cycle and returns one finding per directory in it. Returns no
+    /// findings if a directory was merely renamed during the scan.
     async fn confirm(&self, cycle: &[Nested]) -> Result<Vec<CheckFinding>, Refusal> {
         let mut findings = Vec::new();
         for nested in cycle {
@@ -111,15 +116,15 @@ impl<'a> BetweenSets<'a> {
             let Some(told) = page.objects.into_iter().find(|it| it.object.is_some()) else {
                 return Ok(Vec::new());
             };
-            // In a large brick the path may not be found.
+            // On a large brick the path may not be found.
             if !told.path.is_empty() && remote_above(&told.path) != Some(nested.below) {
                 return Ok(Vec::new());
             }
             findings.push(CheckFinding {
                 gfid: nested.pointer.to_string(),
                 what: format!(
-                    "this directory is its own ancestor, so no mount reaches it: copy its files \
-                     from {AWAY_DIR}N of the bricks into the volume"
+                    "this directory is its own ancestor, so it is unreachable from any mount: \
+                     copy its files from {AWAY_DIR}N on the bricks into the volume"
                 ),
                 path: told.path,
                 brick: member.name.clone(),
@@ -128,7 +133,8 @@ impl<'a> BetweenSets<'a> {
         Ok(findings)
     }
 
-    /// Objects that no pointer leads to. An interrupted create leaves an empty one, which is no fault.
+    /// Reports remote objects that no pointer refers to. Empty ones are ignored, because an
+    /// interrupted create leaves them behind.
     async fn nameless_objects(
         &self,
         unmatched: &Unmatched,
@@ -148,8 +154,8 @@ impl<'a> BetweenSets<'a> {
                     path: format!("/{AWAY_DIR}{set}/{away}"),
                     gfid: name.object.to_string(),
                     what: format!(
-                        "no name leads to this: copy it from the brick, or wait until it appears \
-                         in /{QUARANTINE_DIR}{set} of the mount"
+                        "no directory entry refers to this object: copy it from the brick, or \
+                         wait until it appears in /{QUARANTINE_DIR}{set} on the mount"
                     ),
                     brick: member.name.clone(),
                 }]);
@@ -200,7 +206,8 @@ impl<'a> BetweenSets<'a> {
                 path: self.path(member, id).await?,
                 gfid: name.object.to_string(),
                 what: format!(
-                    "the name leads to replica set {}, which does not have the object",
+                    "dangling directory entry: it points to replica set {}, which does not have \
+                     the object",
                     name.home.0
                 ),
                 brick: String::new(),
@@ -209,8 +216,9 @@ impl<'a> BetweenSets<'a> {
         Ok(())
     }
 
-    /// Returns whether a pointer's target exists in the set that the pointer names, or in the set
-    /// to which that one forwards it. An object does not migrate again until its pointer is updated.
+    /// Returns whether a pointer's target exists in the replica set that the pointer names, or in
+    /// the set given by a forwarding record there. One hop suffices: an object does not migrate
+    /// again until its pointer is updated.
     async fn is_reachable(&self, name: &Name) -> Result<bool, Refusal> {
         let Ok(home) = self.member(name.home) else {
             return Ok(false);
@@ -243,8 +251,9 @@ impl<'a> BetweenSets<'a> {
         Ok(page.objects.iter().any(|it| it.object.is_some()))
     }
 
-    /// Names in the top folders of the sets that do not have the volume's. A release could make some there, when a
-    /// mount lost its connection in a certain moment.
+    /// Reports stray entries in the root directory of replica sets other than the one that stores
+    /// the volume's root. An earlier release could create them if a mount lost its connection at a
+    /// particular moment.
     async fn top_folders(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
         let home = self.layout.home_of(Gfid::ROOT);
         for member in self.sets.iter().filter(|it| it.set != home) {
@@ -258,8 +267,9 @@ impl<'a> BetweenSets<'a> {
                 report.add([CheckFinding {
                     gfid: name.gfid.unwrap_or_default().to_string(),
                     what: format!(
-                        "no mount shows this: it is in the top folder of replica set {}. If you \
-                         need it, copy {}{path} into the volume",
+                        "this entry is not visible on any mount: it is in the unused top-level \
+                         directory of replica set {}. If you need it, copy {}{path} into the \
+                         volume",
                         member.set.0, member.name
                     ),
                     path,

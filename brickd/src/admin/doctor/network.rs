@@ -1,4 +1,4 @@
-//! Hosts that do not find each other: names, firewalls, clocks.
+//! Diagnoses problems between hosts: name resolution, firewalls and clock skew.
 
 use mortar_proto::control::{Examined, Finding, WayToPeer};
 use mortar_proto::registry::Peer;
@@ -6,15 +6,15 @@ use mortar_proto::registry::Peer;
 use super::fault;
 use crate::registry::{ANOTHER_PEER, NEW_PEER};
 
-/// Clocks that differ by more make times of files jump, and locks and leases wait longer.
+/// Maximum tolerated clock skew. More makes file timestamps jump, and locks and leases wait longer.
 const CLOCK_OFF_MS_MAX: i64 = 1000;
 
-/// One peer, as it was found.
+/// One peer and the result of its connectivity test.
 pub struct Host {
     pub peer: Peer,
-    /// `None` = it does not answer the peer that asks.
+    /// The peer's report; `None` if it did not reply to the peer that runs `doctor`.
     pub examined: Option<Examined>,
-    /// How far its clock is ahead, in milliseconds.
+    /// Offset of the peer's clock in milliseconds; positive if it is ahead.
     pub clock_off: Option<i64>,
 }
 
@@ -33,7 +33,8 @@ impl Host {
     }
 }
 
-/// Hosts that do not answer, and what else is wrong between these hosts.
+/// Analyzes the connectivity reports of all peers. Returns two lists of findings: hosts that are
+/// down, and other network faults (name resolution, firewalls, unknown peers).
 pub fn findings(hosts: &[Host]) -> (Vec<Finding>, Vec<Finding>) {
     let (mut dead, mut findings) = (Vec::new(), Vec::new());
     for to in hosts {
@@ -46,7 +47,7 @@ pub fn findings(hosts: &[Host]) -> (Vec<Finding>, Vec<Finding>) {
         let one = others().find(|from| from.reaches(to));
         let is_misled = |way: &WayToPeer| way.problem == ANOTHER_PEER || !leads_out(way);
         let mut ways = others().filter_map(|from| Some((from, from.way_to(to)?)));
-        // Nobody reaches it, not even itself: that is said once.
+        // No peer reaches the host and it sent no report: report it once, as down.
         if one.is_none() && to.examined.is_none() && !ways.any(|(_, way)| is_misled(way)) {
             if others().any(|from| from.way_to(to).is_some()) {
                 dead.push(silent(to));
@@ -60,7 +61,8 @@ pub fn findings(hosts: &[Host]) -> (Vec<Finding>, Vec<Finding>) {
     (dead, findings)
 }
 
-/// Clocks that differ from most others. Of two nobody knows which is right.
+/// Returns a fault for each host whose clock is skewed from the median. With only two hosts the
+/// correct clock is unknown, so one fault names both.
 pub fn clocks(hosts: &[Host]) -> Vec<Finding> {
     let known = hosts
         .iter()
@@ -75,7 +77,7 @@ pub fn clocks(hosts: &[Host]) -> Vec<Finding> {
             other.name(),
             apart_ms / 1000
         );
-        let finding = fault(&words, "'timedatectl set-ntp true' on both");
+        let finding = fault(&words, "run 'timedatectl set-ntp true' on both hosts");
         return (apart_ms > CLOCK_OFF_MS_MAX)
             .then_some(finding)
             .into_iter()
@@ -97,7 +99,7 @@ pub fn clocks(hosts: &[Host]) -> Vec<Finding> {
         );
         fault(
             &words,
-            &format!("'timedatectl set-ntp true' on {}", host.name()),
+            &format!("run 'timedatectl set-ntp true' on {}", host.name()),
         )
     });
     findings.collect()
@@ -106,20 +108,22 @@ pub fn clocks(hosts: &[Host]) -> Vec<Finding> {
 fn silent(host: &Host) -> Finding {
     let (name, port) = (host.name(), host.peer.port);
     let cure = format!(
-        "'systemctl status brickd' on {name}; if it runs, let the other hosts through to port {port}/tcp"
+        "run 'systemctl status brickd' on {name}; if brickd is running, open port {port}/tcp to \
+         the other hosts in the firewall"
     );
-    fault(&format!("{name} does not answer"), &cure)
+    fault(&format!("{name} does not respond"), &cure)
 }
 
-/// It has lost its data directory, or it is another host.
+/// Returns the fault for a peer address at which an unknown brickd replies: either the peer has
+/// lost its data directory, or the address belongs to another host.
 fn unknown(host: &Host, way: &WayToPeer) -> Finding {
     let (name, addresses) = (host.name(), way.addresses.join(", "));
     fault(
-        &format!("at {name} ({addresses}) answers a peer that the pool does not know"),
+        &format!("the brickd at {name} ({addresses}) is not a known peer of the pool"),
         &format!(
-            "if that is {name}, it has lost its data directory: 'mortar peer probe {name}' on another host gives it \
-             its old place (if the pool has two hosts, say 'mortar registry recover --force' there first). Else \
-             correct the address"
+            "if that host is {name}, it has lost its data directory: run 'mortar peer probe \
+             {name}' on another host to let it rejoin (in a two-host pool, run 'mortar registry \
+             recover --force' there first). Otherwise correct the address"
         ),
     )
 }
@@ -129,7 +133,8 @@ fn is_loopback(address: &str) -> bool {
     address.is_ok_and(|address| address.is_loopback())
 }
 
-/// Whether the name leads to another host at all.
+/// Returns whether the peer's host name resolves to at least one address, and to no loopback
+/// address.
 fn leads_out(way: &WayToPeer) -> bool {
     !way.addresses.is_empty() && !way.addresses.iter().any(|it| is_loopback(it))
 }
@@ -140,23 +145,25 @@ fn one_way(from: &Host, to: &Host, way: &WayToPeer, one: Option<&Host>) -> Findi
     let addresses = way.addresses.join(", ");
     match looped {
         Some(address) => fault(
-            &format!("on {there} the name {name} leads to {address}, which is {there} itself"),
-            &format!("correct the line of {name} in /etc/hosts on {there}"),
+            &format!("on {there}, host name {name} resolves to {address}, a loopback address of \
+                 {there} itself"),
+            &format!("correct the entry for {name} in /etc/hosts on {there}"),
         ),
         None if way.addresses.is_empty() => fault(
-            &format!("{there} does not find the address of {name}"),
-            &format!("write it into /etc/hosts on {there}, or into your name service"),
+            &format!("{there} cannot resolve host name {name}"),
+            &format!("add the host name to /etc/hosts on {there}, or to DNS"),
         ),
         None if way.problem == ANOTHER_PEER => fault(
-            &format!("on {there} the name {name} leads to {addresses}, where another peer answers"),
-            &format!("correct the line of {name} in /etc/hosts on {there}, or your name service"),
+            &format!("on {there}, host name {name} resolves to {addresses}, which belongs to a \
+                 different peer"),
+            &format!("correct the entry for {name} in /etc/hosts on {there}, or in DNS"),
         ),
         None => fault(
             &format!(
                 "{there} cannot reach {name} at {addresses}, but {}",
-                one.map_or_else(|| "it runs".to_owned(), |one| format!("{} can", one.name()))
+                one.map_or_else(|| "that host is running".to_owned(), |one| format!("{} can", one.name()))
             ),
-            &format!("let {there} through to port {port}/tcp in the firewall of {name}"),
+            &format!("allow connections from {there} to port {port}/tcp in the firewall of {name}"),
         ),
     }
 }
@@ -165,7 +172,8 @@ fn one_way(from: &Host, to: &Host, way: &WayToPeer, one: Option<&Host>) -> Findi
 mod tests {
     use super::*;
 
-    /// `reaches`: who answers whom, by their numbers, with the address that is looked up.
+    /// Builds reports for `count` fully connected hosts, except for the failing connections in
+    /// `fails`: (from, to, resolved addresses).
     fn hosts(count: u64, fails: &[(u64, u64, &str)]) -> Vec<Host> {
         let way = |from: u64, to: u64| {
             let failure = fails.iter().find(|it| (it.0, it.1) == (from, to));
@@ -219,7 +227,7 @@ mod tests {
             words(&hosts(3, &[(2, 1, "")])),
             ["gfs02 does not find the address of gfs01"]
         );
-        // With two hosts nobody else can say that the other one lives but itself.
+        // With two hosts, only the unreachable host itself can confirm that it is running.
         assert_eq!(
             words(&hosts(2, &[(1, 2, "10.0.0.2")])),
             ["gfs01 cannot reach gfs02 at 10.0.0.2, but it runs"]
@@ -246,7 +254,7 @@ mod tests {
         let mut three = hosts(3, &[]);
         three[1].clock_off = Some(-90_000);
         assert_eq!(words(&three), ["the clock of gfs02 is 90 s behind"]);
-        // Seen from the one that is wrong.
+        // As seen from the host whose clock is wrong.
         [three[0].clock_off, three[2].clock_off] = [Some(0), Some(90_000)];
         three[1].clock_off = Some(90_000);
         assert_eq!(words(&three), ["the clock of gfs01 is 90 s behind"]);

@@ -1,4 +1,4 @@
-//! `volume check` among hosts of two releases.
+//! Tests of `volume check` with bricks of two different releases.
 
 use futures::StreamExt;
 use mortar_common::Gfid;
@@ -8,7 +8,7 @@ use mortar_proto::registry::VolumeStatus;
 
 use super::fixture::Pool;
 
-/// The younger an object, the lower its gfid.
+/// Returns 20 gfids whose gfid order is the reverse of their creation order.
 fn objects() -> Vec<Gfid> {
     let object = |age: u16| {
         Gfid::new(

@@ -1,5 +1,5 @@
-//! A pool in one process: a registry in memory, bricks in memory, one peer behind a real port and
-//! one that is frozen.
+//! An in-process test pool: an in-memory registry, fake bricks, one peer behind a real port and one
+//! frozen peer.
 
 mod bricks;
 
@@ -29,21 +29,22 @@ use crate::admin::{
     AdminService, BoxFuture, DirectPeers, Invited, ProposeError, Refusal, Registry,
 };
 
-/// How long a condition may take to come true.
+/// Timeout for a polled condition.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// The whole of it, seen from gfs01.
+/// The test pool, with the admin service running on gfs01.
 pub struct Pool {
     pub admin: AdminService,
     pub registry: Arc<FakeRegistry>,
     pub here: Arc<FakeBricks>,
     pub there: Arc<FakeBricks>,
-    /// Kept open, never accepted from.
+    /// The frozen peer's listener: kept open, but never accepts a connection.
     _frozen: std::net::TcpListener,
 }
 
 impl Pool {
-    /// gfs01 is here, gfs02 answers, gfs03 is frozen.
+    /// Creates a three-peer test pool: gfs01 is local, gfs02 replies on a loopback port, and gfs03
+    /// is frozen.
     pub async fn new() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -55,7 +56,7 @@ impl Pool {
             (2, "gfs02", there_port),
             (3, "gfs03", frozen_port),
         ] {
-            // The addresses are this machine's; the names are what the administrator types.
+            // All peers listen on loopback; the host names are those that commands use.
             let peer = Peer {
                 id,
                 uuid: format!("uuid-{id}"),
@@ -117,7 +118,8 @@ impl Pool {
         self.registry.view().volumes[name].clone()
     }
 
-    /// These bricks of a volume, by their place in it, are in sync; as the set itself decides it.
+    /// Sets the in-sync replicas of the first replica set of volume `name`, as if the set had
+    /// changed its epoch. `places` are indexes into the volume's brick list.
     pub fn set_in_sync(&self, name: &str, places: &[usize]) {
         let mut state = self.registry.state.lock().unwrap();
         let volume = state.volumes.get_mut(name).unwrap();
@@ -126,7 +128,7 @@ impl Pool {
         volume.sets[0].epoch.as_mut().unwrap().in_sync = in_sync;
     }
 
-    /// From now on each brick of a volume is a replica set.
+    /// Makes each brick of volume `name` a replica set of its own.
     pub fn part(&self, name: &str) {
         let mut state = self.registry.state.lock().unwrap();
         let volume = state.volumes.get_mut(name).unwrap();
@@ -139,7 +141,8 @@ impl Pool {
         volume.sets = (0..).zip(&whole.bricks).map(set).collect();
     }
 
-    /// Puts a volume into the registry without making bricks.
+    /// Inserts a volume with one replica set into the fake registry, without provisioning its
+    /// bricks.
     pub fn add_volume(&self, name: &str, bricks: &[(&str, &str)], status: VolumeStatus) {
         let view = self.registry.view();
         let brick = |(host, path): &(&str, &str)| Brick {
@@ -183,7 +186,7 @@ impl Pool {
     }
 }
 
-/// In the life that [`FakeBricks`] speak of.
+/// Returns the epoch member for `brick`, with the incarnation that [`FakeBricks`] reports.
 fn copy_of(brick: u64) -> Copy {
     Copy {
         brick,
@@ -191,13 +194,13 @@ fn copy_of(brick: u64) -> Copy {
     }
 }
 
-/// Waits for a condition, with a deadline.
+/// Polls until `holds` returns true. Panics with the description `what` after `DEADLINE`.
 pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(
             began.elapsed() < DEADLINE,
-            "not within {DEADLINE:?}: {what}"
+            "timed out after {DEADLINE:?} waiting until {what}"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -219,7 +222,7 @@ pub async fn channel_to_socket(path: &Path) -> Channel {
         .unwrap()
 }
 
-/// Every peer of the test is on this machine, whatever it is called.
+/// Connects to every peer on loopback, whatever its host name.
 #[derive(Default)]
 struct OnLoopback(DirectPeers);
 
@@ -232,25 +235,25 @@ impl crate::admin::Peers for OnLoopback {
     }
 }
 
-/// A registry without Raft: applies at once.
+/// A registry without Raft that applies commands immediately.
 #[derive(Default)]
 pub struct FakeRegistry {
     state: Mutex<View>,
     fail: Mutex<Option<ProposeError>>,
-    /// Why no majority confirms the view, if none does.
+    /// The error of quorum reads; `None` while there is a quorum.
     alone: Mutex<Option<String>>,
-    /// Peers of another generation of the pool.
+    /// The ids of the peers in a different pool generation.
     pub apart: Mutex<BTreeSet<u64>>,
     epoch_change: Mutex<Option<What>>,
 }
 
 impl FakeRegistry {
-    /// The next proposal is not applied and fails so.
+    /// Makes the next registry proposal fail with `error` without being applied.
     pub fn fail_next(&self, error: ProposeError) {
         *self.fail.lock().unwrap() = Some(error);
     }
 
-    /// This peer reaches no majority of the voters from now on.
+    /// Simulates loss of quorum: from now on `current_view` fails with the message `why`.
     pub fn cut_off(&self, why: &str) {
         *self.alone.lock().unwrap() = Some(why.to_owned());
     }
@@ -259,7 +262,7 @@ impl FakeRegistry {
         self.epoch_change.lock().unwrap().clone()
     }
 
-    /// As in a brickd that was never probed and made nothing yet.
+    /// Clears the peer list, to simulate a brickd that has never been in a pool.
     pub fn leave_pool(&self) {
         self.state.lock().unwrap().peers.clear();
     }
@@ -306,7 +309,7 @@ impl FakeRegistry {
                     .iter_mut()
                     .find(|brick| brick.id == command.brick);
                 brick.unwrap().set_status(status);
-                // Its set goes on without a brick that is stopped, when another one is in sync.
+                // Simulate the set evicting a stopped brick if another replica is in sync.
                 let epoch = volume.sets[0].epoch.as_mut().unwrap();
                 if status == BrickStatus::BrickDown && epoch.in_sync.len() > 1 {
                     epoch.in_sync.retain(|copy| copy.brick != command.brick);
@@ -329,7 +332,7 @@ impl FakeRegistry {
             change @ What::ChangeEpoch(_) => {
                 *self.epoch_change.lock().unwrap() = Some(change);
             }
-            other => return format!("not in this test: {other:?}"),
+            other => return format!("command not supported by the fake registry: {other:?}"),
         }
         String::new()
     }
@@ -401,7 +404,7 @@ impl Registry for FakeRegistry {
     }
 
     fn restore(&self, _view: View) -> BoxFuture<'_, Result<(), Refusal>> {
-        Box::pin(async { Err(Refusal::new("not here")) })
+        Box::pin(async { Err(Refusal::new("not supported by the fake registry")) })
     }
 
     fn recover(&self) -> BoxFuture<'_, Result<String, Refusal>> {

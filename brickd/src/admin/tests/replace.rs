@@ -1,4 +1,5 @@
-//! `replace-brick` and `reset-brick`: what is refused, and that a refusal leaves things as they were.
+//! Tests of `replace-brick` and `reset-brick`: which requests are rejected, and that a rejection
+//! changes nothing.
 
 use mortar_proto::control::{ResetBrickStep, VolumeReplaceBrickRequest, VolumeResetBrickRequest};
 use mortar_proto::registry::{BrickStatus, VolumeStatus};
@@ -24,7 +25,7 @@ fn reset(brick: &str, step: ResetBrickStep, with: &str, force: bool) -> VolumeRe
     }
 }
 
-/// v on gfs01:/b and gfs02:/b, both in sync.
+/// Creates a test pool with the started volume `v` on gfs01:/b and gfs02:/b, both in sync.
 async fn pool() -> Pool {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
@@ -37,7 +38,7 @@ async fn refused(pool: &Pool, brick: &str, with: &str) -> String {
     let before = pool.volume("v");
     let refusal = pool.admin.replace_brick(replace(brick, with)).await;
     let now = pool.volume("v");
-    assert_eq!(now.bricks, before.bricks, "a refusal changes nothing");
+    assert_eq!(now.bricks, before.bricks, "a rejected command changes nothing");
     assert!(pool.here.made().is_empty() && pool.there.made().is_empty());
     refusal.unwrap_err().0
 }
@@ -64,7 +65,7 @@ async fn a_new_brick_takes_the_place_of_the_old_one() {
     assert_eq!(new.status(), BrickStatus::BrickUp);
     assert_eq!(volume.sets[0].bricks, [new.id, old[1].id]);
     let in_sync = &volume.sets[0].epoch.as_ref().unwrap().in_sync;
-    assert_eq!(in_sync.len(), 1, "put out, and the new one is not in yet");
+    assert_eq!(in_sync.len(), 1, "the old brick is evicted and the new one is not in sync yet");
     assert_eq!(pool.there.made(), ["/c"]);
 }
 
@@ -135,7 +136,7 @@ async fn reset_takes_a_stopped_brick_and_its_own_folder() {
     assert_eq!(pool.volume("v").bricks[0].status(), BrickStatus::BrickUp);
 }
 
-/// The old copy is not given up for a disk that the volume does not fit on.
+/// The old replica is kept if the volume's data does not fit on the new disk.
 #[tokio::test]
 async fn a_disk_that_is_too_small_is_refused_with_both_sizes() {
     const MIB: u64 = 1 << 20;
@@ -167,7 +168,7 @@ async fn a_disk_that_is_too_small_is_refused_with_both_sizes() {
     assert_eq!(pool.volume("v").bricks, before.bricks);
 }
 
-/// Other things may lie on the disks of a volume, and an older release tells no sizes.
+/// A brick's disk may hold unrelated data, and an older release reports no sizes.
 #[tokio::test]
 async fn what_fits_or_is_not_known_is_taken() {
     let known = FakeDisk {

@@ -1,4 +1,4 @@
-//! Volumes of several replica sets.
+//! Tests of volumes with several replica sets.
 
 use mortar_proto::control::{CopyRole, HealAction, PeerDetachRequest};
 use mortar_proto::registry::VolumeStatus;
@@ -39,14 +39,14 @@ async fn two_hosts_may_hold_several_sets() {
         force: true,
     };
     let made = pool.admin.create_volume(create("v01", 2, &BRICKS)).await;
-    assert!(!made.unwrap().contains(ONE_SIDE), "a third peer decides");
+    assert!(!made.unwrap().contains(ONE_SIDE), "a third peer breaks the tie");
     pool.admin.detach(detach).await.unwrap();
     let made = pool.admin.create_volume(create("v02", 2, &OTHERS)).await;
     let words = made.unwrap();
     assert!(words.contains(ONE_SIDE), "{words}");
 }
 
-/// The others may serve all the while.
+/// The other replica sets may keep serving throughout.
 #[tokio::test]
 async fn a_set_that_nobody_serves_says_what_helps_and_is_helped() {
     let pool = Pool::new().await;

@@ -1,4 +1,4 @@
-//! `volume status` and `heal info`: what is told of volumes, and when it may be old.
+//! Tests of `volume status` and `heal info`, including their staleness warnings.
 
 use mortar_proto::control::{CopyRole, HealAction};
 use mortar_proto::registry::VolumeStatus;
@@ -11,7 +11,7 @@ async fn what_may_be_old_is_not_told_as_if_it_were_new() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
-    // The registry has put gfs01 out, which says of itself that it is the primary.
+    // The registry has evicted gfs01, which still reports itself as primary.
     pool.set_in_sync("v", &[1]);
     let status = pool.admin.volume_status("v").await;
     assert_eq!(status.note, "");
@@ -36,7 +36,7 @@ async fn what_may_be_old_is_not_told_as_if_it_were_new() {
     assert_eq!(info.done.unwrap().message, note);
 }
 
-/// A brick that serves in another generation of the pool does not serve in this one.
+/// A brick that serves in a different pool generation is reported as offline.
 #[tokio::test]
 async fn a_peer_of_another_generation_is_to_be_probed() {
     let pool = Pool::new().await;
@@ -62,7 +62,7 @@ async fn a_peer_of_another_generation_is_to_be_probed() {
     assert!(states[0] == "Peer in Cluster" && states[1].contains("peer probe gfs02"));
 }
 
-/// Nobody serves: each copy that waits says what would have it serve.
+/// Without a primary, the status of each waiting replica shows the command that makes it serve.
 #[tokio::test]
 async fn a_volume_that_nobody_serves_says_what_helps() {
     let pool = Pool::new().await;
@@ -70,7 +70,7 @@ async fn a_volume_that_nobody_serves_says_what_helps() {
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
     pool.here.set_role(CopyRole::CopyWaiting);
     let detail = async || pool.admin.volume_status("v").await.bricks[0].detail.clone();
-    assert_eq!(detail().await, "", "the other one serves");
+    assert_eq!(detail().await, "", "the other replica is serving");
     pool.there.set_role(CopyRole::CopyWaiting);
     let trust = "'mortar volume start v force gfs01:/b'";
     let said = detail().await;

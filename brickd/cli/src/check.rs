@@ -274,7 +274,7 @@ mod tests {
         };
         let reply = with_conflicts("v", VolumeCheckReply::default(), vec![heal.clone(), heal]);
         assert_eq!((reply.total, reply.findings.len()), (1, 1));
-        assert!(text("v", &reply).contains("/a - in conflict since a split"));
+        assert!(text("v", &reply).contains("/a - in conflict since a split-brain"));
         let none = with_conflicts("v", VolumeCheckReply::default(), Vec::new());
         assert_eq!(none.total, 0);
     }

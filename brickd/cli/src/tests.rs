@@ -284,7 +284,7 @@ fn copies_are_added_and_removed_with_glusters_keywords() {
         assert!(said.contains(part), "{line}: {said}");
     }
     let said = refused(keywords::remove_brick(&words("replica 1 a:/b")));
-    assert!(said.contains("say at the end"), "{said}");
+    assert!(said.contains("the last argument must be an action"), "{said}");
     for (word, step) in [
         ("start", RemoveBrickStep::RemoveStart),
         ("stop", RemoveBrickStep::RemoveStop),

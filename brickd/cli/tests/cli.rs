@@ -221,14 +221,14 @@ fn bad_input_is_refused_in_one_sentence() {
             "volume create v transport rdma a:/b",
             "incorrect transport protocol",
         ),
-        ("volume create a/b gfs01:/b", "may hold only letters"),
+        ("volume create a/b gfs01:/b", "may contain only letters"),
         (&long, "300 characters"),
         ("volume heal v inf", "unrecognized word: inf (position 1)"),
         (
             "volume stop v forse",
             "unrecognized word: forse (position 1)",
         ),
-        ("volume start a.b", "may hold only letters"),
+        ("volume start a.b", "may contain only letters"),
     ] {
         let error = mortar(typed).failed();
         assert!(

@@ -44,7 +44,7 @@ fn status_reply() -> VolumeStatusReply {
         id: 12,
         host: "gfs02".to_owned(),
         path: "/data/gv0".to_owned(),
-        detail: "gfs02 does not answer".to_owned(),
+        detail: "gfs02 does not respond".to_owned(),
         ..Default::default()
     };
     let volume = Some(volume("gv0"));
@@ -61,17 +61,13 @@ fn volume_status_table() {
     let fake = Fake::start(|script| script.status = status_reply());
     let dashes = "-".repeat(78);
     let expected = format!(
-        "Status of volume: gv0\n\
-         Mortar process                              TCP Port  RDMA Port  Online  Pid\n\
-         {dashes}\n\
-         Brick gfs01:/data/gv0                       24017     0          Y       1234 \n\
-         Brick gfs02:/data/gv0                       N/A       N/A        N       N/A  \n\
-         Self-heal Daemon on gfs01                   N/A       N/A        Y       1234 \n\
-         Self-heal Daemon on gfs02                   N/A       N/A        N       N/A  \n \n\
-         Note: gfs02:/data/gv0: gfs02 does not answer\n \n\
-         Task Status of Volume gv0\n\
-         {dashes}\n\
-         There are no active volume tasks\n \n"
+        "Status of volume: gv0\nMortar process                              TCP Port  RDMA Port  \
+         Online  Pid\n{dashes}\nBrick gfs01:/data/gv0                       24017     0          \
+         Y       1234 \nBrick gfs02:/data/gv0                       N/A       N/A        N       \
+         N/A  \nSelf-heal Daemon on gfs01                   N/A       N/A        Y       1234 \
+         \nSelf-heal Daemon on gfs02                   N/A       N/A        N       N/A  \n \
+         \nNote: gfs02:/data/gv0: gfs02 does not respond\n \nTask Status of Volume \
+         gv0\n{dashes}\nThere are no active volume tasks\n \n"
     );
     assert_eq!(fake.run("volume status gv0").ok(), expected);
     assert_eq!(fake.run("volume status").ok(), expected);
@@ -81,7 +77,7 @@ fn volume_status_table() {
         (&bricks[0]["role"], &bricks[0]["online"]),
         (&json!("primary"), &json!(true))
     );
-    assert_eq!(bricks[1]["detail"], "gfs02 does not answer");
+    assert_eq!(bricks[1]["detail"], "gfs02 does not respond");
 }
 
 #[test]
@@ -96,7 +92,7 @@ fn volume_status_detail_and_clients() {
         "Disk Space Free      : 1.5GB",
         "Total Disk Space     : 10.0GB",
         "Free Inodes          : 900",
-        "Note                 : gfs02 does not answer",
+        "Note                 : gfs02 does not respond",
     ] {
         assert!(
             detail.lines().any(|of_text| of_text.trim_end() == line),
@@ -121,7 +117,7 @@ fn volume_rebalance_tells_what_moved() {
         files: 12,
         bytes: 3 << 29,
         skipped: 1,
-        detail: "moves files to replica set 1".to_owned(),
+        detail: "migrating files to replica set 1".to_owned(),
         is_done: false,
         bytes_left: 3 << 28,
         bytes_per_s: 1 << 20,
@@ -140,7 +136,7 @@ fn volume_rebalance_tells_what_moved() {
     let row: Vec<&str> = said.lines().nth(2).unwrap().split_whitespace().collect();
     let expected = "gfs01 12 1.5GB 1 in progress 1.0MB/s 0:12:48";
     assert_eq!(row.join(" "), expected, "{said}");
-    assert!(said.contains("gfs01:/data/gv0: moves files to replica set 1\n"));
+    assert!(said.contains("gfs01:/data/gv0: migrating files to replica set 1\n"));
     let json = json_of(&fake.run("--json volume rebalance gv0 status"));
     assert_eq!(json["sets"][0]["files"], 12);
     let tasks = fake.run("volume status gv0").ok();
@@ -153,7 +149,7 @@ fn volume_rebalance_tells_what_moved() {
     let said = fake.run("volume rebalance gv0 status --watch").ok();
     assert!(said.contains("paused"), "{said}");
     let said = fake.run("volume rebalance gv0 start --watch").failed();
-    assert!(said.contains("goes with 'status'"), "{said}");
+    assert!(said.contains("is only valid with 'status'"), "{said}");
 
     let fake = Fake::start(|script| script.status = status_reply());
     let said = fake.run("volume rebalance gv0 status").failed();
@@ -217,7 +213,7 @@ fn volume_check_tells_what_is_wrong_and_its_exit_status_says_so() {
     let dirty = VolumeCheckReply {
         findings: vec![
             finding("/a\nb", "", "mode: 1 on x, 2 on y"),
-            finding("", "gfs01:/data/gv0", "stale mark: m"),
+            finding("", "gfs01:/data/gv0", "stale internal record: m"),
         ],
         total: 3,
         restless: 2,
@@ -229,20 +225,20 @@ fn volume_check_tells_what_is_wrong_and_its_exit_status_says_so() {
     assert_eq!(
         ran.out,
         format!(
-            "{brick}/a\\nb - mode: 1 on x, 2 on y\nBrick gfs01:/data/gv0 - stale mark: m\n\
-             ... and 1 more\nNote: 2 objects changed at every look and were not judged\n\
-             volume check: gv0: failed: 3 findings\n"
+            "{brick}/a\\nb - mode: 1 on x, 2 on y\nBrick gfs01:/data/gv0 - stale internal \
+             record: m\n... and 1 more\nNote: 2 objects changed during the check and could not be \
+             verified\nvolume check: gv0: failed: 3 findings\n"
         )
     );
     let ran = fake.run("--json volume check gv0");
     let json: serde_json::Value = serde_json::from_str(&ran.out).unwrap();
     assert_eq!((ran.code, &json["ok"]), (Some(1), &json!(false)));
-    assert_eq!(json["findings"][1]["what"], "stale mark: m");
+    assert_eq!(json["findings"][1]["what"], "stale internal record: m");
 
     // The stream ends before the final result.
     let fake = Fake::start(|script| script.check = vec![so_far.clone()]);
     let failed = fake.run("volume check gv0").failed();
-    assert!(failed.contains("brickd ended before"), "{failed}");
+    assert!(failed.contains("brickd ended the reply stream before"), "{failed}");
 }
 
 fn heal_reply() -> VolumeHealReply {

@@ -72,14 +72,15 @@ mod tests {
         let volumes = [volume("v01", ""), volume("v02", "10.0.0.7")];
         assert_eq!(
             who_may(&view, volumes[..1].iter()),
-            "Every host that reaches port 24017 may mount v01 and administer the pool; 'mortar volume set v01 \
-             auth.allow HOST,...' and 'mortar pool admin-allow peers' restrict that."
+            "Any host that can reach port 24017 may mount v01 and administer the pool; 'mortar \
+             volume set v01 auth.allow HOST,...' and 'mortar pool admin-allow peers' restrict \
+             that."
         );
         view.admin_allow = vec!["peers".to_owned()];
         assert_eq!(
             who_may(&view, volumes[1..].iter()),
-            "auth.allow and auth.reject say who may mount v02. Beside root on the pool's hosts, these may \
-             administer it: peers."
+            "auth.allow and auth.reject control which hosts may mount v02. Besides root on the \
+             pool's hosts, these hosts may administer the pool: peers."
         );
     }
 }

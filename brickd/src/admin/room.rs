@@ -155,9 +155,10 @@ mod tests {
         };
         let room = space(300, 1000);
         assert_eq!(lacks(room, space(300, 1000)), None);
-        let words = "holds 301 MiB, and that disk has room for 300 MiB beside what is kept free";
+        let words = "holds 301 MiB, but the new disk has only 300 MiB available, excluding reserved space";
         assert_eq!(lacks(room, space(301, 2000)).as_deref(), Some(words));
-        let words = "needs 1001 inodes, and that disk has 1000 beside what is kept free";
+        let words = "needs 1001 inodes, but the new disk has only 1000 available, excluding reserved \
+             inodes";
         assert_eq!(lacks(room, space(300, 1001)).as_deref(), Some(words));
         let uncounted = space(300, u64::MAX);
         assert_eq!(lacks(uncounted, space(300, 1 << 40)), None);

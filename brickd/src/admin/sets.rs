@@ -185,8 +185,8 @@ mod tests {
         assert!(
             check(1, split.clone())
                 .unwrap_err()
-                .contains("went on alone")
+                .contains("is in split-brain")
         );
-        assert!(check(2, split).unwrap_err().contains("went on alone"));
+        assert!(check(2, split).unwrap_err().contains("is in split-brain"));
     }
 }

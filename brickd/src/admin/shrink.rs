@@ -523,7 +523,7 @@ mod tests {
         let one_host = [(1, 10), (1, 10), (1, 9), (1, 9), (2, 90), (3, 90)];
         assert_eq!(chosen(&one_host, 2).unwrap(), [1, 3]);
         let refusal = chosen(&[(1, 10), (1, 0), (3, 90), (4, 90)], 1).unwrap_err();
-        assert!(refusal.0.contains("and 1 answer"), "{refusal}");
+        assert!(refusal.0.contains("but only 1 are online"), "{refusal}");
     }
 
     #[test]
@@ -531,7 +531,7 @@ mod tests {
         let bricks = [(1, 90), (2, 90), (3, 0), (4, 10), (3, 0), (4, 20)];
         let refusal = chosen(&bricks, 0).unwrap_err();
         assert!(
-            refusal.0.contains("as no brick of gfs3 answers"),
+            refusal.0.contains("because no brick on gfs3 is online"),
             "{refusal}"
         );
     }

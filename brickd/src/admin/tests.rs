@@ -69,7 +69,7 @@ async fn a_volume_lives_from_create_to_delete() {
     let pool = Pool::new().await;
     let request = create("v01", 2, &["gfs01:/b", "gfs02:/b"]);
     let words = pool.admin.create_volume(request).await.unwrap();
-    let who_may = "\nEvery host that reaches port 24017 may mount v01 and administer the pool;";
+    let who_may = "\nAny host that can reach port 24017 may mount v01 and administer the pool;";
     let begin = format!("please start the volume to access data{who_may}");
     assert!(words.starts_with(&begin), "{words}");
     let volume = pool.volume("v01");
@@ -140,7 +140,7 @@ async fn create_refuses_unknown_hosts_and_bad_places() {
         "{why}"
     );
     let why = refused(&pool, create("v", 2, &["gfs01:/b", "gfs01:/b/c"])).await;
-    assert!(why.contains("lie in one another"), "{why}");
+    assert!(why.contains("overlap: one is inside the other"), "{why}");
     let why = refused(&pool, create("", 1, &["gfs01:/b"])).await;
     assert!(why.contains("cannot be empty"), "{why}");
     let why = refused(&pool, create(&"v".repeat(300), 1, &["gfs01:/b"])).await;
@@ -261,7 +261,7 @@ async fn a_frozen_peer_delays_little_and_shows_as_offline() {
     };
     assert!(here.online && here.role() == CopyRole::CopyPrimary);
     assert_eq!((frozen.online, frozen.host.as_str()), (false, "gfs03"));
-    assert_eq!(frozen.detail, "gfs03 does not answer");
+    assert_eq!(frozen.detail, "gfs03 does not respond");
     let shown: Vec<(&str, bool, bool)> = peers
         .peers
         .iter()
@@ -279,13 +279,13 @@ async fn a_frozen_peer_delays_little_and_shows_as_offline() {
         ("gfs03", false, false),
     ];
     assert_eq!(shown, expected);
-    assert_eq!(why, "gfs03:/c: gfs03 does not answer");
+    assert_eq!(why, "gfs03:/c: gfs03 does not respond");
     assert!(pool.here.made().is_empty());
     assert_eq!(info.bricks[0].status, "Connected");
     assert_eq!(info.bricks[1].status, "Transport endpoint is not connected");
     let done = launch.done.unwrap();
     assert!(
-        !done.failed && done.message.contains("gfs03 does not answer"),
+        !done.failed && done.message.contains("gfs03 does not respond"),
         "{done:?}"
     );
 }
@@ -404,7 +404,7 @@ async fn a_brick_is_stopped_and_started() {
     pool.admin.move_brick("gfs02:/b", down).await.unwrap();
     assert_eq!(pool.volume("v").bricks[1].status(), down);
     let again = pool.admin.move_brick("gfs02:/b", down).await.unwrap_err().0;
-    assert_eq!(again, "gfs02:/b of volume v is stopped already");
+    assert_eq!(again, "gfs02:/b of volume v is already stopped");
     pool.admin.move_brick("gfs02:/b", up).await.unwrap();
     assert_eq!(pool.volume("v").bricks[1].status(), up);
     let absent = pool.admin.move_brick("gfs02:/c", up).await.unwrap_err().0;
@@ -429,7 +429,7 @@ async fn a_brick_is_trusted_only_by_force_and_when_nobody_serves() {
         .await
         .unwrap_err()
         .0;
-    assert!(unforced.contains("takes 'force'"), "{unforced}");
+    assert!(unforced.contains("requires 'force'"), "{unforced}");
     let absent = pool
         .admin
         .start_volume(start("v", true, "gfs02:/c"))
@@ -443,7 +443,7 @@ async fn a_brick_is_trusted_only_by_force_and_when_nobody_serves() {
         .await
         .unwrap_err()
         .0;
-    assert!(serving.contains("serves already"), "{serving}");
+    assert!(serving.contains("already has a primary"), "{serving}");
 
     pool.here.set_role(CopyRole::CopyWaiting);
     pool.there.set_role(CopyRole::CopyWaiting);
@@ -490,7 +490,7 @@ async fn peers_are_probed_and_detached_in_glusters_words() {
                 .await
                 .unwrap_err()
                 .0
-                .contains("not a host's name"),
+                .contains("not a valid host name"),
             "{bad}"
         );
     }

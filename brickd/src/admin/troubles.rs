@@ -170,16 +170,16 @@ mod tests {
         brick.bytes_free = 9;
         assert_eq!(
             of_brick(&brick),
-            ["the disk of gfs01:/b has 9 % of its room left"]
+            ["the disk of gfs01:/b has 9 % of its space left"]
         );
         (brick.bytes_free, brick.bytes_reserved) = (50, 45);
         assert_eq!(
             of_brick(&brick),
-            ["the disk of gfs01:/b has 5 % of its room left"]
+            ["the disk of gfs01:/b has 5 % of its space left"]
         );
         brick.bytes_reserved = 0;
         brick.set_role(CopyRole::CopySyncing);
-        brick.detail = "is being healed".to_owned();
-        assert_eq!(of_brick(&brick), ["gfs01:/b is syncing: is being healed"]);
+        brick.detail = "heal in progress".to_owned();
+        assert_eq!(of_brick(&brick), ["gfs01:/b is syncing: heal in progress"]);
     }
 }

@@ -279,7 +279,7 @@ mod tests {
             "10.0.0.256",
         ] {
             let said = bad.parse::<HostList>().unwrap_err().0;
-            assert!(said.contains("is no host"), "{bad}: {said}");
+            assert!(said.contains("is not a valid host"), "{bad}: {said}");
         }
     }
 

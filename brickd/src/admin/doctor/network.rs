@@ -221,32 +221,33 @@ mod tests {
         );
         assert_eq!(
             words(&hosts(3, &[(2, 1, "127.0.1.1")])),
-            ["on gfs02 the name gfs01 leads to 127.0.1.1, which is gfs02 itself"]
+            ["on gfs02, host name gfs01 resolves to 127.0.1.1, a loopback address of gfs02 \
+                 itself"]
         );
         assert_eq!(
             words(&hosts(3, &[(2, 1, "")])),
-            ["gfs02 does not find the address of gfs01"]
+            ["gfs02 cannot resolve host name gfs01"]
         );
         // With two hosts, only the unreachable host itself can confirm that it is running.
         assert_eq!(
             words(&hosts(2, &[(1, 2, "10.0.0.2")])),
-            ["gfs01 cannot reach gfs02 at 10.0.0.2, but it runs"]
+            ["gfs01 cannot reach gfs02 at 10.0.0.2, but that host is running"]
         );
         let mut misled = hosts(2, &[(1, 2, "10.0.0.3")]);
         misled[1].examined = None;
         misled[0].examined.as_mut().unwrap().ways[0].problem = ANOTHER_PEER.to_owned();
         assert_eq!(
             words(&misled),
-            ["on gfs01 the name gfs02 leads to 10.0.0.3, where another peer answers"]
+            ["on gfs01, host name gfs02 resolves to 10.0.0.3, which belongs to a different peer"]
         );
         misled[0].examined.as_mut().unwrap().ways[0].problem = NEW_PEER.to_owned();
         assert_eq!(
             words(&misled),
-            ["at gfs02 (10.0.0.3) answers a peer that the pool does not know"]
+            ["the brickd at gfs02 (10.0.0.3) is not a known peer of the pool"]
         );
         let mut dead = hosts(3, &[(1, 3, "10.0.0.3"), (2, 3, "10.0.0.3")]);
         dead[2].examined = None;
-        assert_eq!(words(&dead), ["gfs03 does not answer"]);
+        assert_eq!(words(&dead), ["gfs03 does not respond"]);
     }
 
     #[test]

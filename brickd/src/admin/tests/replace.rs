@@ -54,7 +54,7 @@ async fn a_new_brick_takes_the_place_of_the_old_one() {
     let done = done.unwrap();
     assert!(
         done.starts_with(
-            "replace-brick commit force operation successful. Another copy is on gfs02 too"
+            "replace-brick commit force operation successful. Another replica is also on gfs02"
         ),
         "{done}"
     );
@@ -97,7 +97,7 @@ async fn what_cannot_be_replaced_is_told_and_left() {
 
     pool.set_in_sync("v", &[0]);
     let why = refused(&pool, "gfs01:/b", "gfs02:/c").await;
-    assert!(why.contains("it holds the only up-to-date copy"), "{why}");
+    assert!(why.contains("it is the only in-sync replica"), "{why}");
     pool.admin.stop_volume("v").await.unwrap();
     let why = refused(&pool, "gfs02:/b", "gfs02:/c").await;
     assert_eq!(why, "Volume v is not in the started state");
@@ -132,7 +132,7 @@ async fn reset_takes_a_stopped_brick_and_its_own_folder() {
     assert_eq!(new.status(), BrickStatus::BrickUp);
     let only = reset("gfs01:/b", ResetBrickStart, "", false);
     let why = pool.admin.reset_brick(only).await.unwrap_err().0;
-    assert!(why.contains("only up-to-date copy"), "{why}");
+    assert!(why.contains("only in-sync replica"), "{why}");
     assert_eq!(pool.volume("v").bricks[0].status(), BrickStatus::BrickUp);
 }
 
@@ -151,8 +151,8 @@ async fn a_disk_that_is_too_small_is_refused_with_both_sizes() {
     let why = refused(&pool, "gfs01:/b", "gfs02:/c").await;
     assert_eq!(
         why,
-        "gfs02:/c cannot take the place of gfs01:/b: volume v holds 400 MiB, and that disk has room \
-         for 300 MiB beside what is kept free: use a larger disk, or remove files first"
+        "gfs02:/c cannot replace gfs01:/b: volume v holds 400 MiB, but the new disk has only 300 \
+         MiB available, excluding reserved space: use a larger disk, or remove files first"
     );
     let start = reset("gfs02:/b", ResetBrickStep::ResetBrickStart, "", false);
     pool.admin.reset_brick(start).await.unwrap();

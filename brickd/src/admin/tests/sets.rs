@@ -9,14 +9,14 @@ use super::{create, heal, refused, start};
 
 const BRICKS: [&str; 4] = ["gfs01:/a", "gfs02:/a", "gfs01:/b", "gfs02:/b"];
 const OTHERS: [&str; 4] = ["gfs01:/c", "gfs02:/c", "gfs01:/d", "gfs02:/d"];
-const ONE_SIDE: &str = "goes on with what one host has";
+const ONE_SIDE: &str = "continues with one host's data";
 
 #[tokio::test]
 async fn bricks_that_follow_each_other_are_a_set() {
     let pool = Pool::new().await;
     let made = pool.admin.create_volume(create("v01", 2, &BRICKS)).await;
     let words = made.unwrap();
-    assert!(words.contains("spread over 2 replica sets"), "{words}");
+    assert!(words.contains("distributed over 2 replica sets"), "{words}");
     let volume = pool.volume("v01");
     let ids: Vec<u64> = volume.bricks.iter().map(|brick| brick.id).collect();
     let sets: Vec<&[u64]> = volume.sets.iter().map(|set| &set.bricks[..]).collect();
@@ -28,7 +28,7 @@ async fn bricks_that_follow_each_other_are_a_set() {
     assert!(refusal.contains("present on the same server"), "{refusal}");
     let words = pool.admin.create_volume(create("v02", 1, &mixed)).await;
     let words = words.unwrap();
-    assert!(words.contains("each file on one of them alone"), "{words}");
+    assert!(words.contains("each file on only one of them"), "{words}");
 }
 
 #[tokio::test]
@@ -61,7 +61,7 @@ async fn a_set_that_nobody_serves_says_what_helps_and_is_helped() {
 
     let refusal = pool.admin.start_volume(start("v", true, "")).await;
     let words = refusal.unwrap_err().0;
-    let unserved = "no copy of replica set 1 may serve: gfs02:/b";
+    let unserved = "no replica of replica set 1 can become primary: gfs02:/b";
     assert!(
         words.contains(unserved) && !words.contains("gfs01"),
         "{words}"
@@ -69,7 +69,7 @@ async fn a_set_that_nobody_serves_says_what_helps_and_is_helped() {
     let refusal = pool.admin.start_volume(start("v", true, "gfs01:/b")).await;
     let words = refusal.unwrap_err().0;
     assert!(
-        words.contains("replica set 0 of volume v serves already"),
+        words.contains("replica set 0 of volume v already has a primary"),
         "{words}"
     );
     let trusted = pool.admin.start_volume(start("v", true, "gfs02:/b"));

@@ -19,14 +19,14 @@ async fn what_may_be_old_is_not_told_as_if_it_were_new() {
         panic!("{status:?}")
     };
     assert_eq!(put_out.role(), CopyRole::CopyOut);
-    assert_eq!(put_out.detail, "not in sync; it has not heard of that yet");
+    assert_eq!(put_out.detail, "not in sync; the brick has been evicted but has not noticed yet");
     assert_eq!(
         (in_sync.role(), in_sync.detail.as_str()),
         (CopyRole::CopyPrimary, "")
     );
 
     pool.registry.cut_off("no quorum: 1 of 3 voters reachable");
-    let note = "what this peer knows of the volume may be old: no quorum: 1 of 3 voters reachable";
+    let note = "this volume status may be stale: no quorum: 1 of 3 voters reachable";
     assert_eq!(pool.admin.volume_status("v").await.note, note);
     assert_eq!(pool.admin.volume_status("").await.note, note);
     let info = pool
@@ -75,11 +75,11 @@ async fn a_volume_that_nobody_serves_says_what_helps() {
     let trust = "'mortar volume start v force gfs01:/b'";
     let said = detail().await;
     assert!(said.contains(trust) && !said.contains("recover"), "{said}");
-    assert!(!said.contains("never complete"), "{said}");
+    assert!(!said.contains("never fully healed"), "{said}");
     pool.set_in_sync("v", &[1]);
     let said = detail().await;
     assert!(
-        said.contains(trust) && said.contains("never complete"),
+        said.contains(trust) && said.contains("never fully healed"),
         "{said}"
     );
     pool.set_in_sync("v", &[0]);

@@ -525,7 +525,7 @@ fn a_file_that_has_moved_since_is_decided_where_it_is() {
     base.make_file("file");
     base.overwrite("/file", b"another file");
     let said = resolve_all(&base, &|_| None, OTHER).unwrap_err();
-    assert!(said.to_string().contains("another name now"), "{said}");
+    assert!(said.to_string().contains("has been renamed"), "{said}");
     let where_is = |_| Some("/moved".to_owned());
     assert_eq!(resolve_all(&base, &where_is, OTHER).unwrap(), 1);
     for (path, content) in [("/moved", "of the other"), ("/file", "another file")] {
@@ -558,7 +558,8 @@ fn a_command_for_all_decides_all_that_it_can() {
     let said = resolve_all(&base, &|_| None, OTHER)
         .unwrap_err()
         .to_string();
-    let begins = "2 files were decided; /mixed was not: one side has a directory there";
+    let begins = "resolved split-brain for 2 files; cannot resolve /mixed: the path is a directory on one \
+         replica";
     assert!(said.starts_with(begins), "{said}");
     for name in ["/a", "/z"] {
         let content = &base.tree()[name].content;

@@ -58,7 +58,7 @@ fn only_the_brick_that_is_meant_is_opened() {
     let path = folder.path().join("b");
     let open =
         |identity: &BrickIdentity| Brick::open(&path, identity, Reserve::default()).map(|_| ());
-    assert!(refusal(open(&identity())).contains("no such folder"));
+    assert!(refusal(open(&identity())).contains("the directory does not exist"));
     std::fs::create_dir(&path).unwrap();
     assert!(refusal(open(&identity())).contains("no .mortar"));
     Brick::make(&path, &identity(), true).unwrap();
@@ -67,7 +67,7 @@ fn only_the_brick_that_is_meant_is_opened() {
         ..identity()
     };
     assert!(refusal(open(&other)).contains("mount the right disk"));
-    assert!(refusal(Brick::unmake(&path, &other, false)).contains("left as it is"));
+    assert!(refusal(Brick::unmake(&path, &other, false)).contains("left unchanged"));
 
     let brick = Brick::open(&path, &identity(), Reserve::default()).unwrap();
     assert!(refusal(open(&identity())).contains("in use"));

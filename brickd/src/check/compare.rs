@@ -307,7 +307,7 @@ mod tests {
         assert!(said(&later, file).contains("1.000000005 on c:/d"));
         assert!(said(&|it| it.content = 1, file).contains("the contents differ on"));
         assert!(said(&|it| it.xattrs = 1, file).contains("the extended attributes differ"));
-        assert!(said(&|it| it.object = None, file).contains("on a:/b and not on c:/d"));
+        assert!(said(&|it| it.object = None, file).contains("present on a:/b but missing on c:/d"));
         let idle = said(&|it| it.set_orphan(CheckedOrphan::CheckedIdle), file);
         assert!(
             idle.contains("orphan handle") && idle.ends_with("on c:/d"),
@@ -323,7 +323,7 @@ mod tests {
         };
         assert_eq!(kept.problems(&bricks()), Vec::<String>::new());
         let strays = said(&|it| it.strays = vec!["x".to_owned()], file);
-        assert_eq!(strays, "'x' in it is no object of the volume on c:/d");
+        assert_eq!(strays, "stray directory entry 'x' (not an object of the volume) on c:/d");
         let named = |it: &mut CheckedObject| {
             it.content = 1;
             it.names = vec![CheckedName {
@@ -332,7 +332,7 @@ mod tests {
             }];
         };
         let names = said(&named, libc::S_IFDIR);
-        assert_eq!(names, "the names ('x') differ on a:/b and c:/d");
+        assert_eq!(names, "the directory entries ('x') differ on a:/b and c:/d");
     }
 
     #[test]

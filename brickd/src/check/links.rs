@@ -225,11 +225,11 @@ mod tests {
         let found = confirmed([&wrong; 3]);
         let gfids: Vec<u64> = found.iter().map(|(gfid, _)| gfid.lo).collect();
         assert_eq!(gfids, [5, 6, 9]);
-        assert!(found[0].1.contains("3 links to it, 2 of them"), "{found:?}");
+        assert!(found[0].1.contains("3 links, but 2 directory entries"), "{found:?}");
         let mut no_object = page(1, &[]);
         no_object.names.extend(gfid(FILES).to_bytes());
         let found = confirmed([&no_object; 3]);
-        assert!(found[0].1.contains("1 names, and no object"), "{found:?}");
+        assert!(found[0].1.contains("1 directory entries refer to a missing object"), "{found:?}");
     }
 
     #[test]

@@ -260,7 +260,7 @@ mod tests {
             (entries.len(), total),
             (FINDINGS_MAX + 1, FINDINGS_MAX as u64 + 6)
         );
-        assert!(entries[0].why.contains("is compared with gfs02:/b"));
+        assert!(entries[0].why.contains("comparing this replica with gfs02:/b"));
         scrub.end();
         let first = |gfids: &[Gfid]| HashMap::from([(gfids[0], "/f".to_owned())]);
         let (entries, total) = scrub.entries("gfs02:/b", first);

@@ -495,11 +495,11 @@ fn what_is_pending_is_told_in_words() {
     };
     assert_eq!(
         why(file),
-        "100 bytes in 2 places and its attributes changed while gfs02:/brick was away"
+        "100 bytes in 2 ranges and its attributes changed while gfs02:/brick was offline"
     );
     assert_eq!(
         why(dir),
-        "1 name in it and its attributes changed while gfs02:/brick was away"
+        "1 name in the directory and its attributes changed while gfs02:/brick was offline"
     );
     assert_eq!((told.total, told.bytes_pending, told.healing), (3, 100, 0));
 }

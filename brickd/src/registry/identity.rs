@@ -90,6 +90,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), b"{").unwrap();
         let error = Identity::load_or_make(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("not readable"), "{error}");
+        assert!(error.contains("cannot parse the peer identity"), "{error}");
     }
 }

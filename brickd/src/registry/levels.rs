@@ -293,7 +293,7 @@ mod tests {
         let old = told([Some(1), Some(2), Some(0)]);
         assert!(old.ends_with("upgrade Mortar on gfs01, gfs03"), "{old}");
         let unknown = told([Some(2), None, Some(2)]);
-        assert!(unknown.contains("gfs02 can do this"), "{unknown}");
+        assert!(unknown.contains("whether gfs02 supports this feature"), "{unknown}");
         assert_eq!(refusal(2, &[], |_| None), None);
     }
 }

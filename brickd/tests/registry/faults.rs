@@ -161,7 +161,7 @@ async fn a_lost_quorum_is_recovered_by_force() {
     let lost = hosts.pop().unwrap().kill().await;
     let left = hosts.pop().unwrap();
     let error = left.registry.recover(false).await.unwrap_err().to_string();
-    assert!(error.contains("Say --force"), "{error}");
+    assert!(error.contains("Use --force"), "{error}");
     let before = left.registry.view();
     left.registry.recover(true).await.unwrap();
     let view = left.registry.barrier().await.unwrap();

@@ -560,7 +560,7 @@ async fn a_name_that_leads_to_another_host_throws_nobody_out() {
     let probe = || hosts[0].registry.invite(ALIAS, stranger.port());
     let error = probe().await.unwrap_err().to_string();
     assert!(
-        error.contains("a name of the peer 127.0.0.1, which still answers on 127.0.0.1"),
+        error.contains("a name of the peer 127.0.0.1, which still responds at 127.0.0.1"),
         "{error}"
     );
     assert_eq!(hosts[0].registry.barrier().await.unwrap(), before.1);
@@ -576,7 +576,7 @@ async fn a_name_that_leads_to_another_host_throws_nobody_out() {
     })
     .await;
     assert!(
-        error.contains("that peer may still live: probe 127.0.0.1"),
+        error.contains("that peer may still be alive: probe 127.0.0.1"),
         "{error}"
     );
     assert_eq!(stranger.id(), before.0, "the other host's id is unchanged");

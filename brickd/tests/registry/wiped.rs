@@ -147,7 +147,7 @@ async fn a_peer_restored_while_all_were_down_is_found_out() {
     restore(&saved, &dead[2]);
     let restored = Host::revive(dead.pop().unwrap()).await;
     let state = restored.registry.status().await.unwrap().state;
-    assert!(state.contains("waits to hear from a majority"), "{state}");
+    assert!(state.contains("waiting for a majority of the voters to reply"), "{state}");
     let mut hosts = Vec::new();
     for dead in dead {
         hosts.push(Host::revive(dead).await);
@@ -295,10 +295,10 @@ async fn a_peer_that_cannot_be_a_new_one_tries_again() {
     let restored = Host::revive(dead).await;
     let state = wait("the identity reset to fail", || async {
         let state = restored.registry.status().await.unwrap().state;
-        state.contains("which fails").then_some(state)
+        state.contains("the reset failed").then_some(state)
     })
     .await;
-    assert!(state.contains("put back to an older state"), "{state}");
+    assert!(state.contains("rolled back to an older state"), "{state}");
     assert_eq!(restored.id(), ids[2]);
     std::fs::remove_dir(&in_its_way).unwrap();
     takes_its_place_again(&mut hosts, restored, ids[2]).await;

@@ -93,11 +93,11 @@ mod tests {
     fn what_is_no_name_is_refused_and_the_number_is_bounded() {
         let mut view = View::default();
         let member = |id, holder: &str| claim(id, ClaimKind::ClaimMember, "all", holder);
-        assert!(apply_take(&mut view, member(1, "")).contains("is no name"));
-        assert!(apply_take(&mut view, member(1, "a\nb")).contains("is no name"));
+        assert!(apply_take(&mut view, member(1, "")).contains("invalid name"));
+        assert!(apply_take(&mut view, member(1, "a\nb")).contains("invalid name"));
         for id in 1..=CLAIMS_MAX as u64 {
             assert_eq!(apply_take(&mut view, member(id, &format!("c{id}"))), "");
         }
-        assert!(apply_take(&mut view, member(5000, "more")).contains("the most"));
+        assert!(apply_take(&mut view, member(5000, "more")).contains("has reached the limit"));
     }
 }

@@ -151,7 +151,7 @@ fn create_refuses_what_cannot_be_served() {
     refused(
         &mut view,
         &create(volume("a/b", 20)),
-        "may hold only letters",
+        "may contain only letters",
     );
     let mut stranger = volume("v03", 20);
     stranger.bricks[1].peer = 7;
@@ -169,7 +169,7 @@ fn create_refuses_what_cannot_be_served() {
     );
     let mut loose = volume("v03", 20);
     loose.sets[0].bricks.pop();
-    refused(&mut view, &create(loose), "belongs to one replica set");
+    refused(&mut view, &create(loose), "must belong to exactly one replica set");
     let mut nowhere = volume("v03", 20);
     nowhere.layout[0].set = 1;
     refused(
@@ -315,7 +315,7 @@ fn an_epoch_that_makes_no_sense_is_refused() {
     refused(
         &mut view,
         &change_to((5, 100), nobody, vec![]),
-        "its primary among them",
+        "including its primary",
     );
 }
 
@@ -576,7 +576,7 @@ fn replace_brick_refuses_what_would_lose_data_or_is_wrong() {
         refused(
             &mut view,
             &replace(10, new_brick(id, 3, "/b")),
-            "has no id of its own",
+            "has no unique id",
         );
     }
     refused(

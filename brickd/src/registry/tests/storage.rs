@@ -73,7 +73,7 @@ async fn a_damaged_file_is_an_error_in_words() {
         .unwrap();
     disk.close();
     let error = Disk::open(&path).err().unwrap();
-    assert!(error.contains("'vote' is damaged"), "{error}");
+    assert!(error.contains("'vote' is corrupt"), "{error}");
     std::fs::write(&path, [7; 9000]).unwrap();
     assert!(Disk::open(&path).is_err());
 }

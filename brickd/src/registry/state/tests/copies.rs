@@ -51,7 +51,7 @@ fn what_makes_no_sense_changes_nothing() {
     for (change, words) in [
         (
             copies(2, &[(0, spare())], &[]),
-            "would have 3 bricks, and not 2",
+            "would have 3 bricks instead of 2",
         ),
         (copies(3, &[(1, spare())], &[]), "has no replica set 1"),
         (
@@ -115,7 +115,7 @@ fn a_set_moves_with_all_its_copies() {
         }))
     };
     let new = [new_brick(77, 3, "/b"), new_brick(78, 1, "/more")];
-    refused(&mut view, &change(&new[..1], &[]), "and 4 while it moves");
+    refused(&mut view, &change(&new[..1], &[]), "or 4 while it moves");
     let begin = change(&new, &[]);
     done(&mut view, &begin);
     done(&mut view, &begin);

@@ -46,7 +46,7 @@ fn a_volume_gets_another_set_once() {
     assert_eq!(view.volumes["v01"], volume);
     let other = [new_brick(79, 3, "/c"), new_brick(80, 1, "/c")];
     let late = one_more(1, &other);
-    refused(&mut view, &add(late), "has changed meanwhile");
+    refused(&mut view, &add(late), "was changed concurrently");
     done(&mut view, &add(one_more(2, &other)));
 }
 
@@ -57,7 +57,7 @@ fn a_set_that_makes_no_sense_changes_nothing() {
     refused(
         &mut view,
         &add(one_more(1, &new()[..1])),
-        "would have 1 bricks, and not 2",
+        "would have 1 bricks instead of 2",
     );
     let mut gap = one_more(1, &new());
     gap.sets[0].index = 2;
@@ -84,7 +84,7 @@ fn a_volume_of_several_sets_is_evened_out() {
         }))
     };
     let start = rebalance(RebalanceStatus::RebalanceRuns);
-    refused(&mut view, &start, "nothing to even out");
+    refused(&mut view, &start, "nothing to rebalance");
     let new = [new_brick(77, 3, "/b"), new_brick(78, 1, "/more")];
     done(&mut view, &add(one_more(1, &new)));
     assert!(!view.volumes["v01"].layout().unwrap().has_relocated());

@@ -168,7 +168,7 @@ fn a_primary_whose_own_disk_hangs_gives_its_place_away() {
     let (_, next, _) = proposal(&commands).expect("a handover is proposed");
     assert_eq!((members(&next), next.primary), (vec![2], 2));
     assert!(commands.contains(&Command::Abandon(vec![number])));
-    let why = "the disk has not finished a change for 20 s".to_owned();
+    let why = "disk stalled: a change has not completed for 20 s".to_owned();
     assert_eq!(a.core.role(), &Role::Stopped(why));
 }
 

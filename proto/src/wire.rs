@@ -215,8 +215,8 @@ mod tests {
         let told = agree(("gfs02", &new), ("this client", &old)).unwrap_err();
         assert_eq!(
             told,
-            "this client runs Mortar 0.1.0 (wire version 1), gfs02 runs Mortar 0.5.0 (wire versions \
-             3 to 4), and neither understands the other: upgrade Mortar on this client"
+            "this client runs Mortar 0.1.0 (wire version 1) and gfs02 runs Mortar 0.5.0 (wire \
+             versions 3 to 4), which are incompatible: upgrade Mortar on this client"
         );
     }
 

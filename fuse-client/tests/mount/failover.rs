@@ -164,7 +164,7 @@ fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
     assert_eq!(fs::read(&path).unwrap(), b"One\ntwo\nsix\n");
     let told = mount
         .log()
-        .matches("whether it was made is not known")
+        .matches("its outcome is unknown")
         .count();
     assert_eq!(told, 4);
 }
@@ -223,7 +223,7 @@ fn an_fsync_after_every_page_cache_was_lost_says_so_once() {
     shared.swallow_answer.store(true, Ordering::SeqCst);
     assert!(file.sync_data().is_err());
     File::open(&path).unwrap().sync_all().unwrap();
-    assert_eq!(mount.log().matches("another page cache").count(), 2);
+    assert_eq!(mount.log().matches("page cache did not survive").count(), 2);
 }
 
 #[test_macros::needs_root]

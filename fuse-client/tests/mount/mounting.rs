@@ -53,7 +53,7 @@ fn a_folder_of_the_volume_can_be_the_root() {
     fs::create_dir(&at).unwrap();
     let refused = mount.mount_at("127.0.0.1:/v01/a/x", &at, "");
     assert!(!refused.status.success());
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("no folder /a/x"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("no directory /a/x"));
     let mounted = mount.mount_at("127.0.0.1:/v01/a/b", &at, "ro");
     assert!(
         mounted.status.success(),

@@ -36,23 +36,23 @@ const SHOWN_MAX: usize = 5;
 /// Log messages that the injected faults are expected to cause.
 const ALLOWED: [Allowed<'static>; 5] = [
     Allowed {
-        text: "the replica set that holds the root is down",
+        text: "the root directory is down",
         why: "some faults kill all of its bricks",
     },
     Allowed {
-        text: "locks are lost, files they were held on answer EIO",
+        text: "locks are lost: the locked files return EIO",
         why: "logged by a client that was evicted while holding locks",
     },
     Allowed {
-        text: "a change was under way when this client was put out",
+        text: "a modification was in flight when this client timed out and was evicted",
         why: "the application gets EIO, which the checker verifies",
     },
     Allowed {
-        text: "every copy was started anew and the one that serves has another page cache",
+        text: "all replicas restarted and the primary's page cache did not survive",
         why: "all replicas died, and the new primary never served this client",
     },
     Allowed {
-        text: "no brick may serve yet: whoever uses the mount waits",
+        text: "no brick of the replica set is serving yet; I/O on the mount blocks",
         why: "a client may be mounted while a fault affects the bricks",
     },
 ];

@@ -71,9 +71,9 @@ impl Summary {
             let text = fs::read(&log).unwrap_or_default();
             let text = String::from_utf8_lossy(&text);
             let count = |words: &str| text.matches(words).count() as u64;
-            summary.failovers += count("everything received is applied");
-            summary.heals += count("the heal ended");
-            summary.heals_interrupted += count("the heal is interrupted");
+            summary.failovers += count("all received changes are applied");
+            summary.heals += count("heal ended");
+            summary.heals_interrupted += count("heal interrupted");
         }
         summary
     }

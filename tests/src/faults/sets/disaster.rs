@@ -127,5 +127,5 @@ fn is_reported_unreachable(pool: &Pool<'_>) -> bool {
         .cluster
         .mortar(PEERS[0], &format!("volume check {VOLUME}"))
         .said();
-    said.contains("its own ancestor") && !said.contains("no name leads to this")
+    said.contains("its own ancestor") && !said.contains("no directory entry refers to this object")
 }

@@ -1,4 +1,4 @@
-//! The command line, brickd as a process, access control and monitoring.
+//! Tests of the CLI, the brickd process, access control and monitoring.
 
 mod access;
 mod bad_input;

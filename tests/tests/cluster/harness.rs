@@ -1,4 +1,4 @@
-//! The harness itself: what it promises to the other tests, shown with trivial processes.
+//! Tests the guarantees of the test harness itself, using trivial processes.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,8 @@ use tests::cluster::{Cluster, Docker, Host, Process, RunOptions, Running, wait_u
 const SOON: Duration = Duration::from_secs(10);
 
 fn pings(cluster: &Cluster, from: &str, to: &str) -> bool {
-    // bash's own TCP: any answer, a refusal too, proves that packets go both ways.
+    // Uses bash's /dev/tcp. Any reply, even a refused connection, proves that packets flow both
+    // ways.
     let script = format!("exec 3<>/dev/tcp/{to}/9");
     let mut command = cluster.host(from).command("timeout");
     command.args(["1", "bash", "-c", &script]);
@@ -25,7 +26,7 @@ fn hosts_reach_each_other_by_name_until_the_cable_is_cut() {
     cluster.host("gfs02").cut_link();
     assert!(!pings(&cluster, "gfs01", "gfs02"));
     cluster.host("gfs02").restore_link();
-    wait_until(SOON, "the cable works again", || {
+    wait_until(SOON, "the link is restored", || {
         pings(&cluster, "gfs01", "gfs02")
     });
     cluster.host("gfs02").drop_incoming();
@@ -110,12 +111,12 @@ fn nothing_of_a_cluster_is_left_after_a_panic() {
         wait_until_only_sleep_runs(host);
         *left.lock().unwrap() = Some((host.dir.clone(), host.processes()));
         std::mem::forget(running);
-        panic!("on purpose");
+        panic!("deliberate panic");
     });
     assert!(panicked.is_err());
-    let (dir, processes) = left.into_inner().unwrap().expect("what the cluster had");
+    let (dir, processes) = left.into_inner().unwrap().expect("the cluster's directory and processes were recorded");
     let base = dir.parent().unwrap();
-    assert!(!base.exists(), "{} is still there", base.display());
+    assert!(!base.exists(), "{} still exists", base.display());
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
     assert!(!mounts.contains(base.to_str().unwrap()));
     let id = base
@@ -131,7 +132,7 @@ fn nothing_of_a_cluster_is_left_after_a_panic() {
     let state = std::fs::read_to_string(format!("/proc/{}/stat", processes[0]));
     assert!(
         state.map_or(true, |state| state.contains(") Z ")),
-        "a process is left"
+        "a process survived the cleanup"
     );
 }
 

@@ -1,6 +1,7 @@
 //! End-to-end tests on real processes and mounts, one module per subject.
 //!
-//! `#[test]` in this program registers a test with [`tests::runner`], which also lists its options.
+//! In this binary, `#[test]` registers a test with [`tests::runner`], whose documentation lists the
+//! attribute's options.
 
 #![allow(
     unexpected_cfgs,

@@ -1,4 +1,4 @@
-//! The client as a process: mounting, signals and request counts.
+//! Tests of the client process: mounting, signals and request counts.
 
 mod cpu_latency;
 mod fstab;

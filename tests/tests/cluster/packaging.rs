@@ -1,4 +1,5 @@
-//! What users install: the demo, packages, images and older releases.
+//! Tests of the shipped artifacts: the demo, packages, images and compatibility with older
+//! releases.
 
 mod demo;
 mod founding_docker;

@@ -1,4 +1,4 @@
-//! Who may mount a volume, and who may administer the pool over the network.
+//! Access control: which hosts may mount a volume or administer the pool, and root squashing.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -12,9 +12,10 @@ use tests::cluster::{Allowed, Cluster, PORT, VOLUME, wait_until};
 use tests::frames;
 
 const SOON: Duration = Duration::from_secs(30);
-/// How long a program may wait for EACCES.
+/// Maximum time that an application may block before it gets EACCES.
 const EACCES_WITHIN: Duration = Duration::from_secs(10);
-/// Every command that asks a brickd, but for locks and groups, which are for whoever may mount a volume.
+/// Every command that contacts a brickd, except the lock and group commands, which are open to any
+/// host that may mount a volume.
 const COMMANDS: [&str; 34] = [
     "peer status",
     "peer probe gfs03",
@@ -64,13 +65,13 @@ fn a_volume_is_mounted_by_allowed_hosts_alone() {
     let set = |words: &str| cluster.mortar("gfs02", &format!("volume set {VOLUME} {words}"));
 
     let refused = set("auth.allow 10.0.0").refused();
-    assert!(refused.contains("'10.0.0' is no host"), "{refused}");
+    assert!(refused.contains("'10.0.0' is not a valid host"), "{refused}");
     set(&format!(
         "auth.allow {},gfs77",
         cluster.host("client").address
     ))
     .ok();
-    wait_until(SOON, "a running mount is refused", || {
+    wait_until(SOON, "the existing mount gets EACCES", || {
         let made = fs::write(other.join("new"), "new");
         made.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     });
@@ -79,46 +80,47 @@ fn a_volume_is_mounted_by_allowed_hosts_alone() {
         ErrorKind::PermissionDenied
     );
     let Err(refused) = cluster.host("other").try_mount(source, "") else {
-        panic!("a host that may not mount the volume has mounted it");
+        panic!("a host outside auth.allow mounted the volume");
     };
     let refused = refused.refused();
     let address = cluster.host("other").address;
     assert!(
-        refused.contains(&format!("{address} may not mount v01")),
+        refused.contains(&format!("{address} is not allowed to mount volume v01")),
         "{refused}"
     );
     for mount in [&client, &own] {
         fs::write(mount.join("new"), "new").unwrap();
     }
     let same = File::open(client.join("open")).unwrap();
-    wait_until(SOON, "its lock is free", || same.try_lock().is_ok());
+    wait_until(SOON, "the rejected client's lock is released", || same.try_lock().is_ok());
     drop(same);
 
-    // A name, and a list of those that may not.
+    // Use a host name instead of an address, and auth.reject instead of auth.allow.
     set("auth.allow * auth.reject client,gfs77").ok();
-    wait_until(SOON, "the mount goes on", || {
+    wait_until(SOON, "the readmitted mount works again", || {
         fs::read(other.join("new")).is_ok_and(|text| text == b"new")
     });
-    wait_until(SOON, "the rejected one is refused", || {
+    wait_until(SOON, "writes of the rejected client fail", || {
         fs::write(client.join("new"), "new").is_err()
     });
     let reset = format!("volume reset {VOLUME}");
     cluster.mortar("gfs02", &reset).ok();
-    wait_until(SOON, "all go on", || {
+    wait_until(SOON, "the client can write again after the reset", || {
         fs::write(client.join("new"), "new").is_ok()
     });
     drop(open);
     [client, other, own]
         .into_iter()
         .for_each(|mount| mount.unmount());
-    let wanted = ["may not mount v01", "1 locks are lost"].map(|text| Allowed {
+    let wanted = ["is not allowed to mount volume v01", "1 locks are lost"].map(|text| Allowed {
         text,
-        why: "it is what the test wants",
+        why: "the test rejects clients on purpose",
     });
     cluster.assert_logs_clean(&wanted);
 }
 
-/// A replica set that refuses a client is not down: programs do not wait for it, and are told no names in its place.
+/// A replica set that rejects a client must not be treated as offline: applications do not block on
+/// it, and the peers do not serve their cached root directory listing in its place.
 #[test]
 fn a_volume_of_several_sets_refuses_a_client_for_as_long_as_it_is_rejected() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
@@ -131,7 +133,7 @@ fn a_volume_of_several_sets_refuses_a_client_for_as_long_as_it_is_rejected() {
     let (client, host) = (cluster.host("client"), cluster.host("gfs01"));
     let volume = cluster.volume(VOLUME);
     let told = || client.root_names_from(host, &volume).entries.len();
-    wait_until(SOON, "gfs01 knows the root's names", || {
+    wait_until(SOON, "gfs01 has cached the root directory listing", || {
         told() == names.len()
     });
 
@@ -143,7 +145,7 @@ fn a_volume_of_several_sets_refuses_a_client_for_as_long_as_it_is_rejected() {
         assert!(began.elapsed() < EACCES_WITHIN, "{name}: {read:?}");
         read.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     };
-    wait_until(SOON, "the mount is refused", || is_refused(&names[0]));
+    wait_until(SOON, "the mount gets EACCES", || is_refused(&names[0]));
     for name in &names {
         assert!(is_refused(name), "{name}");
     }
@@ -152,13 +154,13 @@ fn a_volume_of_several_sets_refuses_a_client_for_as_long_as_it_is_rejected() {
     cluster
         .mortar("gfs01", &format!("volume reset {VOLUME} auth.reject"))
         .ok();
-    wait_until(SOON, "the mount goes on", || {
+    wait_until(SOON, "the mount works again", || {
         fs::read(mount.join(&names[0])).is_ok_and(|text| text == names[0].as_bytes())
     });
     mount.unmount();
     cluster.assert_logs_clean(&[Allowed {
-        text: "may not mount v01",
-        why: "it is what the test wants",
+        text: "is not allowed to mount volume v01",
+        why: "the test rejects the client on purpose",
     }]);
 }
 
@@ -174,10 +176,10 @@ fn commands_over_the_network_are_taken_from_allowed_hosts_alone() {
     over_network("client", "volume info").ok();
     assert_eq!(shown(), "all\n");
 
-    // Said on one peer, it holds on all.
+    // A setting made on one peer applies to all peers.
     cluster.mortar("gfs02", "pool admin-allow peers").ok();
     let address = cluster.host("client").address;
-    wait_until(SOON, "the other peer knows", || shown() == "peers\n");
+    wait_until(SOON, "the setting reaches the other peer", || shown() == "peers\n");
     for words in COMMANDS {
         let refused = over_network("client", words).refused();
         let expected = format!("{address} may not administer this pool");
@@ -195,11 +197,11 @@ fn commands_over_the_network_are_taken_from_allowed_hosts_alone() {
     );
     over_network("gfs02", "volume info").ok();
     over_network("gfs01", "volume info").ok();
-    // Mounts are no administration.
+    // admin-allow does not restrict mounts.
     cluster.mount("client", "gfs01:/v01", "").unmount();
 
     let refused = cluster.mortar("gfs01", "pool admin-allow 10.0.0").refused();
-    assert!(refused.contains("'10.0.0' is no host"), "{refused}");
+    assert!(refused.contains("'10.0.0' is not a valid host"), "{refused}");
     cluster
         .mortar("gfs01", &format!("pool admin-allow gfs77 {address}"))
         .ok();
@@ -209,7 +211,8 @@ fn commands_over_the_network_are_taken_from_allowed_hosts_alone() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// What root may on a mount where he is nobody, of a file and a folder that are not his.
+/// Script that tries privileged operations on another user's files and directories, and prints
+/// those that succeed. Run as root on a mount with root squashing.
 const AS_ROOT: &str = r#"
     cat public/file >/dev/null; echo more 2>/dev/null >>public/file && echo wrote
     cat private/file 2>/dev/null && echo read
@@ -243,11 +246,11 @@ fn root_of_other_hosts_is_nobody_where_the_volume_says_so() {
 
     let set = format!("volume set {VOLUME} server.root-squash on");
     cluster.mortar("gfs01", &set).ok();
-    wait_until(SOON, "a running mount heeds it", || {
+    wait_until(SOON, "the existing mount applies root squashing", || {
         fs::read(client.join("private/file")).is_err()
     });
     assert_eq!(sh("client", &client, AS_ROOT), as_nobody);
-    // Capabilities that root gives somebody else do not count either.
+    // Capabilities that root grants to another user are ignored too.
     let capable = "setpriv --reuid 1000 --regid 1000 --clear-groups --inh-caps +dac_override,+chown,+fowner \
         --ambient-caps +dac_override,+chown,+fowner";
     let script =
@@ -260,13 +263,14 @@ fn root_of_other_hosts_is_nobody_where_the_volume_says_so() {
         "mkdir group; echo shared >group/file; chgrp -R 7 group; chmod 750 group; chmod 640 group/file",
     );
     assert_eq!(sh("client", &client, own_group), "shared\n");
-    // Hosts of the pool are left out: somebody has to make folders for users.
+    // Hosts of the pool are exempt, so that an administrator can create directories for users.
     assert_eq!(sh("gfs02", &own, "cat private/file"), "secret\n");
     [client, own].into_iter().for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
 }
 
-/// A host that is no peer says that it is one, with a made-up id, and asks for each kind of data connection.
+/// A host outside the pool poses as a peer with a made-up id and requests each data connection
+/// role.
 #[test]
 fn a_stranger_gets_no_connection_that_is_for_peers() {
     let cluster = Cluster::two_hosts();
@@ -297,7 +301,7 @@ fn a_stranger_gets_no_connection_that_is_for_peers() {
             let stream = TcpStream::connect(address).unwrap();
             frames::hello(&stream, &hello).unwrap()
         });
-        assert_ne!(answer.refusal, "", "{role:?} is served");
+        assert_ne!(answer.refusal, "", "a connection with role {role:?} was accepted");
     }
 }
 
@@ -313,8 +317,8 @@ fn only_administrators_and_peers_change_the_registry() {
     let refused = client.propose_at(first, allow_all.clone()).unwrap_err();
     assert!(refused.contains("may not administer"), "{refused}");
 
-    // A peer whose log lacks a new member accepts that member all the same.
-    wait_until(SOON, "the list is applied", || {
+    // A peer must admit a new member even if its own Raft log does not contain that member yet.
+    wait_until(SOON, "gfs03 has applied admin-allow", || {
         away.view().is_ok_and(|view| !view.admin_allow.is_empty())
     });
     away.stop_brickd();
@@ -330,7 +334,7 @@ fn only_administrators_and_peers_change_the_registry() {
         let answer = cluster.host("gfs05").propose_at(away, empty.clone());
         !answer.is_err_and(|why| why.contains("may not administer"))
     });
-    assert_eq!(away.view().unwrap().peers.len(), 3, "its log is behind");
+    assert_eq!(away.view().unwrap().peers.len(), 3, "the Raft log of gfs03 should lag");
     let refused = client.propose_at(away, allow_all).unwrap_err();
     assert!(refused.contains("may not administer"), "{refused}");
 }

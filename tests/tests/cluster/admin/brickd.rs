@@ -1,4 +1,4 @@
-//! brickd as a process: start, stop, and what it refuses to serve.
+//! The brickd process: startup, shutdown, memory use, and bricks that it refuses to serve.
 
 use std::fs;
 use std::path::Path;
@@ -11,8 +11,8 @@ use tests::{report, scale};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Resident memory of a process, in bytes.
-/// What a process has taken for itself: without the pages of its program, which are as large as the build makes them.
+/// Returns the anonymous resident memory of a process in bytes. Pages of the executable are
+/// excluded because their size depends on the build.
 fn resident_bytes(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status
@@ -33,7 +33,7 @@ fn one_line_says_what_it_is_and_where_it_listens() {
     let says = |line: &str| line.contains("gfs01:24017") && line.contains("0.0.0.0:24017");
     assert!(
         log.lines().any(says),
-        "no line has the name and where it listens:\n{log}"
+        "no log line has both the peer name and the listen address:\n{log}"
     );
 }
 
@@ -60,11 +60,11 @@ fn a_second_one_on_the_same_data_directory_is_refused() {
     let data = host.data_dir();
     assert!(
         said.contains(data.to_str().unwrap()),
-        "which directory is not said: {said}"
+        "the error does not name the data directory: {said}"
     );
     assert!(
         host.mortar("pool list").status.success(),
-        "the first one suffered"
+        "the first brickd stopped responding"
     );
 }
 
@@ -78,12 +78,12 @@ fn a_folder_that_is_not_this_volumes_brick_is_not_served() {
     host.stop_brickd();
     let aside = brick.with_extension("aside");
     fs::rename(&brick, &aside).unwrap();
-    // As when the disk below was not mounted at boot.
+    // Simulates a brick whose disk was not mounted at boot.
     fs::create_dir(&brick).unwrap();
     host.start_brickd();
     wait_until(
         SOON,
-        "`volume status` says that the brick is not served and why",
+        "`volume status` shows the brick as offline, with a reason",
         || {
             let states = cluster
                 .host("gfs01")
@@ -98,7 +98,7 @@ fn a_folder_that_is_not_this_volumes_brick_is_not_served() {
     assert_eq!(
         fs::read_dir(&brick).unwrap().count(),
         0,
-        "something was put into a foreign folder"
+        "brickd wrote to a directory that is not its brick"
     );
     fs::remove_dir(&brick).unwrap();
     host.stop_brickd();
@@ -107,7 +107,7 @@ fn a_folder_that_is_not_this_volumes_brick_is_not_served() {
     cluster.assert_healed_and_equal();
     cluster.assert_logs_clean(&[Allowed {
         text: "glusterfs/distributed",
-        why: "a brick folder that is not the brick it should be is for a human to look at",
+        why: "an unexpected brick directory needs an administrator's attention",
     }]);
 }
 
@@ -125,7 +125,7 @@ fn bricks_are_stopped_and_started_while_their_host_lives() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Makes files in folders below `at`, from several threads, and lists them with attributes.
+/// Creates `files` files in subdirectories of `at` from several threads, then stats them all.
 fn touch_files(at: &Path, files: usize) {
     const THREADS: usize = 4;
     const PER_FOLDER: usize = 1_000;
@@ -147,15 +147,15 @@ fn touch_files(at: &Path, files: usize) {
     run(find, Duration::from_secs(600)).ok();
 }
 
-/// brickd idle below 60 MiB; the client below 100 MiB when it has touched many files; and neither
-/// grows any more when it touches as many again, the client because its kernel is made to forget
-/// inodes beyond its limit (500,000 where nothing is said; here what one round touches).
+/// An idle brickd uses less than 45 MiB, and the client less than 100 MiB after touching many
+/// files. Neither grows when as many files are touched again: the client makes the kernel forget
+/// inodes above `inode-limit` (500,000 by default; here the file count of one round).
 #[test(busy, long)]
 fn memory_is_bounded_however_many_files_are_touched() {
     const MIB: u64 = 1 << 20;
-    /// What may come and go: buffers, the allocator's own.
+    /// Tolerated fluctuation from buffers and allocator overhead.
     const NOISE: u64 = 12 * MIB;
-    // Before the last round every cache has come to its bound.
+    // Every cache reaches its limit before the last round.
     let (files, rounds) = scale::pick((4_000, 3), (100_000, 8));
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01:/v01", &format!("inode-limit={files}"));
@@ -182,10 +182,10 @@ fn memory_is_bounded_however_many_files_are_touched() {
         mib(idle)
     );
     let [before, after] = [after[rounds - 2], after[rounds - 1]];
-    assert!(after[2] < 100 * MIB, "the client: {:?}", mib(after));
+    assert!(after[2] < 100 * MIB, "client MiB: {:?}", mib(after));
     let grew: [u64; 3] = std::array::from_fn(|which| after[which].saturating_sub(before[which]));
     let is_bounded = grew.iter().all(|grew| *grew < NOISE);
-    assert!(is_bounded, "grown by {:?} MiB", mib(grew));
+    assert!(is_bounded, "grew by {:?} MiB", mib(grew));
 }
 
 #[test]
@@ -203,8 +203,8 @@ fn a_mount_ends_by_umount_and_by_sigterm_and_leaves_nothing() {
         Signal::TERM,
     )
     .unwrap();
-    wait_until(SOON, "SIGTERM unmounts", || mount.line().is_none());
-    wait_until(SOON, "the client ends", || mount.find_pid().is_none());
+    wait_until(SOON, "SIGTERM has unmounted the volume", || mount.line().is_none());
+    wait_until(SOON, "the client exits", || mount.find_pid().is_none());
     assert_eq!(cluster.host("client").processes(), Vec::<u32>::new());
     cluster.assert_logs_clean(&[]);
 }
@@ -216,7 +216,7 @@ fn only_the_owner_can_write_the_data_directory_and_the_log() {
     let host = cluster.host("gfs01");
     let shell = |script: &str| run(host.script(&host.data_dir(), script), SOON).ok();
     let writable = "find . ! -type s -perm /022";
-    wait_until(SOON, "the root's names are stored", || {
+    wait_until(SOON, "the root directory listing is stored", || {
         fs::read_dir(host.data_dir().join("root-names")).is_ok_and(|it| it.count() > 0)
     });
     assert_eq!(shell(writable), "");
@@ -227,7 +227,7 @@ fn only_the_owner_can_write_the_data_directory_and_the_log() {
     let mut brickd = host.brickd_command();
     brickd.arg("--log-file").arg(&log);
     let brickd = tests::cluster::Running::start(brickd);
-    wait_until(SOON, "it runs", || host.view().is_ok());
+    wait_until(SOON, "brickd responds", || host.view().is_ok());
     fs::remove_file(&log).unwrap();
     tests::cluster::signal_process(brickd.pid(), Signal::HUP);
     wait_until(SOON, "the log is reopened", || log.exists());

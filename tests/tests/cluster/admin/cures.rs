@@ -1,4 +1,5 @@
-//! The commands that `doctor` and `heal info` name are taken from their output, and run as they stand.
+//! Runs the commands that `doctor` and `heal info` suggest, verbatim from their output, and checks
+//! that they fix the problem.
 
 mod notes;
 
@@ -12,7 +13,7 @@ use tests::cluster::{Cluster, Host, VOLUME, wait_until};
 const WITHIN: Duration = Duration::from_secs(60);
 const SOURCE: &str = "gfs01,gfs02:/v01";
 
-/// The finding of `doctor` that has these words, with its cure.
+/// Returns the first `doctor` finding that contains the given text, followed by its suggested fix.
 fn finding(host: &Host, words: &str) -> Option<String> {
     let json: Value = serde_json::from_str(&host.mortar("--json doctor").stdout).unwrap();
     let findings = json["findings"].as_array().unwrap().iter();
@@ -20,7 +21,7 @@ fn finding(host: &Host, words: &str) -> Option<String> {
     texts.find(|text| text.contains(words))
 }
 
-/// The arguments of each quoted `mortar` command.
+/// Extracts the arguments of each single-quoted `mortar` command in `text`.
 fn commands(text: &str) -> Vec<String> {
     let quoted = text.split("'mortar ").skip(1);
     quoted
@@ -28,13 +29,15 @@ fn commands(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Waits for a finding, runs those of its commands that begin with `chosen`, and waits for its end.
+/// Waits for a `doctor` finding that contains the given text, runs its suggested commands that
+/// start with the given prefix, and waits until the finding disappears. The pairs replace
+/// placeholders in the commands with values.
 #[track_caller]
 fn cure(host: &Host, words: &str, chosen: &str, blanks: &[(&str, &str)]) {
     let mut named = Vec::new();
     wait_until(
         WITHIN,
-        &format!("doctor finds '{words}', and names '{chosen}'"),
+        &format!("doctor reports '{words}' and suggests '{chosen}'"),
         || {
             named = commands(&finding(host, words).unwrap_or_default());
             named.retain(|command| command.starts_with(chosen));
@@ -45,7 +48,7 @@ fn cure(host: &Host, words: &str, chosen: &str, blanks: &[(&str, &str)]) {
         let fill = |command: String, (blank, value): &(&str, &str)| command.replace(blank, value);
         host.mortar(&blanks.iter().fold(command, fill)).ok();
     }
-    wait_until(WITHIN, &format!("'{words}' is cured"), || {
+    wait_until(WITHIN, &format!("doctor no longer reports '{words}'"), || {
         finding(host, words).is_none()
     });
 }
@@ -83,7 +86,7 @@ fn the_cures_for_volumes_and_bricks_work() {
         .ok();
     cure(
         admin,
-        "auth.reject of v01",
+        "auth.reject of volume v01",
         "volume set",
         &[("HOST,...", "192.0.2.1")],
     );
@@ -92,7 +95,7 @@ fn the_cures_for_volumes_and_bricks_work() {
     cure(admin, " is down", "", &[]);
     cluster.wait_healed(VOLUME);
 
-    // Its disk is mounted late. Then a new one takes its place.
+    // First the brick's disk is mounted late, then it is replaced by an empty one.
     let away = brick.with_extension("away");
     for (is_mounted_late, chosen) in [(true, "volume start"), (false, "volume reset-brick")] {
         host.stop_brickd();
@@ -101,7 +104,7 @@ fn the_cures_for_volumes_and_bricks_work() {
         host.start_brickd();
         if is_mounted_late {
             let mut named = Vec::new();
-            wait_until(WITHIN, "the empty brick is found", || {
+            wait_until(WITHIN, "doctor reports the empty brick", || {
                 named = commands(&finding(admin, "it has no .mortar").unwrap_or_default());
                 !named.is_empty()
             });
@@ -114,12 +117,12 @@ fn the_cures_for_volumes_and_bricks_work() {
         cluster.wait_healed(VOLUME);
     }
 
-    // Attributes that differ, which no scrub repairs.
+    // Mismatched attributes, which a scrub does not repair.
     let backup = cluster.backup(VOLUME);
     let wrong = cluster.brick(&backup.name);
     fs::set_permissions(wrong.join("file"), fs::Permissions::from_mode(0o400)).unwrap();
     admin.mortar("volume heal v01 full").ok();
-    wait_until(WITHIN, "the scrub reports it", || {
+    wait_until(WITHIN, "the scrub reports the mismatch", || {
         finding(admin, "differ in 1 places").is_some()
     });
     let listed = admin
@@ -142,11 +145,11 @@ fn the_cures_for_hosts_work() {
     second.stop_brickd();
     fs::remove_dir_all(second.data_dir()).unwrap();
     second.start_brickd();
-    wait_until(WITHIN, "the unknown peer is found", || {
-        finding(first, "does not know").is_some()
+    wait_until(WITHIN, "doctor reports the unknown peer", || {
+        finding(first, "is not a known peer").is_some()
     });
-    let named = commands(&finding(first, "does not know").unwrap());
-    // In a pool of two, the second command comes first.
+    let named = commands(&finding(first, "is not a known peer").unwrap());
+    // In a two-peer pool, the second suggested command must run first.
     named
         .iter()
         .rev()
@@ -154,7 +157,7 @@ fn the_cures_for_hosts_work() {
     cluster.wait_healed(VOLUME);
     assert_serves(&cluster, SOURCE);
 
-    // Both lose their power, and one never comes back.
+    // Both hosts lose power, and one never returns.
     for host in [first, second] {
         host.freeze_brickd();
     }
@@ -175,7 +178,7 @@ fn the_cures_for_a_pool_of_two_and_for_a_full_disk_work() {
     cluster.host("gfs03").start_brickd();
     cure(
         host,
-        "two peers cannot tell",
+        "a two-peer pool cannot distinguish",
         "peer probe",
         &[("HOST", "gfs03")],
     );
@@ -189,7 +192,7 @@ fn the_cures_for_a_pool_of_two_and_for_a_full_disk_work() {
     };
     assert!(
         (0..100).any(|number| reserve(number).is_err()),
-        "the disk does not fill"
+        "the disk did not fill up"
     );
     let more = host.disk_of_set(1, 1_500);
     cure(host, "the disk of", "volume", &[("HOST:/PATH...", &more)]);
@@ -215,10 +218,10 @@ fn the_cure_for_differing_content_outside_the_first_set_works() {
     hosts[0].mortar("volume heal v01 full").ok();
     wait_until(WITHIN, "both sets are scrubbed", || {
         let log = fs::read_to_string(hosts[0].log()).unwrap();
-        log.matches("the copies are compared").count() == 2
+        log.matches("scrub finished").count() == 2
     });
     let listed = hosts[0].mortar("volume heal v01 info").ok();
-    assert!(listed.contains("right version from a brick"), "{listed}");
+    assert!(listed.contains("correct version from a brick"), "{listed}");
     let in_mount = mount.join(&stored.file_name().to_str().unwrap()[..2]);
     let reader = cluster.mount("gfs03", SOURCE, "");
     let refused = fs::read(reader.join(in_mount.file_name().unwrap())).unwrap_err();
@@ -230,7 +233,7 @@ fn the_cure_for_differing_content_outside_the_first_set_works() {
     assert_eq!(fs::read_to_string(stored.path()).unwrap(), "right");
 }
 
-/// Each refusal is followed by the command that it names.
+/// After each rejected command, runs the command that its error message suggests.
 #[test]
 fn the_cures_for_refused_brick_commands_work() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
@@ -249,7 +252,7 @@ fn the_cures_for_refused_brick_commands_work() {
         let said = mortar(words).refused();
         let mut commands = commands(&said).into_iter();
         let found = commands.find(|it| it.starts_with(command));
-        found.unwrap_or_else(|| panic!("'{command}' is not named: {said}"))
+        found.unwrap_or_else(|| panic!("'{command}' is not suggested: {said}"))
     };
     let shrink = |folder: &str| format!("volume remove-brick v01 {} start", set(folder));
 

@@ -1,4 +1,4 @@
-//! `mortar doctor` on pools with the usual mistakes: each is named, with what cures it.
+//! Checks that `mortar doctor` reports common misconfigurations, each with a suggested fix.
 
 use std::time::Duration;
 
@@ -7,10 +7,11 @@ use tests::cluster::{Cluster, FAKETIME, VOLUME, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// What is found from this host, each with its cure. Disks of this machine may be nearly full.
+/// Runs `doctor` on `host` and returns its findings as (description, suggested fix). Low disk space
+/// is ignored because the test machine's disks may be nearly full.
 fn findings(cluster: &Cluster, host: &str) -> Vec<(String, String)> {
     let said = cluster.mortar(host, "--json doctor");
-    let json: Value = serde_json::from_str(&said.stdout).expect("one object");
+    let json: Value = serde_json::from_str(&said.stdout).expect("doctor prints one JSON object");
     assert_eq!(said.status.success(), json["ok"] == true, "{}", said.said());
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let findings = json["findings"].as_array().unwrap().iter();
@@ -19,7 +20,7 @@ fn findings(cluster: &Cluster, host: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Waits for a finding with these words, and a cure with those.
+/// Waits for a `doctor` finding whose description and suggested fix contain the given texts.
 fn wait_for(cluster: &Cluster, host: &str, words: &str, cure: &str) {
     let mut last = Vec::new();
     let is_there = |found: &[(String, String)]| {
@@ -27,7 +28,7 @@ fn wait_for(cluster: &Cluster, host: &str, words: &str, cure: &str) {
             .iter()
             .any(|it| it.0.contains(words) && it.1.contains(cure))
     };
-    let what = format!("'{words}' is found, with '{cure}'");
+    let what = format!("doctor reports '{words}' and suggests '{cure}'");
     wait_until(WITHIN, &what, || {
         last = findings(cluster, host);
         is_there(&last) || {
@@ -41,7 +42,7 @@ fn wait_for(cluster: &Cluster, host: &str, words: &str, cure: &str) {
 fn hosts_that_do_not_find_each_other_are_named() {
     let cluster = Cluster::three_peers();
     let hosts = ["gfs01", "gfs02", "gfs03"].map(|name| cluster.host(name));
-    wait_until(WITHIN, "nothing is wrong", || {
+    wait_until(WITHIN, "doctor has no findings", || {
         findings(&cluster, "gfs01").is_empty()
     });
     let said = cluster.mortar("gfs01", "doctor").stdout;
@@ -51,7 +52,7 @@ fn hosts_that_do_not_find_each_other_are_named() {
     );
     assert!(said.contains("'mortar pool admin-allow peers'"), "{said}");
 
-    // A firewall that lets one direction through.
+    // A firewall that blocks only one direction.
     hosts[0].drop_from(hosts[2]);
     wait_for(
         &cluster,
@@ -60,7 +61,7 @@ fn hosts_that_do_not_find_each_other_are_named() {
         "port 24017/tcp in the firewall of gfs01",
     );
     hosts[0].drop_nothing();
-    wait_until(WITHIN, "all is well again", || {
+    wait_until(WITHIN, "doctor has no findings again", || {
         findings(&cluster, "gfs02").is_empty()
     });
 
@@ -68,7 +69,7 @@ fn hosts_that_do_not_find_each_other_are_named() {
     wait_for(
         &cluster,
         "gfs01",
-        "gfs02 does not answer",
+        "gfs02 does not respond",
         "'systemctl status brickd' on gfs02",
     );
     hosts[1].set_clock("+90s");
@@ -91,7 +92,7 @@ fn of_two_hosts_the_one_that_came_back_alone_is_told_what_to_do() {
     wait_for(
         &cluster,
         "gfs01",
-        "two peers cannot tell",
+        "a two-peer pool cannot distinguish",
         "'mortar peer probe HOST'",
     );
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
@@ -100,12 +101,12 @@ fn of_two_hosts_the_one_that_came_back_alone_is_told_what_to_do() {
     mount.unmount();
     cluster.host("gfs02").kill_brickd();
     cluster.host("gfs01").start_brickd();
-    wait_for(&cluster, "gfs01", "gfs02 does not answer", "on gfs02");
+    wait_for(&cluster, "gfs01", "gfs02 does not respond", "on gfs02");
     wait_for(&cluster, "gfs01", "mortar volume start v01 force", "");
     cluster.host("gfs02").start_brickd();
     cluster.wait_in_sync(VOLUME);
 
-    // Its disk is not mounted, or is a new one.
+    // Simulates a brick whose disk is unmounted or was replaced.
     let brick = cluster.brick("gfs02");
     cluster.host("gfs02").stop_brickd();
     std::fs::rename(brick.join(".mortar"), brick.with_extension("away")).unwrap();

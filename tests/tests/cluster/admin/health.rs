@@ -1,4 +1,4 @@
-//! What `volume status --check`, `doctor` and the metrics report when a pool is degraded.
+//! Checks that `volume status --check`, `doctor` and the metrics report a degraded pool.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -19,7 +19,7 @@ fn wait_for_report(host: &Host, command: &str, words: &str) {
 
 #[track_caller]
 fn wait_for_metric(host: &Host, line: &str) {
-    wait_until(WITHIN, &format!("the metrics have '{line}'"), || {
+    wait_until(WITHIN, &format!("the metrics contain '{line}'"), || {
         let (mut page, mut text) = (host.connect(WITHIN).unwrap(), String::new());
         let asked = page.write_all(b"GET /metrics HTTP/1.0\r\n\r\n");
         asked.and_then(|()| page.read_to_string(&mut text)).is_ok() && text.contains(line)
@@ -36,7 +36,7 @@ fn a_dead_witness_a_lost_quorum_and_an_unserved_set_are_reported() {
     wait_for_metric(host, "mortar_registry_quorum 1\n");
 
     cluster.host("gfs03").kill_brickd();
-    wait_for_report(host, "volume status --check", "gfs03 does not answer");
+    wait_for_report(host, "volume status --check", "gfs03 does not respond");
     wait_for_report(host, "doctor", "gfs03");
     wait_for_metric(host, "mortar_peers_up 2\n");
 
@@ -66,7 +66,7 @@ fn a_brick_serves_again_after_its_process_ran_out_of_descriptors() {
     let idle: Vec<_> = (0..450)
         .map(|_| {
             let mut connection = host.connect(WITHIN).unwrap();
-            // It may have been refused already.
+            // brickd may have closed the connection already.
             let _ = connection.write_all(b"GET /metrics HTTP/1.1\r\n");
             connection
         })
@@ -80,7 +80,7 @@ fn a_brick_serves_again_after_its_process_ran_out_of_descriptors() {
     limit(3);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| fs::write(mount.join("without-descriptors"), "kept"));
-        wait_until(WITHIN, "the brick meets EMFILE", || {
+        wait_until(WITHIN, "the brick hits EMFILE", || {
             fs::read_to_string(host.log())
                 .unwrap()
                 .contains("Too many open files")

@@ -1,4 +1,4 @@
-//! What a monitoring system reads from brickd while a volume is used, a host dies and is healed.
+//! The metrics that brickd exports under load, during a host failure and after the heal.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -8,7 +8,7 @@ use tests::cluster::{Cluster, Host, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// What the host answers to `GET` of a page: its head and its text.
+/// Sends an HTTP `GET` for `page` to brickd and returns the response's header and body.
 fn get(host: &Host, page: &str) -> (String, String) {
     let mut connection = host.connect(WITHIN).unwrap();
     connection.set_read_timeout(Some(WITHIN)).unwrap();
@@ -23,7 +23,8 @@ fn get(host: &Host, page: &str) -> (String, String) {
     (head.to_owned(), text.to_owned())
 }
 
-/// A page that somebody visits may have a browser send this. Returns the head of the answer.
+/// Pipelines a gRPC `POST` behind a `GET`, as a malicious web page could make a browser do. Returns
+/// the second response, starting at its status code.
 fn post_after_get(host: &Host) -> String {
     let mut connection = host.connect(WITHIN).unwrap();
     connection.set_read_timeout(Some(WITHIN)).unwrap();
@@ -41,7 +42,7 @@ fn post_after_get(host: &Host) -> String {
     second.to_owned()
 }
 
-/// A figure of the host's only brick, or of the host.
+/// Returns the value of the host's first series of metric `name`. The host has only one brick.
 fn figure(host: &Host, name: &str) -> Option<u64> {
     let (_, text) = get(host, "/metrics");
     let line = text.lines().find(|line| {
@@ -71,20 +72,20 @@ fn figures_tell_of_work_and_of_a_host_that_is_away() {
 
     let before = figure(two, "mortar_brick_written_bytes_total").unwrap();
     fs::write(mount.join("file"), [7; 1 << 20]).unwrap();
-    wait_until(WITHIN, "the figures grow", || {
+    wait_until(WITHIN, "the written bytes counter grows", || {
         figure(two, "mortar_brick_written_bytes_total").unwrap() >= before + (1 << 20)
     });
     assert_eq!(figure(one, "mortar_brick_in_sync"), Some(1));
     assert_eq!(figure(one, "mortar_peers"), Some(2));
 
-    // What programs have waited for is told by the mount, every 5 seconds.
+    // The mount reports application latencies every 5 seconds.
     let has = |host: &Host, series: &str| get(host, "/metrics").1.contains(series);
     let of_client = "mortar_client_operation_seconds_count{volume=\"v01\",client=\"";
-    wait_until(WITHIN, "the client tells its times", || {
+    wait_until(WITHIN, "the client reports its latencies", || {
         has(one, of_client) || has(two, of_client)
     });
     assert!(has(one, "operation=\"write\"") || has(two, "operation=\"write\""));
-    // Without such a bucket Prometheus computes no median.
+    // Prometheus cannot compute quantiles without the +Inf bucket.
     assert!(has(one, "le=\"+Inf\"") || has(two, "le=\"+Inf\""));
     let profile = one.mortar("volume profile v01 info").ok();
     assert!(
@@ -102,7 +103,7 @@ fn figures_tell_of_work_and_of_a_host_that_is_away() {
             words.contains("WRITE") && words.contains(&*mount.path().to_string_lossy())
         };
         let mut top = String::new();
-        wait_until(WITHIN, "top shows the mount at work", || {
+        wait_until(WITHIN, "top shows the mount's writes", || {
             top = one.mortar("top v01 --once").ok();
             busy(&top)
         });
@@ -116,7 +117,7 @@ fn figures_tell_of_work_and_of_a_host_that_is_away() {
 
     let trouble = |what: &str| {
         let check = one.mortar("volume status v01 --check");
-        // The disk of this machine may be nearly full, too.
+        // The check may also fail because the test machine's disk is nearly full.
         let is_said = check.stdout.contains(what);
         assert!(!is_said || !check.status.success(), "{}", check.said());
         is_said
@@ -124,12 +125,12 @@ fn figures_tell_of_work_and_of_a_host_that_is_away() {
     assert!(!trouble("is down"));
     two.kill_brickd();
     fs::write(mount.join("missed"), "by gfs02").unwrap();
-    wait_until(WITHIN, "what the other host lacks is counted", || {
+    wait_until(WITHIN, "the pending heal entries are counted", || {
         figure(one, "mortar_brick_heal_entries").is_some_and(|lacks| lacks > 0)
     });
     assert!(trouble("is down"));
     two.start_brickd();
-    wait_until(WITHIN, "it is healed", || {
+    wait_until(WITHIN, "gfs02 is healed", || {
         let lacks = figure(one, "mortar_brick_heal_entries");
         figure(two, "mortar_brick_in_sync") == Some(1) && lacks == Some(0)
     });

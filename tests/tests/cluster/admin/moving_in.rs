@@ -1,4 +1,4 @@
-//! Bringing the files of another file system in, comparing with a disk, and a pool that is restored from a file.
+//! Tests of `mortar migrate`, `mortar bench` and restoring a pool from a registry backup.
 
 use std::fs;
 use std::process::Command;
@@ -28,7 +28,7 @@ fn files_move_in_while_a_program_changes_them() {
     let said = migrate(&[]).ok();
     assert!(said.contains("repeat this command with --last"), "{said}");
     fs::write(old.join("a/one"), "changed").unwrap();
-    // Of the same size and time as before.
+    // Change the content but keep the size and mtime.
     let same = "touch -r a/b/same ref; echo bbbb >a/b/same; touch -r ref a/b/same; rm ref";
     run(host.script(&old, same), WITHIN).ok();
     fs::remove_file(old.join("sparse")).unwrap();
@@ -40,9 +40,9 @@ fn files_move_in_while_a_program_changes_them() {
     assert_eq!(listed(&old), listed(&new));
     assert!(!new.join(".glusterfs").exists());
 
-    // It removes nothing that it has not copied itself.
+    // migrate must not delete files that it did not copy itself.
     let refused = migrate(&[]).refused();
-    assert!(refused.contains("name an empty folder"), "{refused}");
+    assert!(refused.contains("specify an empty directory"), "{refused}");
     assert!(new.join("a/one").exists());
     mount.unmount();
 }
@@ -103,7 +103,7 @@ fn a_source_that_would_lose_data_is_refused_or_reported() {
     }
     let mut names = [0; 256];
     let copied = rustix::fs::listxattr(mount.join("replica/file"), &mut names[..]);
-    assert_eq!(copied, Ok(0), "metadata of the brick was copied");
+    assert_eq!(copied, Ok(0), "GlusterFS xattrs were copied");
 
     shell("mkdir -p outer/inner; mount -t tmpfs inner outer/inner; echo data >outer/file");
     shell("setfattr -n security.selinux -v system_u:object_r:fusefs_t:s0 outer/file");
@@ -130,7 +130,7 @@ fn a_volume_is_compared_with_the_disk_of_its_brick() {
     assert_eq!(
         fs::read_dir(mount.path()).unwrap().count(),
         0,
-        "it leaves nothing"
+        "bench left files behind"
     );
     mount.unmount();
 }
@@ -150,7 +150,7 @@ fn a_pool_whose_data_directories_are_all_lost_is_restored() {
         )
         .ok();
     cluster.mortar("gfs01", &backup).ok();
-    // The epoch of the bricks becomes newer than that of the file.
+    // Advance the bricks' epoch beyond the one in the backup.
     cluster.host("gfs02").kill_brickd();
     fs::write(mount.join("after"), "kept too").unwrap();
     cluster.host("gfs02").start_brickd();
@@ -158,7 +158,7 @@ fn a_pool_whose_data_directories_are_all_lost_is_restored() {
     mount.unmount();
     let restore = format!("registry restore {}", file.display());
     let refused = cluster.mortar("gfs01", &restore).refused();
-    assert!(refused.contains("in a pool already"), "{refused}");
+    assert!(refused.contains("already in a pool"), "{refused}");
 
     for host in ["gfs01", "gfs02"] {
         cluster.host(host).stop_brickd();
@@ -180,7 +180,7 @@ fn a_pool_whose_data_directories_are_all_lost_is_restored() {
     for (name, text) in [("before", "kept"), ("after", "kept too")] {
         assert_eq!(fs::read_to_string(mount.join(name)).unwrap(), text);
     }
-    wait_until(WITHIN, "it is written to", || {
+    wait_until(WITHIN, "the restored volume is writable", || {
         fs::write(mount.join("new"), "").is_ok()
     });
     mount.unmount();

@@ -1,4 +1,4 @@
-//! All data directories are lost, and the registry's backup is older than the volume.
+//! Restoring a pool that lost all data directories from a registry backup older than the volume.
 
 use std::fs;
 use std::path::Path;
@@ -74,14 +74,15 @@ fn bricks_bring_an_old_backup_of_the_registry_forward() {
     mount.unmount();
 
     restore(&cluster, &backup);
-    // Without any backup.
+    // Restore without any backup, from a brick's copy of the volume definition.
     restore(
         &cluster,
         &cluster.host("gfs04").brick("b/.mortar/definition.json"),
     );
 }
 
-/// The backup is from before the first epoch, or after it. Either lacks the epoch of the stale replica.
+/// The backup is taken either before or after the first epoch. In both cases it lacks the stale
+/// replica's epoch.
 #[test]
 fn a_replica_that_was_down_is_healed_after_a_restore_and_not_merged() {
     for is_started in [false, true] {

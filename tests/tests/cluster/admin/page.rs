@@ -1,4 +1,4 @@
-//! The page that brickd serves, in a real browser: the live pool, and names that stay text.
+//! Loads brickd's status page in a real browser: it shows the live pool and escapes HTML in names.
 
 use std::process::Command;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use tests::cluster::{Cluster, Host, run, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// What a browser on this host shows of a page after its script has run for some seconds.
+/// Loads `page` in headless Chromium on `host` and returns the DOM after the script has run for a
+/// few seconds.
 fn shown(host: &Host, page: &str, profile: &std::path::Path) -> String {
     let mut browser: Command = host.command("chromium");
     browser.args([
@@ -18,7 +19,7 @@ fn shown(host: &Host, page: &str, profile: &std::path::Path) -> String {
         "--disable-background-networking",
         "--disable-component-update",
         "--disable-sync",
-        // Tests run as root, for whom there is no sandbox.
+        // Tests run as root, and Chromium's sandbox does not support root.
         "--no-sandbox",
         "--virtual-time-budget=6000",
         "--dump-dom",
@@ -49,16 +50,16 @@ fn a_browser_shows_the_pool_and_names_stay_text() {
     ] {
         assert!(text.contains(words), "{words} is not in\n{text}");
     }
-    assert!(!text.contains("<img"), "a name became an element\n{text}");
+    assert!(!text.contains("<img"), "a name was interpreted as HTML\n{text}");
     gfs02.kill_brickd();
-    wait_until(WITHIN, "the page tells that a host is away", || {
-        shown(client, page, &profile).contains("gfs02 does not answer")
+    wait_until(WITHIN, "the page reports the offline host", || {
+        shown(client, page, &profile).contains("gfs02 does not respond")
     });
     gfs02.start_brickd();
 
-    // Who may not administer the pool does not see it either.
+    // A host that may not administer the pool cannot view the page either.
     cluster.mortar("gfs01", "pool admin-allow peers").ok();
-    wait_until(WITHIN, "it is refused", || {
+    wait_until(WITHIN, "the page is denied to the client", || {
         shown(client, page, &profile).contains("may not administer this pool")
     });
     assert!(shown(cluster.host("gfs02"), page, &profile).contains("<h2>Peers</h2>"));

@@ -1,5 +1,5 @@
-//! Registry trouble on real hosts: bricks go on serving, and `mortar` says what is wrong and how it
-//! is repaired.
+//! Registry failures on real hosts: bricks keep serving, and `mortar` reports the problem and its
+//! fix.
 
 use std::fs::{self, File};
 use std::time::Duration;
@@ -8,21 +8,21 @@ use tests::cluster::{CLI_WITHIN, Cluster, Host, VOLUME, wait_until};
 use tests::stall::StallMeter;
 
 const WITHIN: Duration = Duration::from_secs(60);
-/// Room for the registry's own 32 MiB and a little more.
+/// Enough for the registry's 32 MiB plus a small margin.
 const DISK_MIB: u32 = 64;
 const CHANGES_ON_A_FULL_DISK: usize = 20;
 
-/// `volume set` is taken, after a new leader is found if need be.
+/// Asserts that `volume set` eventually succeeds on `host`, allowing time for a leader election.
 #[track_caller]
 fn assert_managed(host: &Host, value: usize) {
     let set = format!("volume set {VOLUME} network.ping-timeout {value}");
-    wait_until(WITHIN, "the volume can be changed", || {
+    wait_until(WITHIN, "volume set succeeds", || {
         host.mortar(&set).status.success()
     });
 }
 
-/// A host that holds a brick and lost its data directory comes back under its name: a new peer for
-/// the registry, with the brick of the old one, which is healed and not filled anew.
+/// A host that lost its data directory rejoins under the same name. The registry treats it as a new
+/// peer that inherits the old peer's brick, which is healed incrementally instead of rebuilt.
 #[test]
 fn a_host_that_lost_its_data_directory_is_probed_and_has_its_brick_again() {
     let cluster = Cluster::three_peers();
@@ -46,11 +46,11 @@ fn a_host_that_lost_its_data_directory_is_probed_and_has_its_brick_again() {
     assert!(said.contains("has the bricks of the old one"), "{said}");
     cluster.assert_healed_and_equal();
     let log = fs::read_to_string(wiped.log()).unwrap();
-    assert!(!log.contains("comparing everything"), "it was filled anew");
+    assert!(!log.contains("comparing everything"), "the brick needed a full heal");
     let status = cluster.mortar("gfs01", "peer status").ok();
     assert!(!status.contains("(Disconnected)"), "{status}");
-    // Until then the registry has no majority without gfs01.
-    let what = "the new peer votes in the place of the old one";
+    // Until the new peer votes, the registry would lose quorum without gfs01.
+    let what = "the new peer replaces the old one as a voter";
     wait_until(Duration::from_secs(20), what, || {
         let status = cluster.host("gfs01").registry_status();
         let members = status.map_or(Vec::new(), |status| status.members);
@@ -67,7 +67,8 @@ fn a_host_that_lost_its_data_directory_is_probed_and_has_its_brick_again() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The disk of a data directory is filled by something else: the registry has room of its own.
+/// Another process fills the data directory's disk. The registry keeps working on its reserved
+/// space.
 #[test]
 fn a_full_disk_of_the_data_directory_stops_nothing() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
@@ -89,7 +90,7 @@ fn a_full_disk_of_the_data_directory_stops_nothing() {
         assert_managed(cluster.host(["gfs01", "gfs02"][round % 2]), 5 + round % 2);
     }
     meter.wait_for_progress();
-    // Also over a restart, which opens the file anew.
+    // The same must hold after a restart, which reopens the registry file.
     full.stop_brickd();
     full.start_brickd();
     assert_managed(full, 7);
@@ -102,19 +103,20 @@ fn a_full_disk_of_the_data_directory_stops_nothing() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Bricks of an unbroken set serve for as long as nothing changes, whoever leads the registry.
+/// A healthy replica set needs no epoch change, so it keeps serving whichever peer leads the
+/// registry.
 #[test]
 fn bricks_serve_while_the_registrys_leader_is_cut_off() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
-    // The witness is to lead: the others are restarted until it does.
+    // Restart the other peers until the witness becomes the leader.
     let witness = cluster.host("gfs03");
-    wait_until(WITHIN, "the witness leads", || {
+    wait_until(WITHIN, "the witness is the leader", || {
         let leader = cluster.leader();
         if leader.name != witness.name {
             leader.stop_brickd();
-            // Started at once it would lead again.
-            wait_until(WITHIN, "another leads", || {
+            // If restarted immediately, the old leader would be re-elected.
+            wait_until(WITHIN, "another peer is the leader", || {
                 cluster.leader().name != leader.name
             });
             leader.start_brickd();
@@ -132,20 +134,20 @@ fn bricks_serve_while_the_registrys_leader_is_cut_off() {
     assert_eq!(
         cluster.volume(VOLUME).sets[0].epoch,
         epoch,
-        "the set changed"
+        "the replica set's epoch changed"
     );
     witness.restore_link();
     assert_managed(witness, 7);
     meter
         .stop()
-        .assert_below(Duration::from_secs(10), "the registry's leader is cut off");
+        .assert_below(Duration::from_secs(10), "the registry leader is partitioned");
     cluster.assert_healed_and_equal();
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
-/// Only the witness is left: it tells what it knows, refuses changes with the reason, and all goes on
-/// when the others are back.
+/// When only the witness is left, it still serves queries and rejects changes with the reason. The
+/// pool resumes when the other peers return.
 #[test]
 fn a_witness_that_is_left_alone_says_so() {
     let cluster = Cluster::three_peers();
@@ -156,8 +158,8 @@ fn a_witness_that_is_left_alone_says_so() {
     }
     let info = cluster.mortar("gfs03", "volume info v01").ok();
     assert!(info.contains("Status: Started"), "{info}");
-    // As soon as it has noticed that who led the registry is gone.
-    wait_until(WITHIN, "a change is refused with the reason", || {
+    // The reason appears once the witness notices that the registry leader is gone.
+    wait_until(WITHIN, "a change is rejected for lack of quorum", || {
         let set = "volume set v01 network.ping-timeout 6";
         let refused = cluster.mortar("gfs03", set).refused();
         refused.contains("no quorum: 1 of 3 voters reachable")
@@ -225,12 +227,12 @@ fn a_pool_of_four_survives_the_loss_of_two_voters_one_after_the_other() {
     let first_voters = voters();
     assert_eq!(first_voters.len(), 3);
     cluster.host(&first_voters[0]).kill_brickd();
-    wait_until(WITHIN, "the learner votes", || {
+    wait_until(WITHIN, "the learner is promoted to voter", || {
         !voters().contains(&first_voters[0])
     });
     cluster.host(&first_voters[1]).kill_brickd();
     assert_managed(cluster.any_peer(), 7);
-    // The former voter takes part again.
+    // The former voter rejoins.
     let returned = cluster.host(&first_voters[0]);
     returned.start_brickd();
     assert_managed(returned, 8);

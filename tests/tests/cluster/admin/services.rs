@@ -1,5 +1,5 @@
-//! Locks and groups for services: a command that runs on one host of several and moves when that host dies, and
-//! who is alive.
+//! Tests of `mortar lock` and `mortar member`: a command that runs on one host at a time and fails
+//! over, and group membership.
 
 use std::fs;
 use std::path::Path;
@@ -13,17 +13,19 @@ use tests::cluster::{
 
 const WITHIN: Duration = Duration::from_secs(60);
 const TTL: Duration = Duration::from_secs(6);
-/// What each of these tests runs once in the whole pool: it says all the time who it is.
+/// The singleton service of these tests: it continuously appends its name to the file `log`.
 const SERVICE: &str = "sh -c 'while :; do echo $0 >>log; sleep 0.05; done' $0; true";
 
-/// `mortar` with exactly these words, on a host, in this folder.
+/// Builds a `mortar` command with exactly the given arguments, to run on `host` in the given
+/// working directory.
 fn mortar(cluster: &Cluster, host: &str, folder: &Path, words: &[&str]) -> Command {
     let mut command = cluster.host(host).command(program("mortar"));
     command.args(words).current_dir(folder);
     command
 }
 
-/// Who has said something, in the order in which they began, each as often as it began anew.
+/// Returns the names of the service instances in the order in which they ran. A name repeats if its
+/// instance ran again after another one.
 fn runs(folder: &Path) -> Vec<String> {
     let log = fs::read_to_string(folder.join("log")).unwrap_or_default();
     let mut runs: Vec<String> = log.lines().map(str::to_owned).collect();
@@ -60,21 +62,22 @@ fn a_locked_command_runs_once_and_moves_when_its_holder_is_gone() {
     let refused = say("gfs02", &["lock", "notebook", "--wait", "0", "--", "true"]).refused();
     assert!(refused.contains("gfs01 holds notebook"), "{refused}");
 
-    // Killed without a word: what it runs goes with it, also what that has started, and its time has to pass.
+    // SIGKILL of the holder also kills the command and its descendants. The lock is free after its
+    // TTL.
     let _two = start("gfs02");
     signal_process(one.pid(), Signal::KILL);
     wait_for_runs(&folder, &["gfs01", "gfs02"]);
-    // The brickd that it asks goes, and then its host's way to all others.
+    // First the holder loses its local brickd, then its host is partitioned from all others.
     cluster.host("gfs02").kill_brickd();
     let three = start("gfs03");
     std::thread::sleep(2 * TTL);
-    assert_eq!(runs(&folder), ["gfs01", "gfs02"], "another peer is asked");
+    assert_eq!(runs(&folder), ["gfs01", "gfs02"], "the holder should renew through another peer");
     cluster.host("gfs02").cut_link();
     wait_for_runs(&folder, &["gfs01", "gfs02", "gfs03"]);
     cluster.host("gfs02").restore_link();
     cluster.host("gfs02").start_brickd();
 
-    // Told to end, it gives the lock back at once.
+    // On SIGTERM the holder releases the lock immediately.
     signal_process(three.pid(), Signal::TERM);
     let ended = three.finish(WITHIN);
     assert_eq!(ended.status.code(), Some(128 + 15), "{}", ended.said());
@@ -82,7 +85,7 @@ fn a_locked_command_runs_once_and_moves_when_its_holder_is_gone() {
 
     let status = |script| say("gfs01", &["lock", "other", "--", "sh", "-c", script]).status;
     assert_eq!(status("exit 7").code(), Some(7));
-    assert!(status("exit 0").success(), "it was given back");
+    assert!(status("exit 0").success(), "the lock was not released");
     let refused = say("gfs01", &["lock", "other", "--", "/no/such/program"]).refused();
     assert!(refused.contains("cannot run /no/such/program"), "{refused}");
     assert_eq!(
@@ -91,7 +94,7 @@ fn a_locked_command_runs_once_and_moves_when_its_holder_is_gone() {
     );
 }
 
-/// A service in a session of its own, which takes a second to shut down.
+/// A service that runs in its own process session and takes a second to shut down.
 const SLOW_SERVICE: &str = "say() { for i in $(seq $1); do echo $0 >>log; sleep 0.05; done; }; \
     trap 'say 20; exit' TERM; say 2000";
 
@@ -147,7 +150,8 @@ fn a_lock_under_nohup_ignores_a_hangup() {
     assert_eq!(tests::cluster::run(command, WITHIN).status.code(), Some(3));
 }
 
-/// Of two peers none can decide alone that the other is gone. The one that is left goes on.
+/// In a two-peer pool, neither peer can declare the other dead on its own. The surviving lock
+/// holder keeps running.
 #[test]
 fn of_two_peers_the_holder_that_is_left_goes_on() {
     let cluster = Cluster::two_hosts();
@@ -165,7 +169,7 @@ fn of_two_peers_the_holder_that_is_left_goes_on() {
     cluster.host("gfs02").power_on();
 }
 
-/// Three containers of one image share a volume. Each has the same two lines.
+/// Three containers of one image share a volume, and each runs the same mount and service commands.
 #[test(requires("dockerd"))]
 fn a_service_moves_between_containers_and_each_knows_who_is_alive() {
     const NAMES: [&str; 3] = ["c1", "c2", "c3"];
@@ -200,30 +204,31 @@ fn a_service_moves_between_containers_and_each_knows_who_is_alive() {
             NAMES[at]
         );
         running.push(Running::start(container.sh_command(&service)));
-        wait_until(WITHIN, "it has joined", || alive(container).len() == at + 1);
+        wait_until(WITHIN, "the container has joined the group", || alive(container).len() == at + 1);
     }
     assert!(containers.iter().all(|container| alive(container) == NAMES));
     wait_for_runs(watcher.path(), &["c1"]);
 
     containers[0].kill();
-    wait_until(WITHIN, "another one takes over", || {
+    wait_until(WITHIN, "another container takes over", || {
         runs(watcher.path()).len() == 2
     });
-    wait_until(WITHIN, "all know who is gone", || {
+    wait_until(WITHIN, "the killed container leaves the member list", || {
         alive(&containers[1]) == NAMES[1..]
     });
-    // A host of the pool dies, perhaps the one that leads the registry: nothing moves.
+    // A pool host dies, possibly the registry leader. The service must not fail over.
     cluster.host("gfs01").power_off();
     std::thread::sleep(2 * TTL);
     let second = runs(watcher.path());
     assert_eq!(second.len(), 2, "{second:?}");
 
-    // The container that serves is cut off from all others. Its server ends before another one begins.
+    // Partition the active container from all others. Its service must stop before another one
+    // starts.
     let at = NAMES.iter().position(|name| second[1] == *name).unwrap();
     let last = NAMES[3 - at];
     containers[at].cable.cut();
     wait_for_runs(watcher.path(), &["c1", NAMES[at], last]);
     containers[at].cable.restore();
-    wait_until(WITHIN, "it is back", || alive(&containers[at]).len() == 2);
+    wait_until(WITHIN, "the partitioned container rejoins", || alive(&containers[at]).len() == 2);
     wait_for_runs(watcher.path(), &["c1", NAMES[at], last]);
 }

@@ -1,5 +1,5 @@
-//! Programs that people run on a file system, each once with all bricks there and once with a brick
-//! killed in the middle and started again; what they made is judged by their own checkers.
+//! Runs common applications on a mount, once with all bricks online and once with a brick killed
+//! and restarted midway. The applications' own checkers verify the results.
 
 mod archives;
 mod databases;
@@ -14,21 +14,21 @@ use std::process::Command;
 use tests::cluster::{Cluster, Mount, Ran, run};
 use tests::outage::{through_an_outage, within};
 
-/// What becomes of the bricks while a program works.
+/// The brick failure, if any, to inject while an application runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bricks {
     Stay,
-    /// brickd of this host is killed in the middle and comes back.
+    /// Kills brickd on the named host midway and restarts it.
     Lose(&'static str),
 }
 
-/// A script in a folder, on the host that has the mount.
+/// Builds a command that runs a shell script in the given directory on the client host.
 fn script(cluster: &Cluster, folder: &Path, text: &str) -> Command {
     cluster.host("client").script(folder, text)
 }
 
-/// Runs a script in the mount to its end; a brick is lost, where one is to be, as soon as the
-/// script has made the file `$MIDDLE`, which lies outside of the volume.
+/// Runs a shell script in the mount to completion. The brick failure, if any, is injected as soon
+/// as the script creates the file `$MIDDLE`, which is outside the volume.
 #[track_caller]
 fn work(cluster: &Cluster, mount: &Mount, bricks: Bricks, text: &str) -> Ran {
     let middle = cluster.folder("signs").join("middle");
@@ -38,7 +38,7 @@ fn work(cluster: &Cluster, mount: &Mount, bricks: Bricks, text: &str) -> Ran {
         Bricks::Stay => {
             let ran = run(command, within());
             assert!(ran.status.success(), "{ran}");
-            assert!(middle.exists(), "the script has no middle: {ran}");
+            assert!(middle.exists(), "the script did not create $MIDDLE: {ran}");
             ran
         }
         Bricks::Lose(victim) => {

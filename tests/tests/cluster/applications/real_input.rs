@@ -1,4 +1,5 @@
-//! Real programs on real input, each once with a brick killed in the middle and started again.
+//! Runs git, tar, rsync, SQLite and cargo on realistic input, each with a brick killed and
+//! restarted midway.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +12,7 @@ use tests::{scale, trees};
 fn shell(script: &str, folder: &Path) -> Command {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", script]).current_dir(folder);
-    // A repository that belongs to another user is cloned all the same.
+    // Allow git to clone a repository owned by another user.
     command.env("GIT_CONFIG_COUNT", "1");
     command
         .env("GIT_CONFIG_KEY_0", "safe.directory")
@@ -97,7 +98,8 @@ fn rsync_says_that_nothing_differs() {
     end(&cluster, mount);
 }
 
-/// Many small transactions, a brick killed among them.
+/// Runs many small SQLite transactions in the given journal mode, and kills a brick once the named
+/// file has grown. Then verifies the database.
 fn sqlite(journal: &str, grows: &str) {
     let transactions = scale::pick(400, 5_000);
     let (cluster, mount) = mounted();
@@ -163,7 +165,7 @@ fn cargo_builds_in_the_mount() {
     end(&cluster, mount);
 }
 
-/// A crate without dependencies, of modules enough for rustc to work in parallel.
+/// Generates a crate without dependencies that has enough modules for rustc to work in parallel.
 fn small_crate(folder: &Path) {
     const MODULES: usize = 40;
     fs::create_dir_all(folder.join("src")).unwrap();

@@ -1,5 +1,6 @@
-//! A mount believes for a second in the names that it knows. Another mount moves these files away and makes new ones,
-//! and right after that a host dies: the first mount must read the new files all the same.
+//! A mount caches dentries for one second. Another mount renames those files and creates new ones
+//! under the old names. The first mount must read the new files, even if a host dies right
+//! afterwards.
 
 use std::fs;
 
@@ -15,7 +16,8 @@ fn new_files_of_old_names_are_read_after_a_failover() {
     cluster.found_sets(&["gfs01", "gfs02"], 2, SETS);
     let [one, two] = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
     for kill in 0..KILLS {
-        // What is made in the root lies in all sets, its names in one.
+        // Files in the root directory are distributed over all sets, but their dentries are in one
+        // set.
         let names: Vec<String> = (0..FILES)
             .map(|file| format!("file{file}-{kill}"))
             .collect();
@@ -32,7 +34,7 @@ fn new_files_of_old_names_are_read_after_a_failover() {
         let victim = cluster.host(["gfs01", "gfs02"][kill % 2]);
         victim.kill_brickd();
         let late: Vec<_> = names.iter().filter(|name| read(name) != "new").collect();
-        assert!(late.is_empty(), "old files after kill {kill}: {late:?}");
+        assert!(late.is_empty(), "stale files were read after kill {kill}: {late:?}");
         victim.start_brickd();
         cluster.wait_healed(VOLUME);
     }
@@ -57,7 +59,7 @@ fn a_long_entry_timeout_does_not_lead_a_write_into_a_renamed_file() {
     for name in names {
         fs::rename(one.join(name), one.join(name).with_extension("saved")).unwrap();
     }
-    // Bricks refuse a lost name for 1.5 s by themselves.
+    // Outlast the 1.5 s during which the bricks themselves reject an invalidated dentry.
     std::thread::sleep(std::time::Duration::from_secs(2));
     fs::read(two.join("seen-again.saved")).unwrap();
     for name in names {

@@ -1,4 +1,4 @@
-//! Mounts with different FUSE loops share their locks.
+//! Locks are enforced between mounts that use different FUSE loops.
 
 use std::fs::{File, TryLockError};
 

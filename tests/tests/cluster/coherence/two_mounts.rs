@@ -1,5 +1,5 @@
-//! Two mounts of one volume: what one does the other sees, and locks hold between them. The rules
-//! are those of docs/two-mounts.md.
+//! Two mounts of one volume: each sees the other's changes, and locks are enforced between them.
+//! The rules are in docs/two-mounts.md.
 
 mod any_mix;
 mod at_once;
@@ -24,9 +24,10 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 use tests::cluster::{Cluster, Mount, wait_until};
 
-/// What close-to-open and timeouts of 1 s allow another mount to be behind, with room.
+/// How long another mount may lag under close-to-open consistency and 1 s cache timeouts, plus a
+/// margin.
 const SEEN_WITHIN: Duration = Duration::from_secs(5);
-/// What takes seconds on a quiet machine.
+/// Timeout for work that takes seconds on an idle machine.
 const END_WITHIN: Duration = Duration::from_secs(120);
 
 /// A volume mounted twice.
@@ -64,10 +65,10 @@ fn ignore_absence(outcome: std::io::Result<()>) -> std::io::Result<()> {
     }
 }
 
-/// Threads that change files end. Where a volume stands still, they would wait for ever.
+/// Joins the threads with a timeout, because they would block forever if the volume hung.
 #[track_caller]
 fn all_end(threads: Vec<JoinHandle<()>>) {
-    wait_until(END_WITHIN, "all threads end", || {
+    wait_until(END_WITHIN, "all threads finish", || {
         threads.iter().all(JoinHandle::is_finished)
     });
     threads
@@ -75,7 +76,7 @@ fn all_end(threads: Vec<JoinHandle<()>>) {
         .for_each(|thread| thread.join().unwrap());
 }
 
-/// A way to lock a whole file.
+/// A function that locks or unlocks a whole file.
 type LockWay = fn(&File, FlockOperation) -> rustix::io::Result<()>;
 
 const BY_FLOCK: LockWay = |file, how| flock(file, how);
@@ -106,8 +107,8 @@ fn two_mounts_see_each_others_changes() {
     });
 }
 
-/// Close-to-open: what was written and closed is read whole by whoever opens afterwards, also when
-/// its kernel knows the size of a moment ago.
+/// Close-to-open consistency: an open sees all data that was written and closed before, even if the
+/// reader's kernel has cached the previous size.
 #[test]
 fn an_open_reads_all_that_the_other_mount_closed_before() {
     const ROUNDS: usize = 100;
@@ -121,7 +122,7 @@ fn an_open_reads_all_that_the_other_mount_closed_before() {
     let mut whole = String::new();
     for round in 0..ROUNDS {
         let (writer, reader) = (&paths[round % 2], &paths[(round + 1) % 2]);
-        // The reader's kernel learns the size as it is before the change.
+        // Make the reader's kernel cache the size before the change.
         assert_eq!(
             fs::metadata(reader).unwrap().len(),
             whole.len() as u64,
@@ -140,8 +141,8 @@ fn an_open_reads_all_that_the_other_mount_closed_before() {
     }
 }
 
-/// A file whose name is gone is not opened by it, however fresh the name is in another kernel's
-/// cache and whoever has the file open: a rollback journal that was removed must not be played back.
+/// An unlinked file cannot be opened by name, even if another kernel has a fresh dentry for it or a
+/// process still has it open. Otherwise a deleted rollback journal could be replayed.
 #[test]
 fn a_name_that_the_other_mount_removed_is_not_opened() {
     const ROUNDS: usize = 20;
@@ -166,7 +167,8 @@ fn a_name_that_the_other_mount_removed_is_not_opened() {
             assert_eq!(fs::read_to_string(two.join(&name)).unwrap(), "new");
         }
         let mut text = String::new();
-        // Who has it open goes on, and may open it again where the name was removed.
+        // Open descriptors keep working, and the mount that unlinked the file can reopen it via
+        // /proc.
         let again = format!("/proc/self/fd/{}", here.as_raw_fd());
         (&here).read_to_string(&mut text).unwrap();
         assert_eq!(text, "old");
@@ -199,8 +201,8 @@ fn locks_hold_between_mounts() {
     drop((held, other));
 }
 
-/// Every brick is started anew, so that nobody knows the lock any more: a write under it that was
-/// under way is not sent again, because another mount may have the lock by now.
+/// All bricks restart, so the lock is lost. An in-flight write under that lock must not be retried,
+/// because another mount may hold the lock by now.
 #[test]
 fn a_write_under_a_lock_that_was_lost_meanwhile_fails() {
     const WITHIN: Duration = Duration::from_secs(60);
@@ -213,10 +215,10 @@ fn a_write_under_a_lock_that_was_lost_meanwhile_fails() {
     let peers = ["gfs01", "gfs02"].map(|host| cluster.host(host));
     peers.iter().for_each(|host| host.kill_brickd());
     let write = std::thread::spawn(move || file.write_all_at(b"1", 0));
-    // Time to be sent; a write that begins later is refused in any case.
+    // Give the write time to be sent. A write that starts later is rejected anyway.
     std::thread::sleep(Duration::from_millis(300));
     peers.iter().for_each(|host| host.start_brickd());
-    wait_until(WITHIN, "the write comes to its end", || write.is_finished());
+    wait_until(WITHIN, "the write returns", || write.is_finished());
     let refused = write.join().unwrap().unwrap_err();
     assert_eq!(Errno::from_io_error(&refused), Some(Errno::IO));
     assert_eq!(fs::read_to_string(&path).unwrap(), "0");

@@ -1,5 +1,5 @@
-//! While a mount is busy, its client and the bricks' hosts keep their CPUs from sleeping deeply;
-//! when it is quiet they may sleep again.
+//! While a mount is busy, the client and the brick hosts keep their CPUs out of deep idle states.
+//! They release the latency limit when the mount is idle.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,8 @@ use tests::cluster::{Cluster, wait_until};
 const DEVICE: &str = "/dev/cpu_dma_latency";
 const WITHIN: Duration = Duration::from_secs(20);
 
-/// Whether a process holds a limit. Its CPUs are those of every host here.
+/// Returns whether process `pid` holds a CPU latency limit. All test hosts share the same CPUs, so
+/// this checks for an open descriptor rather than for the limit in effect.
 fn holds(pid: u32) -> bool {
     let open = fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
     open.flatten()
@@ -24,15 +25,15 @@ fn cpus_are_kept_awake_by_a_busy_mount_and_not_by_a_quiet_one() {
     let other = cluster.mount("client", "gfs01,gfs02:/v01", "cpu-latency=any");
     let bricks = ["gfs01", "gfs02"].map(|host| cluster.host(host).brickd_pid().unwrap());
     let all = [bricks[0], bricks[1], mount.pid()];
-    wait_until(WITHIN, "a busy process lets its CPUs sleep", || {
+    wait_until(WITHIN, "all busy processes hold a CPU latency limit", || {
         for _ in 0..50 {
             fs::write(mount.join("file"), "changed").unwrap();
             fs::write(other.join("other"), "changed").unwrap();
         }
         all.into_iter().all(holds)
     });
-    assert!(!holds(other.pid()), "a mount that may not keeps them awake");
-    wait_until(WITHIN, "a quiet process keeps CPUs awake", || {
+    assert!(!holds(other.pid()), "a mount with cpu-latency=any holds a limit");
+    wait_until(WITHIN, "all idle processes release their CPU latency limit", || {
         !all.into_iter().any(holds)
     });
     mount.unmount();

@@ -1,6 +1,6 @@
-//! `mount -t mortar`, as mount(8) and /etc/fstab do it, with the client installed as
-//! /sbin/mount.mortar. The machine's own /sbin, /etc/fstab and /var/log stay as they are: each
-//! command has others in a mount namespace of its own.
+//! `mount -t mortar` through mount(8) and /etc/fstab, with the client installed as
+//! /sbin/mount.mortar. Each command runs in its own mount namespace with a private /sbin,
+//! /etc/fstab and /var/log, so the test machine's are untouched.
 
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
@@ -11,11 +11,11 @@ use std::time::Duration;
 use tests::cluster::{Cluster, Host, Ran, program, run, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
-/// mount(8): the helper was called wrongly.
+/// Exit status of mount(8): incorrect invocation.
 const USAGE: Option<i32> = Some(1);
-/// mount(8): the mount failed.
+/// Exit status of mount(8): the mount failed.
 const FAILED: Option<i32> = Some(32);
-/// mount(8): with `-a`, some of the mounts succeeded.
+/// Exit status of `mount -a`: only some mounts succeeded.
 const SOME_SUCCEEDED: Option<i32> = Some(64);
 
 /// A host on which Mortar's client is installed.
@@ -30,7 +30,7 @@ impl<'a> Installed<'a> {
     fn on(cluster: &'a Cluster, host: &str) -> Self {
         let (sbin, log) = (cluster.folder("sbin"), cluster.folder("log"));
         let installed = fs::copy(program("mount-mortar"), sbin.join("mount.mortar"));
-        installed.expect("the client as /sbin/mount.mortar");
+        installed.expect("install the client as /sbin/mount.mortar");
         symlink("mount.mortar", sbin.join("mount.fuse.mortar")).unwrap();
         let fstab = cluster.folder("etc").join("fstab");
         fs::write(&fstab, "").unwrap();
@@ -42,7 +42,7 @@ impl<'a> Installed<'a> {
         }
     }
 
-    /// Writes /etc/fstab: lines of spec, mount point and options.
+    /// Writes /etc/fstab from (source, mount point, options) entries.
     fn fstab(&self, lines: &[(&str, &Path, &str)]) {
         let lines = lines.iter().map(|(spec, at, options)| {
             format!("{spec}  {}  mortar  {options}  0 0\n", at.display())
@@ -50,14 +50,14 @@ impl<'a> Installed<'a> {
         fs::write(&self.fstab, lines.collect::<String>()).unwrap();
     }
 
-    /// A folder to mount on.
+    /// Creates a mount point directory on the host and returns its path.
     fn point(&self, name: &str) -> PathBuf {
         let point = self.host.dir.join(name);
         fs::create_dir_all(&point).unwrap();
         point
     }
 
-    /// Runs words, split at blanks.
+    /// Runs a command line, split at whitespace, with the private /sbin, /etc/fstab and /var/log.
     #[track_caller]
     fn run(&self, words: &str) -> Ran {
         let places = [
@@ -67,8 +67,8 @@ impl<'a> Installed<'a> {
         ];
         let binds = places.map(|(place, own)| {
             let place = fs::canonicalize(place)
-                .unwrap_or_else(|error| panic!("this machine's {place}: {error}"));
-            // Private first, or the machine itself would get the other folder too.
+                .unwrap_or_else(|error| panic!("cannot resolve {place} on this machine: {error}"));
+            // Make the mount private first, or the bind mount would propagate to the test machine.
             format!(
                 "mount --make-private \"$(findmnt -no TARGET --target {0})\" && \
                  mount --bind {1} {0} && ",
@@ -85,13 +85,13 @@ impl<'a> Installed<'a> {
 
     fn wait_unmounted(&self, point: &Path) {
         assert_eq!(mount_line(point), None);
-        wait_until(WITHIN, "the client ends after umount", || {
+        wait_until(WITHIN, "the client exits after umount", || {
             self.host.processes().is_empty()
         });
     }
 }
 
-/// The line of a mount point in /proc/mounts.
+/// Returns the line for mount point `point` in /proc/mounts.
 fn mount_line(point: &Path) -> Option<String> {
     let point = point.to_str().unwrap();
     let mounts = fs::read_to_string("/proc/mounts").unwrap();
@@ -122,25 +122,26 @@ fn a_line_of_fstab_is_mounted_and_unmounted() {
     let log = client.log.join("mortar").join(format!("{name}.log"));
     assert!(fs::read_to_string(log).unwrap().contains("is mounted on"));
 
-    // What is mounted already is not mounted again.
+    // An entry that is already mounted is skipped.
     let again = client.run("mount -a -v").ok();
     assert!(again.contains("already mounted"), "{again}");
     client.run(&format!("umount {}", point.display())).ok();
     client.wait_unmounted(&point);
     assert!(!point.join("file").exists());
 
-    // The client is killed: the same command mounts over what is left.
+    // After the client is killed, the same command mounts over the dead mount.
     client.run(&format!("mount {}", point.display())).ok();
     let open = fs::File::open(point.join("file")).unwrap();
     client.host.shut_down();
-    assert!(fs::metadata(&point).is_err(), "the mount still lives");
+    assert!(fs::metadata(&point).is_err(), "the mount still works after the client was killed");
     client.run(&format!("mount {}", point.display())).ok();
     assert_eq!(fs::read_to_string(point.join("file")).unwrap(), "x");
     drop(open);
     client.run(&format!("umount {}", point.display())).ok();
     client.wait_unmounted(&point);
 
-    // By addresses, which no other test has: what is unmounted by its source must be this.
+    // Use addresses, which are unique to this test, so that unmounting by source cannot hit another
+    // test's mount.
     let [one, two] = ["gfs01", "gfs02"].map(|host| cluster.host(host).address);
     let source = format!("{one},{two}:/v01");
     client.fstab(&[(&source, &point, "defaults,_netdev")]);
@@ -185,10 +186,10 @@ fn what_cannot_be_mounted_ends_with_the_status_of_mount_and_a_reason() {
         USAGE,
         "nonsense",
     );
-    // A trial run: everything is read, nothing is mounted.
+    // Dry run: the arguments are parsed, but nothing is mounted.
     client.run(&format!("{mount} -f gfs01:/v01 {at}")).ok();
     assert_eq!(mount_line(&bad), None);
-    // Options that are not known are passed over when asked for.
+    // With `-s` (sloppy), unknown options are ignored.
     client
         .run(&format!("{mount} -s gfs01:/v01 {at} -o nonsense"))
         .ok();
@@ -285,7 +286,7 @@ fn the_options_of_a_line_do_what_they_say() {
     fs::set_permissions(plain.join("file"), Permissions::from_mode(0o640)).unwrap();
     assert_eq!(mode(&quick), 0o640, "with timeouts of 0");
     assert_eq!(mode(&slow), 0o644, "with timeouts of 600 s");
-    wait_until(WITHIN, "the timeouts of 1 s are over", || {
+    wait_until(WITHIN, "the default 1 s timeouts expire", || {
         mode(&ro) == 0o640
     });
     assert_eq!(mode(&slow), 0o644, "with timeouts of 600 s");
@@ -315,13 +316,13 @@ fn a_mount_is_made_read_only_and_writable_again_in_its_place() {
     client.run(&format!("mount {}", point.display())).ok();
     fs::write(point.join("file"), "x").unwrap();
     let has = |flag: &str| {
-        let line = mount_line(&point).expect("it stays mounted");
+        let line = mount_line(&point).expect("the volume stays mounted");
         let flags = line.split(' ').nth(3).unwrap().to_owned();
         flags.split(',').any(|one| one == flag)
     };
     let reader = fs::File::open(point.join("file")).unwrap();
 
-    // By its place alone, and by the type that fstab has.
+    // Remount by mount point only, then with the file system type from fstab.
     for kind in ["", "-t mortar "] {
         let to = |options: &str| {
             let words = format!("mount {kind}-o remount,{options} {}", point.display());

@@ -1,4 +1,4 @@
-//! Inodes are evicted above `inode-limit`, but none that is in use.
+//! Inodes above `inode-limit` are evicted, except those in use.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Clients that reach the hosts by other addresses than the hosts use among themselves, and mounts
-//! made in the mount namespace of another process.
+//! Clients that reach the peers at different addresses than the peers use for each other, and
+//! mounts in another process's mount namespace.
 
 use std::fs;
 use std::process::Command;
@@ -12,7 +12,7 @@ const SOON: Duration = Duration::from_secs(30);
 #[test]
 fn a_client_on_another_network_mounts_and_fails_over() {
     let cluster = Cluster::two_hosts();
-    // 198.18.0.0/15 is for tests between networks; nothing outside of the cluster is reached.
+    // 198.18.0.0/15 is reserved for network testing, and no traffic leaves the cluster.
     for (host, address) in [
         ("gfs01", "198.18.7.1/24"),
         ("gfs02", "198.18.7.2/24"),
@@ -48,7 +48,7 @@ fn a_volume_is_mounted_in_the_namespace_that_mount_names() {
     other.args(["--mount", "--propagation", "private", "sleep", "600"]);
     let other = Running::start(other);
     let namespace = format!("/proc/{}/ns/mnt", other.pid());
-    wait_until(SOON, "the other namespace is there", || {
+    wait_until(SOON, "the other mount namespace exists", || {
         fs::read_link(&namespace).ok() != fs::read_link("/proc/self/ns/mnt").ok()
     });
     let mut mount = client.command(program("mount-mortar"));
@@ -67,7 +67,7 @@ fn a_volume_is_mounted_in_the_namespace_that_mount_names() {
     };
     let at = point.display();
     there(&format!("mountpoint -q {at} && echo there >{at}/file")).ok();
-    assert_eq!(fs::read_dir(&point).unwrap().count(), 0, "mounted here");
+    assert_eq!(fs::read_dir(&point).unwrap().count(), 0, "the volume was mounted in the test's own namespace");
     there(&format!("umount {at}")).ok();
     let mut here = client.command(program("mount-mortar"));
     here.arg("gfs01:/v01").arg(&point).args(["-N", "0"]);

@@ -1,7 +1,7 @@
-//! Promise 8: what an operation costs, in requests to a brick.
+//! Counts the requests to a brick that each file system operation costs.
 //!
-//! The kernel asks for more than an application does: the attributes of the directory, extended
-//! attributes, the end of a descriptor. None of that may reach a brick after a change of one's own.
+//! The kernel sends more requests than the application makes: getattr of the directory, getxattr,
+//! and flush on close. After the mount's own change, none of these may reach a brick.
 
 use std::fs::{self, File, Permissions};
 use std::io::Read;
@@ -18,7 +18,7 @@ fn a_change_is_one_request_beside_the_lookup_of_its_new_name() {
     let counted = Counted::new(1);
     let at = |name: &str| counted.mount.join(name);
     let write = |name: &str| fs::write(at(name), [b'x'; 4096]).unwrap();
-    // The kernel looks the root up once.
+    // Let the kernel fetch the root's attributes before counting.
     fs::metadata(counted.mount.path()).unwrap();
 
     counted.costs(
@@ -28,10 +28,10 @@ fn a_change_is_one_request_beside_the_lookup_of_its_new_name() {
             write("a");
         },
     );
-    counted.costs("the next one", &["Lookup", "Create", "Write"], || {
+    counted.costs("a second create", &["Lookup", "Create", "Write"], || {
         write("b")
     });
-    counted.costs("stat of the directory after it", &[], || {
+    counted.costs("stat of the directory after a create", &[], || {
         fs::metadata(counted.mount.path()).unwrap();
     });
     counted.costs("mkdir", &["Lookup", "Create"], || {
@@ -49,7 +49,7 @@ fn a_change_is_one_request_beside_the_lookup_of_its_new_name() {
     counted.costs("chmod", &["Setattr"], || {
         fs::set_permissions(at("b"), Permissions::from_mode(0o600)).unwrap();
     });
-    counted.costs("rmdir of what is not empty", &["Rmdir"], || {
+    counted.costs("rmdir of a non-empty directory", &["Rmdir"], || {
         fs::remove_dir(at("d")).unwrap_err();
     });
     let asked = counted
@@ -71,7 +71,7 @@ fn what_the_kernel_asks_around_an_operation_stays_in_the_client() {
     counted.costs("stat", &[], || {
         fs::metadata(&path).unwrap();
     });
-    counted.costs("an attribute that is not there", &[], || {
+    counted.costs("getxattr of missing xattrs", &[], || {
         for name in [
             "user.none",
             "security.capability",
@@ -89,10 +89,10 @@ fn what_the_kernel_asks_around_an_operation_stays_in_the_client() {
         assert_eq!(getxattr(&path, "user.there", &mut value[..]), Ok(5));
         assert_eq!(listxattr(&path, &mut value[..]), Ok(11));
     };
-    counted.costs("attributes that are there", &["Getxattr", "Listxattr"], ask);
-    counted.costs("the same again", &[], ask);
+    counted.costs("getxattr and listxattr of an existing xattr", &["Getxattr", "Listxattr"], ask);
+    counted.costs("repeated getxattr and listxattr", &[], ask);
     let file = File::options().write(true).open(&path).unwrap();
-    counted.costs("the end of one descriptor of two", &[], || {
+    counted.costs("close of a duplicated descriptor", &[], || {
         drop(file.try_clone().unwrap());
     });
     counted.costs("fsync", &["Fsync"], || file.sync_all().unwrap());
@@ -104,7 +104,7 @@ fn a_small_file_is_read_with_its_open() {
     fs::write(counted.mount.join("file"), [b'x'; 4096]).unwrap();
     let counted = counted.again();
     let path = counted.mount.join("file");
-    counted.costs("lookup of a name that is not there", &["Lookup"], || {
+    counted.costs("lookup of a missing name", &["Lookup"], || {
         fs::metadata(counted.mount.join("none")).unwrap_err();
     });
     counted.costs("open and read", &["Lookup", "Open+Read"], || {
@@ -113,19 +113,20 @@ fn a_small_file_is_read_with_its_open() {
     let asked = counted.counter.during(|| drop(fs::read(&path).unwrap()));
     assert!(
         asked == ["Open"] || asked == ["Getattr"],
-        "open and read of what the kernel has: {asked:?}"
+        "open and read of a cached file: {asked:?}"
     );
     let mut file = File::open(&path).unwrap();
-    counted.costs("read of what the kernel has", &[], || {
+    counted.costs("read of cached pages", &[], || {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
     });
 }
 
-/// Entries with their attributes that a page holds at least.
+/// Minimum number of entries with attributes in one readdir page.
 const PAGE_ENTRIES_MIN: usize = 50;
 
-/// A folder of this many files on a mount whose kernel knows nothing of them.
+/// Creates a directory with `files` files, and returns it on a fresh mount that has none of them
+/// cached.
 fn folder_of(files: usize) -> (Counted, PathBuf) {
     let counted = Counted::new(1);
     let folder = counted.mount.join("many");
@@ -141,7 +142,7 @@ fn folder_of(files: usize) -> (Counted, PathBuf) {
 
 #[track_caller]
 fn assert_pages_only(asked: &[String], files: usize) {
-    // The first page comes with the open, and once more if the listing began too long after it.
+    // The first page is fetched on open, and again if the listing starts too long after the open.
     let pages = asked.iter().skip_while(|ops| *ops == "Getattr+Readdir");
     let pages: Vec<_> = pages.collect();
     assert!((1..=2).contains(&(asked.len() - pages.len())), "{asked:?}");
@@ -167,7 +168,7 @@ fn a_listing_asks_for_pages_only() {
     assert_eq!(listed, FILES);
     assert!(
         asked == ["Getattr"] || asked == ["Getattr", "Getattr"],
-        "a listing of what has not changed: {asked:?}"
+        "listing of an unchanged directory: {asked:?}"
     );
 }
 

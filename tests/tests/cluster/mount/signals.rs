@@ -1,5 +1,5 @@
-//! What ends by a signal and what does not: SIGHUP opens logs anew, a program that waits for a lost
-//! volume can be killed, and its mount can be unmounted.
+//! Signal handling: SIGHUP reopens the logs, a process blocked on an unavailable volume can be
+//! killed, and such a volume can be unmounted.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tests::cluster::{Cluster, Running, run, signal_process, wait_until};
 
 const SOON: Duration = Duration::from_secs(20);
-/// A killed program is gone within this, whatever it waits for.
+/// Time within which a killed process must exit, whatever it is blocked on.
 const KILLED_WITHIN: Duration = Duration::from_secs(5);
 
 fn says(log: &Path, words: &str) -> bool {
@@ -26,33 +26,33 @@ fn sighup_opens_the_log_anew_and_ends_nobody() {
     let moved = client.dir.join("log/mount-1.log.1");
     fs::rename(&log, &moved).unwrap();
     signal_process(mount.pid(), Signal::HUP);
-    wait_until(SOON, "the mount begins a new log", || {
-        says(&log, "the log file was opened anew")
+    wait_until(SOON, "the client reopens its log", || {
+        says(&log, "reopened the log file")
     });
-    assert!(!says(&moved, "opened anew"));
+    assert!(!says(&moved, "reopen"));
 
     let brickd = cluster.host("gfs01");
     let pid = brickd.brickd_pid();
     brickd.signal_brickd(Signal::HUP);
-    wait_until(SOON, "brickd tells of SIGHUP", || {
+    wait_until(SOON, "brickd logs the SIGHUP", || {
         says(&brickd.log(), "SIGHUP")
     });
     fs::write(mount.join("after"), "SIGHUP").unwrap();
-    assert_eq!(brickd.brickd_pid(), pid, "brickd was started anew");
+    assert_eq!(brickd.brickd_pid(), pid, "brickd was restarted");
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
-/// Kills a program that waits on the mount.
+/// Runs `script`, asserts that it blocks on the mount, and asserts that SIGKILL terminates it.
 fn kill_waiting(cluster: &Cluster, script: &str) {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("exec {script}")]);
     let mut waiting = Running::start(command);
-    // Long enough for its request to be under way and tried again.
+    // Long enough for the request to be sent and retried.
     std::thread::sleep(Duration::from_secs(2));
-    assert!(waiting.is_running(), "`{script}` does not wait");
+    assert!(waiting.is_running(), "`{script}` did not block");
     signal_process(waiting.pid(), Signal::KILL);
-    wait_until(KILLED_WITHIN, "a killed program ends", || {
+    wait_until(KILLED_WITHIN, "the killed process exits", || {
         !waiting.is_running()
     });
     cluster.lives_on();
@@ -83,7 +83,7 @@ fn a_volume_whose_hosts_are_all_gone_can_be_unmounted() {
     for host in ["gfs01", "gfs02"] {
         cluster.host(host).kill_brickd();
     }
-    // The kernel believes the attributes of the root for a second.
+    // The kernel caches the root directory's attributes for one second.
     std::thread::sleep(Duration::from_secs(2));
     kill_waiting(&cluster, &format!("ls -l {}", mount.path().display()));
     kill_waiting(&cluster, &format!("df {}", mount.path().display()));

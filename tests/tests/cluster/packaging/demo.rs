@@ -1,4 +1,4 @@
-//! `mortar demo`: it tells its story, and whatever ends it, nothing of it is left.
+//! `mortar demo` prints all its steps and cleans up however it is terminated.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -12,13 +12,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use tests::cluster::{program, run, wait_until};
 use tests::trees;
 
-/// Longest time the whole demo may take.
+/// Timeout for the whole demo.
 const WITHIN: Duration = Duration::from_secs(180);
-/// Longest time it may take to clean up after Ctrl-C.
+/// Timeout for the cleanup after Ctrl-C.
 const CLEAN_WITHIN: Duration = Duration::from_secs(40);
 const FILES: usize = 200;
 
-/// A demo that runs on a small source tree.
+/// A running `mortar demo` with a small source tree as input.
 struct Demo {
     child: Child,
     stdout: BufReader<ChildStdout>,
@@ -55,12 +55,12 @@ impl Demo {
         }
     }
 
-    /// Reads on until a line with this text has come.
+    /// Reads the demo's stdout until a line contains `text`.
     fn wait_for(&mut self, text: &str) {
         loop {
             let mut line = String::new();
             let read = self.stdout.read_line(&mut line).unwrap();
-            assert!(read > 0, "it ended before {text:?}: {}", self.everything());
+            assert!(read > 0, "the demo exited before printing {text:?}: {}", self.everything());
             self.told.push_str(&line);
             if line.contains(text) {
                 return;
@@ -72,9 +72,9 @@ impl Demo {
         send(self.child.id(), signal);
     }
 
-    /// Waits for its end; returns how it ended and all it said.
+    /// Waits for the demo to exit, and returns its exit status and complete output.
     fn end(&mut self, within: Duration) -> (ExitStatus, String) {
-        wait_until(within, "the demo ends", || {
+        wait_until(within, "the demo exits", || {
             self.child.try_wait().unwrap().is_some()
         });
         let status = self.child.wait().unwrap();
@@ -90,7 +90,7 @@ impl Demo {
         format!("{}{errors}", self.told)
     }
 
-    /// Processes of this demo other than itself.
+    /// Returns the pids of the processes that the demo started.
     fn processes(&self) -> Vec<u32> {
         let own = self.child.id();
         processes_naming(&self.folder)
@@ -105,18 +105,18 @@ impl Demo {
     }
 
     fn assert_nothing_is_left(&self) {
-        assert!(!self.folder.exists(), "its folder is left");
-        assert!(!self.is_mounted(), "its mount is left");
+        assert!(!self.folder.exists(), "the demo directory still exists");
+        assert!(!self.is_mounted(), "the demo volume is still mounted");
         assert_eq!(
             self.processes(),
             Vec::<u32>::new(),
-            "its processes are left"
+            "demo processes are still running"
         );
     }
 }
 
 impl Drop for Demo {
-    /// What a failed test would leave.
+    /// Cleans up the processes and the mount that a failed test would leave behind.
     fn drop(&mut self) {
         for pid in self.processes() {
             send(pid, Signal::KILL);
@@ -133,7 +133,7 @@ fn send(pid: u32, signal: Signal) {
     let _ = pid.map(|pid| kill_process(pid, signal));
 }
 
-/// Processes that have a folder, or something in it, on their command line.
+/// Returns the pids of the processes whose command line contains the given directory's path.
 fn processes_naming(folder: &Path) -> Vec<u32> {
     let entries = fs::read_dir("/proc").unwrap().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -144,7 +144,7 @@ fn processes_naming(folder: &Path) -> Vec<u32> {
     .collect()
 }
 
-/// Runs a demo to its end.
+/// Runs a demo to completion, and asserts that it prints all `steps` and cleans up.
 #[track_caller]
 fn tells(options: &[&str], steps: &[&str]) {
     let mut demo = Demo::start(options);
@@ -162,9 +162,9 @@ fn the_demo_tells_its_story_and_leaves_nothing() {
         "three brickd started",
         "killed brickd on",
         "0 errors in",
-        "healed: nothing is pending",
+        "healed: all replicas are in sync",
         "both bricks are equal, byte for byte",
-        "everything is stopped and removed",
+        "stopped all processes and removed all files",
     ];
     tells(&[], &steps);
 }
@@ -173,7 +173,7 @@ fn the_demo_tells_its_story_and_leaves_nothing() {
 fn with_two_sets_it_shows_files_on_four_bricks() {
     let steps = [
         "4 bricks and a witness",
-        "folders of the root are spread",
+        "directories in the root are distributed",
         "0 errors in",
         "both bricks of each set are equal, byte for byte",
     ];
@@ -203,7 +203,7 @@ fn ctrl_c_at_any_step_leaves_nothing() {
 fn ctrl_c_ends_a_demo_that_hangs() {
     let mut demo = Demo::start(&[]);
     demo.wait_for("mounted on");
-    // Without a quorum and without a brick, the demo's own reads and writes wait.
+    // With no quorum and no brick, the demo's own reads and writes block.
     for pid in demo.processes() {
         let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         if words.split(|byte| *byte == 0).any(|word| word == b"daemon") {
@@ -233,7 +233,7 @@ fn an_ordinary_user_is_given_the_command_line_to_type() {
     const NOBODY: u32 = 65534;
     let base = tempfile::tempdir().unwrap();
     fs::set_permissions(base.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    // The build directory may be private. The name needs quoting.
+    // Copy the binary, because the build directory may be private. Its name requires shell quoting.
     let mortar = base.path().join("nobody's mortar");
     fs::copy(program("mortar"), &mortar).unwrap();
     let mut demo = Command::new(&mortar);

@@ -1,5 +1,5 @@
-//! The founding scenario with real containers: one that mounts by itself, and two that share the
-//! mount of their host with `docker run -v`.
+//! Failover of a two-host volume under real containers: one that mounts the volume itself, and two
+//! that share their host's mount through `docker run -v`.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn a_container_mounts_and_either_host_may_go() {
         let touched = container.sh(&format!("touch /v01/{name}"));
         assert!(
             touched.took < AT_ONCE,
-            "with {down} away, touch took {:?}",
+            "with {down} offline, touch took {:?}",
             touched.took
         );
         touched.ok();
@@ -80,7 +80,7 @@ fn two_containers_share_a_bind_mount_and_no_key_is_lost() {
         })
         .collect();
     let keys = cluster.brick("gfs02").join("authorized_keys");
-    wait_until(Duration::from_secs(30), "both append", || {
+    wait_until(Duration::from_secs(30), "the containers have started appending", || {
         tests::outage::size_of(&keys) > 500
     });
     cluster.host("gfs01").kill_brickd();
@@ -94,7 +94,7 @@ fn two_containers_share_a_bind_mount_and_no_key_is_lost() {
     let mut lines: Vec<&str> = text.lines().collect();
     lines.sort_unstable();
     lines.dedup();
-    assert_eq!(lines.len(), 2 * KEYS, "keys are lost or doubled");
+    assert_eq!(lines.len(), 2 * KEYS, "keys are lost or duplicated");
     assert!(
         lines
             .iter()

@@ -1,5 +1,6 @@
-//! `packaging/Dockerfile` and `packaging/compose.yml` with a real engine. No registry is asked: the
-//! image is built on busybox, and in place of a compiler it finds the programs that are built already.
+//! Tests `packaging/Dockerfile` and `packaging/compose.yml` with a real Docker engine. No image
+//! registry is contacted: the base image is busybox, and a stub for cargo supplies prebuilt
+//! binaries.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -16,12 +17,13 @@ const WITHIN: Duration = Duration::from_secs(120);
 const BUSYBOX: &str = "/bin/busybox";
 const BASE: &str = "busybox-with-programs";
 
-/// Stands for cargo in the image that builds.
+/// Stub for cargo in the build image.
 const CARGO: &str = "#!/bin/sh
 mkdir -p target/release && cp /ready/* target/release/
 ";
 
-/// Each line is written and synced by a process of its own. Says why one was not, and how many there are.
+/// Script that appends and fsyncs each line from a separate process. Prints any errors, then the
+/// number of lines.
 const WRITE: &str = "
     i=0
     until [ -e /tmp/enough ]; do
@@ -31,7 +33,8 @@ const WRITE: &str = "
     echo $i
 ";
 
-/// dockerd in the network of a host that has nothing else, ended with its containers when dropped.
+/// A dockerd in the network namespace of a dedicated host. Dropping it stops the daemon and its
+/// containers.
 struct Engine<'a> {
     cluster: &'a Cluster,
     folder: PathBuf,
@@ -58,7 +61,7 @@ impl<'a> Engine<'a> {
             daemon: Process::start(command, &folder.join("log")),
             folder,
         };
-        wait_until(WITHIN, "dockerd answers", || {
+        wait_until(WITHIN, "dockerd responds", || {
             let says = engine.daemon.log_tail();
             assert!(
                 engine.daemon.is_running(),
@@ -78,7 +81,7 @@ impl<'a> Engine<'a> {
         command
     }
 
-    /// `docker compose` with the file that users are given.
+    /// Builds a `docker-compose` command that uses the shipped compose.yml.
     fn compose(&self, words: &str) -> Command {
         let mut command = self.command("docker-compose", "--file compose.yml");
         command.args(words.split_whitespace());
@@ -90,14 +93,15 @@ impl<'a> Engine<'a> {
         run(self.compose(words), WITHIN)
     }
 
-    /// Runs a script in the container of a service.
+    /// Builds a command that runs `script` in the container of `service`.
     fn sh(&self, service: &str, script: &str) -> Command {
         let mut command = self.compose(&format!("exec -T {service} sh -c"));
         command.arg(script);
         command
     }
 
-    /// Makes the image that the Dockerfile begins and ends with.
+    /// Creates and imports the base image for both the build and the runtime stage of the
+    /// Dockerfile.
     fn import_base(&self) {
         let root = self.cluster.folder("root");
         let place = |from: &Path, to: &str| {
@@ -156,7 +160,7 @@ impl Drop for Engine<'_> {
             let _ = self.compose("logs --tail 40").status();
         }
         let _ = self.compose("kill").output();
-        // What stays is removed with the cluster.
+        // Any leftovers are removed with the cluster.
         self.daemon.signal(Signal::TERM);
         let start = std::time::Instant::now();
         while self.daemon.is_running() && start.elapsed() < WITHIN {
@@ -187,12 +191,12 @@ fn composed_hosts_lose_nothing_with_a_container_and_keep_it_when_all_go() {
     goes_on(0);
     engine.run("kill gfs01").ok();
     goes_on(count());
-    // As at first: the pool is there, and is left as it is.
+    // The same command as at the start: it finds the existing pool and leaves it unchanged.
     engine.run("up --detach").ok();
     goes_on(count());
     ask("touch /tmp/enough");
     let said = writer.finish(WITHIN).ok();
-    let written: usize = said.trim().parse().expect("a number and no failure");
+    let written: usize = said.trim().parse().expect("the writer prints only a line count and no errors");
 
     engine.run("down").ok();
     engine.run("up --detach").ok();

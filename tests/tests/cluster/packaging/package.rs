@@ -1,4 +1,4 @@
-//! The Debian package in a clean Debian: from nothing to a mounted volume of two copies.
+//! Installs the Debian package in a clean Debian system and mounts a volume with two replicas.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +8,11 @@ use std::time::Duration;
 use tests::cluster::{program, run};
 
 const WITHIN: Duration = Duration::from_secs(120);
-/// It downloads and unpacks about 100 packages.
+/// Timeout for debootstrap, which downloads and unpacks about 100 packages.
 const DEBIAN_WITHIN: Duration = Duration::from_secs(600);
 
-/// In namespaces of its own: what it changes is seen by nobody else, and goes with it.
+/// Script that installs and exercises the package. It runs in its own namespaces, so its changes
+/// are private and vanish when it exits.
 const ON_A_HOST: &str = r#"
 set -eu
 hostname gfs01
@@ -41,7 +42,7 @@ exec chroot root sh -euc '
 '
 "#;
 
-/// The smallest Debian of this machine's release, from the mirror that apt uses here.
+/// Bootstraps a minimal Debian of this machine's release into `to`, from the mirror that apt uses.
 fn install_debian(to: &Path) {
     let debootstrap = r#"
         . /etc/os-release
@@ -50,7 +51,7 @@ fn install_debian(to: &Path) {
     "#;
     let mut install = Command::new("sh");
     install.args(["-euc", debootstrap, "sh"]).arg(to);
-    // Debian's tools are not in everybody's PATH.
+    // /usr/sbin and /sbin are not in every user's PATH.
     let path = std::env::var("PATH").unwrap_or_default();
     install.env("PATH", format!("{path}:/usr/sbin:/sbin"));
     run(install, DEBIAN_WITHIN).ok();
@@ -63,7 +64,7 @@ fn a_clean_debian_with_the_package_gets_a_mounted_volume() {
     install_debian(&root);
     assert!(
         !root.join("usr/bin/fusermount3").exists(),
-        "it is not clean"
+        "the minimal system already has fusermount3"
     );
     let mut build = Command::new(concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -71,7 +72,7 @@ fn a_clean_debian_with_the_package_gets_a_mounted_volume() {
     ));
     build.env("BUILD", program("mortar").parent().unwrap());
     build.arg(folder.path());
-    // Small is for those who download it.
+    // Skip compression, which only matters for downloads.
     build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
     let package = run(build, WITHIN).ok();
     assert!(package.ends_with(".deb\n"), "{package}");

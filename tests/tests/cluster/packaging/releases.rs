@@ -1,5 +1,5 @@
-//! What users of an older release keep: volumes that it stored open whole, and its hosts and clients
-//! are understood. An old program is a double here that greets exactly as release 0.1.0 does.
+//! Compatibility with older releases: their stored volumes open intact, and their peers and clients
+//! are accepted. A test double sends the same handshake as release 0.1.0.
 
 use std::fs;
 use std::time::Duration;
@@ -27,7 +27,7 @@ fn what_every_release_stored_opens_whole() {
         let first = stored.manifest.lines().zip(seen.lines()).find(differ);
         assert!(
             stored.manifest == seen,
-            "{} stored something else; the first difference: {first:#?}",
+            "the volume stored by {} differs from its manifest; first difference: {first:#?}",
             stored.release
         );
         cluster.wait_healed(VOLUME);
@@ -55,7 +55,7 @@ fn stored_volumes_stay_small() {
     assert!(bytes <= STORED_BYTES_MAX, "{bytes} bytes");
 }
 
-/// The greeting as 0.1.0 sends it: it says nothing of its program.
+/// Converts a `Hello` to the form that 0.1.0 sends: wire version 1 and no program information.
 fn old(greeting: Hello) -> Hello {
     Hello {
         wire_version: 1,
@@ -95,7 +95,7 @@ fn hosts_and_clients_of_0_1_0_are_understood_and_strangers_are_not() {
         let answer = answer_of(host, &from(role, partner, primary));
         assert_eq!((answer.refusal.as_str(), answer.wire_version), ("", 1));
     }
-    // The core judges these further: in another epoch neither is taken.
+    // These roles pass access control, and the replica core then rejects them for their epoch.
     for role in [Role::Stream, Role::Tail] {
         let answer = answer_of(host, &from(role, partner, primary));
         assert!(answer.refusal.contains("epoch"), "{role:?}: {answer:?}");
@@ -111,24 +111,24 @@ fn hosts_and_clients_of_0_1_0_are_understood_and_strangers_are_not() {
     ] {
         for _ in 0..3 {
             let answer = answer_of(host, &from(role, stranger, primary));
-            assert_eq!(answer.refusal, "this pool knows no such peer", "{role:?}");
+            assert_eq!(answer.refusal, "the connecting peer is not a member of this pool", "{role:?}");
         }
     }
     for role in [Role::Peer, Role::Stream, Role::Tail] {
         let answer = answer_of(host, &from(role, partner, backup));
         assert!(
-            answer.refusal.ends_with("is not on that peer"),
+            answer.refusal.ends_with("does not belong to the connecting peer"),
             "{answer:?}"
         );
     }
     let refused = || {
         let log = fs::read_to_string(host.log()).unwrap();
         let lines = log.lines().filter(|line| {
-            line.contains("a connection is refused") && line.contains(&format!("{stranger:016x}"))
+            line.contains("connection refused by access control") && line.contains(&format!("{stranger:016x}"))
         });
         lines.count()
     };
-    wait_until(SOON, "one line a role in the log", || refused() == 5);
+    wait_until(SOON, "the log has one refusal per role", || refused() == 5);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     fs::write(mount.join("served"), "yes").unwrap();
     cluster.assert_healed_and_equal();

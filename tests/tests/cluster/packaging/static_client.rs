@@ -1,4 +1,4 @@
-//! The programs of `packaging/build-static.sh` on a host that has no C library.
+//! Runs the binaries from `packaging/build-static.sh` on a host without a C library.
 
 use std::fs;
 use std::path::Path;
@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use tests::cluster::{Cluster, run};
 
-/// A link, and a build when the programs are older than their sources.
+/// Timeout for linking, and for a rebuild if the binaries are older than their sources.
 const BUILT_WITHIN: Duration = Duration::from_secs(1800);
 const WITHIN: Duration = Duration::from_secs(60);
 /// Debian's busybox-static.
 const BUSYBOX: &str = "/bin/busybox";
 
-/// In the root's folder and a mount namespace of its own.
+/// Script that mounts the volume from a chroot. It runs in the chroot's directory, in its own mount
+/// namespace.
 const IN_THE_ROOT: &str = r#"
     mount --rbind /dev dev
     mount -t proc proc proc
@@ -46,7 +47,7 @@ fn a_host_without_a_c_library_mounts_by_name() {
     let names = cluster.hosts().iter();
     let names = names.map(|host| format!("{} {}\n", host.address, host.name));
     fs::write(root.join("etc/hosts"), names.collect::<String>()).unwrap();
-    // Modules that no static program has.
+    // Name NSS modules that a static binary cannot load.
     fs::write(root.join("etc/nsswitch.conf"), "hosts: compat ldap\n").unwrap();
     build_into(&root.join("bin"));
 
@@ -63,7 +64,8 @@ fn a_host_without_a_c_library_mounts_by_name() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// In this test's own target folder and with its profile, where all of it is built already.
+/// Builds the static binaries into the given directory. Reuses this test's target directory and
+/// profile, where everything is already compiled.
 fn build_into(folder: &Path) {
     let mut build = Command::new(concat!(
         env!("CARGO_MANIFEST_DIR"),

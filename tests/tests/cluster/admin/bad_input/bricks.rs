@@ -1,4 +1,4 @@
-//! Folders that cannot be bricks.
+//! Paths that `volume create` must reject as bricks.
 
 use std::fs;
 
@@ -66,7 +66,7 @@ fn a_brick_that_is_a_file() {
     let cluster = alone();
     let brick = cluster.host("gfs01").brick_spec("bricks/file");
     fs::write(cluster.host("gfs01").brick("bricks/file"), "x").unwrap();
-    create_is_refused(&cluster, &format!("{brick} force"), "director");
+    create_is_refused(&cluster, &format!("{brick} force"), "not a directory");
 }
 
 #[test]
@@ -89,6 +89,6 @@ fn a_brick_on_a_full_disk() {
 fn a_brick_on_an_unknown_host() {
     let cluster = alone();
     create_is_refused(&cluster, "nowhere:/bricks/one force", "nowhere");
-    // It resolves and runs nothing: still no peer.
+    // gfs02 resolves, but runs no brickd and is not a peer.
     create_is_refused(&cluster, "gfs02:/bricks/one force", "gfs02");
 }

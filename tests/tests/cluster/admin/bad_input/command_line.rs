@@ -1,4 +1,4 @@
-//! Words, options and folders that the commands are given.
+//! Invalid command arguments, option values and data directories.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -18,7 +18,7 @@ fn probes_that_cannot_succeed() {
     }
     let probe = |from: &str, host: &str| cluster.mortar(from, &format!("peer probe {host}"));
     probe("gfs01", "nowhere.invalid").refused();
-    // It resolves, and nothing listens there.
+    // The host name resolves, but nothing listens on the port.
     assert!(
         probe("gfs01", "gfs02")
             .refused()
@@ -81,7 +81,7 @@ fn a_data_directory_that_cannot_be_used() {
     let said = run(host.brickd_command(), SOON).refused();
     assert!(
         said.contains(&PORT.to_string()),
-        "which address is taken is not said: {said}"
+        "the error does not name the port that is in use: {said}"
     );
     drop(taken);
 }

@@ -1,4 +1,4 @@
-//! What comes to the port, and from a port, that is not what should.
+//! Malformed traffic sent to brickd's port, and foreign services listening on that port.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -14,10 +14,10 @@ use tests::frames::{client_hello, hello, primary_of};
 use super::*;
 
 const SOON: Duration = Duration::from_secs(20);
-/// A peer that says nonsense is told apart from a slow one within this time.
+/// Time within which brickd must close a connection that violates the protocol or stalls.
 const CLOSED_WITHIN: Duration = Duration::from_secs(30);
 
-/// brickd still serves after what was done to it.
+/// Asserts that brickd still serves mounts and commands.
 fn still_serves(cluster: &Cluster) {
     let mount = cluster.mount("client", "gfs01:/v01", "");
     fs::write(mount.join("served"), "yes").unwrap();
@@ -25,11 +25,12 @@ fn still_serves(cluster: &Cluster) {
     cluster.mortar("gfs01", "volume info v01").ok();
 }
 
-/// Sends bytes to brickd's port; the connection must be closed by it, whatever it says before.
+/// Sends `bytes` to brickd's port and asserts that brickd closes the connection. Any reply is
+/// ignored.
 fn is_closed_after(host: &Host, bytes: &[u8]) {
     let mut stream = host.connect(SOON).unwrap();
     stream.set_read_timeout(Some(CLOSED_WITHIN)).unwrap();
-    // It may close while this still writes.
+    // brickd may close the connection in the middle of this write.
     let _ = stream.write_all(bytes);
     let mut said = Vec::new();
     match stream.read_to_end(&mut said) {
@@ -37,7 +38,7 @@ fn is_closed_after(host: &Host, bytes: &[u8]) {
         Err(error) => assert_eq!(
             error.kind(),
             std::io::ErrorKind::ConnectionReset,
-            "not closed"
+            "brickd did not close the connection"
         ),
     }
 }
@@ -59,8 +60,8 @@ fn garbage_on_the_port() {
     still_serves(&cluster);
 }
 
-/// A connection that began as one of ours and says no more held a thread for ever: what had come
-/// was looked at again and again, which no read timeout ends.
+/// A connection that stalls after a valid protocol prefix must not occupy a thread forever. Peeking
+/// at the partial data succeeds immediately, so the read timeout never fires.
 #[test]
 fn a_connection_that_stops_after_its_first_byte() {
     let cluster = Cluster::one_host();
@@ -162,8 +163,8 @@ fn a_greeting_for_a_brick_or_volume_that_is_not_here() {
     still_serves(&cluster);
 }
 
-/// Something that is no brickd on gfs02's port while `work` runs: it says `greeting`, then
-/// swallows what comes.
+/// Runs `work` while a foreign service listens on gfs02's brickd port. The service sends a banner
+/// on each connection, then keeps it open and ignores all input.
 fn beside_a_stranger(cluster: &Cluster, greeting: &[u8], work: impl FnOnce()) {
     let host = cluster.host("gfs02");
     let address = SocketAddr::from((host.address, PORT));
@@ -201,7 +202,7 @@ fn a_port_that_talks_something_else() {
             let said = cluster.mortar("gfs01", "peer probe gfs02").refused();
             assert!(said.contains("peer probe: failed: "), "{said}");
             let mount = cluster.host("client").try_mount("gfs02:/v01", "");
-            mount.err().expect("nothing to mount").refused();
+            mount.err().expect("the mount should fail").refused();
         });
     }
     let status = cluster.mortar("gfs01", "peer status").ok();

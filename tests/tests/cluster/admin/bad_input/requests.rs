@@ -1,4 +1,5 @@
-//! Requests that no client of ours sends: slots, late copies, names.
+//! Requests that the real client never sends: out-of-range slots, late duplicates and invalid
+//! names.
 
 use std::fs;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use super::*;
 
 const FAILOVER_WITHIN: Duration = Duration::from_secs(30);
 
-/// Every slot that a client may use remembers its last result, so that a change that comes twice is
-/// made once; one beyond them would not, and is refused.
+/// Every valid slot caches its last reply, so a duplicate request is applied only once. A slot out
+/// of range has no reply cache and is rejected.
 #[test]
 fn every_slot_of_a_session_remembers_and_there_are_no_more() {
     let cluster = Cluster::two_hosts();
@@ -29,8 +30,9 @@ fn every_slot_of_a_session_remembers_and_there_are_no_more() {
     assert!(!cluster.brick("gfs01").join("in no slot").exists());
 }
 
-/// A client was told EEXIST; a copy of that request which comes late, when the name is free, makes
-/// no file: neither at the primary that refused it nor, after a failover, at the next one.
+/// A create fails with EEXIST, and a duplicate of it arrives after the name is unlinked. The
+/// duplicate must not create the file, either on the same primary or on the next one after a
+/// failover.
 #[test]
 fn a_late_copy_of_a_refused_request_changes_nothing() {
     let cluster = Cluster::two_hosts();
@@ -38,7 +40,7 @@ fn a_late_copy_of_a_refused_request_changes_nothing() {
     let primary = cluster.primary(VOLUME);
     let mut client = RawClient::open(primary, &volume);
     assert_eq!(client.create_as((1, 1), b"name"), Some(0));
-    // The copy that is answered is not the first: that one is still on its way.
+    // The retransmission gets the reply while the original request is still in flight.
     let mut again = client.beside(primary, &volume, primary_of(&volume));
     again.say_again();
     assert_eq!(again.create_as((2, 1), b"name"), Some(libc::EEXIST));
@@ -48,13 +50,13 @@ fn a_late_copy_of_a_refused_request_changes_nothing() {
     let mut late = client.beside(survivor, &volume, backup_of(&volume));
     primary.kill_brickd();
     let mut answer = None;
-    wait_until(FAILOVER_WITHIN, "the survivor answers", || {
+    wait_until(FAILOVER_WITHIN, "the new primary replies", || {
         answer = late.create_as((2, 1), b"name");
         answer.is_some()
     });
     assert_eq!(answer, Some(libc::EEXIST));
     assert!(!cluster.brick(&survivor.name).join("name").exists());
-    // The slot goes on as ever.
+    // The slot accepts its next sequence number as usual.
     assert_eq!(late.create_as((2, 2), b"name"), Some(0));
 }
 
@@ -83,7 +85,7 @@ fn names_on_the_wire_that_no_kernel_sends() {
         assert_ne!(
             errno,
             Some(0),
-            "{:?} was made",
+            "{:?} was created",
             String::from_utf8_lossy(name)
         );
     }

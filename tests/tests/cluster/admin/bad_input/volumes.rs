@@ -1,4 +1,4 @@
-//! Volumes and mounts that cannot be.
+//! Invalid volume commands and mount requests.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -57,7 +57,7 @@ fn names_of_volumes() {
     }
     assert!(
         !host.brick("bricks/one/.mortar").exists(),
-        "a refused volume left its brick behind"
+        "a failed volume create left .mortar in the brick"
     );
     let listed = host.mortar("volume list").said();
     assert!(listed.contains("No volumes present"), "{listed}");
@@ -93,7 +93,7 @@ fn an_absent_volume() {
         );
     }
     let mount = cluster.host("client").try_mount("gfs01:/no", "");
-    let said = mount.err().expect("there is no such volume").refused();
+    let said = mount.err().expect("mounting a nonexistent volume should fail").refused();
     assert!(said.contains("no") && said.contains("exist"), "{said}");
 }
 
@@ -102,7 +102,7 @@ fn a_stopped_volume_is_not_mounted() {
     let cluster = Cluster::one_host();
     cluster.mortar("gfs01", "volume stop v01").ok();
     let mount = cluster.host("client").try_mount("gfs01:/v01", "");
-    let said = mount.err().expect("the volume is stopped").refused();
+    let said = mount.err().expect("mounting a stopped volume should fail").refused();
     assert!(said.contains("v01") && said.contains("start"), "{said}");
     cluster.mortar("gfs01", "volume delete v01").ok();
 }
@@ -130,7 +130,7 @@ fn mounts_of_nonsense() {
     assert!(
         options
             .err()
-            .expect("no number")
+            .expect("a non-numeric timeout should fail the mount")
             .refused()
             .contains("attribute-timeout")
     );

@@ -1,4 +1,5 @@
-//! The cures that `volume status`, `peer probe` and refused commands name after rarer faults.
+//! Runs the fixes that `volume status`, `peer probe` and rejected commands suggest after rare
+//! faults.
 
 use std::fs;
 
@@ -6,11 +7,11 @@ use tests::cluster::{CLI_WITHIN, Cluster, Host, VOLUME, run, wait_until};
 
 use super::{SOURCE, WITHIN, assert_serves, commands, with_a_file};
 
-/// Waits for the line of `volume status` with these words.
+/// Waits until a line of `volume status` contains the given text, and returns that line.
 #[track_caller]
 fn note(host: &Host, words: &str) -> String {
     let mut found = None;
-    wait_until(WITHIN, &format!("the status says '{words}'"), || {
+    wait_until(WITHIN, &format!("volume status contains '{words}'"), || {
         let said = host.mortar("volume status v01").said();
         found = said
             .lines()
@@ -21,19 +22,20 @@ fn note(host: &Host, words: &str) -> String {
     found.unwrap()
 }
 
-/// Runs the first command that the text names.
+/// Runs the first `mortar` command quoted in `text`.
 #[track_caller]
 fn follow(host: &Host, text: &str) {
     let named = commands(text);
-    let first = named.first().unwrap_or_else(|| panic!("no cure: {text}"));
+    let first = named.first().unwrap_or_else(|| panic!("no suggested command in: {text}"));
     host.mortar(first).ok();
 }
 
-/// A peer that has just started may not answer yet.
+/// Retries `peer probe` until it succeeds, because a peer that has just started may not respond
+/// yet. Returns the output.
 #[track_caller]
 fn probe(from: &Host, host: &str) -> String {
     let mut said = String::new();
-    wait_until(WITHIN, &format!("{host} joins"), || {
+    wait_until(WITHIN, &format!("{host} joins the pool"), || {
         let ran = from.mortar(&format!("peer probe {host}"));
         said = ran.said();
         ran.status.success()
@@ -55,7 +57,7 @@ fn the_cures_for_a_stopped_or_wrong_brick_work() {
     admin.mortar("volume heal v01 disable").ok();
     assert_serves(&cluster, SOURCE);
     follow(admin, &note(admin, "stopped; "));
-    follow(admin, &note(admin, "heals are switched off"));
+    follow(admin, &note(admin, "self-heal is disabled"));
     cluster.wait_healed(VOLUME);
 
     let refill = format!("volume reset-brick v01 {spec} {spec} commit force");
@@ -64,7 +66,7 @@ fn the_cures_for_a_stopped_or_wrong_brick_work() {
     admin.mortar(&refill).ok();
     cluster.wait_healed(VOLUME);
 
-    // The disk of its partner is mounted in its place.
+    // Simulates the other replica's disk being mounted at this brick's path.
     host.stop_brickd();
     let partner = cluster.primary(VOLUME);
     partner.freeze_brickd();
@@ -99,10 +101,10 @@ fn a_set_that_is_about_to_be_given_up_is_taken_back() {
 
     hosts[2].kill_brickd();
     let mut said = String::new();
-    wait_until(WITHIN, "the brick counts as lost", || {
+    wait_until(WITHIN, "reset-brick treats the brick as lost", || {
         let reset = format!("volume reset-brick v01 {} start", spec(hosts[2]));
         said = hosts[0].mortar(&reset).said();
-        said.contains("takes this back")
+        said.contains("to cancel, run")
     });
     hosts[2].start_brickd();
     follow(hosts[0], &said);
@@ -115,17 +117,17 @@ fn a_volume_that_one_side_has_stopped_is_started_again() {
     let [first, second] = ["gfs01", "gfs02"].map(|name| cluster.host(name));
     second.stop_brickd();
     let mut refused = String::new();
-    wait_until(WITHIN, "the refusal names the recovery", || {
+    wait_until(WITHIN, "the error suggests registry recover", || {
         refused = first
             .mortar("volume set v01 network.ping-timeout 6")
             .refused();
-        refused.contains("goes on without them")
+        refused.contains("continues without them")
     });
     follow(first, &refused);
     first.mortar("volume stop v01").ok();
     second.start_brickd();
     let said = probe(first, "gfs02");
-    assert!(said.contains("was in use on gfs02"), "{said}");
+    assert!(said.contains("was running on gfs02"), "{said}");
     follow(first, &said);
     cluster.wait_healed(VOLUME);
     assert_serves(&cluster, SOURCE);
@@ -178,7 +180,7 @@ fn a_brick_starts_when_its_unreadable_definition_is_removed() {
     host.mortar(&format!("registry restore {}", backup.display()))
         .ok();
 
-    let said = note(host, "definition.json cannot be read");
+    let said = note(host, "cannot read the brick's .mortar/definition.json");
     follow(host, &said);
     fs::remove_file(definition).unwrap();
     commands(&said)[1..]
@@ -197,7 +199,7 @@ fn two_recovered_pools_that_have_both_grown_are_joined() {
     let [first, second, ..] = names.map(|name| cluster.host(name));
     first.drop_between(second);
     for (host, new) in [(first, "gfs03"), (second, "gfs04")] {
-        wait_until(WITHIN, "the lost quorum is noticed", || {
+        wait_until(WITHIN, "registry recover succeeds after the quorum loss", || {
             host.mortar("registry recover --force").status.success()
         });
         cluster.host(new).start_brickd();
@@ -205,9 +207,9 @@ fn two_recovered_pools_that_have_both_grown_are_joined() {
     }
     [first, second].into_iter().for_each(Host::drop_nothing);
     let mut refused = String::new();
-    wait_until(WITHIN, "the probe names the cure", || {
+    wait_until(WITHIN, "peer probe suggests a fix", || {
         refused = first.mortar("peer probe gfs02").refused();
-        refused.contains("was recovered too")
+        refused.contains("was also recovered")
     });
     follow(second, &refused.replace("HOST", "gfs04"));
     probe(first, "gfs02");
@@ -224,7 +226,7 @@ fn a_pool_of_an_older_generation_joins_the_newer_one() {
     let [older, newer, third, fourth, _] = names.map(|name| cluster.host(name));
     older.drop_between(newer);
     let recover_and_grow = |host: &Host, new: &Host| {
-        wait_until(WITHIN, "the lost quorum is noticed", || {
+        wait_until(WITHIN, "registry recover succeeds after the quorum loss", || {
             host.mortar("registry recover --force").status.success()
         });
         new.start_brickd();
@@ -235,7 +237,7 @@ fn a_pool_of_an_older_generation_joins_the_newer_one() {
     fourth.kill_brickd();
     recover_and_grow(newer, fourth);
     [older, newer].into_iter().for_each(Host::drop_nothing);
-    wait_until(WITHIN, "the probe names the cure", || {
+    wait_until(WITHIN, "peer probe suggests a fix", || {
         let refused = older.mortar("peer probe gfs02").refused();
         commands(&refused) == ["peer probe"]
     });
@@ -266,17 +268,17 @@ fn the_cures_for_a_set_that_has_no_disk_to_move_to_work() {
     };
     let second = host.brick_spec("disk-0/second");
     add(&second);
-    assert!(remove(&first, "start").ok().contains("No disk is free"));
+    assert!(remove(&first, "start").ok().contains("will not free a disk"));
     cluster.wait_in_sync(VOLUME);
     remove(&first, "stop").ok();
 
-    // This brick is the root of the largest disk, so there is no place beside it.
+    // This brick is the root of the largest disk, so no sibling brick can be created next to it.
     let disk = host.disk_of_set(1, 1_500);
     fs::remove_dir(host.brick("disk-1/lost+found")).unwrap();
     add(disk.strip_suffix("/brick").unwrap());
     let refused = remove(&first, "start").refused();
     assert_eq!(commands(&refused)[0], "volume add-brick", "{refused}");
     add(&host.disk_of_set(2, 2_500));
-    assert!(!remove(&first, "start").ok().contains("No disk is free"));
+    assert!(!remove(&first, "start").ok().contains("will not free a disk"));
     assert_serves(&cluster, SOURCE);
 }

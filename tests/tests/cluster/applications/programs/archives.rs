@@ -1,4 +1,4 @@
-//! tar, rsync and cp with everything a file can have beside its bytes; git's own housekeeping.
+//! tar, rsync and cp with every kind of file metadata, and git's garbage collection.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -9,7 +9,8 @@ use tests::{scale, trees};
 
 use super::{Bricks, script, work};
 
-/// ACLs, attributes, hard links, holes, special files, odd modes and old times.
+/// Script that creates ACLs, xattrs, hard links, sparse and special files, and unusual modes and
+/// timestamps.
 const RICH: &str = "\
     mkdir acl && touch acl/file && setfacl -m u:1234:rw,g:5678:r acl/file; \
     setfacl -d -m u:1234:rwx acl && mkdir acl/inherits; \
@@ -25,8 +26,9 @@ const RICH: &str = "\
     mkdir times && touch -d '1965-01-02 03:04:05.123456789' times/old; \
     touch -d '2100-06-07 08:09:10.987654321' times/late; touch -d '2001-01-01' times";
 
-/// Everything of a tree but its bytes; times of folders and links as well. A folder does not count its links when
-/// files in it have moved to another replica set.
+/// Script that lists all metadata of a tree, including the timestamps of directories and symlinks.
+/// Link counts of directories are omitted, because a directory does not maintain its count once
+/// files in it have migrated to another replica set.
 const LISTING: &str = "find . -mindepth 1 ! -type d -printf '%P %y %m %U %G %n %s %T@ %l\\n' | sort; \
     find . -mindepth 1 -type d -printf '%P %m %U %G %s %T@\\n' | sort; \
     find . -print0 | sort -z | xargs -0 getfacl -p -n; \
@@ -76,7 +78,7 @@ fn a_rich_tree_is_copied(bricks: Bricks, copy: &str) {
 
 const TAR: &str = "tar -C \"$from\" --acls --xattrs --xattrs-include='*' --sparse -cf - . \
                    | tar -C $to --acls --xattrs --xattrs-include='*' -xpf -";
-/// Without the window rsync leaves a time alone that differs in nanoseconds only.
+/// Without `--modify-window`, rsync does not update an mtime that differs only in nanoseconds.
 const RSYNC: &str = "rsync -aAXHS --modify-window=-1 \"$from/\" $to/";
 const CP: &str = "cp -a --sparse=always \"$from/.\" $to/";
 
@@ -110,7 +112,8 @@ fn cp_keeps_everything_and_a_brick_is_lost() {
     a_rich_tree_is_copied(Bricks::Lose("gfs01"), CP);
 }
 
-/// Commits, repacks and prunes: many small files made, linked, renamed over and removed.
+/// Runs git commit, repack and gc, which create, link, rename and unlink many small files, then
+/// verifies the repository.
 fn git_keeps_house(bricks: Bricks) {
     let commits = scale::pick(8, 100);
     let (cluster, mount) = mounted();

@@ -11,7 +11,8 @@ use tests::sqlite::Sqlite;
 
 use super::{Bricks, script, work};
 
-/// Rows that `who` puts into a table, each in a transaction of its own.
+/// Returns a script that inserts `rows` rows tagged with the writer's name, one transaction per
+/// row.
 fn inserts(who: &str, rows: usize) -> String {
     format!(
         "i=0; while [ $i -lt {rows} ]; do sqlite3 -bail -cmd '.timeout 120000' db \
@@ -40,7 +41,8 @@ fn write_ahead_log_of_two_processes(bricks: Bricks) {
     let rows = scale::pick(60, 1_000);
     let (cluster, mount) = mounted();
     make(&cluster, mount.path(), "wal");
-    // A third that stays connected keeps the log and its shared memory from being removed.
+    // A third connection stays open so that SQLite does not remove the WAL and its shared memory
+    // file.
     let text = format!(
         "mkfifo \"$MIDDLE.hold\"; sqlite3 db <\"$MIDDLE.hold\" & exec 9>\"$MIDDLE.hold\"; \
          echo 'SELECT count(*) FROM t;' >&9; \
@@ -93,8 +95,8 @@ fn sqlite_with_a_rollback_journal_from_two_mounts_and_a_lost_brick() {
     rollback_journal_from_two_mounts(Bricks::Lose("gfs02"));
 }
 
-/// Defines `pg PROGRAM ARGUMENTS`, which runs one of PostgreSQL's programs as its user, and `start`.
-/// The socket lies outside of the volume, so nothing listens on a port.
+/// Returns a shell prelude that defines `start` and `pg PROGRAM ARGUMENTS`, which runs a PostgreSQL
+/// program as the user postgres. The server listens only on a Unix socket outside the volume.
 fn postgres(socket: &Path) -> String {
     format!(
         "bin=$(ls -d /usr/lib/postgresql/*/bin | tail -n 1); \
@@ -106,8 +108,8 @@ fn postgres(socket: &Path) -> String {
     )
 }
 
-/// Money that was moved is neither lost nor made, indexes agree with their tables, and every
-/// transaction that was reported as done is in the history.
+/// Runs pgbench and crashes the server, then checks that the balances add up, the indexes match
+/// their tables, and every committed transaction is in the history table.
 fn postgres_keeps_its_books(bricks: Bricks) {
     let seconds = scale::pick(6, 60);
     let (cluster, mount) = mounted();
@@ -125,8 +127,8 @@ fn postgres_keeps_its_books(bricks: Bricks) {
     let reported: u64 = said
         .trim()
         .parse()
-        .unwrap_or_else(|_| panic!("no count in {said:?}"));
-    assert!(reported > 0, "nothing was done");
+        .unwrap_or_else(|_| panic!("no transaction count in {said:?}"));
+    assert!(reported > 0, "pgbench completed no transactions");
     crash_and_recover(&cluster, &mount, &begin);
     let text = format!(
         "{begin} pg psql -h $sock -qAt postgres -c \"CREATE EXTENSION amcheck; \
@@ -142,7 +144,8 @@ fn postgres_keeps_its_books(bricks: Bricks) {
     end(&cluster, mount);
 }
 
-/// SIGKILL of the server and of all its processes while clients work; then it starts again.
+/// Kills all PostgreSQL server processes with SIGKILL under load, then restarts the server and
+/// checks that it ran crash recovery.
 fn crash_and_recover(cluster: &Cluster, mount: &Mount, begin: &str) {
     let text = format!(
         "{begin} pg pgbench -h $sock -n -c 3 -T 60 postgres >/dev/null 2>&1 & \
@@ -167,15 +170,15 @@ fn postgresql_recovers_from_a_crash_after_a_lost_brick() {
     postgres_keeps_its_books(Bricks::Lose("gfs01"));
 }
 
-/// Every copy is started anew in the middle of a transaction, which loses its lock. A read under it
-/// answers EIO, of which SQLite says that the database is malformed. It is not.
+/// All replicas restart in the middle of a transaction, which loses its lock. A read under the lost
+/// lock fails with EIO. SQLite reports that as a malformed database, but the database is intact.
 #[test(requires("sqlite3"))]
 fn sqlite_that_lost_its_lock_reads_nothing_and_the_database_is_whole() {
     let cluster = Cluster::three_peers();
     let source = "gfs01,gfs02,gfs03:/v01";
     let mount = cluster.mount("client", source, "");
     let other = cluster.mount("client", source, "");
-    // Made over the other mount, and longer than what is read ahead.
+    // Create the database through the other mount, and larger than the readahead window.
     let mut made = Sqlite::start(&other.join("db")).unwrap();
     let rows = made.ask(
         "CREATE TABLE a(n INTEGER); INSERT INTO a VALUES(1); CREATE TABLE b(bytes BLOB); \
@@ -194,7 +197,7 @@ fn sqlite_that_lost_its_lock_reads_nothing_and_the_database_is_whole() {
     bricks.iter().for_each(|host| host.kill_brickd());
     bricks.iter().for_each(|host| host.start_brickd());
     let lost = "locks are lost";
-    wait_until(within(), "the client knows that its lock is lost", || {
+    wait_until(within(), "the client logs the lost lock", || {
         let logs = cluster.host("client").logs();
         let mut texts = logs.iter().map(|log| fs::read_to_string(log).unwrap());
         texts.any(|text| text.contains(lost))
@@ -215,6 +218,6 @@ fn sqlite_that_lost_its_lock_reads_nothing_and_the_database_is_whole() {
     other.unmount();
     cluster.assert_logs_clean(&[Allowed {
         text: lost,
-        why: "the transaction had one",
+        why: "the open transaction held a lock",
     }]);
 }

@@ -1,5 +1,5 @@
-//! Container layers on a shared volume: overlayfs with its lower, upper and work folders on the
-//! mount, two containers from one base.
+//! Container layers on a shared volume: overlayfs with its lower, upper and work directories on the
+//! mount, and two containers that share one base layer.
 
 use std::path::Path;
 
@@ -9,7 +9,8 @@ use tests::{scale, trees};
 
 use super::{Bricks, script, work};
 
-/// What a container does to the files of its image. It must come out as on a plain folder.
+/// Returns a script that modifies an image's files as a container would. The result on overlayfs
+/// must match that in a local directory.
 fn changes(container: usize) -> String {
     format!(
         "find . -name 'Cargo.toml' | while read -r file; do echo 'container {container}' >>\"$file\"; done; \
@@ -25,7 +26,8 @@ fn changes(container: usize) -> String {
     )
 }
 
-/// Names, types, modes, owners, link targets and attributes below this folder; not its contents.
+/// Script that lists the names, types, modes, owners, symlink targets and xattrs below the current
+/// directory.
 const LISTING: &str = "find . -mindepth 1 -printf '%P %y %m %U %G %l\\n' | sort; \
                        find . -print0 | sort -z | xargs -0 getfattr -h -d -m '^user'";
 
@@ -58,7 +60,7 @@ fn two_containers(bricks: Bricks) {
         );
         run(script(&cluster, &plain, &make), within()).ok();
         assert_same(&cluster, &expected, &merged);
-        // Once more as another container host sees it: through a new mount of the layers.
+        // Remount the layers and compare again, to get another container host's view.
         let again = format!(
             "umount merged{container}; mount -t overlay layers -o \
              lowerdir=base,upperdir=up{container},workdir=work{container} merged{container}"

@@ -1,12 +1,12 @@
-//! Load generators that check what they read: fio, dbench, stress-ng.
+//! Load generators that verify their data: fio, dbench and stress-ng.
 
 use tests::outage::{end, mounted};
 use tests::scale;
 
 use super::{Bricks, work};
 
-/// stress-ng's stressors of the class "filesystem" that pass on ext4 and ask nothing of a disk
-/// that only a local one has; CI runs the first of them.
+/// The stress-ng stressors of class "filesystem" that pass on ext4 and need no feature specific to
+/// local disks. CI runs only the first `STRESSORS_OF_CI`.
 const STRESSORS: [&str; 35] = [
     "access",
     "copy-file",
@@ -46,7 +46,7 @@ const STRESSORS: [&str; 35] = [
 ];
 const STRESSORS_OF_CI: usize = 12;
 
-/// Every block that fio wrote is read back and its checksum compared.
+/// Runs fio in several I/O modes, reading back every written block and verifying its checksum.
 fn fio_verifies(bricks: Bricks) {
     let mib = scale::pick(24, 512);
     let (cluster, mount) = mounted();
@@ -84,8 +84,8 @@ fn fio_reads_back_what_it_wrote_and_a_brick_is_lost() {
     fio_verifies(Bricks::Lose("gfs02"));
 }
 
-/// Said when the kernel's semaphore with the key that dbench wants is there already; it goes on
-/// without, and no file system has a part in it.
+/// A harmless dbench message, printed when its System V semaphore key is already in use. dbench
+/// continues without the semaphore, and the file system is not involved.
 const LATE_SEMAPHORE: &str = "failed to create barrier semaphore";
 
 fn dbench_runs(bricks: Bricks) {

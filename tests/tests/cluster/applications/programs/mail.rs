@@ -1,7 +1,7 @@
-//! Maildir: letters are delivered from two mounts and fetched meanwhile, without a lock.
+//! Maildir: messages are delivered through two mounts and fetched concurrently, without locking.
 //!
-//! They are fetched through one mount: a rename to where another mount moved the file a moment ago
-//! is nothing to do for a kernel that still knows the old name (docs/two-mounts.md).
+//! All fetching uses one mount. If another mount has just made the same rename, a kernel that still
+//! caches the old dentry treats the rename as a successful no-op (docs/two-mounts.md).
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,12 +19,12 @@ use super::Bricks;
 
 const AWAY: Duration = Duration::from_secs(2);
 
-/// What a letter says: enough to tell a torn one.
+/// Returns the body of message `name`, with enough content to detect a torn message.
 fn text_of(name: &str) -> String {
     format!("to whom it may concern: {name}\n").repeat(40)
 }
 
-/// Writes a letter to `tmp`, makes it durable, and links it to `new` under the same name.
+/// Writes a message to `tmp`, fsyncs it, and links it into `new` under the same name.
 fn deliver(root: &Path, name: &str) {
     let (tmp, new) = (root.join("tmp").join(name), root.join("new").join(name));
     let mut file = File::options()
@@ -38,7 +38,8 @@ fn deliver(root: &Path, name: &str) {
     fs::remove_file(&tmp).unwrap();
 }
 
-/// Moves what is in `new` to `cur`; another may be quicker. Returns the names this one moved.
+/// Moves the messages in `new` to `cur` and returns their names, skipping any that a concurrent
+/// fetcher moved first.
 fn fetch(root: &Path) -> Vec<String> {
     let names = fs::read_dir(root.join("new"))
         .unwrap()
@@ -58,7 +59,7 @@ fn fetch(root: &Path) -> Vec<String> {
 }
 
 fn letters_are_neither_lost_nor_doubled(bricks: Bricks) {
-    /// Of each mount.
+    /// Delivery threads per mount.
     const POSTMEN: usize = 2;
     const FETCHERS: usize = 2;
     let letters = scale::pick(100, 3_000);
@@ -97,7 +98,7 @@ fn letters_are_neither_lost_nor_doubled(bricks: Bricks) {
             });
         }
         if let Bricks::Lose(victim) = bricks {
-            wait_until(within(), "half of the letters are there", || {
+            wait_until(within(), "half of the messages are delivered", || {
                 delivered.load(Ordering::Relaxed) > POSTMEN * letters
             });
             cluster.host(victim).kill_brickd();
@@ -112,8 +113,8 @@ fn letters_are_neither_lost_nor_doubled(bricks: Bricks) {
     });
     let fetched = fetched.into_inner().unwrap();
     let names: BTreeSet<_> = fetched.iter().collect();
-    assert_eq!(fetched.len(), names.len(), "a letter was fetched twice");
-    assert_eq!(names.len(), 2 * POSTMEN * letters, "a letter was lost");
+    assert_eq!(fetched.len(), names.len(), "a message was fetched twice");
+    assert_eq!(names.len(), 2 * POSTMEN * letters, "a message was lost");
     let kept = |folder: &str| fs::read_dir(roots[0].join(folder)).unwrap().count();
     assert_eq!(["tmp", "new", "cur"].map(kept), [0, 0, names.len()]);
     other.unmount();

@@ -1,4 +1,4 @@
-//! Samba: a server on the mount, its own test suite, and files that clients put and get.
+//! A Samba server that exports the mount, tested with smbtorture and with smbclient transfers.
 
 use std::fs;
 use std::path::Path;
@@ -12,11 +12,11 @@ use tests::outage::{end, mounted, within};
 use super::{Bricks, script, work};
 
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
-/// Of smbtorture, what Samba passes on a bare ext4 too and what asks most of the file system: a folder
-/// that is opened, filled and then listed; byte ranges that are locked; reads at odd places.
+/// The smbtorture suites that stress the file system most and that Samba also passes on plain ext4:
+/// listing a directory filled after it was opened, byte-range locks, and reads at unusual offsets.
 const SUITES: [&str; 4] = ["smb2.dir.find", "smb2.lock", "smb2.read", "smb2.mkdir"];
 
-/// smbd on the host `client`, with a folder as its share `s`, for root with the password `x`.
+/// An smbd on the host `client` that exports a directory as share `s`, to root with password `x`.
 struct Server<'a> {
     cluster: &'a Cluster,
     smbd: Process,
@@ -55,19 +55,19 @@ impl<'a> Server<'a> {
         let add_root = "printf 'x\\nx\\n' | smbpasswd -c smb.conf -a -s root";
         run(script(cluster, &own, add_root), within()).ok();
         let mut command = cluster.host("client").command("smbd");
-        // In a process group of its own, which it ends with itself.
+        // smbd runs in its own process group, which it kills when it exits.
         command.args(["--foreground", "-s"]);
         command.arg(&config);
         let smbd = Process::start(command, &own.join("output"));
         let server = Server { cluster, smbd };
-        wait_until(STARTS_WITHIN, "smbd answers", || {
+        wait_until(STARTS_WITHIN, "smbd responds", || {
             let ls = server.client("smbclient", &["-c", "ls"]);
             run(ls, within()).status.success()
         });
         server
     }
 
-    /// One of Samba's clients at the share.
+    /// Builds a command that runs the Samba client `program` against the share.
     fn client(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = self.cluster.host("client").command(program);
         command.args(["//127.0.0.1/s", "-U", "root%x"]);

@@ -1,4 +1,4 @@
-//! Programs on both mounts do all that can be done to a handful of paths.
+//! Threads on both mounts run random operations of every kind on a handful of paths.
 
 use std::fs::Permissions;
 use std::io::{Error, ErrorKind};
@@ -15,13 +15,13 @@ use super::*;
 
 const THREADS: usize = 10;
 const WORKS_FOR: Duration = Duration::from_secs(12);
-/// Of so many operations, one may say that a directory is not the one it was.
+/// At most one in this many operations may fail with ESTALE because a directory was replaced.
 const OPERATIONS_PER_STALE_MIN: u32 = 200;
 
-/// What a program does with some paths below a mount.
+/// A file system operation on random paths below a mount.
 type Use = fn(&mut Paths) -> std::io::Result<()>;
 
-/// Draws paths of three names, up to three levels deep.
+/// Generates random paths from three names, up to three levels deep.
 struct Paths {
     mount: PathBuf,
     random: StdRng,
@@ -73,7 +73,8 @@ const USES: [(&str, Use); 16] = [
     ("remove all", |paths| fs::remove_dir_all(paths.any())),
 ];
 
-/// What a disk says too of a path that others change.
+/// Returns whether a local file system could also return `error` for a path that is changed
+/// concurrently.
 fn is_of_a_disk(error: &Error) -> bool {
     matches!(
         error.kind(),

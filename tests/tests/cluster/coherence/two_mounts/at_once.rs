@@ -1,6 +1,6 @@
-//! What the second mount sees without any delay: absence is never believed, an open and a lock ask,
-//! a listing that begins is the directory as it is, and whatever changes something is judged by the
-//! primary, not by what a kernel believes.
+//! Changes that the second mount sees immediately. Negative lookups are never cached, open and lock
+//! revalidate, a new listing is always current, and mutations are validated by the primary rather
+//! than against the kernel's cache.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -27,7 +27,7 @@ fn what_need_not_be_believed_is_seen_at_once() {
             missed.push(kind.what);
         }
     }
-    assert!(missed.is_empty(), "not seen at once: {missed:?}");
+    assert!(missed.is_empty(), "not visible immediately: {missed:?}");
     drop(tried);
     pair.end();
 }
@@ -40,13 +40,13 @@ fn overwrite(folder: &Path, bytes: &[u8], at: u64) {
     file.write_all_at(bytes, at).unwrap();
 }
 
-/// Whether a name is there that was not.
+/// Returns a probe that checks whether the entry `new` exists.
 fn there(folder: &Path) -> Watch {
     let path = folder.join("new");
     Box::new(move || fs::symlink_metadata(&path).is_ok())
 }
 
-/// A new listing has exactly these.
+/// Returns a probe that checks whether a fresh listing has exactly the `expected` names.
 fn listed(folder: &Path, expected: &'static [&'static str]) -> Watch {
     let folder = folder.to_owned();
     Box::new(move || {
@@ -64,27 +64,27 @@ fn made() -> Vec<Kind> {
         change,
     };
     vec![
-        make("a file is made", |folder| {
+        make("a file is created", |folder| {
             File::create(folder.join("new")).unwrap();
         }),
-        make("a directory is made", |folder| {
+        make("a directory is created", |folder| {
             fs::create_dir(folder.join("new")).unwrap();
         }),
-        make("a symlink is made", |folder| {
+        make("a symlink is created", |folder| {
             symlink("file", folder.join("new")).unwrap();
         }),
-        make("a FIFO is made", |folder| {
+        make("a FIFO is created", |folder| {
             let mode = Mode::from_raw_mode(0o600);
             mknodat(CWD, folder.join("new"), FileType::Fifo, mode, 0).unwrap();
         }),
-        make("a link is made", |folder| {
+        make("a hard link is created", |folder| {
             fs::hard_link(folder.join("file"), folder.join("new")).unwrap();
         }),
-        make("a file is moved there", |folder| {
+        make("a file is renamed to the name", |folder| {
             fs::rename(folder.join("file"), folder.join("new")).unwrap();
         }),
         Kind {
-            what: "a listing after a file was made",
+            what: "a listing after a file was created",
             before: file,
             know: |folder| listed(folder, &["file", "new"]),
             change: |folder| {
@@ -109,7 +109,7 @@ fn made() -> Vec<Kind> {
 fn opened() -> Vec<Kind> {
     vec![
         Kind {
-            what: "an open reads what was written",
+            what: "an open sees the new data",
             before: file,
             know: |folder| {
                 let path = folder.join("file");
@@ -118,7 +118,7 @@ fn opened() -> Vec<Kind> {
             change: |folder| overwrite(folder, b"AB", 4),
         },
         Kind {
-            what: "an open knows the size",
+            what: "an open sees the new size",
             before: file,
             know: |folder| {
                 let path = folder.join("file");
@@ -142,7 +142,7 @@ fn opened() -> Vec<Kind> {
             change: |folder| overwrite(folder, b"ABCDEFGHIJ", 0),
         },
         Kind {
-            what: "a mapping after another open, of what was stored to a mapping",
+            what: "a mapping sees mmap writes after another open",
             before: file,
             know: |folder| {
                 let path = folder.join("file");
@@ -165,13 +165,13 @@ fn opened() -> Vec<Kind> {
             },
         },
         Kind {
-            what: "bytes and size under flock",
+            what: "data and size under flock",
             before: file,
             know: |folder| under(folder, BY_FLOCK),
             change: |folder| change_under(folder, BY_FLOCK),
         },
         Kind {
-            what: "bytes and size under fcntl",
+            what: "data and size under fcntl",
             before: file,
             know: |folder| under(folder, BY_FCNTL),
             change: |folder| change_under(folder, BY_FCNTL),
@@ -179,7 +179,7 @@ fn opened() -> Vec<Kind> {
     ]
 }
 
-/// The bytes and the size of a file that stays open, under a lock.
+/// Returns a probe that locks a file that stays open, and checks for the new data and size.
 fn under(folder: &Path, lock: LockWay) -> Watch {
     let mut options = File::options();
     let file = options
@@ -210,7 +210,8 @@ fn change_under(folder: &Path, lock: LockWay) {
     lock(&file, FlockOperation::Unlock).unwrap();
 }
 
-/// Does something once: not yet when it is asked whether it is seen before it was done.
+/// Wraps a mutating probe so that its first call, which precedes the change, returns false without
+/// running `act`.
 fn once(mut act: impl FnMut() -> bool + 'static) -> Watch {
     let mut done = false;
     Box::new(move || std::mem::replace(&mut done, true) && act())
@@ -228,7 +229,7 @@ fn judged() -> Vec<Kind> {
     kinds
 }
 
-/// As CAP_NET_RAW is stored.
+/// The `security.capability` value for CAP_NET_RAW.
 const CAPABILITY: [u8; 20] = [1, 0, 0, 2, 0, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 fn exchange(folder: &Path) {
@@ -238,7 +239,7 @@ fn exchange(folder: &Path) {
     fs::rename(folder.join("between"), &other).unwrap();
 }
 
-/// The old file is still there, by another name.
+/// Renames `file` to `old` and creates a new `file`.
 fn put_away(folder: &Path) {
     fs::rename(folder.join("file"), folder.join("old")).unwrap();
     fs::write(folder.join("file"), "new").unwrap();
@@ -251,7 +252,8 @@ fn two_with_xattr(folder: &Path, with: &str) {
     setxattr(folder.join(with), "user.x", b"1", XattrFlags::empty()).unwrap();
 }
 
-/// Changes an attribute of `file`, when both files are known.
+/// Caches the xattrs of both files, and returns a probe that checks whether `act` succeeds on
+/// `file`.
 fn change_xattr(folder: &Path, act: fn(&Path) -> rustix::io::Result<()>) -> Watch {
     for name in ["file", "other"] {
         let _ = getxattr(folder.join(name), "user.x", &mut [0u8; 8][..]);
@@ -263,7 +265,7 @@ fn change_xattr(folder: &Path, act: fn(&Path) -> rustix::io::Result<()>) -> Watc
 fn judged_by_an_old_name() -> Vec<Kind> {
     vec![
         Kind {
-            what: "a link to a file put away meanwhile",
+            what: "link to a file renamed and recreated meanwhile",
             before: file,
             know: |folder| {
                 let (path, saved) = (folder.join("file"), folder.join("saved"));
@@ -276,7 +278,7 @@ fn judged_by_an_old_name() -> Vec<Kind> {
             change: put_away,
         },
         Kind {
-            what: "the same while somebody reads the file",
+            what: "link to a file renamed and recreated meanwhile, while it is open",
             before: file,
             know: |folder| {
                 let (path, saved) = (folder.join("file"), folder.join("saved"));
@@ -289,7 +291,7 @@ fn judged_by_an_old_name() -> Vec<Kind> {
             change: put_away,
         },
         Kind {
-            what: "XATTR_CREATE after two files changed names",
+            what: "XATTR_CREATE after two files swapped names",
             before: |folder| two_with_xattr(folder, "file"),
             know: |folder| {
                 change_xattr(folder, |path| {
@@ -299,7 +301,7 @@ fn judged_by_an_old_name() -> Vec<Kind> {
             change: exchange,
         },
         Kind {
-            what: "XATTR_REPLACE after two files changed names",
+            what: "XATTR_REPLACE after two files swapped names",
             before: |folder| two_with_xattr(folder, "other"),
             know: |folder| {
                 change_xattr(folder, |path| {
@@ -309,13 +311,13 @@ fn judged_by_an_old_name() -> Vec<Kind> {
             change: exchange,
         },
         Kind {
-            what: "removexattr after two files changed names",
+            what: "removexattr after two files swapped names",
             before: |folder| two_with_xattr(folder, "other"),
             know: |folder| change_xattr(folder, |path| removexattr(path, "user.x")),
             change: exchange,
         },
         Kind {
-            what: "chown of a file whose capability went meanwhile",
+            what: "chown of a file whose capability was cleared meanwhile",
             before: |folder| {
                 file(folder);
                 let (path, flags) = (folder.join("file"), XattrFlags::empty());
@@ -331,7 +333,8 @@ fn judged_by_an_old_name() -> Vec<Kind> {
     ]
 }
 
-/// A change by a name goes to the file that has it.
+/// Returns the cases that check that an attribute change by path reaches the file that currently
+/// has that name.
 fn judged_attributes() -> Vec<Kind> {
     let replace = |folder: &Path| {
         fs::write(folder.join("new"), "new").unwrap();
@@ -374,7 +377,7 @@ fn judged_attributes() -> Vec<Kind> {
             change: replace,
         },
         Kind {
-            what: "an xattr of a file replaced meanwhile",
+            what: "setxattr of a file replaced meanwhile",
             before: file,
             know: |folder| {
                 let path = folder.join("file");
@@ -393,7 +396,7 @@ fn judged_attributes() -> Vec<Kind> {
 fn judged_names() -> Vec<Kind> {
     vec![
         Kind {
-            what: "O_EXCL of a file made meanwhile",
+            what: "O_EXCL of a file created meanwhile",
             before: nothing,
             know: |folder| {
                 let path = folder.join("new");
@@ -405,7 +408,7 @@ fn judged_names() -> Vec<Kind> {
             },
         },
         Kind {
-            what: "mkdir of a directory made meanwhile",
+            what: "mkdir of a directory created meanwhile",
             before: nothing,
             know: |folder| {
                 let path = folder.join("new");
@@ -458,7 +461,7 @@ fn judged_names() -> Vec<Kind> {
             change: |folder| fs::remove_file(folder.join("file")).unwrap(),
         },
         Kind {
-            what: "NOREPLACE onto a file made meanwhile",
+            what: "NOREPLACE onto a file created meanwhile",
             before: file,
             know: |folder| {
                 let (path, to) = (folder.join("file"), folder.join("to"));
@@ -493,7 +496,7 @@ fn judged_contents() -> Vec<Kind> {
             },
         },
         Kind {
-            what: "a write into a file cut meanwhile",
+            what: "a write to a file truncated meanwhile",
             before: file,
             know: |folder| {
                 let path = folder.join("file");

@@ -1,10 +1,11 @@
-//! A lock goes with the last descriptor of its open file, and is free when close(2) has returned.
+//! A lock is released with the last descriptor of its open file description, and is free by the
+//! time close(2) returns.
 
 use tests::locks;
 
 use super::*;
 
-/// Rounds of each kind.
+/// Rounds per lock type.
 const ROUNDS: usize = 200;
 
 const BY_OPEN_FILE: LockWay = |file, how| {
@@ -17,8 +18,8 @@ fn open(path: &Path) -> File {
     options.read(true).write(true).open(path).unwrap()
 }
 
-/// The kernel closes without waiting for the file system, so the next taker may be quicker than the
-/// news that the lock is free.
+/// Asserts that `taker` can lock the file right after `holder` has closed it. The kernel does not
+/// wait for the file system on close, so the next lock request can overtake the release.
 #[track_caller]
 fn is_free_after_close(holder: &Path, taker: &Path) {
     let lock = FlockOperation::NonBlockingLockExclusive;
@@ -27,7 +28,7 @@ fn is_free_after_close(holder: &Path, taker: &Path) {
             let (held, next) = (open(holder), open(taker));
             way(&held, lock).unwrap_or_else(|error| panic!("{kind}, round {round}: {error}"));
             if round % 20 == 0 {
-                // Another descriptor of the same open file keeps it.
+                // A duplicated descriptor keeps the lock held.
                 let other = held.try_clone().unwrap();
                 drop(held);
                 assert_eq!(way(&next, lock), Err(Errno::WOULDBLOCK), "{kind}");
@@ -50,7 +51,7 @@ fn a_lock_is_free_for_this_mount_when_its_file_was_closed() {
     pair.end();
 }
 
-/// The holder's client is asked before another one is refused.
+/// The lock holder's client is queried before another client's lock request is denied.
 #[test]
 fn a_lock_is_free_for_another_mount_when_its_file_was_closed() {
     let pair = Pair::new();

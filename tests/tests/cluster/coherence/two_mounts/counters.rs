@@ -6,7 +6,7 @@ use tests::scale;
 
 use super::*;
 
-/// Increments of both mounts together.
+/// Returns the total number of increments across both mounts.
 fn increments() -> u64 {
     scale::pick(1_000, 10_000)
 }
@@ -15,7 +15,7 @@ fn count_under(lock: LockWay) {
     let pair = Pair::new();
     let paths = pair.paths("counter");
     fs::write(&paths[0], "0").unwrap();
-    // Whoever is faster does more of them; both do some.
+    // The faster mount does more of the increments, but both must do some.
     let left = &AtomicU64::new(increments());
     let done = std::thread::scope(|scope| {
         let threads = paths.each_ref().map(|path| {

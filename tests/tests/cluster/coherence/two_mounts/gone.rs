@@ -1,4 +1,4 @@
-//! Directories that one mount removes while the other still knows them.
+//! Directories that one mount removes while the other still caches them.
 
 use std::fs::Permissions;
 use std::io::ErrorKind;
@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 
-/// What a program does with a directory, and what a disk says when it is empty.
+/// An operation on a directory: its name, its function, and its expected result on an empty
+/// directory.
 type Use = (&'static str, fn(&Path) -> std::io::Result<()>, Empty);
 
-/// A kind of object, and what makes one.
+/// A file type's name and a function that creates a file of that type.
 type Made = (&'static str, fn(&Path));
 
 #[derive(Clone, Copy, PartialEq)]
@@ -83,14 +84,15 @@ fn a_directory_is_gone_or_is_the_one_that_was_made_anew() {
                 true => Ok(()),
                 false => Err(ErrorKind::NotFound),
             };
-            assert_eq!(outcome, expected, "{what}, made anew: {made_anew}");
+            assert_eq!(outcome, expected, "{what}, recreated: {made_anew}");
             ignore_absence(fs::remove_dir_all(&here)).unwrap();
         }
     }
     pair.end();
 }
 
-/// A copy fails when a change does not fit what it holds. So none may be ordered in a directory that is gone.
+/// A replica fails if a change does not apply to its state, so the primary must never order a
+/// change in a removed directory.
 #[test(busy, long)]
 fn what_is_made_in_directories_while_they_go_fails_no_copy() {
     const ROUNDS: usize = 1_500;
@@ -102,7 +104,7 @@ fn what_is_made_in_directories_while_they_go_fails_no_copy() {
             let (goes_on, dir) = (goes_on.clone(), pair.two.join("dir"));
             std::thread::spawn(move || {
                 while goes_on.load(Ordering::Relaxed) {
-                    // Whether it succeeds hangs on the moment.
+                    // Success depends on timing.
                     let _ = way(&dir);
                 }
             })
@@ -120,7 +122,7 @@ fn what_is_made_in_directories_while_they_go_fails_no_copy() {
     pair.end();
 }
 
-/// The kernel may still believe in the link, and asks where it leads.
+/// The kernel may still cache the symlink's dentry, and sends a readlink for it.
 #[test]
 fn a_symlink_that_was_replaced_is_not_followed() {
     let pair = Pair::new();
@@ -139,7 +141,7 @@ fn a_symlink_that_was_replaced_is_not_followed() {
         assert_eq!(known.count(), 4);
         fs::rename(folder.join("next"), folder.join("name")).unwrap();
         let read = fs::read_to_string(there.join("name"));
-        assert_eq!(read.unwrap(), "new", "a {kind} in its place");
+        assert_eq!(read.unwrap(), "new", "symlink replaced by a {kind}");
     }
     pair.end();
 }

@@ -1,29 +1,29 @@
-//! How a kind of change is tried.
+//! Table-driven cases that check when a change made through one mount is visible through the other.
 
 use super::*;
 
-/// Looks again through the second mount: whether the change is seen.
+/// A probe that returns whether the change is visible through the second mount.
 pub type Watch = Box<dyn FnMut() -> bool>;
 
-/// A kind of change.
+/// One change to test, with its setup and its probe. Each function receives the case's directory.
 #[derive(Clone)]
 pub struct Kind {
-    /// In words.
+    /// Description for failure messages.
     pub what: &'static str,
-    /// Makes what is there before, through the first mount, in a folder of its own.
+    /// Creates the initial state through the first mount.
     pub before: fn(&Path),
-    /// Gets to know it through the second mount, so that whatever may be cached there is.
+    /// Primes the second mount's caches with the initial state, and returns the probe.
     pub know: fn(&Path) -> Watch,
-    /// Changes it through the first mount.
+    /// Applies the change through the first mount.
     pub change: fn(&Path),
 }
 
-/// There is a file of ten bytes before.
+/// Creates the ten-byte file `file` in the given directory.
 pub fn file(folder: &Path) {
     fs::write(folder.join("file"), "0123456789").unwrap();
 }
 
-/// All kinds in folders of their own, known to the second mount.
+/// Cases that are set up in separate directories and cached by the second mount.
 pub struct Tried<'a> {
     kinds: &'a [Kind],
     folders: Vec<PathBuf>,
@@ -31,7 +31,8 @@ pub struct Tried<'a> {
 }
 
 impl<'a> Tried<'a> {
-    /// Makes what is there before, and gets to know it.
+    /// Sets up each case, primes the second mount's caches, and asserts that no change is visible
+    /// yet.
     pub fn new(pair: &Pair, kinds: &'a [Kind]) -> Self {
         let folders: Vec<_> = (0..kinds.len())
             .map(|number| pair.paths(format!("kind-{number}")))
@@ -42,7 +43,7 @@ impl<'a> Tried<'a> {
         }
         let watches = kinds.iter().zip(&folders).map(|(kind, [_, there])| {
             let mut watch = (kind.know)(there);
-            assert!(!watch(), "{}: seen before it was done", kind.what);
+            assert!(!watch(), "{}: visible before the change", kind.what);
             watch
         });
         Tried {
@@ -52,12 +53,12 @@ impl<'a> Tried<'a> {
         }
     }
 
-    /// Makes one change.
+    /// Applies the change of case `number` through the first mount.
     pub fn change(&self, number: usize) {
         (self.kinds[number].change)(&self.folders[number]);
     }
 
-    /// Whether it is seen.
+    /// Returns whether the change of case `number` is visible through the second mount.
     pub fn is_seen(&mut self, number: usize) -> bool {
         (self.watches[number])()
     }

@@ -1,4 +1,4 @@
-//! A directory is listed by one mount while files come and go through the other.
+//! One mount lists a directory while the other creates and removes files in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -10,7 +10,7 @@ use tests::scale;
 
 use super::*;
 
-/// Files that stay.
+/// Number of files that exist throughout the test.
 const STAYING: usize = 300;
 
 #[test]
@@ -26,7 +26,7 @@ fn a_listing_has_all_that_stays_once_while_others_come_and_go() {
     let (mut listings, mut met) = (0, 0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            // Ended by a panic too: the other side must not wait for ever.
+            // Set the flag on panic too, so that the listing loop does not run forever.
             let _over = Over(&over);
             for number in 0..passing {
                 File::create(here.join(format!("passes-{number}"))).unwrap();
@@ -40,11 +40,11 @@ fn a_listing_has_all_that_stays_once_while_others_come_and_go() {
             listings += 1;
         }
     });
-    assert!(listings > 3 && met > 0, "{listings} listings met {met}");
+    assert!(listings > 3 && met > 0, "{listings} listings saw {met} transient files");
     for number in passing - 50..passing {
         fs::remove_file(here.join(format!("passes-{number}"))).unwrap();
     }
-    assert_eq!(look(&there), 0, "the last listing shows what is gone");
+    assert_eq!(look(&there), 0, "the last listing shows removed files");
     pair.end();
 }
 
@@ -56,7 +56,8 @@ impl Drop for Over<'_> {
     }
 }
 
-/// Lists the folder; returns how many of those that come and go were met.
+/// Lists a directory, asserts that it has no duplicates and every stable file, and returns the
+/// number of transient files seen.
 fn look(folder: &Path) -> usize {
     let mut seen: BTreeMap<OsString, usize> = BTreeMap::new();
     for entry in fs::read_dir(folder).unwrap() {
@@ -72,7 +73,7 @@ fn look(folder: &Path) -> usize {
     seen.len() - STAYING
 }
 
-/// What an open directory holds, listed from its beginning.
+/// Rewinds an open directory and returns the names of its entries.
 fn listed(folder: &File) -> BTreeSet<String> {
     seek(folder, SeekFrom::Start(0)).unwrap();
     let mut buffer = [MaybeUninit::uninit(); 32 << 10];
@@ -86,11 +87,11 @@ fn listed(folder: &File) -> BTreeSet<String> {
     names
 }
 
-/// A listing that begins shows the directory as it is then, however long ago it was opened and
-/// whichever mount has changed it since: a server of files holds its folders open.
+/// A listing from offset 0 shows the current contents, however long the directory has been open and
+/// whichever mount changed it. File servers keep directories open.
 #[test]
 fn a_listing_that_begins_shows_what_is_there() {
-    // One page of names, and several.
+    // One readdir page, and several.
     const SIZES: [usize; 2] = [3, 700];
     let pair = Pair::new();
     for size in SIZES {
@@ -110,7 +111,7 @@ fn a_listing_that_begins_shows_what_is_there() {
                 fs::remove_file(changer.join(&gone)).unwrap();
             }
             assert_eq!(listed(&folder), expected, "{size} files, change {round}");
-            // From whatever was kept of the one before.
+            // This listing may be served from the cache of the previous one.
             assert_eq!(listed(&folder), expected, "{size} files, again {round}");
             let opened = listed(&File::open(&here).unwrap());
             assert_eq!(opened, expected, "{size} files, opened {round}");

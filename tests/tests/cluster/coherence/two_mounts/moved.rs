@@ -1,4 +1,4 @@
-//! Directories that the other mount has moved, found here by their new name.
+//! Access to files and directories that the other mount has renamed.
 
 use std::ffi::CString;
 use std::io::ErrorKind;
@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 
 use super::*;
 
-/// The kernel refuses to learn a directory's new name while it renames from one directory to
-/// another, and the rename of that very directory is such a one.
+/// The kernel refuses to move a directory's dentry to its new name during a cross-directory rename,
+/// and that includes a rename of the directory itself.
 #[test]
 fn a_moved_directory_is_renamed_over_and_moved_on() {
     const ROUNDS: usize = 20;
@@ -44,7 +44,7 @@ fn a_moved_directory_is_renamed_over_and_moved_on() {
     pair.end();
 }
 
-/// Who works in a directory that the other mount moves still has a path.
+/// A process inside a directory that the other mount moves still has a valid path.
 #[test]
 fn a_process_in_a_moved_directory_finds_its_new_path() {
     let pair = Pair::new();
@@ -56,15 +56,15 @@ fn a_process_in_a_moved_directory_finds_its_new_path() {
     assert_eq!(path(), one.join("here/moved"));
     fs::rename(two.join("here/moved"), two.join("there/moved")).unwrap();
     assert!(one.join("there/moved").exists());
-    // Lookups by the same thread, which must not take the name away again.
+    // Further lookups by the same thread must not invalidate the new dentry.
     assert!(!one.join("there/nothing").exists());
     assert_eq!(path(), one.join("there/moved"));
     drop(inside);
     pair.end();
 }
 
-/// The kernel believes in a name for a second. Who writes to a file that the other mount has just put away
-/// makes a new one, and what was put away stays as it was.
+/// The kernel caches dentries for one second. A write by path to a file that the other mount has
+/// just renamed must create a new file and leave the renamed one unchanged.
 #[test]
 fn what_was_moved_away_is_not_written_to() {
     let pair = Pair::new();
@@ -72,7 +72,8 @@ fn what_was_moved_away_is_not_written_to() {
     pair.end();
 }
 
-/// As above. A file of the root may live in another set than its name.
+/// Repeats the previous test on several replica sets, where a file in the root directory may be in
+/// a different set than its dentry.
 #[test]
 fn what_was_moved_away_is_not_written_to_in_a_volume_of_several_sets() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
@@ -95,7 +96,7 @@ fn write_after_moves(one: &Path, two: &Path, names: &[&str]) {
         }),
         ("truncate", |path| {
             let name = CString::new(path.as_os_str().as_bytes()).unwrap();
-            // SAFETY: the path ends with a zero byte.
+            // SAFETY: the path is NUL-terminated.
             match unsafe { libc::truncate(name.as_ptr(), 0) } {
                 0 => panic!("{} was truncated", path.display()),
                 _ => fs::write(path, "new"),
@@ -134,7 +135,7 @@ fn write_after_moves(one: &Path, two: &Path, names: &[&str]) {
     }
 }
 
-/// A file that is open here is opened again through `/proc`, whatever became of its name.
+/// An open file can be reopened through `/proc` after the other mount renames or unlinks it.
 #[test]
 fn a_file_is_opened_again_without_its_name() {
     let pair = Pair::new();

@@ -1,4 +1,4 @@
-//! Both mounts do something to one name or one file at the same time.
+//! Both mounts operate on the same name or file concurrently.
 
 use std::collections::BTreeSet;
 use std::fs::Permissions;
@@ -19,7 +19,7 @@ fn every_record_appended_by_either_mount_is_there_once_and_whole() {
             scope.spawn(move || {
                 let mut log = File::options().append(true).open(path).unwrap();
                 for number in 0..RECORDS {
-                    // Of different lengths, some longer than a page.
+                    // Records vary in length, and some exceed a page.
                     let filling = "x".repeat(number * 37 % 5_000);
                     let record = format!("{who} {number} {filling}\n");
                     assert_eq!(log.write(record.as_bytes()).unwrap(), record.len());
@@ -34,7 +34,7 @@ fn every_record_appended_by_either_mount_is_there_once_and_whole() {
             let mut words = line.split(' ');
             let mut number = || words.next().unwrap().parse::<usize>().unwrap();
             let (who, number) = (number(), number());
-            assert_eq!(number, next[who], "out of order, lost or doubled");
+            assert_eq!(number, next[who], "a record is out of order, lost or duplicated");
             assert_eq!(words.next().unwrap().len(), number * 37 % 5_000, "torn");
             next[who] += 1;
         }
@@ -43,7 +43,7 @@ fn every_record_appended_by_either_mount_is_there_once_and_whole() {
     pair.end();
 }
 
-/// What both try in a round.
+/// The operation that both mounts attempt, given the mount point and the round number.
 type Way = fn(&Path, usize) -> std::io::Result<()>;
 
 #[test]
@@ -59,8 +59,9 @@ fn of_two_who_create_move_or_make_exclusively_one_wins() {
             fs::create_dir(mount.join(format!("folder-{round}")))
         }),
         ("rename", |mount, round| {
-            // To a name of its own: where both names hold one object, as the kernel believes for a
-            // second, a rename succeeds and does nothing.
+            // Each mount uses its own target name. With a shared one, cached dentries could show
+            // the same inode under both names for a second, and the rename would succeed as a
+            // no-op.
             let to = format!(
                 "to/{}-{round}",
                 mount.display().to_string().replace('/', "_")
@@ -98,8 +99,8 @@ fn of_two_who_create_move_or_make_exclusively_one_wins() {
     pair.end();
 }
 
-/// Configuration files, Maildir, package managers: a reader finds the old or the new file, whole,
-/// never none, and never goes back to an older one.
+/// Atomic replacement as used for configuration files, Maildir and package managers: a reader
+/// always finds a complete old or new file, and never an older version than it has already seen.
 #[test]
 fn a_file_that_is_replaced_by_rename_is_always_there_and_never_older() {
     const ROUNDS: usize = 400;
@@ -117,10 +118,10 @@ fn a_file_that_is_replaced_by_rename_is_always_there_and_never_older() {
         });
         let (mut last, mut seen) = (0, BTreeSet::new());
         while !writer.is_finished() {
-            let read = fs::read_to_string(&there).expect("it is always there");
+            let read = fs::read_to_string(&there).expect("the file always exists");
             let round: usize = read.split(' ').next().unwrap().parse().unwrap();
-            assert!(read == text(round), "a mixture of two: {read}");
-            assert!(round >= last, "{round} after {last}");
+            assert!(read == text(round), "a mixture of two versions: {read}");
+            assert!(round >= last, "read version {round} after version {last}");
             last = round;
             seen.insert(round);
         }
@@ -144,7 +145,7 @@ fn a_file_removed_by_the_other_mount_lives_while_it_is_open() {
     let mut bytes = [0; 20];
     let len = open.read_at(&mut bytes, 0).unwrap();
     assert_eq!(&bytes[..len], b"as it was!");
-    wait_until(SEEN_WITHIN, "no link is left", || {
+    wait_until(SEEN_WITHIN, "the link count drops to 0", || {
         open.metadata().unwrap().nlink() == 0
     });
     open.set_len(2).unwrap();
@@ -152,16 +153,17 @@ fn a_file_removed_by_the_other_mount_lives_while_it_is_open() {
     assert_eq!(open.read_at(&mut bytes, 0).unwrap(), 2);
     assert_eq!(fs::read_to_string(&here).unwrap(), "another");
     drop(open);
-    wait_until(SEEN_WITHIN, "the name holds the other file", || {
+    wait_until(SEEN_WITHIN, "the name refers to the new file", || {
         fs::read_to_string(&there).is_ok_and(|text| text == "another")
     });
     pair.end();
 }
 
-/// What a program does with a path.
+/// A file system operation on a path.
 type Use = fn(&Path) -> std::io::Result<()>;
 
-/// Uses of a path, each of which a disk carries out or refuses with ENOENT while others change what the path holds.
+/// Operations that, on a local file system, either succeed or fail with ENOENT while the file at
+/// the path is replaced concurrently.
 const USES: [(&str, Use); 7] = [
     ("open", |path| File::open(path).map(drop)),
     ("read", |path| fs::read(path).map(drop)),

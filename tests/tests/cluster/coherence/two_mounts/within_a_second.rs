@@ -1,5 +1,5 @@
-//! What the second mount's kernel has been told it believes for a second, and not longer: names,
-//! attributes, extended attributes and ACLs, and the pages of a file that stays open.
+//! The second mount's kernel caches state for at most one second: dentries, attributes, xattrs,
+//! ACLs, and the pages of a file that stays open.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::time::Instant;
@@ -13,7 +13,7 @@ use tests::users::User;
 use super::kinds::{Kind, Tried, Watch, file};
 use super::*;
 
-/// The default of entry-timeout and attribute-timeout, and a tick of the kernel's clock.
+/// The default `entry-timeout` and `attribute-timeout`, plus one kernel clock tick.
 const BELIEVED: Duration = Duration::from_millis(1_000 + 20);
 const USER: User = User::ordinary(1001, 1001);
 
@@ -36,7 +36,7 @@ fn what_was_known_before_is_believed_for_a_second_and_no_longer() {
         .filter(|number| !tried.is_seen(*number))
         .map(|number| kinds[number].what)
         .collect();
-    assert!(missed.is_empty(), "not seen after {BELIEVED:?}: {missed:?}");
+    assert!(missed.is_empty(), "not visible after {BELIEVED:?}: {missed:?}");
     drop(tried);
     pair.end();
 }
@@ -46,7 +46,8 @@ fn two_files(folder: &Path) {
     fs::write(folder.join("other"), "other").unwrap();
 }
 
-/// Watches what stat(2) says of `file`.
+/// Returns a function that builds a probe, which applies `changed` to the lstat(2) result of the
+/// test file.
 fn stat(changed: fn(&fs::Metadata) -> bool) -> impl Fn(&Path) -> Watch {
     move |folder: &Path| {
         let path = folder.join("file");
@@ -59,7 +60,7 @@ fn gone(folder: &Path) -> Watch {
     Box::new(move || !path.exists())
 }
 
-/// Another object has the name.
+/// Returns a probe that checks whether the test file's name refers to a different inode.
 fn replaced(folder: &Path) -> Watch {
     let path = folder.join("file");
     let ino = move || fs::symlink_metadata(&path).unwrap().ino();
@@ -124,7 +125,7 @@ fn names() -> Vec<Kind> {
             },
         },
         Kind {
-            what: "a directory above is moved",
+            what: "the parent directory is renamed",
             before: |folder| {
                 fs::create_dir(folder.join("a")).unwrap();
                 file(&folder.join("a"));
@@ -153,7 +154,7 @@ fn plain_attributes() -> Vec<Kind> {
             },
         },
         Kind {
-            what: "chmod that takes a right away",
+            what: "chmod that revokes access",
             before: file,
             know: |folder| {
                 let path = folder.join("file");
@@ -194,13 +195,13 @@ fn plain_attributes() -> Vec<Kind> {
             change: |folder| truncate(folder, 3),
         },
         Kind {
-            what: "a link more",
+            what: "a hard link is added",
             before: file,
             know: |folder| stat(|meta| meta.nlink() == 2)(folder),
             change: |folder| fs::hard_link(folder.join("file"), folder.join("link")).unwrap(),
         },
         Kind {
-            what: "a link less",
+            what: "a hard link is removed",
             before: |folder| {
                 file(folder);
                 fs::hard_link(folder.join("file"), folder.join("link")).unwrap();
@@ -209,7 +210,7 @@ fn plain_attributes() -> Vec<Kind> {
             change: |folder| fs::remove_file(folder.join("link")).unwrap(),
         },
         Kind {
-            what: "no link of an open file",
+            what: "an open file is unlinked",
             before: file,
             know: |folder| {
                 let file = File::open(folder.join("file")).unwrap();
@@ -218,7 +219,7 @@ fn plain_attributes() -> Vec<Kind> {
             change: |folder| fs::remove_file(folder.join("file")).unwrap(),
         },
         Kind {
-            what: "a folder in a folder",
+            what: "a subdirectory is created",
             before: |folder| fs::create_dir(folder.join("file")).unwrap(),
             know: |folder| stat(|meta| meta.nlink() == 3)(folder),
             change: |folder| fs::create_dir(folder.join("file/below")).unwrap(),
@@ -248,7 +249,7 @@ fn extended_attributes() -> Vec<Kind> {
             change: |folder| set(folder, b"1"),
         },
         Kind {
-            what: "another value of an xattr",
+            what: "an xattr is changed",
             before: |folder| {
                 file(folder);
                 set(folder, b"1");
@@ -257,7 +258,7 @@ fn extended_attributes() -> Vec<Kind> {
             change: |folder| set(folder, b"2"),
         },
         Kind {
-            what: "no xattr any more",
+            what: "an xattr is removed",
             before: |folder| {
                 file(folder);
                 set(folder, b"1");
@@ -266,7 +267,7 @@ fn extended_attributes() -> Vec<Kind> {
             change: |folder| removexattr(folder.join("file"), NAME).unwrap(),
         },
         Kind {
-            what: "an ACL that gives a right",
+            what: "an ACL that grants access",
             before: |folder| {
                 file(folder);
                 let mode = fs::Permissions::from_mode(0o600);
@@ -291,7 +292,7 @@ fn extended_attributes() -> Vec<Kind> {
     ]
 }
 
-/// u::rw,u:1001:r,g::-,m::r,o::-
+/// Stores the ACL `u::rw,u:1001:r,g::-,m::r,o::-` in the xattr `name` of `path`.
 fn set_acl(path: &Path, name: &str) {
     let entries: [(u16, u16, u32); 5] = [
         (1, 6, u32::MAX),
@@ -309,7 +310,8 @@ fn set_acl(path: &Path, name: &str) {
     setxattr(path, name, &bytes, XattrFlags::empty()).unwrap();
 }
 
-/// Watches the bytes of `file` through a descriptor that stays open.
+/// Returns a probe that reads the test file through a descriptor that stays open, and compares the
+/// data with `expected`.
 fn open_file(folder: &Path, expected: &'static [u8]) -> Watch {
     let file = File::open(folder.join("file")).unwrap();
     Box::new(move || {
@@ -338,7 +340,7 @@ fn truncate(folder: &Path, len: u64) {
 fn contents() -> Vec<Kind> {
     vec![
         Kind {
-            what: "other bytes in an open file",
+            what: "an open file is overwritten in place",
             before: file,
             know: |folder| open_file(folder, b"01AB456789"),
             change: |folder| {
@@ -356,13 +358,13 @@ fn contents() -> Vec<Kind> {
             change: |folder| append(folder, "more"),
         },
         Kind {
-            what: "an open file is cut",
+            what: "an open file is truncated",
             before: file,
             know: |folder| open_file(folder, b"0123"),
             change: |folder| truncate(folder, 4),
         },
         Kind {
-            what: "an open file is written anew",
+            what: "an open file is truncated and rewritten",
             before: file,
             know: |folder| open_file(folder, b"new"),
             change: |folder| fs::write(folder.join("file"), "new").unwrap(),
@@ -370,13 +372,14 @@ fn contents() -> Vec<Kind> {
     ]
 }
 
-/// With each new name the kernel is told attributes again, and would keep the ACL that it has.
+/// Each lookup of a new hard link refreshes the inode's attributes, so the kernel would keep its
+/// cached ACL indefinitely.
 #[test]
 fn a_right_that_was_taken_away_is_gone_also_while_the_file_gets_new_names() {
     let pair = Pair::new();
     let name = "system.posix_acl_access";
     let give_right = |to| {
-        // Owner, this user, group, mask, others.
+        // Owner, named user, group, mask, other.
         let entries = [
             (1, 6, NOBODY),
             (2, 4, to),
@@ -408,7 +411,7 @@ fn a_right_that_was_taken_away_is_gone_also_while_the_file_gets_new_names() {
         let may = reads(&link);
         assert!(
             !may || asked < BELIEVED,
-            "after {asked:?} and {round} links"
+            "still readable after {asked:?} and {round} links"
         );
         if asked > 3 * BELIEVED {
             break;

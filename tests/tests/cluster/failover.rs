@@ -1,4 +1,4 @@
-//! Killed, frozen and partitioned hosts and clients.
+//! Failover tests: killed, frozen and partitioned hosts and clients.
 
 mod client_death;
 mod client_eviction;

@@ -1,5 +1,5 @@
-//! The cluster fault suite: seeded faults on real processes and mounts, and a record of what
-//! programs were told that must hold ([`tests::faults`]).
+//! The cluster fault suite: injects seeded faults into real processes and mounts, and checks the
+//! recorded results of all operations against the guarantees ([`tests::faults`]).
 //!
 //! It runs a fixed number of rounds. `MORTAR_FAULT_SECONDS=3600` runs for an hour instead. The seed
 //! is printed: `MORTAR_FAULT_SEED=N` repeats its plan, and `MORTAR_FAULT_ROUND=M` one round of it.
@@ -15,20 +15,20 @@ use tests::faults::sets::{self, Counts};
 use tests::faults::{Rig, Summary};
 use tests::{report, scale};
 
-/// Rounds of an ordinary run. The last one is on three replicas.
+/// Number of rounds in an ordinary run. The last one uses three replicas.
 const ROUNDS: u64 = FIRST_ROUNDS + 1;
-/// Histories of two hosts without a witness in an ordinary run.
+/// Number of histories of two hosts without a witness in an ordinary run.
 const APART_ROUNDS: u64 = 3;
-/// Histories at a time: most of each is waiting.
+/// Number of histories that run concurrently. Each spends most of its time waiting.
 const AT_ONCE: u64 = 3;
-/// Rounds on each of the first two clusters: of two copies, and of three.
+/// Number of rounds on each of the first two clusters, which have two and three replicas.
 const FIRST_ROUNDS: u64 = 2;
-/// Rounds on one cluster later on before the hosts are made anew.
+/// Number of rounds on each later cluster before its hosts are recreated.
 const ROUNDS_A_CLUSTER: u64 = 5;
-/// Every so many clusters one has three copies.
+/// One in this many clusters has three replicas.
 const THREE_COPIES_EVERY: u64 = 3;
 
-/// Which rounds run.
+/// Selects the rounds to run.
 #[derive(Clone, Copy)]
 enum Extent {
     Rounds(u64),
@@ -61,7 +61,7 @@ impl Extent {
     }
 }
 
-/// Which cluster a round runs on, and how many copies that has.
+/// Returns the index of the cluster that `round` runs on, and that cluster's replica count.
 fn cluster_of(round: u64) -> (u64, usize) {
     let number = match round / FIRST_ROUNDS {
         first @ 0..2 => first,
@@ -94,7 +94,7 @@ fn no_promise_is_broken_by_what_happens_to_hosts() {
         let Some((_, rig)) = &rig else { continue };
         match rig.round(seed, round) {
             Ok(summary) => {
-                report::say(&format!("round {round} holds: {}", summary.line()));
+                report::say(&format!("round {round} passed: {}", summary.line()));
                 total.add(&summary);
             }
             Err(failed) => panic!("round {round}: {failed}"),
@@ -114,21 +114,23 @@ fn no_promise_is_broken_by_what_happens_to_hosts() {
     );
 }
 
-/// Two hosts without a witness go on alone, are started anew, lose their power, are recovered.
+/// Two hosts without a witness continue standalone, restart, lose power and are recovered.
 #[test(long, busy)]
 fn what_was_synced_is_kept_when_two_hosts_go_on_alone() {
     let total = histories(APART_ROUNDS, apart::run, Told::add);
     assert!(total.synced > 0, "nothing was tested");
 }
 
-/// Skewed clocks, killed callers, cuts between sets, an old registry, a set restored or lost.
+/// Covers clock skew, killed callers, partitions between replica sets, a rolled-back registry, and
+/// a restored or lost replica set.
 #[test(requires(FAKETIME), long)]
 fn faults_between_sets_destroy_nothing() {
     let total = histories(1, sets::run, Counts::add_all);
     assert!(total.of("operations") > 0, "nothing was tested");
 }
 
-/// Runs independent histories, some at a time, until one fails.
+/// Runs independent histories concurrently, `rounds` of them by default, and returns their combined
+/// totals. Stops and panics if one fails.
 fn histories<Total: Default + Display + Send>(
     rounds: u64,
     run: fn(u64, u64) -> Result<Total, String>,
@@ -156,7 +158,7 @@ fn histories<Total: Default + Display + Send>(
                 ),
                 Err(why) => {
                     replay.say();
-                    // Said at once: a history beside this one may panic.
+                    // Report immediately, because a concurrent history may panic.
                     report::say(&format!("history {round}: {why}"));
                     lock_failures().push(format!("history {round}: {why}"));
                 }
@@ -177,7 +179,7 @@ fn histories<Total: Default + Display + Send>(
     total
 }
 
-/// Says how a failure is repeated.
+/// Prints the settings that reproduce a round, also when dropped during a panic.
 struct Replay {
     seed: u64,
     round: u64,

@@ -1,5 +1,5 @@
-//! A client is killed by SIGKILL while it holds locks, open files and half-written ones: its locks
-//! go, nothing of it stays on the bricks, and the volume is mounted at the same place again.
+//! A client is killed with SIGKILL while it holds locks, open files and partly written files. Its
+//! locks must be released, its orphans freed on the bricks, and its mount point must be reusable.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -13,16 +13,17 @@ use rustix::io::Errno;
 use tests::cluster::{Cluster, Mount, VOLUME, run, wait_until};
 use tests::report;
 
-/// The locks of a killed client are gone within this.
+/// Deadline for releasing the locks of a killed client.
 const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(10);
 const WITHIN: Duration = Duration::from_secs(60);
 const RECORD: &[u8; 16] = b"a whole record.\n";
 
-/// What the victim has open. The descriptors stay open in this process when the client is dead.
+/// The files that the victim mount has open. The descriptors stay open in this process after the
+/// client has died.
 struct Held(Vec<File>);
 
-/// Opens and locks on a mount: a flock, a fcntl lock, a half-written file, one unlinked, and one
-/// that never had a name.
+/// Opens files on `mount` and returns them: one with a flock, one with an fcntl lock, a partly
+/// written one, an unlinked one, an `O_TMPFILE`, and one that a rename has replaced.
 fn hold(mount: &Mount) -> Held {
     let open = |name: &str| {
         let mut options = File::options();
@@ -47,7 +48,8 @@ fn hold(mount: &Mount) -> Held {
     Held(vec![flocked, locked, half, orphan, unnamed, replaced])
 }
 
-/// What a brick keeps of objects that have no name any more.
+/// Returns the paths of the unlinked objects that `brick` still stores: its orphans, and handles
+/// without a directory entry.
 fn nameless(brick: &Path) -> Vec<PathBuf> {
     let below = |folder: PathBuf| {
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -66,7 +68,8 @@ fn nameless(brick: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Both locks as another mount gets them that waits: how long after `since`.
+/// Blocks on the flock and the fcntl lock from the mount `other`, and returns how long after
+/// `since` each was granted.
 fn wait_for_locks(other: &Mount, since: Instant) -> [Duration; 2] {
     type Take = fn(&File) -> rustix::io::Result<()>;
     let takes: [(&str, Take); 2] = [
@@ -118,14 +121,14 @@ fn the_locks_of_a_killed_client_go_and_nothing_of_it_stays() {
     for brick in ["gfs01", "gfs02"] {
         assert!(
             !nameless(&cluster.brick(brick)).is_empty(),
-            "an orphan on {brick}"
+            "no orphan on {brick}"
         );
     }
 
     let victim_pid = victim.pid();
     victim.kill_client();
     let took = wait_for_locks(&other, Instant::now());
-    report::say(&format!("locks of a killed client gone after {took:?}"));
+    report::say(&format!("locks of a killed client were released after {took:?}"));
     assert!(
         took.iter().all(|took| *took < LOCKS_GONE_WITHIN),
         "{took:?}"
@@ -136,7 +139,7 @@ fn the_locks_of_a_killed_client_go_and_nothing_of_it_stays() {
     assert_eq!(fs::read(other.join("replaced")).unwrap(), b"new");
     for brick in ["gfs01", "gfs02"] {
         let brick = cluster.brick(brick);
-        wait_until(WITHIN, "what the client had open is freed", || {
+        wait_until(WITHIN, "the dead client's orphans are freed", || {
             nameless(&brick).is_empty()
         });
     }
@@ -150,8 +153,8 @@ fn the_locks_of_a_killed_client_go_and_nothing_of_it_stays() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The primary is killed with the client: its successor has the session, its opens and its locks
-/// from the backup's memory, and ends them.
+/// The primary is killed together with the client. The new primary takes the session, its open
+/// files and its locks from the replicated session state, and releases them.
 #[test]
 fn a_client_and_the_primary_die_together() {
     let cluster = Cluster::two_hosts();
@@ -164,13 +167,13 @@ fn a_client_and_the_primary_die_together() {
     cluster.host(&lost).kill_brickd();
     victim.kill_client();
     let took = wait_for_locks(&other, Instant::now());
-    report::say(&format!("… with the primary: after {took:?}"));
+    report::say(&format!("locks of a client killed together with the primary were released after {took:?}"));
     assert!(
         took.iter().all(|took| *took < LOCKS_GONE_WITHIN),
         "{took:?}"
     );
     let brick = cluster.brick(&survivor);
-    wait_until(WITHIN, "what the client had open is freed", || {
+    wait_until(WITHIN, "the dead client's orphans are freed", || {
         nameless(&brick).is_empty()
     });
     drop(held);
@@ -178,7 +181,7 @@ fn a_client_and_the_primary_die_together() {
     cluster.host(&lost).start_brickd();
     cluster.assert_healed_and_equal();
     let brick = cluster.brick(&lost);
-    wait_until(WITHIN, "and on the healed copy", || {
+    wait_until(WITHIN, "the orphans are freed on the healed replica", || {
         nameless(&brick).is_empty()
     });
     other.unmount();
@@ -207,15 +210,15 @@ fn a_volume_is_mounted_over_a_dead_mount_of_it() {
         writes += 1;
     }
     kill.join().unwrap();
-    wait_until(WITHIN, "the client has ended", || dead.find_pid().is_none());
+    wait_until(WITHIN, "the client has exited", || dead.find_pid().is_none());
     assert!(writes > 0);
-    // Who asks while it ends hears ECONNABORTED.
-    wait_until(WITHIN, "the mount is dead", || {
+    // A request that is in flight while the client exits gets ECONNABORTED instead.
+    wait_until(WITHIN, "the mount returns ENOTCONN", || {
         let gone = fs::metadata(dead.path()).unwrap_err();
         Errno::from_io_error(&gone) == Some(Errno::NOTCONN)
     });
 
-    // As root does it: the same command again. The old descriptors are still open.
+    // Repeat the mount command, as an administrator would. The old descriptors are still open.
     let log_file = host.dir.join("log/again.log");
     let mut mount = host.command(tests::cluster::program("mount-mortar"));
     mount.arg("gfs01:/v01").arg(dead.path());
@@ -225,7 +228,7 @@ fn a_volume_is_mounted_over_a_dead_mount_of_it() {
     let at_place = |line: &&str| line.split(' ').nth(1) == dead.path().to_str();
     assert_eq!(mounts.lines().filter(at_place).count(), 1, "{mounts}");
     let text = fs::read(&path).unwrap();
-    // One record more may have been on its way.
+    // One more record may have been in flight.
     assert!(
         [writes, writes + 1].contains(&(text.len() / RECORD.len())),
         "{}",
@@ -234,7 +237,7 @@ fn a_volume_is_mounted_over_a_dead_mount_of_it() {
     assert!(text.chunks(RECORD.len()).all(|record| record == RECORD));
     drop(log);
 
-    // A mount that lives is not touched by a second one at its place.
+    // Mounting over a live mount must not affect the live mount.
     let lives = dead.pid();
     let mut mount = host.command(tests::cluster::program("mount-mortar"));
     mount.arg("gfs01:/v01").arg(dead.path());

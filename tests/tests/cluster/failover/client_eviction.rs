@@ -1,5 +1,5 @@
-//! A client is frozen until it is evicted, which frees its open files without a name and its locks.
-//! I/O on those files fails with EIO, and a process that has lost a lock is fenced.
+//! A client is frozen until it is evicted, which frees its unlinked open files and releases its
+//! locks. I/O on those files then fails with EIO, and a process that has lost a lock is fenced.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -20,7 +20,8 @@ use tests::cluster::{Allowed, Cluster, Mount, signal_process, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Stops a process until it is dropped, so that a failed assertion does not hang on close(2).
+/// Keeps a process stopped with SIGSTOP. Dropping the guard resumes it, so that a failed assertion
+/// does not hang in close(2).
 struct Frozen(u32);
 
 impl Frozen {
@@ -36,7 +37,8 @@ impl Drop for Frozen {
     }
 }
 
-/// The file stays empty, so that no read is served from the page cache.
+/// Creates and opens the file `name`. It stays empty, so that no read is served from the page
+/// cache.
 fn create(mount: &Mount, name: &str) -> File {
     let mut options = File::options();
     options.read(true).write(true).create_new(true);
@@ -107,7 +109,7 @@ fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
     for (name, file) in &freed {
         assert_io_fails(name, file);
     }
-    // Lifts the fence of the lost lock.
+    // Closing the files lifts the fence caused by the lost lock.
     drop(freed);
     kept.write_all_at(b"kept", 0).unwrap();
     kept.sync_all().unwrap();
@@ -194,7 +196,8 @@ fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
         fs::metadata(path).unwrap();
     }
 
-    // Another thread than the one that took the lock: the fence covers the thread group.
+    // The unlink runs on a different thread than the one that took the lock: the fence covers the
+    // whole thread group.
     let queued = std::thread::scope(|scope| {
         let frozen = Frozen::new(victim.pid());
         wait_until(WITHIN, "the evicted client's lock is free", || {
@@ -224,7 +227,7 @@ fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
     }
 
     let rm = Command::new("rm").arg(victim.join("unrelated")).status();
-    assert!(rm.unwrap().success(), "another process is fenced");
+    assert!(rm.unwrap().success(), "an unrelated process is fenced");
     // Neither the child's close of the inherited descriptor nor a close of a new one lifts the fence.
     drop(File::open(victim.join("db")).unwrap());
     assert_eq!(errno(fs::remove_file(&journal)), Some(Errno::IO));
@@ -245,7 +248,7 @@ fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
             why: "the evicted client held a lock",
         },
         Allowed {
-            text: "whether it was made is not known",
+            text: "its outcome is unknown",
             why: "the queued unlink may use a connection that the eviction closed",
         },
     ]);

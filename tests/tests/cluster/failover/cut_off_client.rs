@@ -1,5 +1,5 @@
-//! A client that cannot reach the primary, but another brick of the set, is served through that one:
-//! nobody fails over, and nothing is lost.
+//! A client that cannot reach the primary is relayed through another brick of the replica set:
+//! there is no failover, and no state is lost.
 
 use std::fs::{self, File};
 use std::time::Duration;
@@ -9,9 +9,9 @@ use rustix::io::Errno;
 use tests::cluster::{Cluster, VOLUME, wait_until};
 use tests::stall::StallMeter;
 
-/// The promise for a host that is cut off.
+/// The guaranteed maximum I/O stall when a host is partitioned.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Longer than a session lives that is not heard.
+/// Longer than the session timeout.
 const SILENCE: Duration = Duration::from_secs(9);
 const SOON: Duration = Duration::from_secs(60);
 
@@ -33,9 +33,9 @@ fn a_client_cut_off_from_the_primary_goes_on_through_the_backup() {
     meter.wait_for_progress();
     let log = client.dir.join("log/mount-1.log");
     let says = |words: &str| fs::read_to_string(&log).unwrap().contains(words);
-    let around = says("is asked through");
-    assert!(around, "the client reaches the primary itself");
-    // A mount that is made now comes through the backup too.
+    let around = says("relaying requests through");
+    assert!(around, "the client does not use a relay");
+    // A mount created during the partition is relayed through the backup too.
     let third = cluster.mount("client", "gfs01,gfs02:/v01", "");
     fs::write(third.join("third"), "x").unwrap();
     third.unmount();
@@ -43,16 +43,16 @@ fn a_client_cut_off_from_the_primary_goes_on_through_the_backup() {
     let of_other = File::open(other.join("locked")).unwrap();
     let refused = flock(&of_other, FlockOperation::NonBlockingLockExclusive);
     drop(of_other);
-    assert_eq!(refused, Err(Errno::WOULDBLOCK), "the lock is lost");
-    assert_eq!(epoch(), before, "the set failed over");
+    assert_eq!(refused, Err(Errno::WOULDBLOCK), "the lock was lost");
+    assert_eq!(epoch(), before, "the replica set failed over");
 
     client.drop_nothing();
-    wait_until(SOON, "the primary is asked itself again", || {
-        says("can be reached again")
+    wait_until(SOON, "the client reaches the primary directly again", || {
+        says("is directly reachable again")
     });
     meter.wait_for_progress();
     let stalls = meter.stop();
-    stalls.assert_below(LIMIT, "three peers, client cut off from the primary alone");
+    stalls.assert_below(LIMIT, "three peers, client partitioned from the primary only");
     flock(&locked, FlockOperation::Unlock).unwrap();
     drop(locked);
     cluster.assert_healed_and_equal();

@@ -1,6 +1,6 @@
-//! What programs hold open goes on over the loss and the return of either brick: descriptors,
-//! locks, directory streams, files without a name, mappings, temporary files. Nobody sees an
-//! error, what was there is there, and locks keep another mount out from the first to the last.
+//! Open state survives the loss and return of either brick: descriptors, locks, directory streams,
+//! unlinked files, mappings and temporary files. No application sees an error, no data is lost, and
+//! locks exclude a second mount throughout.
 
 mod held;
 mod workers;
@@ -27,18 +27,18 @@ use workers::Workers;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Which copy is lost.
+/// The role of the replica that is killed in a round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Copy {
     Primary,
     Backup,
 }
 
-/// With two copies each of them is lost as each.
+/// With two replicas, this sequence kills each replica once in each role.
 const ROUNDS: [Copy; 4] = [Copy::Backup, Copy::Primary, Copy::Backup, Copy::Primary];
 
-/// Each copy is lost once as the primary and once as the backup, and what is opened while one is
-/// away must have come to it by the time it is the only one.
+/// Each replica is killed once as the primary and once as the backup. State opened while a replica
+/// is offline must have reached it by the time it is the only replica left.
 #[test(also(Fuser), busy, long)]
 fn everything_open_goes_on_over_the_loss_and_return_of_either_brick() {
     let cluster = Cluster::two_hosts();
@@ -68,17 +68,17 @@ fn everything_open_goes_on_over_the_loss_and_return_of_either_brick() {
         held.push(Held::open(here, &format!("without-{round}")));
         go_on(&mut held);
         host.start_brickd();
-        // Also while it is healed.
+        // The open state must also work during the heal.
         go_on(&mut held);
         cluster.wait_healed(VOLUME);
         go_on(&mut held);
     }
     for copy in [Copy::Backup, Copy::Primary] {
         for name in ["gfs01", "gfs02"] {
-            assert!(lost.contains(&(copy, name)), "{name} was no {copy:?}");
+            assert!(lost.contains(&(copy, name)), "{name} was never killed as {copy:?}");
         }
     }
-    assert!(!waiter.is_finished(), "the flock was given twice");
+    assert!(!waiter.is_finished(), "the flock was granted twice");
     for one in held {
         one.end(there);
     }
@@ -90,7 +90,7 @@ fn everything_open_goes_on_over_the_loss_and_return_of_either_brick() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Somebody who waits for a flock, and gives it back at once.
+/// Spawns a thread that blocks on an exclusive flock of `path` and releases it immediately.
 fn waits_for_flock(path: &Path) -> JoinHandle<()> {
     let file = File::options().read(true).write(true).open(path).unwrap();
     std::thread::spawn(move || flock(&file, FlockOperation::LockExclusive).unwrap())

@@ -1,4 +1,5 @@
-//! The founding scenario: two hosts with a brick each, a third that mounts, one host shut down.
+//! The basic scenario: two hosts with one brick each, a third host that mounts the volume, and one
+//! server that shuts down.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -9,9 +10,9 @@ use std::time::Duration;
 use tests::cluster::{CLI_WITHIN, Cluster, Mount, Running, VOLUME, run, wait_until};
 use tests::scale;
 
-/// "At once" for one `touch` after a host was shut down, with room for a loaded machine.
+/// Deadline for one `touch` after a clean host shutdown, with a margin for a loaded machine.
 const AT_ONCE: Duration = Duration::from_secs(2);
-/// The longest pause after a host fell silent.
+/// Maximum I/O stall after a host stops responding.
 const SILENT: Duration = Duration::from_secs(10);
 const HEALED_WITHIN: Duration = Duration::from_secs(30);
 
@@ -25,7 +26,8 @@ fn is_plain_file(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|meta| meta.is_file())
 }
 
-/// Everything in the words an administrator uses, on a cluster where nothing runs yet.
+/// Starts brickd on two hosts, then creates the pool and the volume with the commands an
+/// administrator would use.
 fn found(cluster: &Cluster) {
     cluster.host("gfs01").start_brickd();
     cluster.host("gfs02").start_brickd();
@@ -176,7 +178,7 @@ fn two_mounts_append_to_one_file_and_no_key_is_lost() {
         let mut lines: Vec<&str> = text.lines().collect();
         lines.sort_unstable();
         lines.dedup();
-        assert_eq!(lines.len(), 2 * KEYS, "keys are lost or doubled");
+        assert_eq!(lines.len(), 2 * KEYS, "keys were lost or duplicated");
         assert!(
             lines
                 .iter()
@@ -205,7 +207,7 @@ fn a_symlink_outside_the_volume_leads_into_it() {
     );
 }
 
-/// From whichever peer, the moment the last one has joined.
+/// The volume commands are run on each peer in turn, immediately after the last peer has joined.
 #[test]
 fn a_volume_is_created_started_and_mounted_the_moment_its_peers_are_there() {
     const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];

@@ -1,5 +1,5 @@
-//! A network that was silent for long is used again as soon as it is back: the kernel would send
-//! what was not acknowledged at ever longer intervals, and next after half a minute.
+//! Peers reconnect as soon as a long network partition ends. They must not wait for TCP's
+//! exponential retransmission backoff, whose interval has by then grown to half a minute.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use tests::cluster::{Cluster, VOLUME, wait_until};
 use tests::report::say;
 
-/// A connection that stays sends again 25 and 51 seconds after its first loss.
+/// Duration of the partition. A TCP connection that stays open retransmits 25 and 51 seconds after
+/// its first loss.
 const SILENT: Duration = Duration::from_secs(28);
-/// Less than that leaves, with time for a loaded machine.
+/// Shorter than the wait for that next retransmission, with a margin for a loaded machine.
 const HEALED_WITHIN: Duration = Duration::from_secs(15);
 const NOTICED_WITHIN: Duration = Duration::from_secs(25);
 
@@ -20,10 +21,10 @@ fn a_copy_that_was_cut_off_for_long_is_healed_at_once() {
     fs::write(mount.join("before"), "before").unwrap();
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     let cut = Instant::now();
-    // Where they arrive: what is dropped where it leaves is sent again soon.
+    // Drop packets at the receiver: packets dropped at the sender are retransmitted sooner.
     primary.drop_from(backup);
     backup.drop_from(primary);
-    wait_until(NOTICED_WITHIN, "the backup is put out", || {
+    wait_until(NOTICED_WITHIN, "the backup is evicted", || {
         let volume = cluster.volume(VOLUME);
         let epoch = volume.sets[0].epoch.as_ref();
         epoch.is_some_and(|epoch| epoch.in_sync.len() == 1)
@@ -36,7 +37,7 @@ fn a_copy_that_was_cut_off_for_long_is_healed_at_once() {
     let mended = Instant::now();
     cluster.wait_in_sync(VOLUME);
     let took = mended.elapsed();
-    say(&format!("in sync {took:.1?} after the network was back"));
+    say(&format!("in sync {took:.1?} after the partition ended"));
     assert!(took < HEALED_WITHIN, "in sync only after {took:.1?}");
     mount.unmount();
     cluster.assert_healed_and_equal();

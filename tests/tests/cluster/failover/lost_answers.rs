@@ -1,5 +1,5 @@
-//! A change whose answer is lost on the way is asked for again, and answered from what was recorded of it. A program
-//! must not see any of that.
+//! A modification whose reply is lost is retried and served from the reply cache. Applications must
+//! not notice.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -12,76 +12,76 @@ use tests::counted::Counted;
 
 type Change = fn(&Path) -> io::Result<()>;
 
-/// What is done in a root that has the directories `near` and `far`. In a volume of two replica sets, `far` and what
-/// is made in it live in another one than the root.
+/// The operations under test, applied to a root directory that contains `near` and `far`. In a
+/// volume of two replica sets, `far` and its contents are placed in a different set than the root.
 const CHANGES: &[(&str, Change)] = &[
-    ("make a directory in far", |root| {
+    ("create a directory in far", |root| {
         fs::create_dir(root.join("far/dir"))
     }),
-    ("make a file in it", |root| {
+    ("create a file in that directory", |root| {
         fs::write(root.join("far/dir/file"), "1")
     }),
     ("move the directory to the root", |root| {
         fs::rename(root.join("far/dir"), root.join("dir"))
     }),
-    ("move it back", |root| {
+    ("move the directory back", |root| {
         fs::rename(root.join("dir"), root.join("far/dir"))
     }),
     ("move the file to the root", |root| {
         fs::rename(root.join("far/dir/file"), root.join("file"))
     }),
-    ("name it in far too", |root| {
+    ("hard-link the file into far", |root| {
         fs::hard_link(root.join("file"), root.join("far/link"))
     }),
-    ("append to it", |root| {
+    ("append to the file", |root| {
         OpenOptions::new()
             .append(true)
             .open(root.join("far/link"))?
             .write_all(b"2")
     }),
-    ("take its first name", |root| {
+    ("unlink the file's first name", |root| {
         fs::remove_file(root.join("file"))
     }),
-    ("put another file in its place", |root| {
+    ("rename another file over the link", |root| {
         fs::write(root.join("near/new"), "new")?;
         fs::rename(root.join("near/new"), root.join("far/link"))
     }),
-    ("change its mode", |root| {
+    ("chmod the file", |root| {
         fs::set_permissions(root.join("far/link"), Permissions::from_mode(0o640))
     }),
-    ("cut it", |root| {
+    ("truncate the file", |root| {
         File::options()
             .write(true)
             .open(root.join("far/link"))?
             .set_len(1)
     }),
-    ("make a symbolic link in the root", |root| {
+    ("create a symlink in the root", |root| {
         symlink("far/link", root.join("symlink"))
     }),
-    ("move it to far", |root| {
+    ("move the symlink to far", |root| {
         fs::rename(root.join("symlink"), root.join("far/symlink"))
     }),
     ("remove the directory", |root| {
         fs::remove_dir(root.join("far/dir"))
     }),
-    ("make one in the root", |root| {
+    ("create a directory in the root", |root| {
         fs::create_dir(root.join("dir"))
     }),
-    ("move it into far", |root| {
+    ("move the new directory into far", |root| {
         fs::rename(root.join("dir"), root.join("far/dir"))
     }),
-    ("remove it there", |root| {
+    ("remove the new directory", |root| {
         fs::remove_dir(root.join("far/dir"))
     }),
-    ("make a file in the root", |root| {
+    ("create a file in the root", |root| {
         fs::write(root.join("last"), "last")
     }),
 ];
 
-/// Path, mode, names, size, and what it holds.
+/// An object's path, mode, link count, size, and content or symlink target.
 type Seen = (PathBuf, u32, u64, u64, OsString);
 
-/// All that lies below a root, and the root itself.
+/// Returns the state of `root` and of every object below it, sorted by path.
 fn look(root: &Path) -> Vec<Seen> {
     let mut seen = Vec::new();
     let mut left = vec![root.to_owned()];
@@ -90,7 +90,7 @@ fn look(root: &Path) -> Vec<Seen> {
         let mut holds = OsString::new();
         let (mut names, mut size) = (there.nlink(), there.size());
         if there.is_dir() {
-            // Of a directory that has some in other sets, the names are not counted.
+            // A directory's link count omits subdirectories that are in other replica sets.
             (names, size) = (0, 0);
             left.extend(
                 fs::read_dir(&path)
@@ -120,7 +120,7 @@ fn does_all_of_it(sets: usize, prepare: impl FnOnce(&Counted)) {
     for root in [disk.path(), counted.mount.path()] {
         fs::create_dir(root.join("near")).unwrap();
     }
-    // Names that were tried for the folder.
+    // Remove the candidate directories that were created while searching for `far`.
     for entry in fs::read_dir(counted.mount.path()).unwrap() {
         let name = entry.unwrap().file_name();
         if name != "near" && name != "far" {
@@ -138,7 +138,7 @@ fn does_all_of_it(sets: usize, prepare: impl FnOnce(&Counted)) {
             look(disk.path()),
             "after: {what}"
         );
-        assert!(counted.counter.lost() > lost, "no answer was lost: {what}");
+        assert!(counted.counter.lost() > lost, "no reply was lost: {what}");
     }
 }
 
@@ -152,7 +152,7 @@ fn of_a_volume_of_two_sets() {
     does_all_of_it(2, |_| {});
 }
 
-/// From then on each answer says in which set an object lives.
+/// Once a rebalance has started, each reply also names the object's replica set.
 #[test]
 fn of_a_volume_that_is_evened_out() {
     does_all_of_it(2, |counted| {

@@ -1,5 +1,5 @@
-//! brickd is stopped in order and started again while programs work: it has answered what it was
-//! asked, so that no program sees an error, also when there is no other copy.
+//! brickd is stopped gracefully and restarted under load. It replies to the requests in flight
+//! before it exits, so no application sees an error, even if there is no other replica.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -12,11 +12,12 @@ use tests::outage::StopWhenDropped;
 use tests::scale::pick;
 
 const PROGRAMS: usize = 4;
-/// Between two restarts the programs come so much further.
+/// Rounds that the workload must complete between two restarts.
 const ROUNDS_BETWEEN: u64 = 50;
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// One of each change that must not be done twice, nor be lost.
+/// Runs one round of non-idempotent operations in `folder`. It fails if an operation is applied
+/// twice or lost.
 fn round(folder: &Path, number: u64) -> io::Result<()> {
     let [file, moved, linked] =
         ["file", "moved", "linked"].map(|it| folder.join(format!("{it}-{number}")));
@@ -34,8 +35,8 @@ fn round(folder: &Path, number: u64) -> io::Result<()> {
     fs::remove_dir(&file)
 }
 
-/// Restarts these hosts' brickds again and again, one at a time, under work. The next one's turn is
-/// after `ready`.
+/// Restarts brickd on `hosts` in turn, `restarts` times in total, under load. `ready` is called
+/// after each restart and blocks until the next one may begin.
 fn restart_under_work(cluster: &Cluster, hosts: &[&str], restarts: usize, ready: fn(&Cluster)) {
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -59,7 +60,7 @@ fn restart_under_work(cluster: &Cluster, hosts: &[&str], restarts: usize, ready:
             .collect();
         let go_on = || {
             let before = rounds.load(Ordering::Relaxed);
-            wait_until(WITHIN, "the programs go on", || {
+            wait_until(WITHIN, "the workload makes progress", || {
                 let ended = programs.iter().any(|program| program.is_finished());
                 ended || rounds.load(Ordering::Relaxed) > before + ROUNDS_BETWEEN
             });
@@ -74,8 +75,8 @@ fn restart_under_work(cluster: &Cluster, hosts: &[&str], restarts: usize, ready:
         }
         drop(stopping);
         for program in programs {
-            let seen = program.join().expect("a program");
-            assert!(seen.is_ok(), "a program saw {seen:?}");
+            let seen = program.join().expect("join the workload thread");
+            assert!(seen.is_ok(), "an application got {seen:?}");
         }
     });
     File::open(mount.path()).unwrap().sync_all().unwrap();
@@ -90,7 +91,8 @@ fn the_only_copy_is_started_anew_and_no_program_sees_an_error() {
     restart_under_work(&cluster, &["gfs01"], pick(4, 40), serves);
 }
 
-/// As docs/administration.md says it: the next host's turn is when `heal info` lists nothing.
+/// A rolling restart as in docs/administration.md: the next host is restarted when `heal info`
+/// lists no entries.
 #[test(busy, long)]
 fn one_host_after_the_other_is_started_anew_and_no_program_sees_an_error() {
     let cluster = Cluster::two_hosts();
@@ -98,8 +100,8 @@ fn one_host_after_the_other_is_started_anew_and_no_program_sees_an_error() {
     restart_under_work(&cluster, &["gfs01", "gfs02"], pick(4, 40), healed);
 }
 
-/// Whoever stops a volume may delete it at once and make another one of the same folders. What was in them
-/// is nobody's to remove, also when the new volume has the same names.
+/// A stopped volume can be deleted and recreated on the same brick directories immediately. The
+/// files of the old volume must be preserved, even if the new volume uses the same names.
 #[test]
 fn folders_are_free_and_keep_their_files_when_a_volume_is_deleted() {
     const VOLUMES: usize = 3;
@@ -136,7 +138,8 @@ fn folders_are_free_and_keep_their_files_when_a_volume_is_deleted() {
     }
 }
 
-/// A brick's folder is let go of when `volume stop` returns: its disk can be unmounted by the next command.
+/// When `volume stop` returns, brickd has no descriptor open in the brick directory, so the next
+/// command can unmount the disk.
 #[test]
 fn a_stopped_volume_holds_no_disk() {
     const FILES: usize = 300;
@@ -183,7 +186,7 @@ fn a_primary_does_not_wait_for_a_stopped_brick_of_its_own_host() {
     }
     cluster.wait_in_sync(VOLUME);
     host.mortar(&format!("brick stop {}", bricks[1])).ok();
-    wait_until(Duration::from_secs(30), "the brick is out", || {
+    wait_until(Duration::from_secs(30), "the stopped brick is evicted", || {
         let volume = cluster.volume(VOLUME);
         volume.sets[0].epoch.as_ref().unwrap().in_sync.len() == 1
     });

@@ -1,11 +1,11 @@
-//! Promise 2, by trying: with three voters there is no split-brain, whichever links are cut.
+//! Tests the guarantee that three voters never have a split-brain, whichever links are cut.
 //!
-//! Between three peers there are six one-way links, so 63 ways to cut some of them. In each, a
-//! client on every peer goes on taking tickets ([`Tickets`]); afterwards no ticket was given twice,
-//! none is missing, and both bricks are equal.
+//! Three peers have six one-way links, so there are 63 partition shapes. In each, a client on every
+//! peer keeps taking tickets ([`Tickets`]). Afterwards no ticket may have been issued twice or be
+//! missing, and both bricks must be identical.
 //!
-//! Each run tries a quarter of them, drawn by a seed that it prints; `MORTAR_TEST_SEED=N` draws the same.
-//! `MORTAR_TEST_SCALE=full` tries all.
+//! Each run tries a random quarter of the shapes and prints its seed; `MORTAR_TEST_SEED=N` repeats
+//! the selection. `MORTAR_TEST_SCALE=full` tries all shapes.
 
 use std::fs;
 use std::sync::Mutex;
@@ -17,19 +17,20 @@ use tests::tickets::Tickets;
 use tests::{report, scale};
 
 const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
-/// From which to which of them (primary, backup, witness) nothing arrives, by bit.
+/// The one-way links as (from, to) indices into [primary, backup, witness]. Bit N of a shape cuts
+/// link N.
 const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
 const ALL_CUT: u32 = (1 << LINKS.len()) - 1;
-/// Shapes that an ordinary run tries, besides the one in which every link is cut.
+/// Number of shapes that an ordinary run tries, in addition to the one that cuts every link.
 const DRAWN: usize = 16;
-/// Clusters that work side by side: most of the time each waits for timeouts.
+/// Number of clusters that run in parallel. Each spends most of its time waiting for timeouts.
 const CLUSTERS: usize = 2;
-/// `network.ping-timeout`, s.
+/// `network.ping-timeout` in seconds.
 const PING_TIMEOUT: u64 = 2;
-/// A cut lasts until whoever may take over has done so, with room.
+/// Duration of a partition: long enough for any failover to complete, with a margin.
 const HELD: Duration = Duration::from_millis(4_500);
 const HELD_FULL: Duration = Duration::from_secs(12);
-/// No old lease lasts this long, so a peer that is all alone answers nothing any more.
+/// Every earlier lease has expired after this time, so an isolated peer no longer serves.
 const LEASE_OVER: Duration = Duration::from_millis(2_500);
 const TOOK_EFFECT_WITHIN: Duration = Duration::from_secs(10);
 
@@ -43,7 +44,7 @@ impl Rig {
         let cluster = Cluster::three_peers();
         let set = format!("volume set {VOLUME} network.ping-timeout {PING_TIMEOUT}");
         cluster.mortar("gfs01", &set).ok();
-        // Options that a brick reads at its start.
+        // Bricks read this option only at startup.
         cluster
             .mortar("gfs01", &format!("volume stop {VOLUME}"))
             .ok();
@@ -58,7 +59,7 @@ impl Rig {
         Rig { cluster, mounts }
     }
 
-    /// The peers by their part at this moment: primary, backup, witness.
+    /// Returns the peers by their current role: primary, backup, witness.
     fn by_part(&self) -> [&Host; 3] {
         [
             self.cluster.primary(VOLUME),
@@ -67,8 +68,8 @@ impl Rig {
         ]
     }
 
-    /// One shape: cut, held, mended; asserts all there is to assert. Returns how many tickets were
-    /// given out late in the cut, when no old lease holds any more.
+    /// Applies the partition `shape`, holds it, removes it, and asserts consistency. Returns the
+    /// number of tickets issued during the partition after all earlier leases had expired.
     fn try_shape(&self, shape: u32) -> u64 {
         let name = format!("shape-{shape:02}");
         fs::create_dir(self.mounts[0].join(&name)).unwrap();
@@ -93,7 +94,7 @@ impl Rig {
         let violations = tickets.violations(self.mounts[0].path());
         assert!(violations.is_empty(), "{}: {violations:#?}", what());
         if shape == ALL_CUT {
-            assert_eq!(late, 0, "a peer that heard of nobody acknowledged");
+            assert_eq!(late, 0, "a fully isolated peer acknowledged a change");
         }
         self.cluster.wait_healed(VOLUME);
         assert_bricks_equal(&self.cluster.brick("gfs01"), &self.cluster.brick("gfs02"));
@@ -106,13 +107,14 @@ impl Rig {
         for (_, (from, to)) in cut_links(shape) {
             parts[to].drop_from(parts[from]);
         }
-        // The cut must end on time: a client that is silent for 8 s is evicted and may get EIO.
+        // The partition must end on time: a client that is unreachable for 8 s is evicted and may
+        // get EIO.
         let end = Instant::now() + scale::pick(HELD, HELD_FULL);
         std::thread::sleep(LEASE_OVER);
         let before = tickets.given();
         for (_, (from, to)) in cut_links(shape) {
             let what = format!(
-                "{}: something was dropped at {to} of {from}",
+                "{}: peer {to} has dropped packets from peer {from}",
                 describe(shape)
             );
             wait_until(TOOK_EFFECT_WITHIN, &what, || {
@@ -168,7 +170,8 @@ fn no_partition_of_three_peers_makes_two_histories() {
     });
     let went_on = went_on.into_inner().unwrap().len();
     report::say(&format!(
-        "{tried} partitions of three peers: in {went_on} of them some side went on, in none two"
+        "{tried} partitions of three peers: one side kept serving in {went_on} of them, two \
+         sides in none"
     ));
-    assert!(went_on > 0, "nobody ever took over: nothing was tested");
+    assert!(went_on > 0, "no side ever kept serving: nothing was tested");
 }

@@ -1,22 +1,24 @@
-//! A silence that is shorter than `network.ping-timeout` changes nothing: nobody is put out for it,
-//! then or later, and a heal that it falls into goes on.
+//! A partition shorter than `network.ping-timeout` has no effect: no replica is evicted, during or
+//! after it, and a running heal continues.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use tests::cluster::{Cluster, Host, VOLUME, wait_until};
 
-/// The watch between two peers gives up earlier, the connections between them do not break.
+/// Duration of the partition: long enough for the watch between two peers to time out, too short to
+/// break their other connections.
 const SILENT: Duration = Duration::from_millis(3_000);
-/// A silence that has come out longer may put a copy out: on a machine that is that slow, the next
-/// one is tried.
+/// On a slow machine the partition may last this long, which can legitimately evict a replica. The
+/// test then tries again.
 const TOO_LONG: Duration = Duration::from_millis(4_500);
 const TRIES: usize = 10;
-/// Twice the timeout: who would be put out for the silence is out by then.
+/// Twice the timeout: any eviction caused by the partition has happened by then.
 const WATCHED: Duration = Duration::from_secs(10);
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Cuts the two off from each other for a while. Returns whether the silence was short.
+/// Briefly partitions two hosts from each other. Returns whether the partition ended before
+/// `TOO_LONG`.
 fn short_silence(one: &Host, other: &Host) -> bool {
     let start = Instant::now();
     one.drop_between(other);
@@ -52,7 +54,7 @@ fn nobody_is_put_out_for_a_short_silence() {
             assert_eq!(
                 epoch(&cluster),
                 before,
-                "a copy was put out that was silent for 3 s"
+                "a replica was evicted after a partition of 3 s"
             );
             mount.unmount();
             cluster.assert_healed_and_equal();
@@ -60,7 +62,7 @@ fn nobody_is_put_out_for_a_short_silence() {
         }
         cluster.wait_in_sync(VOLUME);
     }
-    panic!("no silence was short enough on this machine");
+    panic!("this machine is too slow: every partition lasted too long");
 }
 
 #[test]
@@ -75,7 +77,7 @@ fn a_heal_goes_on_after_a_short_silence() {
     }
     away.start_brickd();
     let brick = cluster.brick(&away.name);
-    wait_until(WITHIN, "the heal has begun", || {
+    wait_until(WITHIN, "the heal has started", || {
         brick.join("file-0").exists()
     });
     short_silence(cluster.primary(VOLUME), away);

@@ -1,4 +1,5 @@
-//! How long I/O stands still when a host goes: promise 4. Each test prints the longest pause.
+//! Tests the guaranteed limits on how long I/O stalls when a host fails. Each test prints the
+//! longest stall.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tests::stall::StallMeter;
 const KILLED: Duration = Duration::from_secs(1);
 const KILLED_LEADER: Duration = Duration::from_secs(2);
 const SILENT: Duration = Duration::from_secs(10);
-/// Restarts of the leading brickd until it leads where the test needs it.
+/// Maximum number of leader restarts to move the registry leader to where the test needs it.
 const TRIES: usize = 8;
 
 #[derive(Clone, Copy)]
@@ -33,7 +34,8 @@ impl Victim {
     }
 }
 
-/// Measures the pause that `fault` makes on `victim`, then brings the host back, I/O going on.
+/// Injects `fault` on `victim` under I/O, restores the host, and asserts that no stall reached
+/// `limit`.
 fn measure(cluster: &Cluster, victim: &Host, fault: Fault, limit: Duration, what: &str) {
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let meter = StallMeter::start(mount.path());
@@ -48,14 +50,15 @@ fn measure(cluster: &Cluster, victim: &Host, fault: Fault, limit: Duration, what
         Fault::Freeze => victim.thaw_brickd(),
         Fault::Cut => victim.restore_link(),
     }
-    // The way back is part of the promise: the switch of a healed copy pauses nothing either.
+    // The guarantee covers recovery too: the rejoin of the healed replica must not stall I/O
+    // either.
     cluster.wait_in_sync(VOLUME);
     meter.wait_for_progress();
     meter.stop().assert_below(limit, what);
     cluster.assert_healed_and_equal();
 }
 
-/// The limit for the kill of a host: longer only if it leads the registry.
+/// Returns the stall limit for killing `victim`, which is longer if it is the registry leader.
 fn killed(cluster: &Cluster, victim: &Host) -> Duration {
     if victim.name == cluster.leader().name {
         KILLED_LEADER
@@ -84,7 +87,8 @@ fn on_two_hosts(victim: Victim, fault: Fault, what: &str) {
     );
 }
 
-/// Restarts the registry's leader until it is, or is not, on the primary's host.
+/// Restarts the registry leader until it is on the primary's host, or on another host if
+/// `primary_leads` is false.
 fn lead_from(cluster: &Cluster, primary_leads: bool) {
     for _ in 0..TRIES {
         let leader = cluster.leader();
@@ -95,7 +99,7 @@ fn lead_from(cluster: &Cluster, primary_leads: bool) {
         leader.start_brickd();
         cluster.wait_in_sync(VOLUME);
     }
-    panic!("the registry was not led as the test needs it after {TRIES} restarts");
+    panic!("the registry leader is still on the wrong host after {TRIES} restarts");
 }
 
 fn on_three_peers(victim: Victim, fault: Fault, what: &str) {
@@ -162,7 +166,7 @@ fn three_peers_the_primary_that_leads_the_registry_is_killed() {
         victim,
         Fault::Kill,
         KILLED_LEADER,
-        "three peers, leading primary killed",
+        "three peers, primary and registry leader killed",
     );
 }
 

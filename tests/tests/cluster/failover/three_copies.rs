@@ -1,5 +1,5 @@
-//! `replica 3`: any copy may be lost in the middle of work, the primary too, and all three are
-//! equal afterwards.
+//! `replica 3`: any replica, including the primary, may be killed under load, and all three are
+//! identical afterwards.
 
 use std::fs;
 use std::io::Write;
@@ -54,7 +54,7 @@ fn three_copies_are_equal_after_each_of_them_was_killed() {
             .collect()
     });
     for (number, records) in written.into_iter().enumerate() {
-        assert!(records > 10, "writer {number} made only {records} records");
+        assert!(records > 10, "writer {number} wrote only {records} records");
         for record in 0..records {
             let path = mount.join(format!("writer{number}/{record}"));
             assert_eq!(fs::read_to_string(path).unwrap(), record.to_string());
@@ -68,7 +68,8 @@ fn three_copies_are_equal_after_each_of_them_was_killed() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Makes, fsyncs and counts files until it is told to stop; an error of any is the test's.
+/// Creates and fsyncs files in `folder` until `stop` is set, and returns their number. Any error
+/// panics.
 fn write_until(stop: &AtomicBool, folder: &Path) -> u64 {
     fs::create_dir(folder).unwrap();
     let mut records = 0;

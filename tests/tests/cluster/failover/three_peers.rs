@@ -1,4 +1,5 @@
-//! Three peers, two bricks: any one host may go; with two gone nothing is lost.
+//! Three peers, two bricks: the volume tolerates the loss of any one host, and loses no data when
+//! two are down.
 
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use tests::cluster::{Allowed, Cluster, VOLUME, wait_until};
 
-/// Management goes on once the registry has a leader again.
+/// Deadline for management commands to work again, which needs a new registry leader.
 const MANAGED_WITHIN: Duration = Duration::from_secs(10);
 const BACK_WITHIN: Duration = Duration::from_secs(60);
 
@@ -31,7 +32,7 @@ fn any_one_host_may_be_down() {
 
         let asked = if down == "gfs01" { "gfs02" } else { "gfs01" };
         let set = format!("volume set {VOLUME} network.ping-timeout {}", 5 + round % 2);
-        wait_until(MANAGED_WITHIN, "the volume can be changed", || {
+        wait_until(MANAGED_WITHIN, "a volume option can be set", || {
             cluster.mortar(asked, &set).status.success()
         });
         let status = cluster.mortar(asked, "peer status").ok();
@@ -54,7 +55,7 @@ fn with_two_hosts_down_changes_are_refused_and_nothing_is_lost() {
         .collect();
     kept.iter()
         .for_each(|file| fs::write(file, "acknowledged").unwrap());
-    // However long the outage lasts: this client lives, and keeps what it holds.
+    // This client stays alive, so it keeps its lock however long the outage lasts.
     let mut locked = File::create(mount.join("locked")).unwrap();
     locked.lock().unwrap();
     cluster.host("gfs03").shut_down();
@@ -65,13 +66,13 @@ fn with_two_hosts_down_changes_are_refused_and_nothing_is_lost() {
         .refused();
     assert!(
         refused.contains("quorum"),
-        "the reason is not given: {refused}"
+        "the error does not mention quorum: {refused}"
     );
     let info = cluster.mortar("gfs01", "volume info v01").ok();
     assert!(info.contains("Status: Started"), "{info}");
     let late = cluster.mount("client", "gfs01:/v01", "");
 
-    // A change cannot be acknowledged now: it waits, it does not fail.
+    // Without quorum a write cannot be acknowledged: it blocks instead of failing.
     let file = mount.join("written-without-quorum");
     let waiting = std::thread::spawn({
         let file = file.clone();
@@ -80,12 +81,12 @@ fn with_two_hosts_down_changes_are_refused_and_nothing_is_lost() {
     std::thread::sleep(Duration::from_secs(2));
     assert!(
         !waiting.is_finished(),
-        "a change was answered by one of two copies"
+        "a write was acknowledged by only one of two replicas"
     );
 
     cluster.host("gfs02").start_brickd();
     cluster.host("gfs03").start_brickd();
-    wait_until(BACK_WITHIN, "the waiting change is done", || {
+    wait_until(BACK_WITHIN, "the blocked write completes", || {
         waiting.is_finished()
     });
     waiting.join().unwrap().unwrap();
@@ -99,13 +100,13 @@ fn with_two_hosts_down_changes_are_refused_and_nothing_is_lost() {
     let other = File::open(late.join("locked")).unwrap();
     assert!(
         matches!(other.try_lock(), Err(TryLockError::WouldBlock)),
-        "the lock did not outlive the outage"
+        "the lock did not survive the outage"
     );
     drop((locked, other));
     cluster.assert_healed_and_equal();
     cluster.assert_logs_clean(&[Allowed {
-        text: "no brick may serve yet",
-        why: "it is mounted while two of three hosts are down",
+        text: "no brick of the replica set is serving yet",
+        why: "the volume is mounted while two of three hosts are down",
     }]);
 }
 
@@ -126,7 +127,7 @@ fn all_hosts_restart_at_once_and_nothing_is_lost() {
     for host in ["gfs03", "gfs02", "gfs01"] {
         cluster.host(host).start_brickd();
     }
-    wait_until(BACK_WITHIN, "a read goes on", || reader.is_finished());
+    wait_until(BACK_WITHIN, "the blocked read completes", || reader.is_finished());
     assert_eq!(reader.join().unwrap().unwrap(), "7");
     for number in 0..50 {
         assert_eq!(

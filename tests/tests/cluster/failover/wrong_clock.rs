@@ -1,5 +1,5 @@
-//! A host whose time of day is three hours off: nothing that keeps copies together goes by it, and
-//! the times of files never run backwards over a failover.
+//! One host's wall clock is off by three hours. Replication must not depend on the wall clock, and
+//! file timestamps must never go backwards across a failover.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +11,7 @@ use tests::stall::StallMeter;
 
 const OFF: Duration = Duration::from_secs(3 * 3600);
 const WITHIN: Duration = Duration::from_secs(60);
-/// A test on a slow machine takes less than this.
+/// Tolerance for timestamps: longer than a test takes on a slow machine.
 const SLACK: Duration = Duration::from_secs(600);
 
 fn now_ns() -> i128 {
@@ -26,7 +26,7 @@ fn mtime_ns(path: &Path) -> i128 {
     i128::from(meta.mtime()) * 1_000_000_000 + i128::from(meta.mtime_nsec())
 }
 
-/// Writes a file, and says when that was by its own word.
+/// Writes and fsyncs the file `name`, and returns its mtime in nanoseconds.
 fn write(mount: &Mount, name: &str) -> i128 {
     let path = mount.join(name);
     fs::write(&path, name).unwrap();
@@ -38,11 +38,11 @@ fn assert_off_by(time_ns: i128, off_s: i128, what: &str) {
     let away = (time_ns - now_ns()) / 1_000_000_000 - off_s;
     assert!(
         away.unsigned_abs() < u128::from(SLACK.as_secs()),
-        "{what}: {away} s away"
+        "{what}: off by {away} s"
     );
 }
 
-/// Three peers of which gfs01's clock is off, with gfs01 as the primary.
+/// Creates a pool of three peers in which gfs01 is the primary and has the clock offset `off`.
 fn cluster(off: &str) -> Cluster {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     cluster.host("gfs01").set_clock(off);
@@ -67,11 +67,12 @@ fn a_primary_that_is_three_hours_ahead_is_followed_by_one_that_is_not() {
     assert_off_by(
         ahead,
         OFF.as_secs() as i128,
-        "gfs01 stamps by its own clock",
+        "gfs01 uses its own clock for timestamps",
     );
     cluster.host("gfs01").kill_brickd();
     meter.wait_for_progress();
-    // As `make` looks at them: what is made later is newer, also by another host's clock.
+    // `make` relies on this: a file created later is newer, even if another host assigns its
+    // timestamp.
     let (object, program) = (write(&mount, "source.o"), write(&mount, "program"));
     assert!(
         ahead < object && object < program,
@@ -80,7 +81,7 @@ fn a_primary_that_is_three_hours_ahead_is_followed_by_one_that_is_not() {
     assert_off_by(
         object,
         OFF.as_secs() as i128,
-        "gfs02 goes on behind what gfs01 has stamped",
+        "gfs02 assigns timestamps later than those of gfs01",
     );
     cluster.host("gfs01").start_brickd();
     cluster.wait_healed(VOLUME);
@@ -90,7 +91,8 @@ fn a_primary_that_is_three_hours_ahead_is_followed_by_one_that_is_not() {
     assert!(stalls.errors.is_empty(), "{stalls:?}");
     cluster.assert_healed_and_equal();
 
-    // When all have started anew nobody remembers: then it is as a local clock that is set right.
+    // After all bricks have restarted, none remembers the future timestamps. The effect is that of
+    // correcting a local clock.
     for name in ["gfs01", "gfs02"] {
         cluster.host(name).set_clock("");
         cluster.host(name).stop_brickd();
@@ -99,11 +101,11 @@ fn a_primary_that_is_three_hours_ahead_is_followed_by_one_that_is_not() {
         cluster.host(name).start_brickd();
     }
     cluster.wait_healed(VOLUME);
-    assert_off_by(write(&mount, "right again"), 0, "the right time is back");
+    assert_off_by(write(&mount, "right again"), 0, "timestamps are correct again");
     assert_eq!(
         mtime_ns(&mount.join("later")),
         later,
-        "what was stamped stays"
+        "an existing timestamp changed"
     );
     cluster.assert_healed_and_equal();
     mount.unmount();
@@ -119,15 +121,16 @@ fn a_primary_that_is_three_hours_behind_is_followed_by_one_that_is_not() {
     assert_off_by(
         behind,
         -(OFF.as_secs() as i128),
-        "gfs01 stamps by its own clock",
+        "gfs01 uses its own clock for timestamps",
     );
     cluster.host("gfs01").kill_brickd();
     meter.wait_for_progress();
     let right = write(&mount, "source.o");
-    assert_off_by(right, 0, "gfs02 stamps by its own clock");
+    assert_off_by(right, 0, "gfs02 uses its own clock for timestamps");
     cluster.host("gfs01").start_brickd();
     cluster.wait_healed(VOLUME);
-    // Back at the host that is behind: it has seen later times, and goes on behind them.
+    // Fail back to the host whose clock is behind. It has seen later timestamps and continues after
+    // them.
     cluster.host("gfs02").kill_brickd();
     meter.wait_for_progress();
     let after = write(&mount, "program");

@@ -1,5 +1,5 @@
-//! `mortar volume check`: silent about what is right, also while programs write, and in words about
-//! everything that was done to a brick behind Mortar's back.
+//! `mortar volume check` reports nothing on a healthy volume, even under concurrent writes, and
+//! describes every change that was made to a brick outside of Mortar.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -14,17 +14,17 @@ use tests::cluster::{Cluster, Mount, VOLUME, run, wait_until};
 use tests::outage::StopWhenDropped;
 
 const WITHIN: Duration = Duration::from_secs(60);
-/// Checks made while programs write.
+/// Number of checks to run under concurrent writes.
 const CHECKS: usize = 2;
 
-/// What a check reports, and whether its exit status was 0.
+/// Runs `volume check` and returns its JSON report and whether it exited with status 0.
 fn check(cluster: &Cluster) -> (Value, bool) {
     let ran = cluster.mortar("gfs02", "--json volume check v01");
     let json = serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran}"));
     (json, ran.status.success())
 }
 
-/// All findings, one line each.
+/// Formats each finding of `report` as one line.
 fn findings(report: &Value) -> Vec<String> {
     let one = |finding: &Value| {
         let word = |key: &str| finding[key].as_str().unwrap_or_default().to_owned();
@@ -44,7 +44,7 @@ fn mounted() -> (Cluster, Mount) {
     (cluster, mount)
 }
 
-/// A bit of everything.
+/// Populates `root` with directories, files, a hard link, a symlink and an xattr.
 fn fill(root: &Path) {
     fs::create_dir_all(root.join("dir/below")).unwrap();
     for number in 0..60 {
@@ -56,7 +56,7 @@ fn fill(root: &Path) {
     setxattr(root.join("dir"), "user.x", b"1", XattrFlags::empty()).unwrap();
 }
 
-/// Waits until both bricks have written everything back.
+/// Waits until the volume is healed, and asserts that both bricks are identical.
 fn settle(cluster: &Cluster) {
     cluster.assert_healed_and_equal();
 }
@@ -65,11 +65,11 @@ fn settle(cluster: &Cluster) {
 fn what_was_done_to_a_brick_is_told_in_words_and_what_is_right_is_not() {
     let (cluster, mount) = mounted();
     fill(mount.path());
-    // Nameless, but open.
+    // An unlinked file that is still open.
     let unlinked = File::create(mount.join("unlinked")).unwrap();
     fs::remove_file(mount.join("unlinked")).unwrap();
     settle(&cluster);
-    // A tebibyte that takes no time, as nothing of it is on the disk.
+    // A sparse file of 1 TiB, which is checked quickly because it is almost all hole.
     let sparse = File::create(mount.join("sparse")).unwrap();
     sparse.write_all_at(b"end", 1 << 40).unwrap();
     sparse.sync_all().unwrap();
@@ -77,7 +77,7 @@ fn what_was_done_to_a_brick_is_told_in_words_and_what_is_right_is_not() {
     let (report, is_clean) = check(&cluster);
     assert!(is_clean && report["ok"] == true, "{report:#}");
     let objects = |brick: usize| report["bricks"][brick]["objects"].as_u64().unwrap();
-    // The root, two folders, 60 files, a symlink, a sparse file and an unlinked one.
+    // The root, two directories, 60 files, a symlink, a sparse file and an unlinked file.
     assert_eq!((objects(0), objects(1)), (66, 66), "{report:#}");
     let text = cluster.mortar("gfs01", "volume check v01").ok();
     assert!(
@@ -98,14 +98,14 @@ fn what_was_done_to_a_brick_is_told_in_words_and_what_is_right_is_not() {
             found.join("\n")
         );
     }
-    // Nothing else is said of what was left alone.
+    // There must be no findings for undamaged objects.
     let is_expected = |line: &&String| expected.iter().any(|(path, _)| line.starts_with(path));
     let others: Vec<_> = found.iter().filter(|line| !is_expected(line)).collect();
     assert!(others.is_empty(), "{others:#?}");
     drop(unlinked);
 }
 
-/// Does all kinds of harm to a brick. Returns (path, words) of what a check is to report.
+/// Damages `brick` in many ways. Returns the expected findings as (path prefix, message fragment).
 fn harm(brick: &Path) -> Vec<(&'static str, &'static str)> {
     let file = |number: usize| brick.join(format!("dir/file-{number}"));
     let keeping_mtime = |path: &Path, change: &dyn Fn()| {
@@ -152,33 +152,34 @@ fn harm(brick: &Path) -> Vec<(&'static str, &'static str)> {
         ("/dir/file-5 ", "the extended attributes differ"),
         ("/dir/file-6 ", "mtime: "),
         ("/dir/file-7 ", "size: 7000 on"),
-        ("/dir/below ", "the names ('linked') differ"),
-        // Its other name is the one that was taken away.
+        ("/dir/below ", "the directory entries ('linked') differ"),
+        // The file whose second hard link was removed.
         ("/dir/", "link count: 2 on"),
         (
             "/dir/file-8 ",
-            "orphan handle: it has no name and no mark of that",
+            "orphan handle: has no directory entry and is not marked as an orphan",
         ),
-        ("/dir ", "the names ('file-8') differ"),
+        ("/dir ", "the directory entries ('file-8') differ"),
         (
             "/dir/file-9 ",
-            "orphan handle: it has no name and no mark of that",
+            "orphan handle: has no directory entry and is not marked as an orphan",
         ),
-        ("/dir/file-9 ", "wrong link count: 1 names, and no object"),
-        ("/ ", "'stray' in it is no object"),
+        ("/dir/file-9 ", "wrong link count: 1 directory entries refer to a missing object"),
+        ("/ ", "stray directory entry 'stray' (not an object"),
         (
             "/dir/file-10 ",
-            "wrong link count: 2 links to it, 1 of them names",
+            "wrong link count: 2 links, but 1 directory entries",
         ),
         (
             " [",
-            "stale mark: a step that was not ended: .mortar/txn/left",
+            "stale internal record: unfinished operation: .mortar/txn/left",
         ),
-        (" [", "stale mark: a note of what another copy lacks"),
+        (" [", "stale internal record: heal log for another replica"),
     ]
 }
 
-/// A name in one replica set, and the file in another one: each copy is equal to the other ones of its set.
+/// The directory entry is in one replica set and the file in another. The replicas within each set
+/// are identical, so only a check across sets finds the damage.
 #[test]
 fn what_a_replica_set_has_lost_of_another_is_told() {
     let hosts = ["gfs01", "gfs02"];
@@ -196,7 +197,7 @@ fn what_a_replica_set_has_lost_of_another_is_told() {
     let away = bricks[0].join(".mortar-set-1");
     let names = fs::read_dir(&away).unwrap();
     let mut names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let [lost, stray] = [(); 2].map(|()| names.next().expect("files of the root"));
+    let [lost, stray] = [(); 2].map(|()| names.next().expect("the second replica set holds at least two files"));
     for brick in &bricks {
         let at = |name: &str| brick.join(".mortar-set-1").join(name);
         fs::remove_file(handle_of(brick, &at(&lost))).unwrap();
@@ -208,7 +209,7 @@ fn what_a_replica_set_has_lost_of_another_is_told() {
         }
     }
     cluster.mortar("gfs01", "volume start v01").ok();
-    wait_until(WITHIN, "all copies are in sync", || {
+    wait_until(WITHIN, "all replicas are in sync", || {
         let (report, _) = check(&cluster);
         !findings(&report)
             .iter()
@@ -218,8 +219,8 @@ fn what_a_replica_set_has_lost_of_another_is_told() {
     assert!(!is_clean);
     let found = findings(&report);
     let called = |name: &str| format!("/{} ", name.split_once('~').unwrap().0);
-    let no_object = "the name leads to replica set 1, which does not have the object";
-    let unseen = "no mount shows this: ";
+    let no_object = "dangling directory entry: it points to replica set 1, which does not have the object";
+    let unseen = "this entry is not visible on any mount: ";
     let expected = [(called(&lost), no_object), ("/stray ".to_owned(), unseen)];
     for (path, what) in &expected {
         let is_it = |line: &&String| line.starts_with(path) && line.contains(what);
@@ -229,7 +230,8 @@ fn what_a_replica_set_has_lost_of_another_is_told() {
     assert_eq!(found.len(), expected.len(), "{}", found.join("\n"));
 }
 
-/// The handle of an object: a link named by the gfid, which the object's xattr has.
+/// Returns the handle of the object at `path`: the link in `.mortar/handle` named after the gfid in
+/// the object's xattr.
 fn handle_of(brick: &Path, path: &Path) -> PathBuf {
     let mut xattr = [0u8; 64];
     let len = lgetxattr(path, "trusted.mortar", &mut xattr[..]).unwrap();
@@ -251,10 +253,10 @@ fn handle_of(brick: &Path, path: &Path) -> PathBuf {
     handles
         .into_iter()
         .find(|handle| handle.symlink_metadata().is_ok())
-        .expect("a handle")
+        .expect("the object has a handle")
 }
 
-/// Files are made, appended to, linked, renamed and removed all the time, and copies are fine.
+/// Files are continuously written, linked, renamed and removed while the replicas are healthy.
 #[test]
 fn a_volume_that_is_written_to_is_checked_without_a_false_word() {
     let (cluster, mount) = mounted();
@@ -276,14 +278,14 @@ fn a_volume_that_is_written_to_is_checked_without_a_false_word() {
                     fs::hard_link(&here, root.join("a/link")).unwrap();
                     fs::rename(&here, &there).unwrap();
                     fs::remove_file(root.join("a/link")).unwrap();
-                    // The folder itself moves, with all that is in it.
+                    // Also rename a non-empty directory.
                     fs::rename(root.join("b"), root.join("a/b")).unwrap();
                     fs::rename(root.join("a/b"), root.join("b")).unwrap();
                     rounds.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }
-        wait_until(WITHIN, "the writers write", || {
+        wait_until(WITHIN, "the writers make progress", || {
             rounds.load(Ordering::Relaxed) > 3
         });
         let checks: Vec<_> = (0..CHECKS)
@@ -296,7 +298,7 @@ fn a_volume_that_is_written_to_is_checked_without_a_false_word() {
         stop.store(true, Ordering::Relaxed);
         for ((report, is_clean), written) in checks {
             assert!(is_clean, "{report:#}");
-            assert!(written > 0, "nobody wrote meanwhile");
+            assert!(written > 0, "no write overlapped the check");
         }
     });
     settle(&cluster);
@@ -304,8 +306,8 @@ fn a_volume_that_is_written_to_is_checked_without_a_false_word() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// A brick that was killed knows what it changed last only by numbers that it can have used. What its primary
-/// sends it afterwards is newer.
+/// After a kill, a brick knows only an upper bound on the change numbers that it has used. Changes
+/// that the primary sends afterwards must still count as newer.
 #[test]
 fn a_brick_that_is_killed_again_and_again_takes_what_comes_later() {
     const FILES: u64 = 20;
@@ -347,7 +349,7 @@ fn a_brick_that_is_away_is_not_passed_over() {
     let (cluster, mount) = mounted();
     fill(mount.path());
     cluster.host("gfs01").kill_brickd();
-    // The volume goes on before it is asked.
+    // Make sure that the failover has completed before the check.
     fs::write(mount.join("later"), "x").unwrap();
     let (report, is_clean) = check(&cluster);
     assert!(!is_clean, "{report:#}");
@@ -370,8 +372,8 @@ fn a_brick_that_is_away_is_not_passed_over() {
     let refused = cluster.mortar("gfs01", "volume check v01").refused();
     assert!(refused.contains("Volume v01 is not started"), "{refused}");
 
-    // Who asks for help gets it without a brickd.
+    // `--help` needs no brickd.
     let mut help = std::process::Command::new(tests::cluster::program("mortar"));
     help.args(["volume", "check", "--help"]);
-    assert!(run(help, WITHIN).ok().contains("every byte"));
+    assert!(run(help, WITHIN).ok().contains("file contents"));
 }

@@ -1,4 +1,4 @@
-//! A heal or a migration must not replace a sound replica with the bytes of a corrupt primary.
+//! A heal or a migration must not overwrite an intact replica with data from a corrupt primary.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -9,19 +9,19 @@ use tests::cluster::{CLI_WITHIN, Cluster, Host, Mount, VOLUME, run, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const SOURCE: &str = "gfs01,gfs02:/v01";
-/// A brick dates the end of a crash this much after its restart.
+/// A brick considers a crash to have ended this long after its restart.
 const CRASH_SLACK: Duration = Duration::from_secs(3);
 const MIB: usize = 1 << 20;
-/// Each of the three pieces of a file has its own checksum.
+/// Three checksum chunks long.
 const FILE_BYTES: usize = 2 * MIB + 1000;
-/// Offsets in the first and in the last piece.
+/// Offsets to corrupt, in the first and in the last chunk.
 const CORRUPT: [u64; 2] = [MIB as u64 / 2, 2 * MIB as u64 + 7];
 
 fn content() -> Vec<u8> {
     (0..FILE_BYTES).map(|at| (at % 251) as u8).collect()
 }
 
-/// Changes bytes as a disk would: the file's version stays.
+/// Simulates bit rot in the brick file `stored`: changes bytes but preserves the file's version.
 fn corrupt(stored: &Path) {
     let file = File::options().write(true).open(stored).unwrap();
     let written = file.metadata().unwrap().modified().unwrap();
@@ -35,18 +35,18 @@ fn corrupt(stored: &Path) {
 fn scrub(primary: &Host) {
     let ends = || {
         let log = fs::read_to_string(primary.log()).unwrap();
-        log.matches("the copies are compared").count()
+        log.matches("scrub finished").count()
     };
     let before = ends();
     primary.mortar("volume heal v01 full").ok();
-    wait_until(WITHIN, "the scrub ends", || ends() > before);
+    wait_until(WITHIN, "the scrub finishes", || ends() > before);
 }
 
 fn is_right(path: &Path) -> bool {
     fs::read(path).is_ok_and(|read| read == content())
 }
 
-/// A mount with an empty cache.
+/// Returns a new mount, whose cache is empty.
 fn reader(cluster: &Cluster) -> Mount {
     cluster.mount("gfs03", SOURCE, "")
 }
@@ -62,7 +62,8 @@ fn assert_only_the_corrupt_ranges_fail(path: &Path) {
     assert_eq!(byte[0], content()[MIB + 5]);
 }
 
-/// The files `summed` and `new`, of which only the first has checksums.
+/// Creates a cluster and a mount with the files `summed`, which has checksums, and `new`, which has
+/// none.
 fn with_two_files() -> (Cluster, Mount) {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", SOURCE, "");
@@ -114,11 +115,11 @@ fn the_target_of_a_full_heal_repairs_its_source() {
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     backup.stop_brickd();
     corrupt(&cluster.brick(&primary.name).join("summed"));
-    wait_until(WITHIN, "the backup is out", || {
+    wait_until(WITHIN, "the backup is evicted", || {
         let volume = cluster.volume(VOLUME);
         volume.sets[0].epoch.as_ref().unwrap().in_sync.len() == 1
     });
-    // A change waits until the primary has recorded what the backup lacks.
+    // This write blocks until the primary has started the heal log for the backup.
     fs::write(mount.join("later"), "").unwrap();
     primary.mortar("volume heal v01 full").ok();
     backup.start_brickd();
@@ -126,7 +127,8 @@ fn the_target_of_a_full_heal_repairs_its_source() {
     assert!(is_right(&reader(&cluster).join("summed")));
 }
 
-/// A kill loses the counter of the write. The checksum from before it must not become valid again.
+/// A kill loses the change counter of the write. The checksum from before the write must not become
+/// valid again.
 #[test]
 fn the_target_of_a_heal_does_not_revert_a_write() {
     let (cluster, mount) = with_two_files();
@@ -148,7 +150,8 @@ fn the_target_of_a_heal_does_not_revert_a_write() {
     file.sync_data().unwrap();
     primary.kill_brickd();
     drop(file);
-    // Copies have new ctimes, which hide the crash. They are compared in full.
+    // Copying a brick gives its files new ctimes, which hide the crash. Copied bricks are compared
+    // in full.
     let copy = |host: &Host| {
         let brick = cluster.brick(&host.name);
         let script = format!("b={}; mv $b $b.old; cp -a $b.old $b", brick.display());
@@ -158,7 +161,7 @@ fn the_target_of_a_heal_does_not_revert_a_write() {
     fs::write(mount.join("later"), "").unwrap();
     primary.stop_brickd();
     let crash = Instant::now();
-    wait_until(WITHIN, "the crash is in the past", || {
+    wait_until(WITHIN, "the crash window has passed", || {
         crash.elapsed() > CRASH_SLACK
     });
     [primary, backup].into_iter().for_each(copy);
@@ -191,8 +194,8 @@ fn a_corrupt_only_source_is_reported_until_the_file_is_replaced() {
         primary.mortar("volume status --check").refused();
         scrub(primary);
     }
-    // The new brick takes over, and lists it too.
-    wait_until(WITHIN, "the new brick has the list", || {
+    // After a failover, the new brick must list the damaged file too.
+    wait_until(WITHIN, "the new brick has the list of damaged files", || {
         let list = cluster.host("gfs03").brick("new/.mortar/sums/fffffffe");
         list.exists()
     });
@@ -202,7 +205,7 @@ fn a_corrupt_only_source_is_reported_until_the_file_is_replaced() {
     cluster.wait_in_sync(VOLUME);
     let found = primary.mortar("volume check v01").refused();
     assert!(
-        found.contains("/summed - its content does not match"),
+        found.contains("/summed - the file's content does not match"),
         "{found}"
     );
     fs::copy(old.join("summed"), mount.join("summed")).unwrap();
@@ -229,7 +232,7 @@ fn a_rebalance_repairs_a_corrupt_file_or_leaves_it() {
         fs::write(mount.join(name), content()).unwrap();
     }
     scrub(primary);
-    // It has no checksum. As the largest file it is the first to go.
+    // This file has no checksum. It is the largest, so the rebalance picks it first.
     fs::write(mount.join("new"), content().repeat(2)).unwrap();
     for name in names.iter().map(String::as_str).chain(["new"]) {
         corrupt(&stored(primary, name));
@@ -273,7 +276,7 @@ fn old_bricks_are_not_freed_while_only_they_hold_a_file() {
     cluster.wait_in_sync(VOLUME);
     corrupt(&hosts[0].brick("a/file"));
     mortar("remove-brick", "a", "start").ok();
-    wait_until(WITHIN, "the commit names the damage", || {
+    wait_until(WITHIN, "the commit reports the damaged file", || {
         let refused = mortar("remove-brick", "a", "commit").refused();
         refused.contains("1 files are damaged")
     });

@@ -1,5 +1,5 @@
-//! A bit that a disk gives back otherwise than it was written: a scrub compares the copies, under
-//! live I/O. A stored checksum or a majority decides. Otherwise both are kept, and people decide.
+//! Bit rot: a scrub compares the replicas under live I/O. A stored checksum or a majority selects
+//! the correct version. Otherwise both versions are kept for the administrator to choose from.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -16,11 +16,11 @@ const WITHIN: Duration = Duration::from_secs(120);
 const FILE_BYTES: usize = 3 << 20;
 
 const DIFFER: Allowed<'static> = Allowed {
-    text: "the copies of a file differ, and no change explains it",
+    text: "data mismatch between the replicas of a file; no replica is known to be correct",
     why: "a bit was flipped",
 };
 
-const REPAIRED: &str = "a replica had corrupt data";
+const REPAIRED: &str = "corrupt data on one replica was repaired";
 
 fn brick(host: &Host) -> PathBuf {
     host.brick("disk/brick")
@@ -39,7 +39,8 @@ fn write_file(mount: &Mount, name: &str) {
     file.sync_all().unwrap();
 }
 
-/// Something of each kind, none of which may be taken for different.
+/// Populates the volume with objects of every kind, none of which the scrub may report as
+/// different.
 fn fill(mount: &Mount) {
     for number in 0..40 {
         let folder = mount.join(format!("d{}", number % 4));
@@ -64,12 +65,12 @@ fn heal_full(cluster: &Cluster) {
     assert!(said.contains("has been successful"), "{said}");
 }
 
-/// Launches a comparison and waits for its end.
+/// Starts a scrub and waits for it to finish.
 #[track_caller]
 fn compare(cluster: &Cluster) {
     let ends = || {
         let text = |name: &str| fs::read_to_string(cluster.host(name).log()).unwrap();
-        let count = |text: String| text.matches("the copies are compared").count();
+        let count = |text: String| text.matches("scrub finished").count();
         ["gfs01", "gfs02", "gfs03"]
             .map(text)
             .map(count)
@@ -78,7 +79,7 @@ fn compare(cluster: &Cluster) {
     };
     let before = ends();
     heal_full(cluster);
-    wait_until(WITHIN, "the copies are compared", || ends() > before);
+    wait_until(WITHIN, "the scrub finishes", || ends() > before);
 }
 
 fn split_brain(cluster: &Cluster) -> String {
@@ -106,20 +107,20 @@ fn of_two_copies_that_differ_both_are_kept_and_people_decide() {
             format!("mark of {name}").as_bytes(),
         );
         compare(&cluster);
-        // Nobody gets bytes of which nobody knows whether they are right.
+        // Data that is not known to be correct is never returned.
         let reader = cluster.mount("client", "gfs01,gfs02:/v01", "");
         let refused = fs::read(reader.join(name)).expect_err("the file is in conflict");
         assert_eq!(refused.raw_os_error(), Some(libc::EIO), "{refused}");
         let refused = File::options().append(true).open(reader.join(name));
         assert_eq!(
-            refused.expect_err("in conflict").raw_os_error(),
+            refused.expect_err("the file is in conflict").raw_os_error(),
             Some(libc::EIO)
         );
         let listed = split_brain(&cluster);
         assert!(listed.contains(&format!("/{name}")), "{listed}");
         assert!(
             listed.contains("/.split-brain/"),
-            "both versions can be read: {listed}"
+            "the two versions are not listed: {listed}"
         );
         assert_eq!(fs::read_to_string(reader.join("d1/f5")).unwrap(), "5");
         let decide = format!(
@@ -128,10 +129,10 @@ fn of_two_copies_that_differ_both_are_kept_and_people_decide() {
         );
         let said = cluster.mortar("gfs01", &decide).ok();
         assert!(said.contains(&format!("Healed /{name}.")), "{said}");
-        let read = fs::read(reader.join(name)).expect("it is decided");
+        let read = fs::read(reader.join(name)).expect("the conflict is resolved");
         assert!(
             read == content(&format!("mark of {name}")),
-            "the wrong version was taken"
+            "the wrong version was chosen"
         );
         reader.unmount();
         cluster.wait_healed(VOLUME);
@@ -156,10 +157,10 @@ fn a_scheduled_scrub_stores_checksums_that_decide_after_a_failover() {
     cluster
         .mortar("gfs01", "volume set v01 features.scrub-freq minute")
         .ok();
-    wait_until(WITHIN, "a scrub has run by itself", || {
+    wait_until(WITHIN, "a scheduled scrub has finished", || {
         fs::read_to_string(old.log())
             .unwrap()
-            .contains("the copies are compared")
+            .contains("scrub finished")
     });
     cluster
         .mortar("gfs01", "volume set v01 features.scrub-freq never")

@@ -1,4 +1,5 @@
-//! What a heal costs: in proportion to what changed, measured on the returning host's cable.
+//! The cost of a heal is proportional to what changed, measured as network traffic to the returning
+//! host.
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
@@ -12,11 +13,13 @@ use tests::{report, scale};
 const MIB: u64 = 1 << 20;
 const PLACES: u64 = 5;
 const PIECE: usize = 4096;
-/// For each changed file: its bytes twice (read ahead, resent), names, attributes, frames.
+/// Byte budget per changed file: its data twice (read-ahead, retransmission), plus entries,
+/// attributes and framing.
 const PER_FILE: u64 = 4 * 4096;
-/// For each changed place of a big file: the block that a mark covers, with room.
+/// Byte budget per changed range of a large file: the block that one dirty record covers, plus a
+/// margin.
 const PER_PLACE: u64 = MIB + MIB / 2;
-/// Beacons, views, registry, the comparison of histories.
+/// Fixed byte budget for heartbeats, registry traffic and the comparison of epoch histories.
 const STANDING: u64 = 4 * MIB;
 
 fn write_big(path: &Path, bytes: u64) {
@@ -28,11 +31,11 @@ fn write_big(path: &Path, bytes: u64) {
     file.sync_all().unwrap();
 }
 
-/// Waits until both copies have noted that all that was written until now is durable: they do so
-/// when nothing has changed for three seconds.
+/// Waits until both replicas have recorded that all writes so far are durable, which they do after
+/// three idle seconds.
 fn wait_durable(cluster: &Cluster) {
     let quiet = SystemTime::now() + Duration::from_secs(2);
-    wait_until(Duration::from_secs(60), "both copies have synced", || {
+    wait_until(Duration::from_secs(60), "both replicas have synced", || {
         ["gfs01", "gfs02"].iter().all(|host| {
             let noted = cluster.brick(host).join(".mortar/volume");
             fs::metadata(noted).unwrap().modified().unwrap() > quiet
@@ -77,13 +80,13 @@ fn a_heal_moves_what_changed_and_not_the_tree() {
     let moved = after - before;
     let limit = changed * PER_FILE + PLACES * PER_PLACE + STANDING;
     report::say(&format!(
-        "heal of {changed} of {files} files and {PLACES} places in {} MiB: {moved} bytes received \
-         by the returning host in {} ms (limit {limit})",
+        "heal of {changed} of {files} files and {PLACES} ranges in {} MiB: {moved} bytes \
+         received by the returning host in {} ms (limit {limit})",
         big / MIB,
         took.as_millis()
     ));
     cluster.assert_healed_and_equal();
-    assert!(moved < limit, "{moved} bytes moved, more than {limit}");
+    assert!(moved < limit, "{moved} bytes transferred, more than {limit}");
 }
 
 #[test]

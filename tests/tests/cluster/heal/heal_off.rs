@@ -1,4 +1,4 @@
-//! `volume heal V disable` and `enable`: a copy that lacks changes waits until it may be healed.
+//! `volume heal V disable` and `enable`: a stale replica is not healed until healing is enabled.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ fn a_copy_is_not_healed_before_that_is_enabled() {
     };
     let began = Instant::now();
     while began.elapsed() < WAITS {
-        assert!(entries() >= 20, "it was healed");
+        assert!(entries() >= 20, "the replica was healed although healing is disabled");
     }
     cluster
         .mortar("gfs03", &format!("volume heal {VOLUME} enable"))

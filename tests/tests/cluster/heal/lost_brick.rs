@@ -1,5 +1,5 @@
-//! A brick's folder that is moved away, with another one or none at its place, or emptied, under a running
-//! brickd: the copy goes out by itself, applications go on, and `volume status` says why.
+//! A brick directory is moved away, replaced or emptied under a running brickd. The replica is
+//! evicted automatically, applications continue, and `volume status` gives the reason.
 
 use std::fs;
 use std::time::Duration;
@@ -23,7 +23,7 @@ fn a_brick_that_is_moved_away_under_brickd_is_out() {
         if empty_one_instead {
             fs::create_dir(&brick).unwrap();
         }
-        wait_until(NOTICED_WITHIN, "the other copy has taken over", || {
+        wait_until(NOTICED_WITHIN, "the other replica has taken over", || {
             cluster.primary(VOLUME).name != host.name
         });
         meter.wait_for_progress();
@@ -31,7 +31,7 @@ fn a_brick_that_is_moved_away_under_brickd_is_out() {
         assert!(said.contains("was deleted, moved or unmounted"), "{said}");
         host.kill_brickd();
         if empty_one_instead {
-            fs::remove_dir(&brick).expect("nothing was written to the other folder");
+            fs::remove_dir(&brick).expect("the replacement directory is still empty");
         }
         fs::rename(&away, &brick).unwrap();
         host.start_brickd();
@@ -43,25 +43,25 @@ fn a_brick_that_is_moved_away_under_brickd_is_out() {
     mount.unmount();
     cluster.assert_logs_clean(&[
         Allowed {
-            text: "another folder or none is at the brick's place",
-            why: "it was moved away",
+            text: "the brick directory is missing or was replaced",
+            why: "the brick directory was moved away",
         },
         Allowed {
             text: "was deleted, moved or unmounted",
-            why: "it was moved away",
+            why: "the brick directory was moved away",
         },
         Allowed {
-            text: "this copy is closed",
-            why: "it was moved away",
+            text: "replica is fenced and does not serve clients",
+            why: "the brick directory was moved away",
         },
     ]);
 }
 
-/// What users of GlusterFS do to have a brick filled anew, and what happens on the wrong host.
+/// GlusterFS users empty a brick to force a full heal, and sometimes do so on the wrong host.
 #[test]
 fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
     let cluster = Cluster::three_peers();
-    // So that this test ends if no copy is left that serves.
+    // Makes the test fail instead of hanging if no replica is left to serve.
     let patience = format!("volume set {VOLUME} client.io-timeout 20");
     cluster.host("gfs01").mortar(&patience).ok();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
@@ -70,8 +70,8 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
     (0..FILES).for_each(|at| fs::write(path(at), format!("{at}")).unwrap());
     cluster.wait_in_sync(VOLUME);
     for emptied in [Emptied::Primary, Emptied::Backup, Emptied::WhileDown] {
-        // A backup notices the loss when a change fails on it. A meter stops after a few errors,
-        // which an emptied primary causes, so each round has its own.
+        // A backup notices the loss when it fails to apply a change. A stall meter stops after a
+        // few errors, which an emptied primary causes, so each round has its own meter.
         let metered = mount.join(format!("{emptied:?}"));
         fs::create_dir(&metered).unwrap();
         let meter = StallMeter::start(&metered);
@@ -92,7 +92,7 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
             match entry.file_name() {
                 name if name == ".mortar" => {}
                 _ if entry.file_type().unwrap().is_dir() => {
-                    // The meter makes files meanwhile.
+                    // This may fail, because the stall meter creates files concurrently.
                     let _ = fs::remove_dir_all(entry.path());
                 }
                 _ => fs::remove_file(entry.path()).unwrap_or(()),
@@ -101,7 +101,7 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
         if emptied == Emptied::WhileDown {
             host.start_brickd();
         }
-        wait_until(NOTICED_WITHIN, "the files are there again", || {
+        wait_until(NOTICED_WITHIN, "all files are readable again", || {
             (0..FILES).all(|at| fs::read(path(at)).is_ok_and(|it| it == format!("{at}").as_bytes()))
         });
         meter.wait_for_progress();
@@ -113,24 +113,24 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
     mount.unmount();
     cluster.assert_logs_clean(&[
         Allowed {
-            text: "files were removed from the",
-            why: "they were",
+            text: "files were deleted from",
+            why: "the brick was emptied",
         },
         Allowed {
-            text: "this copy is closed",
-            why: "its brick was emptied",
+            text: "replica is fenced and does not serve clients",
+            why: "the brick was emptied",
         },
         Allowed {
-            text: "could not be applied",
-            why: "its folder had been removed",
+            text: "cannot apply an ordered change",
+            why: "the change's directory was removed from the brick",
         },
         Allowed {
-            text: "a copy failed at a change",
-            why: "its folder had been removed",
+            text: "a replica failed to apply a change",
+            why: "the change's directory was removed from the brick",
         },
         Allowed {
-            text: "a copy was rolled back",
-            why: "that has it healed whole",
+            text: "replica was rolled back",
+            why: "an emptied brick is treated as rolled back, which forces a full heal",
         },
     ]);
 }

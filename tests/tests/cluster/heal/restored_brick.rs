@@ -1,5 +1,5 @@
-//! A brick whose disk is put back to an older state, as from a backup, never gives that state to
-//! anybody: its partner finds it out, also when both were restarted, and heals it.
+//! A brick whose disk is rolled back, for example by a restore from backup, never serves the old
+//! state. The other replica detects the rollback, even if both were restarted, and heals the brick.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -11,9 +11,9 @@ use tests::cluster::{
 
 const NAME: &str = "v05";
 const DISK_MIB: u32 = 512;
-/// A quiet volume syncs after three seconds, and each copy tells the other.
+/// An idle volume syncs after three seconds, and each replica reports its sync to the other.
 const SYNCED_WITHIN: Duration = Duration::from_secs(60);
-const FOUND_OUT: &str = "a copy was rolled back";
+const FOUND_OUT: &str = "replica was rolled back";
 
 #[test]
 fn a_brick_restored_beside_its_living_partner_is_compared_whole() {
@@ -51,8 +51,8 @@ fn a_brick_restored_while_all_were_down_does_not_take_over() {
     let mount = pool.mount();
     pool.work_on(&mount);
     mount.unmount();
-    // Neither learns of the other's end: both are listed, and the old primary is the first to take
-    // over.
+    // Neither replica sees the other die, so both stay in the epoch and the old primary is the
+    // first candidate to take over.
     let restored = pool.cluster.primary(NAME);
     pool.hosts().iter().for_each(|host| host.freeze_brickd());
     pool.hosts().iter().for_each(|host| host.kill_brickd());
@@ -60,11 +60,11 @@ fn a_brick_restored_while_all_were_down_does_not_take_over() {
     restored.start_brickd();
     let others = pool.hosts();
     let other = others.iter().find(|host| host.name != restored.name);
-    other.expect("the other host").start_brickd();
+    other.expect("there is a second host").start_brickd();
     pool.cluster.wait_healed(NAME);
     assert!(
         pool.cluster.primary(NAME).name != restored.name,
-        "the restored copy took over"
+        "the restored replica took over"
     );
     pool.assert_new_everywhere(&pool.mount());
 }
@@ -96,7 +96,7 @@ fn a_primary_restored_to_a_state_of_seconds_ago_does_not_take_over() {
     assert_bricks_equal(&one, &other);
 }
 
-/// The backup has read a file before it was changed, and `.mortar` afterwards.
+/// Simulates a non-atomic backup that read a file before it was changed, and `.mortar` afterwards.
 #[test]
 fn a_backup_that_is_not_of_one_moment_is_compared_and_does_not_take_over() {
     let pool = Pool::new();
@@ -110,7 +110,7 @@ fn a_backup_that_is_not_of_one_moment_is_compared_and_does_not_take_over() {
             stopped.iter().for_each(|host| host.freeze_brickd());
             stopped.iter().for_each(|host| host.kill_brickd());
         } else {
-            // Nothing is left to be marked for it.
+            // Restart the volume, so that no recent change ends up in the heal log for this brick.
             pool.cluster
                 .mortar("gfs01", &format!("volume stop {NAME}"))
                 .ok();
@@ -181,7 +181,7 @@ fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
     };
     partner.stop_brickd();
     write(&mount, "file", "old");
-    wait_until(SYNCED_WITHIN, "the registry knows of a sync", || {
+    wait_until(SYNCED_WITHIN, "the registry has recorded a sync", || {
         recorded().is_some()
     });
     sole.stop_brickd();
@@ -194,7 +194,7 @@ fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
         .unwrap()
         .number
         << 40;
-    wait_until(SYNCED_WITHIN, "and of a later one", || {
+    wait_until(SYNCED_WITHIN, "the registry has recorded a sync in the new epoch", || {
         recorded() > Some(takeover)
     });
     mount.unmount();
@@ -204,9 +204,9 @@ fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
     partner.start_brickd();
     sole.start_brickd();
     let cure = format!("volume start v01 force {}:{}", sole.name, brick.display());
-    wait_until(SYNCED_WITHIN, "the old copy is refused", || {
+    wait_until(SYNCED_WITHIN, "the rolled-back brick refuses to serve", || {
         let said = cluster.mortar("gfs03", "volume status v01").said();
-        said.contains("holds an older state") && said.contains(&cure)
+        said.contains("disk was rolled back to an older state") && said.contains(&cure)
     });
     sole.stop_brickd();
     with_brick("mv $b $b.old; mv $b.new $b");
@@ -216,7 +216,7 @@ fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
     assert_eq!(fs::read_to_string(stored).unwrap(), "new");
 }
 
-/// A volume of two copies, each brick on a disk of its own.
+/// A volume of two replicas, each brick on its own disk.
 struct Pool {
     cluster: Cluster,
 }
@@ -256,22 +256,22 @@ impl Pool {
         self.hosts().map(|host| host.brick("disk/brick"))
     }
 
-    /// Copies a host's disk as it is, brickd being stopped.
+    /// Saves a copy of the disk image of `host`. Its brickd must be stopped.
     fn save(&self, host: &Host) {
         on_disk(host, "umount DIR/disk");
         on_disk(host, "cp --sparse=always DIR/disk.img DIR/backup.img");
         on_disk(host, "mount -o loop DIR/disk.img DIR/disk");
     }
 
-    /// Puts the copy back.
+    /// Restores the saved disk image of `host`.
     fn restore(&self, host: &Host) {
         on_disk(host, "umount DIR/disk");
         on_disk(host, "cp --sparse=always DIR/backup.img DIR/disk.img");
         on_disk(host, "mount -o loop DIR/disk.img DIR/disk");
     }
 
-    /// Changes that both copies record as durable, and know it of each other, written down: each
-    /// sync tells of those before it.
+    /// Makes changes and waits until each replica has recorded on disk that both hold them durably.
+    /// This takes several rounds, because each sync reports the earlier ones.
     fn work_on(&self, mount: &Mount) {
         write(mount, "changed", "new");
         fs::remove_file(mount.join("removed")).unwrap();
@@ -279,7 +279,7 @@ impl Pool {
             write(mount, &format!("new-{round}"), "new");
             let since = SystemTime::now();
             for brick in self.bricks() {
-                wait_until(SYNCED_WITHIN, "both copies have synced", || {
+                wait_until(SYNCED_WITHIN, "both replicas have synced", || {
                     let written = fs::metadata(brick.join(".mortar/volume"));
                     written.and_then(|file| file.modified()).unwrap() > since
                 });
@@ -301,7 +301,7 @@ impl Pool {
         let logs = self.hosts().map(|host| fs::read_to_string(host.log()));
         assert!(
             logs.into_iter().any(|log| log.unwrap().contains(FOUND_OUT)),
-            "nobody found the restored brick out"
+            "no replica detected the rollback"
         );
         self.cluster.assert_logs_clean(&[Allowed {
             text: FOUND_OUT,

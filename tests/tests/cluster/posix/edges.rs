@@ -1,5 +1,5 @@
-//! The far ends of what a file system must hold: very many, very deep, very large, very old, very
-//! odd, very full. What comes out is compared with the bare disk wherever the disk can tell.
+//! Edge cases and limits: huge directories, deep trees, large files, extreme timestamps, unusual
+//! names and full disks. Results are compared with the local file system wherever possible.
 
 mod clears;
 mod deviations;
@@ -50,7 +50,7 @@ fn mode_of(path: &Path) -> u32 {
     fs::symlink_metadata(path).unwrap().mode() & 0o7777
 }
 
-/// An extended attribute, or why there is none.
+/// Reads the xattr `name` of `path` without following symlinks.
 fn xattr(path: &Path, name: &str) -> Result<Vec<u8>> {
     let mut value = vec![0u8; 4096];
     let len = lgetxattr(path, name, &mut value[..])?;

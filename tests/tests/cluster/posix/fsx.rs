@@ -1,10 +1,10 @@
-//! fsx, which does random reads, writes, maps, truncations, holes and copies on one file and knows
-//! what every byte must be: on one mount, through two mounts in turns, and while bricks are killed
-//! and healed.
+//! Runs fsx, which performs random reads, writes, mmaps, truncations, hole punches and copies on
+//! one file and verifies every byte: on one mount, alternating between two mounts, and while bricks
+//! are killed and healed.
 //!
-//! In CI each test goes on for a while with short runs; `MORTAR_TEST_SCALE=full` makes ten runs of
-//! a million operations of each, which takes two cores an hour and a half (a `TMPDIR` in memory saves
-//! the disk the work). A failure names the seed, with which fsx does the same again.
+//! In CI each test repeats short runs for a fixed time. `MORTAR_TEST_SCALE=full` does ten runs of a
+//! million operations per test, which takes an hour and a half on two cores (a `TMPDIR` in memory
+//! spares the disk). A failure prints the seed that reproduces it.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -19,41 +19,44 @@ use tests::scale;
 use tests::tools::assert_version;
 
 const VERSION: &str = "0.3.2";
-/// How long a test begins new runs in CI, and operations of one run.
+/// How long a test keeps starting new runs in CI, and the number of operations per run.
 const GOES_ON: Duration = Duration::from_secs(12);
 const OPERATIONS: u64 = 500;
-/// Runs at a time, each on a file of its own.
+/// Number of concurrent runs, each on its own file.
 const SIDE_BY_SIDE: usize = 4;
-/// Heals that end while fsx runs at least, and how long a killed brick is away before each.
+/// Minimum number of heals that must finish while fsx runs, and how long a killed brick stays
+/// offline before each.
 const HEALS: usize = 4;
 const AWAY: Duration = Duration::from_millis(300);
-/// From the end of a heal to the next kill when a run takes minutes: fsx is to get on.
+/// Pause between a heal and the next kill at full scale, so that fsx makes progress.
 const CALM_FULL: Duration = Duration::from_secs(5);
 const RUNS_FULL: u64 = 10;
 const OPERATIONS_FULL: u64 = 1_000_000;
 const WITHIN: Duration = Duration::from_secs(240);
 const WITHIN_FULL: Duration = Duration::from_secs(55 * 60);
-/// Between two looks whether a run has ended.
+/// Interval for polling whether a run has exited.
 const POLL: Duration = Duration::from_millis(5);
 
-/// How often fsx closes its file and opens it again.
+/// How often fsx closes and reopens its file.
 #[derive(Clone, Copy)]
 enum Closes {
     Sometimes,
     Often,
 }
 
-/// Everything fsx can do on Linux. With an even seed each write to a map is synced at once, with
-/// an odd one it stays in the page cache until the kernel writes it. Of four seeds two make small
-/// changes, within few pages. None is of 0 bytes: an empty posix_fallocate is EINVAL on any disk,
-/// which fsx takes for a missing feature.
+/// Returns an fsx configuration with every operation that Linux supports.
+///
+/// With an even seed each mmap write is synced immediately; with an odd seed it stays in the page
+/// cache until writeback. Two of every four seeds use small operations that span few pages. No
+/// operation has length 0: an empty posix_fallocate is EINVAL on any file system, which fsx
+/// mistakes for a missing feature.
 fn configuration(seed: u64, closes: Closes) -> String {
     let close_open = match closes {
         Closes::Sometimes => 2,
         Closes::Often => 15,
     };
-    // fsx never unmaps what it read by a map: a process may have 65,530 of them, and each makes the
-    // next truncation slower, on any disk.
+    // fsx never unmaps the mappings of its mmap reads. A process may have only 65,530, and each one
+    // slows down later truncations on any file system.
     let mapread = scale::pick(10.0, 0.1);
     let max = if seed % 4 < 2 { 65_536 } else { 8_192 };
     format!(
@@ -81,7 +84,7 @@ write = 10
     )
 }
 
-/// fsx, ready to run on a volume.
+/// The settings for running fsx on a volume.
 struct Fsx {
     folder: PathBuf,
     closes: Closes,
@@ -119,9 +122,9 @@ impl Fsx {
         }
     }
 
-    /// Runs it with one seed after the other, each on a file of its own that `file` makes the path
-    /// for, and with `meanwhile` again and again, until it is `enough`. Every byte must be what fsx
-    /// expects.
+    /// Runs fsx with successive seeds and asserts that every run passes. `file` maps a seed to the
+    /// path of its test file, and `meanwhile` is called repeatedly during the runs. In CI, new runs
+    /// start at least until `enough` returns true.
     #[track_caller]
     fn run(
         &self,
@@ -166,14 +169,14 @@ impl Fsx {
         if scale::is_full() {
             let took_s = ran.took.as_secs_f64();
             say(&format!(
-                "fsx {}, seed {}: right, {took_s:.0} s",
+                "fsx {}, seed {}: passed, {took_s:.0} s",
                 self.heading, run.seed
             ));
         }
     }
 }
 
-/// One fsx at work.
+/// A running fsx process.
 struct Run {
     seed: u64,
     process: Running,
@@ -181,7 +184,7 @@ struct Run {
 }
 
 impl Run {
-    /// Whether it has ended, or should have.
+    /// Returns whether the process has exited or exceeded its deadline.
     fn is_over(&mut self) -> bool {
         !self.process.is_running() || self.since.elapsed() > scale::pick(WITHIN, WITHIN_FULL)
     }
@@ -203,8 +206,8 @@ fn every_byte_is_right_on_one_mount() {
     end(&cluster, [mount]);
 }
 
-/// fsx opens its file by a link that leads now into one mount, now into the other: what it does
-/// between an open and a close it does through one of them.
+/// fsx opens its file through a symlink that alternates between two mounts, so each open-to-close
+/// interval uses one of them.
 #[test(requires("fsx"), also(Rebalance))]
 fn every_byte_is_right_through_two_mounts_in_turns() {
     let cluster = Cluster::two_hosts();
@@ -212,11 +215,11 @@ fn every_byte_is_right_through_two_mounts_in_turns() {
         cluster.mount("client", "gfs01,gfs02:/v01", ""),
         cluster.mount("client", "gfs02,gfs01:/v01", ""),
     ];
-    let fsx = Fsx::new(&cluster, "through two mounts in turns", Closes::Often);
+    let fsx = Fsx::new(&cluster, "alternating between two mounts", Closes::Often);
     let (link, next) = (fsx.folder.join("volume"), fsx.folder.join("next"));
     let mut turns = mounts.iter().cycle();
     let mut turn = || {
-        let mount = turns.next().expect("without end");
+        let mount = turns.next().expect("a cycle never ends");
         symlink(mount.path(), &next).unwrap();
         fs::rename(&next, &link).unwrap();
     };
@@ -230,7 +233,7 @@ fn every_byte_is_right_through_two_mounts_in_turns() {
         },
         || true,
     );
-    assert!(turned > 10, "only {turned} turns were taken");
+    assert!(turned > 10, "the mount was switched only {turned} times");
     end(&cluster, mounts);
 }
 
@@ -257,7 +260,7 @@ fn every_byte_is_right_while_bricks_are_killed_and_healed() {
         }
     });
     say(&format!(
-        "fsx: {} heals ended meanwhile",
+        "fsx: {} heals finished during the runs",
         healed.into_inner()
     ));
     end(&cluster, [mount]);

@@ -1,5 +1,5 @@
-//! What only a loop that passes on everything the kernel says can give: locks of both kinds that do
-//! not meet, waiters that end when they are told to, times of any value.
+//! Behaviour that needs a FUSE loop that passes on every detail of the kernel's requests:
+//! independent flock and fcntl locks, interruptible lock waits, and timestamps of any value.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -14,10 +14,11 @@ use tests::locks;
 use tests::users::User;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// A waiter that is told to end does so within 0.1 s, and on a loaded machine within this.
+/// Deadline for an interrupted waiter to exit. It normally takes 0.1 s; the rest is a margin for a
+/// loaded machine.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
-/// A lock on `len` bytes from the first.
+/// Runs the fcntl lock `command` on the first `len` bytes of `file` (0 means the whole file).
 fn lock(file: &File, command: i32, kind: i32, len: i64) -> Result<libc::flock, Errno> {
     locks::range(file, command, kind, 0, len)
 }
@@ -26,7 +27,8 @@ fn open(path: impl AsRef<Path>) -> File {
     File::options().read(true).write(true).open(path).unwrap()
 }
 
-/// A process that waits for a lock, and says on its standard output when it has it.
+/// Spawns a process that blocks on a lock of `path`; `wait` is "flock" or "fcntl". It exits with 0
+/// when granted the lock and with 42 on SIGUSR1.
 fn waiter(path: &Path, wait: &str) -> Child {
     let script = "\
 import fcntl, os, signal, sys
@@ -45,7 +47,7 @@ sys.exit(0)
     command.stdout(Stdio::null()).spawn().unwrap()
 }
 
-/// Whether the process is inside a request to the mount.
+/// Returns whether `child` is blocked in flock(2) or fcntl(2).
 fn is_waiting(child: &Child) -> bool {
     let wchan = format!("/proc/{}/syscall", child.id());
     fs::read_to_string(wchan).is_ok_and(|line| {
@@ -64,14 +66,15 @@ fn locks_are_of_two_kinds_and_waiters_end_when_they_are_told_to() {
     let path = mounts[0].join("f");
     fs::write(&path, "content").unwrap();
 
-    // One process takes both kinds on one file, through one descriptor and through two.
+    // One process takes both kinds of lock on one file, through one descriptor and through two.
     let (one, two) = (open(&path), open(&path));
     flock(&one, FlockOperation::NonBlockingLockExclusive).unwrap();
     lock(&one, libc::F_SETLK, libc::F_WRLCK, 0).unwrap();
     lock(&two, libc::F_SETLK, libc::F_WRLCK, 0).unwrap();
     let refused = flock(&two, FlockOperation::NonBlockingLockExclusive);
     assert_eq!(refused, Err(Errno::WOULDBLOCK));
-    // Each keeps the other mount from its own kind, and goes alone.
+    // Each kind conflicts only with the same kind on the other mount, and is released
+    // independently.
     let far = open(mounts[1].join("f"));
     assert_eq!(
         flock(&far, FlockOperation::NonBlockingLockShared),
@@ -91,8 +94,8 @@ fn locks_are_of_two_kinds_and_waiters_end_when_they_are_told_to() {
     );
     drop((one, two, far));
 
-    // A lock of an open file description stays when another descriptor is closed, and goes with
-    // its own.
+    // An OFD lock survives the close of another descriptor, and is released with its own open file
+    // description.
     let (holder, other) = (open(&path), open(&path));
     lock(&holder, libc::F_OFD_SETLK, libc::F_WRLCK, 10).unwrap();
     assert_eq!(
@@ -107,7 +110,7 @@ fn locks_are_of_two_kinds_and_waiters_end_when_they_are_told_to() {
     drop(holder);
     assert!(lock(&far, libc::F_OFD_SETLK, libc::F_WRLCK, 10).is_err());
     drop(duplicate);
-    wait_until(PATIENCE, "the lock goes with its description", || {
+    wait_until(PATIENCE, "the OFD lock is released with its open file description", || {
         lock(&far, libc::F_OFD_SETLK, libc::F_WRLCK, 10).is_ok()
     });
     drop(far);
@@ -121,8 +124,8 @@ fn locks_are_of_two_kinds_and_waiters_end_when_they_are_told_to() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Waiters that are killed, that get a signal, and that give up by themselves end at once, and what
-/// they waited for is not theirs.
+/// Asserts that lock waiters that are killed, signalled or time out exit promptly and are not
+/// granted the lock later. `near` and `far` are the same file on two mounts.
 fn waiters_end(near: &Path, far: &Path) {
     let holder = open(near);
     for how in ["flock", "fcntl"] {
@@ -138,7 +141,7 @@ fn waiters_end(near: &Path, far: &Path) {
         .unwrap();
         for signal in [libc::SIGUSR1, libc::SIGKILL] {
             let mut child = waiter(far, how);
-            wait_until(PATIENCE, "the waiter waits", || is_waiting(&child));
+            wait_until(PATIENCE, "the waiter blocks", || is_waiting(&child));
             let began = Instant::now();
             // SAFETY: kill(2) of a child that has not been waited for.
             assert_eq!(unsafe { libc::kill(child.id() as i32, signal) }, 0);
@@ -151,14 +154,14 @@ fn waiters_end(near: &Path, far: &Path) {
             }
         }
         take(&holder, FlockOperation::Unlock, libc::F_UNLCK).unwrap();
-        // Nobody who ended has it: it is free at once.
+        // No exited waiter holds the lock, so it is free immediately.
         let next = open(far);
         let free = take(
             &next,
             FlockOperation::NonBlockingLockExclusive,
             libc::F_WRLCK,
         );
-        assert_eq!(free, Ok(()), "{how}: a waiter that ended holds the lock");
+        assert_eq!(free, Ok(()), "{how}: an exited waiter holds the lock");
     }
     flock(&holder, FlockOperation::LockExclusive).unwrap();
     let began = Instant::now();
@@ -172,7 +175,8 @@ fn waiters_end(near: &Path, far: &Path) {
     drop(holder);
 }
 
-/// Two that wait for each other: the one that closes the circle gets EDEADLK, the other the lock.
+/// Asserts that of two lock owners that wait for each other, the one that closes the cycle gets
+/// EDEADLK and the other gets the lock. `near` and `far` are two mount points.
 fn circles_are_refused(near: &Path, far: &Path) {
     fs::write(near.join("first"), "").unwrap();
     fs::write(near.join("second"), "").unwrap();
@@ -228,7 +232,7 @@ fn no_time_that_a_user_sets_ends_the_mount() {
                 last_access: time,
                 last_modification: time,
             };
-            // More often than the loop has threads.
+            // More calls than the FUSE loop has threads.
             for _ in 0..20 {
                 user.does(|| utimensat(CWD, &file, &times, AtFlags::empty()))
                     .unwrap();

@@ -1,5 +1,5 @@
-//! What a system call does through the mount is what it does on a bare disk: each case is done on
-//! both, by the same user, and what came out is compared.
+//! System calls behave on the mount as on a local file system. Each case runs on both as the same
+//! user, and the results are compared.
 
 mod executed;
 mod new_objects;
@@ -32,7 +32,7 @@ const ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// An extended attribute, or why there is none.
+/// Reads the xattr `name` of `path` without following symlinks.
 fn xattr(path: &Path, name: &str) -> Result<Vec<u8>> {
     let mut value = vec![0u8; XATTR_BYTES_MAX];
     let len = lgetxattr(path, name, &mut value[..])?;
@@ -44,7 +44,8 @@ fn mode_of(path: &Path) -> u32 {
     fs::symlink_metadata(path).unwrap().mode() & 0o7777
 }
 
-/// (type and permissions, owner, group, ACLs, has a capability).
+/// Returns the mode, owner, group, access and default ACLs of `path`, and whether it has a file
+/// capability.
 fn standing(path: &Path) -> (u32, u32, u32, [Option<Vec<u8>>; 2], bool) {
     let meta = fs::symlink_metadata(path).unwrap();
     let acls = [ACL, DEFAULT_ACL].map(|name| xattr(path, name).ok());

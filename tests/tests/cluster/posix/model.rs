@@ -1,7 +1,7 @@
-//! Random sequences of operations do through a mount what they do on the disk below.
+//! Random operation sequences give the same results on a mount as on the underlying file system.
 //!
-//! More of them, or one again: `cargo run -p tests --bin model -- --cases N --seed SEED`, or
-//! `MORTAR_MODEL_CASES` and `MORTAR_MODEL_SEED` in the environment.
+//! To run more sequences or to repeat one, use `cargo run -p tests --bin model -- --cases N --seed
+//! SEED`, or set `MORTAR_MODEL_CASES` and `MORTAR_MODEL_SEED` in the environment.
 
 use tests::model::{Bricks, Run, run};
 use tests::scale;
@@ -10,7 +10,7 @@ fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(
         text.parse()
-            .unwrap_or_else(|_| panic!("{name}={text} is no number")),
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
     )
 }
 

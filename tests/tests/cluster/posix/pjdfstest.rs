@@ -1,6 +1,6 @@
-//! pjdfstest, the suite of POSIX calls and their errors, on a mounted volume: as root, which
-//! becomes other users where a case wants it. Every case passes, with all bricks up, with one
-//! down, and while they come back and are healed.
+//! Runs pjdfstest, the POSIX conformance suite, on a mounted volume. It runs as root and switches
+//! users where a case needs it. Every case must pass with all bricks up, with one down, and while
+//! bricks return and are healed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,19 +15,20 @@ use tests::tools::assert_version;
 
 const VERSION: &str = "0.2.2";
 const WITHIN: Duration = Duration::from_secs(240);
-/// Between two looks whether the suite has ended.
+/// Interval for polling whether the suite has exited.
 const POLL: Duration = Duration::from_millis(20);
-/// The case the suite passes over on every FUSE mount: pathconf(2) of the C library knows no limit
-/// of links there.
+/// The case that the suite skips on every FUSE mount, where the C library's pathconf(2) knows no
+/// link limit.
 const PASSED_OVER: &str = "link::link_count_max";
-/// Cases of this version that run on Linux with the features of [`configuration`].
+/// Number of cases in this version that run on Linux with the features of [`configuration`].
 const CASES: usize = 397;
-/// Cases with this in their name remount the file system read-only. They run in a process of their
-/// own: others leave unlinked files open, with which no file system can be remounted so.
+/// Cases whose name contains this string remount the file system read-only. They run in a separate
+/// process, because other cases leave unlinked files open, which prevents a read-only remount on
+/// any file system.
 const REMOUNTING: &str = "::erofs_";
-/// Files that are made in each absence of a brick, so that there is something to heal.
+/// Number of files created during each brick outage, so that there is something to heal.
 const FILES_AWAY: usize = 150;
-/// Files for a rebalance to migrate. The suite's own files live for milliseconds.
+/// Number of files for a rebalance to migrate. The suite's own files live for milliseconds.
 const FILES_TO_MIGRATE: usize = 60;
 
 /// The two parts of the suite.
@@ -37,7 +38,8 @@ enum Part {
     Rest,
 }
 
-/// All features that ext4 has. Any two users will do; every Debian has these.
+/// Returns the suite's configuration for `part`, with all features of ext4. Any two users will do;
+/// these exist on every Debian system.
 fn configuration(part: Part) -> String {
     let allow_remount = matches!(part, Part::Remounting);
     format!(
@@ -58,7 +60,7 @@ entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
     )
 }
 
-/// A volume's mount, and the suite as it is to be run on it.
+/// A mounted volume and the setup for running the suite on it.
 struct Suite {
     cluster: Cluster,
     mount: Mount,
@@ -77,7 +79,7 @@ impl Suite {
             wait_until(WITHIN, "files migrate", || cluster.files_migrated() > 0);
         }
         let folder = cluster.folder("suite");
-        // The suite remounts with mount(8), which needs Mortar's helper for that.
+        // The suite remounts with mount(8), which needs Mortar's mount helper.
         let sbin = folder.join("sbin");
         fs::create_dir_all(&sbin).unwrap();
         fs::copy(program("mount-mortar"), sbin.join("mount.mortar")).unwrap();
@@ -116,8 +118,8 @@ impl Suite {
         Running::start(command)
     }
 
-    /// Runs both parts, with `meanwhile` again and again, which is told when the suite has ended.
-    /// Asserts that every case passed.
+    /// Runs both parts of the suite and asserts that every case passed. `meanwhile` is called
+    /// repeatedly with the running process, and `when` labels the output.
     #[track_caller]
     fn run(&self, when: &str, mut meanwhile: impl FnMut(&mut Running)) {
         let mut outcomes = Outcomes::default();
@@ -131,7 +133,7 @@ impl Suite {
         }
         let left: Vec<_> = outcomes.skipped.difference(&outcomes.passed).collect();
         say(&format!(
-            "pjdfstest {VERSION} {when}: {} passed, 0 failed, {} passed over, in {:.1} s",
+            "pjdfstest {VERSION} {when}: {} passed, 0 failed, {} skipped, in {:.1} s",
             outcomes.passed.len(),
             left.len(),
             outcomes.took.as_secs_f64()
@@ -140,7 +142,7 @@ impl Suite {
         assert_eq!(outcomes.passed.len(), CASES, "{when}");
     }
 
-    /// Asserts that both copies are equal in the end.
+    /// Asserts that both replicas are identical, unmounts, and checks the logs.
     #[track_caller]
     fn end(self) {
         self.cluster.assert_healed_and_equal();
@@ -149,7 +151,7 @@ impl Suite {
     }
 }
 
-/// What became of the cases.
+/// The accumulated results of the cases.
 #[derive(Default)]
 struct Outcomes {
     passed: BTreeSet<String>,
@@ -158,7 +160,7 @@ struct Outcomes {
 }
 
 impl Outcomes {
-    /// Takes in what one run of the suite said; it must have failed nowhere.
+    /// Parses the output of one run of the suite, and asserts that no case failed.
     #[track_caller]
     fn read(&mut self, ran: &Ran, when: &str) {
         let of = |outcome: &str| -> BTreeSet<String> {
@@ -180,7 +182,7 @@ fn every_case_passes_with_all_bricks_up() {
     let suite = Suite::new();
     let cluster = &suite.cluster;
     let before = cluster.files_move().then(|| cluster.files_migrated());
-    wait_until(WITHIN, "a run that overlaps a migration, if any", || {
+    wait_until(WITHIN, "a run overlaps a migration, if a rebalance is active", || {
         suite.run("with all bricks up", |_| {});
         before.is_none_or(|before| cluster.files_migrated() > before)
     });
@@ -197,18 +199,18 @@ fn every_case_passes_with_one_brick_down() {
     suite.end();
 }
 
-/// Each brick in turn is killed, misses changes, returns and is healed, again and again until the
-/// suite has ended.
+/// Each brick in turn is killed, misses changes, restarts and is healed, until the suite has
+/// finished.
 #[test(requires("pjdfstest"), also(Rebalance, Fuser))]
 fn every_case_passes_while_bricks_are_healed() {
     let suite = Suite::new();
     let cluster = &suite.cluster;
-    // The suite makes its own mount read-only now and then.
+    // Use a second mount, because the suite sometimes remounts its own read-only.
     let other = cluster.mount("client", "gfs02,gfs01:/v01", "");
     let mut victims = ["gfs01", "gfs02"].into_iter().cycle();
     let (mut begun, mut healed) = (0, 0);
-    suite.run("through losses and heals of bricks", |running| {
-        let victim = cluster.host(victims.next().expect("without end"));
+    suite.run("while bricks are killed and healed", |running| {
+        let victim = cluster.host(victims.next().expect("a cycle never ends"));
         victim.kill_brickd();
         let folder = other.join(format!("missed-{begun}"));
         begun += 1;
@@ -220,8 +222,8 @@ fn every_case_passes_while_bricks_are_healed() {
         cluster.wait_in_sync(VOLUME);
         healed += usize::from(running.is_running());
     });
-    assert!(healed >= 2, "{healed} heals ended meanwhile, of {begun}");
-    say(&format!("pjdfstest: {healed} heals ended meanwhile"));
+    assert!(healed >= 2, "only {healed} of {begun} heals finished while the suite ran");
+    say(&format!("pjdfstest: {healed} heals finished while the suite ran"));
     other.unmount();
     suite.end();
 }

@@ -1,4 +1,4 @@
-//! Each family of operations on a mount, and two mounts that see each other.
+//! Basic tests of each family of file system operations on a mount.
 
 use std::ffi::{CStr, OsStr};
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -99,7 +99,7 @@ fn an_unlinked_open_file_lives_until_it_is_closed() {
     file.read_to_string(&mut text).unwrap();
     assert_eq!(
         text, "still here, and written",
-        "an orphan does not survive the failover"
+        "the orphan did not survive the failover"
     );
     drop(file);
     assert_eq!(fs::read_to_string(&path).unwrap(), "another");
@@ -327,7 +327,8 @@ fn xattrs_and_acls() {
         setxattr(&path, "user.none", b"2", XattrFlags::REPLACE),
         Err(Errno::NODATA)
     );
-    // Room that may be made on the disks is waited for; the volume's limit stays.
+    // ENOSPC from a disk is retried while space may be freed, but the volume's fixed xattr limit
+    // must fail immediately.
     let begin = Instant::now();
     for _ in 0..40 {
         let refused = setxattr(&path, "user.huge", &[b'x'; 3000], XattrFlags::empty());
@@ -343,12 +344,12 @@ fn xattrs_and_acls() {
     );
     assert!(
         !listed.contains("mortar"),
-        "Mortar's own attribute is visible: {listed}"
+        "Mortar's internal xattr is listed: {listed}"
     );
     removexattr(&path, "user.one").unwrap();
     assert_eq!(removexattr(&path, "user.one"), Err(Errno::NODATA));
     let own = getxattr(&path, "trusted.mortar", &mut list[..]);
-    assert!(own.is_err(), "Mortar's own attribute can be read");
+    assert!(own.is_err(), "Mortar's internal xattr is readable");
 
     fs::create_dir(mount.join("d")).unwrap();
     // user::OWNER, user:ID:PERMISSIONS, group::r-x, mask::MASK, other::OTHER
@@ -525,7 +526,7 @@ fn read_only_and_subdirectory_mounts() {
     assert!(
         missing
             .err()
-            .expect("no such folder")
+            .expect("mounting a missing subdirectory fails")
             .refused()
             .contains("none")
     );
@@ -544,7 +545,8 @@ fn a_short_seek_of_a_listing_continues_where_it_was() {
     for _ in 0..100 {
         seen.push(note(listing.read().unwrap().unwrap().file_name()));
     }
-    // A listing goes on over the loss of the brick that began it, with nothing doubled or lost.
+    // The listing continues across the loss of the brick that started it, with no entry duplicated
+    // or lost.
     cluster.primary(VOLUME).kill_brickd();
     while let Some(entry) = listing.read() {
         seen.push(note(entry.unwrap().file_name()));

@@ -1,5 +1,5 @@
-//! What stat(2) says of a file is the same over remounts, failovers and heals, to the nanosecond,
-//! so that git, backup programs and build tools read nothing again.
+//! stat(2) results are stable to the nanosecond across remounts, failovers and heals, so that git,
+//! backup programs and build tools do not reread unchanged files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,11 +11,11 @@ use std::time::{Duration, SystemTime};
 use tests::cluster::{Cluster, VOLUME, run};
 use tests::{scale, trees};
 
-/// Nothing is believed for longer than one answer: what is compared comes from the brick.
+/// Disables attribute and dentry caching, so that every compared value comes from the brick.
 const OPTIONS: &str = "attribute-timeout=0,entry-timeout=0";
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// Everything of stat(2) that programs compare.
+/// The stat(2) fields that applications compare.
 type Stat = [i64; 11];
 
 fn stat(path: &Path) -> Stat {
@@ -35,7 +35,7 @@ fn stat(path: &Path) -> Stat {
     ]
 }
 
-/// stat(2) of everything below a folder.
+/// Returns the stat(2) fields of every object below `folder`.
 fn stats(folder: &Path) -> BTreeMap<PathBuf, Stat> {
     let mut stats = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
@@ -57,7 +57,7 @@ fn assert_same(now: &BTreeMap<PathBuf, Stat>, before: &BTreeMap<PathBuf, Stat>, 
     let other: Vec<_> = now.iter().filter(differs).collect();
     assert!(
         other.is_empty() && now.len() == before.len(),
-        "{what}: {} of {} are not as before: {:?}, before {:?}",
+        "{what}: {} of {} objects changed: now {:?}, before {:?}",
         other.len(),
         before.len(),
         other.first(),
@@ -68,7 +68,8 @@ fn assert_same(now: &BTreeMap<PathBuf, Stat>, before: &BTreeMap<PathBuf, Stat>, 
 struct Repository(PathBuf);
 
 impl Repository {
-    /// Runs git in it.
+    /// Runs git in the repository with the whitespace-separated arguments `words`, and returns its
+    /// output.
     #[track_caller]
     fn git(&self, words: &str) -> String {
         let mut git = Command::new("git");
@@ -89,14 +90,15 @@ impl Repository {
         run(git, WITHIN).ok()
     }
 
-    /// Files whose stat(2) is not the one in the index: those that git would read again. (Unlike
-    /// `git status`, this compares no contents and writes no new index.)
+    /// Returns the files whose stat(2) differs from the index, which git would reread. Unlike `git
+    /// status`, this compares no contents and does not rewrite the index.
     fn to_be_read(&self) -> Vec<String> {
         let lines = self.git("diff-files --name-only");
         lines.lines().map(str::to_owned).collect()
     }
 
-    /// Commits everything, as old as git needs it: a file younger than the index is always read.
+    /// Backdates the files `names` and commits everything. git always rereads a file that is not
+    /// older than the index.
     fn commit(&self, names: &[String]) {
         let hour_ago = SystemTime::now() - Duration::from_secs(3600);
         for name in names {
@@ -134,7 +136,7 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
         .unwrap()
         .set_modified(SystemTime::now())
         .unwrap();
-    assert_eq!(tree.to_be_read(), [files[5].clone()], "git does compare");
+    assert_eq!(tree.to_be_read(), [files[5].clone()], "git must detect a changed mtime");
     tree.commit(&files[5..6]);
     let before = stats(&tree.0);
 
@@ -154,7 +156,7 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
     assert_eq!(tree.to_be_read(), Vec::<String>::new(), "after a failover");
     assert_same(&stats(&tree.0), &before, "after a failover");
 
-    // What is written while a copy is away comes to it with its times.
+    // Files written while a replica is offline are healed with their timestamps.
     let rewritten: Vec<String> = files.iter().take(20).cloned().collect();
     for name in &rewritten[..10] {
         fs::write(tree.0.join(name), "written while a copy is away").unwrap();
@@ -174,9 +176,9 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
     assert_eq!(
         tree.to_be_read(),
         Vec::<String>::new(),
-        "on the healed copy"
+        "on the healed replica"
     );
-    assert_same(&stats(&tree.0), &before, "on the healed copy");
+    assert_same(&stats(&tree.0), &before, "on the healed replica");
     assert_eq!(tree.git("status --porcelain"), "");
     tree.git("fsck --full --strict");
     cluster.host(&second).start_brickd();
@@ -184,7 +186,7 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
     let before = stats(&tree.0);
     mount.unmount();
 
-    // Everything restarts: what was in memory only is on the disks.
+    // Restart all bricks: state that was only in memory must have reached the disks.
     for host in ["gfs01", "gfs02"] {
         cluster.host(host).stop_brickd();
     }
@@ -206,17 +208,17 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
     assert_eq!(
         tree.to_be_read(),
         Vec::<String>::new(),
-        "after all restarted"
+        "after all bricks restarted"
     );
-    assert_same(&stats(&tree.0), &before, "after all restarted");
+    assert_same(&stats(&tree.0), &before, "after all bricks restarted");
     cluster.assert_healed_and_equal();
     again.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
-/// A plain file's path below a folder.
+/// Returns the relative path of the first regular file below `folder`.
 fn first_file(folder: &Path) -> PathBuf {
     let all = stats(folder);
-    let file = all.keys().find(|path| path.is_file()).expect("a file");
+    let file = all.keys().find(|path| path.is_file()).expect("the tree contains a file");
     file.strip_prefix(folder).unwrap().to_owned()
 }

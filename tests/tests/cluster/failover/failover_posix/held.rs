@@ -2,13 +2,14 @@ use super::*;
 
 const PIECE: usize = 4 << 10;
 const ORPHAN_BYTES: usize = 64 << 10;
-/// One getdents(2) at a time takes about 14 of the names below.
+/// Small enough that one getdents(2) returns only about 14 of the test's entries.
 const DIR_BUFFER_BYTES: usize = 1 << 10;
 pub const ENTRIES: usize = 300;
-/// The range of the file's bytes that the fcntl lock is on; the OFD lock is on as many behind it.
+/// Length of the byte range of the fcntl lock and of the OFD lock.
 const LOCK_BYTES: i64 = 100;
 
-/// Everything a program can have open, opened once and used until the end.
+/// One of every kind of state that an application can hold open, opened once and used until the
+/// test ends.
 pub struct Held {
     name: String,
     steps: usize,
@@ -25,7 +26,8 @@ pub struct Held {
 }
 
 impl Held {
-    /// Opens, locks, maps and begins to list in a new folder `name` of the mount.
+    /// Creates the directory `name` on `mount`, opens, locks and maps files in it, and opens a
+    /// directory stream.
     pub fn open(mount: &Path, name: &str) -> Held {
         let folder = mount.join(name);
         fs::create_dir(&folder).unwrap();
@@ -47,7 +49,7 @@ impl Held {
         let [orphan, mapped, nameless] = ["orphan", "mapped", "nameless"].map(create);
         orphan.write_all_at(&pattern(7, ORPHAN_BYTES), 0).unwrap();
         fs::remove_file(folder.join("orphan")).unwrap();
-        // What is mapped stays open without a descriptor, and without a name as well.
+        // A mapping keeps its file open without a descriptor, even after an unlink.
         let [mapped, nameless] = [mapped, nameless].map(|file| {
             file.set_len((64 * PIECE) as u64).unwrap();
             Mapping::new(&file, 64 * PIECE, Access::Write).unwrap()
@@ -71,19 +73,20 @@ impl Held {
         }
     }
 
-    /// Uses all of it once more.
+    /// Performs one more step of I/O on every open file, mapping and directory stream, and verifies
+    /// the results.
     pub fn go_on(&mut self) {
         let step = self.steps;
         self.steps += 1;
         let at = (step * PIECE) as u64;
         let mut piece = vec![0; PIECE];
         self.reader.read_exact(&mut piece).unwrap();
-        assert!(piece == pattern(step * PIECE, PIECE), "read {step}");
+        assert!(piece == pattern(step * PIECE, PIECE), "wrong data read in step {step}");
 
         let written = pattern(3 * step, PIECE);
         self.writer.write_all(&written).unwrap();
         self.writer.read_exact_at(&mut piece, at).unwrap();
-        assert!(piece == written, "written {step}");
+        assert!(piece == written, "wrong data read back in step {step}");
         self.append.write_all(line(step).as_bytes()).unwrap();
         match step % 2 {
             0 => self.writer.sync_all().unwrap(),
@@ -96,12 +99,12 @@ impl Held {
 
         let mut whole = vec![0; ORPHAN_BYTES];
         self.orphan.read_exact_at(&mut whole, 0).unwrap();
-        assert!(whole == pattern(7, ORPHAN_BYTES), "the orphan, step {step}");
+        assert!(whole == pattern(7, ORPHAN_BYTES), "wrong data in the orphan in step {step}");
         let tail = ORPHAN_BYTES as u64 + at;
         self.orphan.write_all_at(&written, tail).unwrap();
         self.orphan.read_exact_at(&mut piece, tail).unwrap();
         let meta = self.orphan.metadata().unwrap();
-        assert!(piece == written, "the orphan's tail, step {step}");
+        assert!(piece == written, "wrong data at the orphan's tail in step {step}");
         assert_eq!((meta.nlink(), meta.len()), (0, tail + PIECE as u64));
 
         for mapping in [&self.mapped, &self.nameless] {
@@ -111,24 +114,25 @@ impl Held {
                 assert!(stored == pattern(at, PIECE), "page {before}, step {step}");
             }
             mapping.store(step * PIECE, &pattern(step * PIECE, PIECE));
-            // Every other step leaves its page dirty, also over the loss of a brick.
+            // Every other step leaves its page dirty, so some pages are dirty when a brick is
+            // killed.
             if step.is_multiple_of(2) {
                 mapping.sync().unwrap();
             }
         }
     }
 
-    /// Another mount takes none of the locks.
+    /// Asserts that the mount at `other` cannot acquire any of the locks.
     pub fn assert_locked(&self, other: &Path) {
         for (what, taken) in self.try_locks(other) {
             let held = taken.err();
             assert!(
                 matches!(held, Some(Errno::AGAIN | Errno::ACCESS)),
-                "{what} of {} is given twice: {held:?}",
+                "{what} of {} was granted twice: {held:?}",
                 self.name
             );
         }
-        // Nobody else holds what lies beside the locked ranges.
+        // The range next to the locked one must still be free.
         let free = open(&other.join(&self.name).join("ofd"));
         locks::range(&free, libc::F_OFD_SETLK, libc::F_WRLCK, 0, 50).unwrap();
     }
@@ -156,12 +160,13 @@ impl Held {
         ]
     }
 
-    /// Lets go of everything; another mount finds the content right and the locks free.
+    /// Closes everything, then asserts that the mount at `other` reads the expected content and can
+    /// acquire the locks.
     pub fn end(mut self, other: &Path) {
         self.listing.end();
         let folder = other.join(&self.name);
         self.mapped.sync().unwrap();
-        // The locks of the two kinds go in the two ways there are.
+        // Release these two locks explicitly. The OFD lock is released by closing its descriptor.
         flock(&self.flocked, FlockOperation::Unlock).unwrap();
         locks::range(&self.ranges, libc::F_SETLK, libc::F_UNLCK, 0, 0).unwrap();
         let (name, steps) = (std::mem::take(&mut self.name), self.steps);
@@ -170,32 +175,32 @@ impl Held {
         let expected: Vec<u8> = (0..steps)
             .flat_map(|step| pattern(3 * step, PIECE))
             .collect();
-        assert!(written.unwrap() == expected, "{name}: what was written");
+        assert!(written.unwrap() == expected, "{name}: wrong content in the written file");
         let mut expected = pattern(0, steps * PIECE);
         expected.resize(64 * PIECE, 0);
-        assert!(mapped.unwrap() == expected, "{name}: what was stored");
+        assert!(mapped.unwrap() == expected, "{name}: wrong content in the mapped file");
         let log: String = (0..steps).map(line).collect();
         assert_eq!(fs::read_to_string(folder.join("log")).unwrap(), log);
         let flocked = open(&folder.join("flocked"));
-        // Or after whoever waited for it.
+        // A blocking call, because a waiter may be granted the lock first.
         flock(&flocked, FlockOperation::LockExclusive).unwrap();
         for (file, command) in [("ranges", libc::F_SETLK), ("ofd", libc::F_OFD_SETLK)] {
             let file = open(&folder.join(file));
-            // The OFD lock went with its descriptor, whose RELEASE nobody waits for.
-            wait_until(WITHIN, "a lock that was let go is free", || {
+            // Closing the descriptor releases the OFD lock, but FUSE RELEASE is asynchronous.
+            wait_until(WITHIN, "the released lock can be acquired", || {
                 locks::range(&file, command, libc::F_WRLCK, 0, 0).is_ok()
             });
         }
     }
 }
 
-/// A directory stream in the middle of a listing.
+/// A partly read directory stream.
 struct Listing {
     folder: PathBuf,
     stream: File,
     seen: Vec<String>,
     steps: usize,
-    /// A place to return to, and how many entries came before it.
+    /// A cookie to seek back to, and the number of entries before it.
     mark: Option<(u64, usize)>,
 }
 
@@ -210,7 +215,7 @@ impl Listing {
         }
     }
 
-    /// Lists a few more, and makes and removes others meanwhile.
+    /// Reads the next batch of entries while a temporary entry exists in the directory.
     fn go_on(&mut self) {
         self.steps += 1;
         let passing = self.folder.join(format!("passing-{}", self.steps));
@@ -219,11 +224,11 @@ impl Listing {
         fs::remove_file(&passing).unwrap();
         assert!(
             self.seen.len() < ENTRIES,
-            "the listing came to its end early"
+            "the listing ended early"
         );
     }
 
-    /// One getdents(2); whether there was anything.
+    /// Calls getdents(2) once and returns whether it yielded any entry.
     fn next(&mut self) -> bool {
         let mut buffer = [MaybeUninit::uninit(); DIR_BUFFER_BYTES];
         let mut entries = RawDir::new(&self.stream, &mut buffer);
@@ -245,13 +250,14 @@ impl Listing {
         any
     }
 
-    /// Lists the rest, then everything behind the mark once more.
+    /// Reads the remaining entries, then seeks back to the saved cookie and checks that the same
+    /// entries follow it.
     fn end(&mut self) {
         while self.next() {}
         let mut names = self.seen.clone();
         names.sort();
         let all: Vec<String> = (0..ENTRIES).map(entry_name).collect();
-        assert!(names == all, "an entry that stayed was missed or doubled");
+        assert!(names == all, "a permanent entry was missed or listed twice");
         let (cookie, before) = self.mark.unwrap();
         let rest = self.seen.split_off(before);
         self.seen.clear();
@@ -259,7 +265,7 @@ impl Listing {
         while self.next() {}
         assert!(
             self.seen == rest,
-            "a stream goes on elsewhere when sent back"
+            "the stream returns different entries after seeking back"
         );
     }
 }

@@ -2,13 +2,13 @@ use tests::runner::Variant;
 
 use super::*;
 
-/// Between two steps: the machine has two processors for all of them.
+/// Pause between two steps of a worker: all workers share two CPUs.
 const PACE: Duration = Duration::from_millis(25);
 const RECORD: usize = 64;
 const RECORDS_MAX: usize = 4096;
 
-/// Programs in the middle of their work, each on a thread of its own: whatever happens to a brick
-/// meets some of them inside a request. Any error panics, and so fails the test.
+/// Background workloads, one thread each, so that every brick failure hits some requests in flight.
+/// Any error panics and so fails the test.
 pub struct Workers {
     stop: Arc<AtomicBool>,
     workers: Vec<Worker>,
@@ -21,7 +21,8 @@ struct Worker {
 }
 
 impl Workers {
-    /// Starts them in the folder `work` of both mounts of the volume.
+    /// Starts the workers in a new directory `work`. All use the first mount, except for one
+    /// counter that uses the second.
     pub fn start(mounts: [&Path; 2]) -> Workers {
         let [one, other] = mounts.map(|mount| mount.join("work"));
         fs::create_dir(&one).unwrap();
@@ -35,7 +36,7 @@ impl Workers {
             ("a counter under fcntl, here", Box::new(counts(&one))),
             ("a counter under fcntl, there", Box::new(counts(&other))),
         ];
-        // fuser refuses O_TMPFILE (docs/programs.md).
+        // The fuser loop does not support O_TMPFILE (docs/programs.md).
         if !Variant::Fuser.is_active() {
             steps.push(("files of no name", Box::new(unnamed_files(one.clone()))));
         }
@@ -54,18 +55,18 @@ impl Workers {
         Workers { stop, workers }
     }
 
-    /// Waits until each has ended a step that it began after this call.
+    /// Waits until every worker has completed a step that it started after this call.
     pub fn wait_for_progress(&self) {
         for worker in &self.workers {
             let before = worker.steps.load(Ordering::Relaxed);
-            wait_until(WITHIN, &format!("{} goes on", worker.what), || {
+            wait_until(WITHIN, &format!("the worker '{}' makes progress", worker.what), || {
                 worker.steps.load(Ordering::Relaxed) > before + 1 || worker.thread.is_finished()
             });
             assert!(!worker.thread.is_finished(), "{} failed", worker.what);
         }
     }
 
-    /// Ends them, and looks through the other mount at what they made.
+    /// Stops the workers and verifies their files through the mount at `other`.
     pub fn end(self, other: &Path) {
         self.stop.store(true, Ordering::Relaxed);
         let mut counted = 0;
@@ -104,7 +105,7 @@ impl Workers {
     }
 }
 
-/// One step of a worker, which is given its number.
+/// One iteration of a worker. The argument is the iteration number.
 trait Step: FnMut(usize) + Send {}
 impl<Work: FnMut(usize) + Send> Step for Work {}
 
@@ -131,7 +132,7 @@ fn record(number: usize) -> [u8; RECORD] {
     record
 }
 
-/// Records go round in a file, each over the one of a round before.
+/// Asserts that `content`, a ring buffer of records, holds the most recent of `steps` records.
 fn assert_records(content: &[u8], steps: usize) {
     let from = steps.saturating_sub(RECORDS_MAX);
     for number in from..steps {
@@ -161,7 +162,8 @@ fn appends(folder: &Path) -> impl Step + use<> {
     move |number| file.write_all(&record(number)).unwrap()
 }
 
-/// What programs do that know no O_TMPFILE: a name, and no name any more.
+/// Returns a step that creates a temporary file and unlinks it before use, as applications without
+/// O_TMPFILE do.
 fn temporary_files(folder: PathBuf) -> impl Step {
     move |number| {
         let path = folder.join(format!("tmp-{number}"));
@@ -175,7 +177,7 @@ fn temporary_files(folder: PathBuf) -> impl Step {
     }
 }
 
-/// A file is written before it has a name, and then takes the place of the last one.
+/// Returns a step that writes an O_TMPFILE, links it, and renames it over the previous one.
 fn unnamed_files(folder: PathBuf) -> impl Step {
     move |number| {
         let mut options = File::options();
@@ -220,7 +222,7 @@ fn counts(folder: &Path) -> impl Step + use<> {
     options.read(true).write(true);
     let file = options.open(folder.join("counter")).unwrap();
     move |_| {
-        // Of the open file, as both mounts are this process's.
+        // An OFD lock, because this one process uses both mounts.
         locks::range(&file, libc::F_OFD_SETLKW, libc::F_WRLCK, 0, 0).unwrap();
         let mut bytes = [0; 8];
         file.read_exact_at(&mut bytes, 0).unwrap();

@@ -10,7 +10,7 @@ fn writable(path: &Path) -> Result<File> {
     errno(OpenOptions::new().read(true).write(true).open(path))
 }
 
-/// What changes a file without a write(2) to a path: what like_the_disk does not do.
+/// Ways to modify a file other than a plain write(2), which `like_the_disk` does not cover.
 const ACTS: [(&str, Act); 8] = [
     ("a store to a mapping", |file| {
         let mapping = Mapping::new(&writable(file)?, 10, Access::Write)?;
@@ -27,12 +27,12 @@ const ACTS: [(&str, Act); 8] = [
         let flags = rustix::pipe::SpliceFlags::empty();
         rustix::pipe::splice(read, None, writable(file)?, None, 3, flags).map(drop)
     }),
-    ("a descriptor of before the bits", |file| {
+    ("a write through a descriptor opened before the chmod", |file| {
         let open = writable(file)?;
         errno(fs::set_permissions(file, Permissions::from_mode(0o6777)))?;
         errno(open.write_all_at(b"new", 0))
     }),
-    ("a second name", |file| {
+    ("a write through a hard link", |file| {
         let name = file.with_file_name("name");
         errno(fs::hard_link(file, &name))?;
         errno(writable(&name)?.write_all_at(b"new", 0))
@@ -40,7 +40,7 @@ const ACTS: [(&str, Act); 8] = [
     ("O_DIRECT", |file| {
         let flags = OFlags::WRONLY | OFlags::DIRECT;
         let open = File::from(rustix::fs::open(file, flags, Mode::empty())?);
-        // Alignment is not asked of an empty write; nothing is cleared by it.
+        // An empty write needs no alignment and clears nothing.
         rustix::io::pwrite(open, b"", 0).map(drop)
     }),
     ("times", |file| {
@@ -57,7 +57,7 @@ fn what_clears_setuid_setgid_and_capabilities_is_cleared_on_every_copy() {
     let users = [
         ("root", User::ROOT),
         ("its owner", User::ordinary(1000, 1000)),
-        ("a stranger", User::ordinary(65534, 65534)),
+        ("another user", User::ordinary(65534, 65534)),
     ];
     let mut both = Both::new();
     both.through_a_heal(|both| {
@@ -80,8 +80,8 @@ fn what_clears_setuid_setgid_and_capabilities_is_cleared_on_every_copy() {
                     move |folder| {
                         let file = folder.join("file");
                         let outcome = fs::read_to_string(folder.join("outcome")).unwrap();
-                        // What is stored to a mapping a brick has to write, and a write takes
-                        // capabilities away.
+                        // The brick applies a store to a mapping as a write, and a write drops file
+                        // capabilities.
                         let capable = !is_mapped && xattr(&file, CAPABILITY).is_ok();
                         (outcome, mode_of(&file), capable)
                     },
@@ -89,7 +89,7 @@ fn what_clears_setuid_setgid_and_capabilities_is_cleared_on_every_copy() {
             }
         }
     });
-    both.case("directories keep them", |folder| {
+    both.case("directories keep setuid and setgid", |folder| {
         let at = folder.join("at");
         fs::create_dir(&at).unwrap();
         chmod(&at, 0o6777);

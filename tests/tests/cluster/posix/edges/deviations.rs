@@ -3,7 +3,7 @@ use std::process::Command;
 
 use super::*;
 
-/// What docs/programs.md lists.
+/// The deviations from a local file system that docs/programs.md lists.
 const LISTED: [&str; 15] = [
     "atime of a file",
     "atime of a directory",
@@ -51,7 +51,7 @@ fn what_differs_from_the_disk_is_listed() {
         .map(|(disk, _)| disk.split(':').next().unwrap());
     let listed = BTreeSet::from(LISTED);
     let unlisted: Vec<_> = names.filter(|name| !listed.contains(name)).collect();
-    assert!(unlisted.is_empty(), "{unlisted:?} of {differing:#?}");
+    assert!(unlisted.is_empty(), "undocumented deviations {unlisted:?} among {differing:#?}");
     report::say(&format!(
         "{} of {} calls differ",
         differing.len(),

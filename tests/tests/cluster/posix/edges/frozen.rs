@@ -5,12 +5,13 @@ use tests::stall::StallMeter;
 use super::*;
 
 const ROUNDS: usize = 3;
-/// How long somebody stands still each time.
+/// How long the process stays stopped in each round.
 const FROZEN: Duration = Duration::from_secs(3);
-/// Others notice less than this of it.
+/// Maximum I/O stall that other processes may see meanwhile.
 const STALL_MAX: Duration = Duration::from_millis(2_500);
 
-/// A program that does all that readers do.
+/// A Python script that loops over typical reader operations: flock, read, mmap and directory
+/// scans.
 const READER: &str = "\
 import fcntl, mmap, os, sys
 big, many = os.path.join(sys.argv[1], 'big'), os.path.join(sys.argv[1], 'many')
@@ -40,17 +41,18 @@ fn state_of(pid: u32) -> char {
         .unwrap()
 }
 
-/// Freezes and thaws a process some times; the meters' longest pauses stay short.
+/// Stops and resumes the process `pid` several times, and asserts that `meters` saw no error and no
+/// long stall.
 fn freeze_and_thaw(pid: u32, meters: Vec<(&str, StallMeter)>) {
     for round in 0..ROUNDS {
         signal_process(pid, Signal::STOP);
-        wait_until(WITHIN, "it stands still", || state_of(pid) == 'T');
+        wait_until(WITHIN, "the process is stopped", || state_of(pid) == 'T');
         std::thread::sleep(FROZEN);
         meters
             .iter()
             .for_each(|(_, meter)| meter.wait_for_progress());
         signal_process(pid, Signal::CONT);
-        // Another place of its work each time.
+        // Vary the delay, so that each round stops the process at a different point.
         std::thread::sleep(Duration::from_millis(137 * round as u64));
     }
     for (where_, meter) in meters {
@@ -84,19 +86,19 @@ fn a_reader_or_a_client_that_stands_still_holds_up_nobody_else() {
             .lines()
             .count()
     };
-    wait_until(WITHIN, "the reader works", || rounds() > 1);
+    wait_until(WITHIN, "the reader makes progress", || rounds() > 1);
     let meters = vec![
         ("the same mount", StallMeter::start(&here.join("meter-1"))),
         ("another mount", StallMeter::start(&there.join("meter-2"))),
     ];
     freeze_and_thaw(reader.pid(), meters);
     let before = rounds();
-    wait_until(WITHIN, "the reader goes on", || rounds() > before + 1);
-    // The client of its mount itself.
+    wait_until(WITHIN, "the reader makes progress again", || rounds() > before + 1);
+    // Now freeze the FUSE client of the reader's mount.
     let meters = vec![("another mount", StallMeter::start(&there.join("meter-3")))];
     freeze_and_thaw(mounts[0].pid(), meters);
     let before = rounds();
-    wait_until(WITHIN, "the reader goes on", || rounds() > before + 1);
+    wait_until(WITHIN, "the reader makes progress again", || rounds() > before + 1);
     assert!(reader.is_running(), "{}", reader.log_tail());
     reader.kill();
     for mount in mounts {

@@ -2,18 +2,20 @@ use super::*;
 
 const DISK_MIB: u32 = 448;
 const MIB: usize = 1 << 20;
-/// More than there is room for.
+/// Number of 1 MiB pieces to write: more than the free space.
 const PIECES: usize = 300;
 const ROOM_WITHIN: Duration = Duration::from_secs(30);
 
-/// Writes pieces until somebody says there is no room: how many were taken, who said it and what.
+/// Writes pieces until the disk is full. Returns the number of pieces accepted, the call that
+/// failed, and its result.
 type Fill = fn(&Path) -> (usize, &'static str, Result<()>);
 
 fn piece(number: usize) -> Vec<u8> {
     vec![b'a' + (number % 26) as u8; MIB]
 }
 
-/// Writes pieces one after the other with `write`, and then does what is left to do.
+/// Writes pieces to `path` sequentially, calling `then` after each, until a call fails. Returns the
+/// same tuple as a [`Fill`].
 fn fill(
     path: &Path,
     flags: OFlags,
@@ -22,15 +24,15 @@ fn fill(
     let flags = flags | OFlags::CREATE | OFlags::RDWR;
     let file = File::from(rustix::fs::open(path, flags, 0o644.into()).unwrap());
     for number in 0..PIECES {
-        // What came of a piece before its error is not told, as on any disk.
+        // As on any file system, the state of a partly written piece is unspecified.
         if let Err(error) = errno(file.write_all_at(&piece(number), (number * MIB) as u64)) {
             return (number, "write", Err(error));
         }
         if let Err(error) = then(&file) {
-            return (number, "what follows the write", Err(error));
+            return (number, "the call after the write", Err(error));
         }
     }
-    // SAFETY: the descriptor is given up here and closed nowhere else.
+    // SAFETY: ownership of the descriptor is released here, and it is closed nowhere else.
     let closed = unsafe { libc::close(std::os::fd::IntoRawFd::into_raw_fd(file)) };
     match closed {
         0 => (PIECES, "nobody", Ok(())),
@@ -74,7 +76,7 @@ const FILLS: [(&str, Fill); 6] = [
     }),
 ];
 
-/// However a program writes, it is told; and what was taken before is there.
+/// Every way of writing reports ENOSPC, and the data accepted before the error is intact.
 #[test(busy, long)]
 fn a_full_disk_is_told_to_who_writes() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
@@ -86,7 +88,7 @@ fn a_full_disk_is_told_to_who_writes() {
     for (what, write) in FILLS {
         let path = mount.join("file");
         let (taken, who, said) = write(&path);
-        report::say(&format!("{what}: {taken} MiB taken, {who} says {said:?}"));
+        report::say(&format!("{what}: {taken} MiB accepted, {who} returned {said:?}"));
         assert_eq!(said, Err(Errno::NOSPC), "{what}");
         let content = fs::read(other.join("file")).unwrap();
         for number in 0..taken {
@@ -106,7 +108,7 @@ fn a_full_disk_is_told_to_who_writes() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Big files are freed in the background.
+/// Waits until a 16 MiB write succeeds again. Large files are freed in the background.
 fn wait_for_room(mount: &Mount, bricks: &[std::path::PathBuf]) {
     let start = Instant::now();
     let probe = mount.join("probe");
@@ -116,7 +118,7 @@ fn wait_for_room(mount: &Mount, bricks: &[std::path::PathBuf]) {
         let Err(error) = room else { return };
         assert!(
             start.elapsed() < ROOM_WITHIN,
-            "no room again: {error}; {}; {}",
+            "the space was not freed: {error}; {}; {}",
             free(mount.path()),
             bricks.iter().map(|brick| in_use(brick)).collect::<String>()
         );
@@ -130,7 +132,8 @@ fn free(path: &Path) -> String {
     format!("{}: {free_mib} MiB free", path.display())
 }
 
-/// What a brick holds that has no name any more.
+/// Describes the free space of `brick` and the unlinked files that it still holds, for a failure
+/// message.
 fn in_use(brick: &Path) -> String {
     let files = |folder: &str| {
         let entries = fs::read_dir(brick.join(".mortar").join(folder));
@@ -139,7 +142,7 @@ fn in_use(brick: &Path) -> String {
     };
     let (waiting, open) = (files("txn"), files("orphan"));
     format!(
-        "{}, to be freed {waiting:?}, without a name {open:?}; ",
+        "{}, waiting to be freed {waiting:?}, orphans {open:?}; ",
         free(brick)
     )
 }

@@ -2,7 +2,7 @@ use tests::acl::{NOBODY, acl};
 
 use super::*;
 
-/// More than 32, which is where network file systems have ended.
+/// More than 32 supplementary groups, a traditional limit of network file systems.
 static GROUPS: [u32; 100] = {
     let mut groups = [0; 100];
     let mut at = 0;
@@ -22,7 +22,7 @@ const MEMBER: User = User {
 
 const ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
-/// user::rwx, group::---, group:5099:rwx, mask::rwx, other::---.
+/// Returns the ACL user::rwx, group::---, group:5099:rwx, mask::rwx, other::---.
 fn for_the_last_group() -> Vec<u8> {
     acl(&[
         (0x01, 7, NOBODY),
@@ -33,7 +33,8 @@ fn for_the_last_group() -> Vec<u8> {
     ])
 }
 
-/// Whether somebody may read, write, search and make something here.
+/// Returns the results of readdir, mkdir, rmdir and opening a file for writing in the directory
+/// `at`, as `user`.
 fn may(user: User, at: &Path) -> [Result<()>; 4] {
     user.does(|| {
         let mut options = OpenOptions::new();
@@ -53,7 +54,7 @@ fn the_hundredth_group_counts() {
     both.through_a_heal(|both| {
         for group in [1001, 5000, 5031, 5032, 5099, 5100] {
             both.kept(
-                &format!("a folder of group {group}"),
+                &format!("a directory of group {group}"),
                 |folder| {
                     let at = folder.join("at");
                     fs::create_dir(&at).unwrap();
@@ -67,7 +68,7 @@ fn the_hundredth_group_counts() {
             );
         }
         both.kept(
-            "an ACL of the hundredth group",
+            "an ACL for the hundredth group",
             |folder| {
                 let at = folder.join("at");
                 fs::create_dir(&at).unwrap();
@@ -80,7 +81,7 @@ fn the_hundredth_group_counts() {
         );
     });
     both.case(
-        "chgrp to the hundredth group, and to one beyond",
+        "chgrp to the hundredth group, and to a group that the user is not in",
         |folder| {
             let at = folder.join("file");
             fs::write(&at, "x").unwrap();
@@ -114,14 +115,14 @@ fn in_a_sticky_directory_only_owners_remove() {
         ("root", User::ROOT),
         ("the file's owner", OWNER),
         ("the directory's owner", User::ordinary(1002, 1002)),
-        ("a stranger", STRANGER),
+        ("another user", STRANGER),
     ];
     let mut both = Both::new();
     for mode in [0o1777, 0o777, 0o3777] {
         for (who, user) in users {
             for (what, act) in acts {
                 both.case(
-                    &format!("{what} in a folder of {mode:o} by {who}"),
+                    &format!("{what} in a directory of mode {mode:o} by {who}"),
                     |folder| {
                         let at = folder.join("at");
                         fs::create_dir(&at).unwrap();
@@ -145,7 +146,7 @@ fn in_a_sticky_directory_only_owners_remove() {
     both.end();
 }
 
-/// What a directory gives its files it gives its directories to give on.
+/// Files inherit a directory's default ACL, and subdirectories also pass it on.
 #[test]
 fn acls_are_inherited_over_generations() {
     let mut both = Both::new();
@@ -167,7 +168,7 @@ fn acls_are_inherited_over_generations() {
                         fs::write(folder.join("a/b/c/file"), "x").unwrap();
                         symlink("file", folder.join("a/b/c/symlink")).unwrap();
                     });
-                    // Given no more from here on.
+                    // Stop the inheritance at this directory.
                     rustix::fs::removexattr(folder.join("a/b"), DEFAULT_ACL).unwrap();
                     user.does(|| {
                         fs::create_dir(folder.join("a/b/plain")).unwrap();

@@ -4,11 +4,11 @@ use rustix::fs::{lremovexattr, lsetxattr};
 
 use super::*;
 
-/// What SELinux and IMA of one host keep of each file there.
+/// The host-local xattrs that SELinux and IMA keep on each file.
 const LABELS: [&str; 2] = ["security.selinux", "security.ima"];
 const LABEL: &[u8] = b"system_u:object_r:default_t:s0\0";
 
-/// Everything below a brick but what is Mortar's own, the brick's folder included.
+/// Returns the path of `brick` and of everything below it except `.mortar`.
 fn all_of(brick: &Path) -> Vec<PathBuf> {
     let mut found = vec![brick.to_owned()];
     let mut at = 0;
@@ -36,8 +36,8 @@ fn change(folder: &Path, text: &str) {
     fs::write(folder.join(format!("new-{text}")), text).unwrap();
 }
 
-/// SELinux runs on one of two hosts: the labels that it gives to the files of a brick are that host's.
-/// They are compared with nothing, copied nowhere, and no heal takes them away.
+/// SELinux runs on one of two hosts. The labels that it sets on brick files are host-local: they
+/// are never compared, replicated, or removed by a heal.
 #[test]
 fn labels_of_a_host_are_no_data() {
     let cluster = Cluster::two_hosts();
@@ -68,7 +68,7 @@ fn labels_of_a_host_are_no_data() {
         }
     }
 
-    // To the mount they are what they are on any file system of FUSE.
+    // On the mount, the labels behave as on any FUSE file system.
     let file = folder.join("file");
     let capability = [1, 0, 0, 2, 0, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     setxattr(

@@ -1,12 +1,13 @@
 use super::*;
 
-/// What ext4 allows. One of them is the brick's own.
+/// The hard link limit of ext4. The brick uses one link for the handle.
 const LINKS_MAX: u32 = 65_000;
 const NAMES_MAX: u32 = LINKS_MAX - 1;
-/// Names made last, through the mount, up to the end.
+/// Number of final links up to the limit, which are created through the mount.
 const LAST: u32 = 20;
 
-/// Names of a brick's file that are not the brick's but count on its disk.
+/// Creates `names` hard links to the brick's test file in `beside`, outside the brick. They count
+/// against the disk's link limit.
 fn make_beside(brick: &Path, beside: &Path, names: u32) {
     let file = brick.join("names/0");
     for number in 0..names {
@@ -14,15 +15,15 @@ fn make_beside(brick: &Path, beside: &Path, names: u32) {
     }
 }
 
-/// CI has no time for all of them through the mount: most are made beside the bricks, on their
-/// disks.
+/// Creating all links through the mount is too slow for CI, so most are created directly on the
+/// bricks' disks, outside the bricks.
 #[test]
 fn a_file_has_as_many_names_as_the_disk_allows_but_one() {
     let through_the_mount = scale::pick(1_000, NAMES_MAX - LAST);
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let limit = cluster.volume(VOLUME).limits.unwrap().links;
-    assert_eq!(limit, NAMES_MAX, "what two ext4 bricks allow");
+    assert_eq!(limit, NAMES_MAX, "the link limit of a volume on ext4");
     let folder = mount.join("names");
     fs::create_dir(&folder).unwrap();
     let file = folder.join("0");
@@ -37,7 +38,7 @@ fn a_file_has_as_many_names_as_the_disk_allows_but_one() {
         link(number).unwrap();
     }
     report::say(&format!(
-        "{through_the_mount} names of one file in {:?}",
+        "{through_the_mount} links to one file in {:?}",
         began.elapsed()
     ));
     backup.start_brickd();
@@ -57,13 +58,13 @@ fn a_file_has_as_many_names_as_the_disk_allows_but_one() {
     expected.push(Err(Errno::MLINK));
     assert_eq!(taken, expected);
     let refused = errno(fs::rename(&file, folder.join("renamed")));
-    assert_eq!(refused, Ok(()), "a rename needs no link more");
+    assert_eq!(refused, Ok(()), "a rename must not need an extra link");
     beside
         .iter()
         .for_each(|beside| fs::remove_dir_all(beside).unwrap());
     let file = folder.join("renamed");
     let names = u64::from(through_the_mount + LAST);
-    wait_until(WITHIN, "the names are counted anew", || {
+    wait_until(WITHIN, "the link count is refreshed", || {
         fs::metadata(&file).unwrap().nlink() == names
     });
     assert_eq!(fs::read_dir(&folder).unwrap().count() as u64, names);

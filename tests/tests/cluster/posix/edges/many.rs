@@ -1,13 +1,13 @@
 use super::*;
 
-/// Entries of the one directory.
+/// Number of entries in the directory.
 const ENTRIES: usize = 8_000;
 const ENTRIES_FULL: usize = 200_000;
-/// What a process may take for so many, beyond what it takes anyway, KiB.
+/// Maximum growth of a process's peak memory during the test, in KiB.
 const CLIENT_KIB_MAX: u64 = 128 << 10;
 const BRICKD_KIB_MAX: u64 = 256 << 10;
 
-/// The most memory a process has had, KiB.
+/// Returns the peak resident memory of process `pid` in KiB.
 fn peak_kib(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM:"));
@@ -55,7 +55,7 @@ fn a_directory_of_very_many_entries() {
     let folder = mount.join("many");
     fs::create_dir(&folder).unwrap();
     let expected: Vec<String> = (0..count).map(|number| format!("{number:06}")).collect();
-    timed(&format!("{count} entries made"), || {
+    timed(&format!("{count} entries created"), || {
         for name in &expected {
             File::create_new(folder.join(name)).unwrap();
         }
@@ -69,22 +69,22 @@ fn a_directory_of_very_many_entries() {
         files.filter(fs::Metadata::is_file).count()
     });
     assert_eq!(entries, count);
-    timed("removed while it is listed elsewhere", || {
+    timed("removed while another mount lists it", || {
         let mut listing = fs::read_dir(other.join("many")).unwrap();
         listing.next().unwrap().unwrap();
         fs::remove_dir_all(&folder).unwrap();
-        // The listing ends without an error, as readdir(3) has it of a directory that is gone.
+        // The listing ends without an error, as readdir(3) does for a removed directory.
         assert!(listing.all(|entry| entry.is_ok()));
     });
     assert!(!folder.exists());
     for ((who, pid, limit), before) in processes().into_iter().zip(before) {
         let grown = peak_kib(pid).saturating_sub(before);
         report::say(&format!(
-            "{who}: {} MiB at most, {} MiB of them for it",
+            "{who}: peak memory {} MiB, of which {} MiB were added by the test",
             peak_kib(pid) >> 10,
             grown >> 10
         ));
-        assert!(grown <= limit, "{who} took {grown} KiB");
+        assert!(grown <= limit, "{who} grew by {grown} KiB");
     }
     other.unmount();
     mount.unmount();

@@ -1,4 +1,4 @@
-//! Stores to a mapping, beside what changes the same page in another way.
+//! Stores to a shared mapping that race with other modifications of the same page.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -46,7 +46,8 @@ fn a_copy_leaves_what_was_stored_beside_it() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The kernel writes the page of the old end back, up to the size that it knows.
+/// The kernel writes back the page at the old end of the file, up to the file size that it has
+/// cached.
 #[test]
 fn an_append_is_kept_beside_stores_to_its_page() {
     const RECORDS: usize = 1_500;
@@ -96,7 +97,7 @@ fn an_append_is_kept_beside_stores_to_its_page() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The page is in memory from before the append, and nothing asks for the file's size.
+/// The page was cached before the append, and nothing refreshes the file size.
 #[test]
 fn a_store_after_an_append_leaves_it() {
     let cluster = Cluster::two_hosts();
@@ -121,7 +122,7 @@ fn a_store_after_an_append_leaves_it() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The kernel may drop the page while the write is sent, and reads it again.
+/// The kernel may evict the page while the write is in flight, and then read it again.
 #[test(busy)]
 fn a_write_is_kept_beside_stores_to_its_page() {
     const WRITES: u64 = 1_200;
@@ -162,7 +163,7 @@ fn a_write_is_kept_beside_stores_to_its_page() {
             None
         })();
         ended.store(true, Ordering::Relaxed);
-        assert_eq!(missing, None, "this write is not read back");
+        assert_eq!(missing, None, "this write was not read back");
     });
     let kept = fs::read(&path).unwrap();
     for write in WRITES - 499..=WRITES {
@@ -174,7 +175,7 @@ fn a_write_is_kept_beside_stores_to_its_page() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The kernel writes the page back with what was there before, while the brick makes the hole.
+/// The kernel writes back the page with its old content while the brick punches the hole.
 #[test]
 fn a_hole_stays_beside_stores_to_its_page() {
     const HOLES: usize = 200;
@@ -196,7 +197,7 @@ fn a_hole_stays_beside_stores_to_its_page() {
             }
             std::thread::sleep(Duration::from_micros((hole * 7 % 300) as u64));
             file.read_exact_at(&mut byte, at as u64).unwrap();
-            assert_eq!(byte, [0], "hole {hole} at {at} has its old byte again");
+            assert_eq!(byte, [0], "hole {hole} at {at} reverted to its old byte");
         }
     };
     std::thread::scope(|scope| {

@@ -1,6 +1,6 @@
 use super::*;
 
-/// The names of a directory, sorted.
+/// Returns the sorted entry names of an open directory, without `.` and `..`.
 fn names_in(folder: impl std::os::fd::AsFd) -> Vec<Vec<u8>> {
     let entries = Dir::read_from(folder).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().to_bytes().to_vec());
@@ -9,7 +9,8 @@ fn names_in(folder: impl std::os::fd::AsFd) -> Vec<Vec<u8>> {
     names
 }
 
-/// How many entries a directory that is gone has, or why nobody can tell.
+/// Reads a removed directory. Returns 0 if it has no entries, 1 if it has any, or the error of
+/// getdents(2).
 fn names_in_removed(folder: &OwnedFd) -> Result<usize> {
     let mut buffer = [std::mem::MaybeUninit::uninit(); 1024];
     let mut listing = RawDir::new(folder, &mut buffer);
@@ -21,13 +22,13 @@ fn dir(path: &Path) -> OwnedFd {
     File::open(path).unwrap().into()
 }
 
-/// The directory below, opened.
+/// Opens the subdirectory `name` of `folder`.
 fn below(folder: &OwnedFd, name: &OsStr) -> OwnedFd {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW;
     openat(folder, name, flags, Mode::empty()).unwrap()
 }
 
-/// Makes directories of this name, each in the one before, and returns the last.
+/// Creates `depth` nested directories called `name` below `folder`, and returns the innermost one.
 fn make_deep(folder: &Path, name: &OsStr, depth: usize) -> OwnedFd {
     let first = dir(folder);
     (0..depth).fold(first, |folder, _| {
@@ -45,7 +46,7 @@ fn names_of_all_bytes_and_lengths() {
     let mut both = Both::new();
     both.through_a_heal(|both| {
         both.kept(
-            "a name of each byte, alone and in the middle",
+            "every byte as a name and inside a name",
             |folder| {
                 let folder = dir(folder);
                 for byte in (1..=255u8).filter(|byte| !b"/".contains(byte)) {
@@ -65,7 +66,7 @@ fn names_of_all_bytes_and_lengths() {
                     &format!("a name of {len} bytes of {letter:?}"),
                     |folder| {
                         let at = folder.join(OsStr::from_bytes(&name));
-                        // Whatever becomes of these is looked at.
+                        // These calls may fail; the resulting state is compared below.
                         let _ = errno(fs::write(&at, "x"));
                         let _ = errno(symlink(&at, folder.join("to")));
                     },
@@ -88,7 +89,7 @@ fn names_of_all_bytes_and_lengths() {
         let made = openat(&open, "file", flags, 0o644.into()).map(drop);
         let inner = mkdirat(&open, "inner", 0o755.into());
         let found = statat(&open, "file", AtFlags::empty()).map(|stat| stat.st_size);
-        // Longer than the kernel believes what it knows.
+        // Wait for the kernel's cached attributes and dentries to expire.
         std::thread::sleep(Duration::from_millis(1_200));
         let again = openat(
             &open,
@@ -100,7 +101,7 @@ fn names_of_all_bytes_and_lengths() {
         let links = fstat(&open).map(|stat| stat.st_nlink);
         (before, listed, made, inner, found, links, entries)
     });
-    both.case("names that are taken elsewhere", |folder| {
+    both.case("names that are reserved elsewhere", |folder| {
         let made = [".mortar", ".split-brain", "lost+found", "...", "~", "a\nb"]
             .map(|name| errno(fs::create_dir(folder.join(name))));
         (made, names_in(dir(folder)))
@@ -108,11 +109,11 @@ fn names_of_all_bytes_and_lengths() {
     both.end();
 }
 
-/// A path that is too long for one call is walked step by step, as `rm -r` does.
+/// A path that is too long for one system call is walked one component at a time, as `rm -r` does.
 #[test(busy, long)]
 fn deep_trees_and_long_paths() {
     const DEPTH: usize = 1000;
-    /// So deep with names of 255 bytes: no single path reaches it.
+    /// With 255-byte names, this depth exceeds the maximum path length.
     const LONG_DEPTH: usize = 40;
     let long: &'static OsStr = OsStr::new(Box::leak("n".repeat(255).into_boxed_str()));
     let short = OsStr::new("d");
@@ -155,14 +156,14 @@ fn deep_trees_and_long_paths() {
         }
     });
     both.case(
-        "a deep tree moves into a deeper one and is removed",
+        "a deep tree is moved into another one and removed",
         |folder| {
             make_deep(folder, short, DEPTH);
             let inner = go_deep(folder, short, DEPTH / 2);
             mkdirat(dir(folder), "other", 0o755.into()).unwrap();
             let other = make_deep(&folder.join("other"), long, LONG_DEPTH);
             renameat(&inner, short, &other, "moved").unwrap();
-            // A directory into what lies below it.
+            // Try to move a directory into its own descendant.
             let moved = (0..100).fold(below(&other, OsStr::new("moved")), |at, _| {
                 below(&at, short)
             });

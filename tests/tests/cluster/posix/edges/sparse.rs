@@ -4,9 +4,9 @@ use super::*;
 
 const MIB: u64 = 1 << 20;
 const TIB: u64 = 1 << 40;
-/// The largest file of ext4 with blocks of 4 KiB.
+/// The maximum file size of ext4 with 4 KiB blocks.
 const LARGEST: u64 = 16 * TIB - 4096;
-/// A block of the disk's: a hole is told from data to this.
+/// The disk's block size, which is the granularity of holes.
 const BLOCK: u64 = 4096;
 
 fn open(path: &Path) -> File {
@@ -15,7 +15,7 @@ fn open(path: &Path) -> File {
     options.open(path).unwrap()
 }
 
-/// (offset, length) of what is no hole.
+/// Returns the (offset, length) of each data extent of `file`.
 fn data_of(file: &File) -> Vec<(u64, u64)> {
     let mut data = Vec::new();
     let mut at = 0;
@@ -26,7 +26,8 @@ fn data_of(file: &File) -> Vec<(u64, u64)> {
     data
 }
 
-/// Writes 8 KiB at each of these offsets, and a byte at the end.
+/// Creates a sparse file of `size` bytes with 8 KiB of data at each of three offsets and one byte
+/// at the end, then punches a hole into the middle extent.
 fn make(path: &Path, size: u64) {
     let file = open(path);
     file.set_len(size).unwrap();
@@ -43,13 +44,13 @@ fn offsets(size: u64) -> [u64; 3] {
     [size / 4, size / 2, size / 4 * 3].map(|at| at / MIB * MIB)
 }
 
-/// A file with holes.
+/// The observable state of a sparse file.
 #[derive(PartialEq, Eq)]
 struct Sparse {
     size: u64,
-    /// Where there is no hole.
+    /// The data extents as (offset, length).
     data: Vec<(u64, u64)>,
-    /// What is at some places.
+    /// Samples of the content at fixed offsets.
     bytes: Vec<Vec<u8>>,
 }
 
@@ -60,7 +61,8 @@ impl std::fmt::Debug for Sparse {
     }
 }
 
-/// Asserts that the disk holds no more of it than its data.
+/// Returns the state of the sparse file at `path`, and asserts that little more than its data is
+/// allocated.
 fn look(path: &Path) -> Sparse {
     let file = File::open(path).unwrap();
     let meta = file.metadata().unwrap();
@@ -73,7 +75,7 @@ fn look(path: &Path) -> Sparse {
         bytes
     });
     let bytes = bytes.collect();
-    // Blocks of the disk's own tables are not the same everywhere.
+    // The number of metadata blocks varies between file systems.
     let data = data_of(&file);
     let held: u64 = data.iter().map(|(_, len)| len).sum();
     let taken = meta.blocks() * 512;
@@ -84,8 +86,8 @@ fn look(path: &Path) -> Sparse {
     Sparse { size, data, bytes }
 }
 
-/// Through the mount, on each brick, and after it was healed, files have their holes where the disk
-/// has them, up to the largest file there can be. What heals, checks or compares reads no holes.
+/// Files up to the maximum size have the same holes as on the local file system: on the mount, on
+/// each brick, and after a heal. Heal, check and scrub do not read holes.
 #[test]
 fn files_with_holes_stay_sparse_everywhere() {
     const SIZES: [u64; 3] = [64 * MIB, 5 * TIB, LARGEST];
@@ -100,7 +102,7 @@ fn files_with_holes_stay_sparse_everywhere() {
             );
         }
         both.kept(
-            "a copy of a file with holes",
+            "a copy of a sparse file",
             |folder| {
                 make(&folder.join("from"), 64 * MIB);
                 let mut copy = std::process::Command::new("cp");
@@ -123,7 +125,8 @@ fn files_with_holes_stay_sparse_everywhere() {
             [&bricks[0], &bricks[1]].map(|brick| look(&brick.join(format!("case-{case:04}/file"))));
         assert!(one == other, "case {case}: the bricks differ");
         assert_eq!(one.data.len(), 4, "{one:?}");
-        // Comparing the bricks byte for byte reads every hole.
+        // Remove the file, because the final byte-for-byte comparison of the bricks would read
+        // every hole.
         fs::remove_dir_all(both.mount.join(format!("case-{case:04}"))).unwrap();
     }
     report::say(&format!("files of up to 16 TiB in {:?}", began.elapsed()));
@@ -155,7 +158,7 @@ fn a_file_ends_where_the_disk_ends_it() {
     both.end();
 }
 
-/// All content, of copies that are in sync and of one that comes back.
+/// Runs a scrub of the in-sync replicas, then a full heal of a returning replica.
 #[track_caller]
 fn compare_everything(cluster: &Cluster, mount: &Mount) {
     let said = |what: &str| {
@@ -170,16 +173,16 @@ fn compare_everything(cluster: &Cluster, mount: &Mount) {
         cluster.mortar(peer, "volume heal v01 full").ok();
     };
     full(cluster);
-    wait_until(WITHIN, "the copies are compared", || {
-        said("the copies are compared") > 0
+    wait_until(WITHIN, "the scrub finishes", || {
+        said("scrub finished") > 0
     });
     let backup = cluster.backup(VOLUME);
-    let before = said("comparing everything with the copy");
+    let before = said("comparing everything with the target replica");
     backup.kill_brickd();
-    // What is written now is written without it.
+    // This write completes only after the backup has been evicted.
     fs::write(mount.join("alone"), "x").unwrap();
     full(cluster);
     backup.start_brickd();
     cluster.wait_healed(VOLUME);
-    assert!(said("comparing everything with the copy") > before);
+    assert!(said("comparing everything with the target replica") > before);
 }

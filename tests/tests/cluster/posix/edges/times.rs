@@ -19,8 +19,7 @@ fn times_of(path: &Path) -> [(i64, i64); 2] {
     ]
 }
 
-/// From the beginning of what 64 bits hold to its end: a disk keeps those between 1901 and 2446 and
-/// takes the nearest of these for all others.
+/// Covers the whole 64-bit range. The disk stores times from 1901 to 2446 and clamps all others.
 #[test]
 fn times_are_kept_as_on_the_disk_and_healed() {
     let seconds = [
@@ -60,7 +59,7 @@ fn times_are_kept_as_on_the_disk_and_healed() {
             }
         }
         both.kept(
-            "one of the two",
+            "only one of atime and mtime",
             |folder| {
                 let at = folder.join("file");
                 make("file", &at);
@@ -72,7 +71,7 @@ fn times_are_kept_as_on_the_disk_and_healed() {
         );
     });
     for nanos in [-1, NANOS + 1, i64::MAX, i64::MIN] {
-        both.case(&format!("{nanos} ns are none"), |folder| {
+        both.case(&format!("invalid nanoseconds {nanos}"), |folder| {
             let at = folder.join("file");
             make("file", &at);
             set(&at, (5, 5), (5, 5)).unwrap();
@@ -80,7 +79,7 @@ fn times_are_kept_as_on_the_disk_and_healed() {
             (refused, times_of(&at))
         });
     }
-    both.case("by a stranger", |folder| {
+    both.case("by another user", |folder| {
         let at = folder.join("file");
         make("file", &at);
         User::ordinary(2000, 2000).does(|| set(&at, (i64::MIN, 1), (i64::MAX, 1)))

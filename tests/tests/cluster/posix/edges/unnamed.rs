@@ -1,18 +1,18 @@
 use super::*;
 
-/// Opens a file of no name in a folder.
+/// Opens an `O_TMPFILE` in `folder`, with the additional flags `more`.
 fn unnamed(folder: &Path, more: OFlags) -> Result<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC | more;
     openat(CWD, folder, flags, Mode::from_raw_mode(0o640))
 }
 
-/// Gives an open file a name.
+/// Links the open `file` at `path`.
 fn give_name(file: &OwnedFd, path: &Path) -> Result<()> {
     let held = format!("/proc/self/fd/{}", file.as_raw_fd());
     linkat(CWD, &*held, CWD, path, AtFlags::SYMLINK_FOLLOW)
 }
 
-/// What a disk and the mount answer alike.
+/// Runs a series of `O_TMPFILE` operations in `folder` and returns their results for comparison.
 fn says(folder: &Path) -> Vec<String> {
     let mut said = Vec::new();
     let before = fs::metadata(folder).unwrap();
@@ -53,11 +53,12 @@ fn says(folder: &Path) -> Vec<String> {
 #[test]
 fn a_file_of_no_name_is_like_the_disks() {
     let mut both = Both::new();
-    both.case("a file of no name", says);
+    both.case("O_TMPFILE operations", says);
     both.end();
 }
 
-/// Made, named and dropped with both copies, with one, and over the loss of the primary.
+/// Files are created, linked and closed with both replicas online, with one, and across the loss of
+/// the primary.
 #[test]
 fn a_file_of_no_name_outlives_a_brick() {
     let cluster = Cluster::two_hosts();

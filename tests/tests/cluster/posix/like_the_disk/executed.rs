@@ -2,10 +2,10 @@ use std::process::{Child, Command, Stdio};
 
 use super::*;
 
-/// Longer than a case takes.
+/// Seconds that the program sleeps: longer than a case takes.
 const PROGRAM_S: &str = "60";
 
-/// A program in the folder, while it runs.
+/// Copies sleep(1) into `folder` and starts it from there.
 fn running(folder: &Path) -> Child {
     let path = folder.join("program");
     fs::copy("/usr/bin/sleep", &path).unwrap();
@@ -17,15 +17,15 @@ fn running(folder: &Path) -> Child {
 #[test]
 fn a_program_that_runs_is_neither_written_nor_truncated() {
     let opens = [
-        ("to write", OFlags::WRONLY),
-        ("to read and write", OFlags::RDWR),
-        ("to write, truncated", OFlags::WRONLY | OFlags::TRUNC),
-        ("to read, truncated", OFlags::RDONLY | OFlags::TRUNC),
-        ("to read", OFlags::RDONLY),
+        ("for writing", OFlags::WRONLY),
+        ("for reading and writing", OFlags::RDWR),
+        ("for writing with O_TRUNC", OFlags::WRONLY | OFlags::TRUNC),
+        ("for reading with O_TRUNC", OFlags::RDONLY | OFlags::TRUNC),
+        ("for reading", OFlags::RDONLY),
     ];
     let mut both = Both::new();
     for (how, flags) in opens {
-        both.case(&format!("opened {how} while it runs"), |folder| {
+        both.case(&format!("a running executable is opened {how}"), |folder| {
             let mut program = running(folder);
             let path = folder.join("program");
             let refused = open_with(&path, flags).map(drop);

@@ -9,8 +9,8 @@ const MAKES: [(&str, Make); 9] = [
     ("file 0777", |at| create(at, 0o777)),
     ("file 07777", |at| create(at, 0o7777)),
     ("file 02640", |at| create(at, 0o2640)),
-    ("folder 0777", |at| mkdirat(CWD, at, 0o777.into())),
-    ("folder 01770", |at| mkdirat(CWD, at, 0o1770.into())),
+    ("directory 0777", |at| mkdirat(CWD, at, 0o777.into())),
+    ("directory 01770", |at| mkdirat(CWD, at, 0o1770.into())),
     ("fifo 0666", |at| mknod(at, FileType::Fifo, 0o666)),
     ("socket 0700", |at| mknod(at, FileType::Socket, 0o700)),
     ("symlink", |at| errno(symlink("target", at))),
@@ -41,7 +41,7 @@ fn modes_owners_and_acls_of_what_is_made_are_as_on_the_disk() {
                 ..User::ROOT
             },
         ),
-        ("a user of the group, umask 022", user(0o022, &[2000])),
+        ("a group member, umask 022", user(0o022, &[2000])),
         ("a user, umask 027", user(0o027, &[])),
     ];
     const SETGID: u32 = 0o2777;
@@ -57,7 +57,7 @@ fn modes_owners_and_acls_of_what_is_made_are_as_on_the_disk() {
     for (parent, mode, default) in &parents {
         for (who, user) in users {
             for (what, make) in MAKES {
-                both.case(&format!("{what} in a folder {parent} by {who}"), |folder| {
+                both.case(&format!("{what} in a directory ({parent}) by {who}"), |folder| {
                     let folder = folder.join("parent");
                     fs::create_dir(&folder).unwrap();
                     chown(&folder, None, Some(2000)).unwrap();
@@ -94,38 +94,38 @@ fn acls_and_modes_change_each_other_as_on_the_disk() {
                 errno(open_with(at, OFlags::WRONLY)?.write_all_at(b"new", 0))
             }),
             ("the ACL is removed", owner, |at| removexattr(at, ACL)),
-            ("it is removed again", owner, |at| removexattr(at, ACL)),
+            ("the ACL is removed again", owner, |at| removexattr(at, ACL)),
         ],
-        &[("an ACL that is only a mode", owner, |at| {
+        &[("an ACL that is equivalent to a mode", owner, |at| {
             let few = acl(&[(1, 6, NOBODY), (4, 4, NOBODY), (0x20, 0, NOBODY)]);
             setxattr(at, ACL, &few, XattrFlags::empty())
         })],
-        &[("an ACL without its owner's entry", owner, |at| {
+        &[("an ACL without the owner entry", owner, |at| {
             let bad = acl(&[(4, 4, NOBODY), (0x20, 0, NOBODY)]);
             setxattr(at, ACL, &bad, XattrFlags::empty())
         })],
-        &[("half an ACL", owner, |at| {
+        &[("a truncated ACL", owner, |at| {
             setxattr(at, ACL, &long_acl()[..7], XattrFlags::empty())
         })],
         &[("a default ACL", owner, |at| {
             setxattr(at, DEFAULT_ACL, &long_acl(), XattrFlags::empty())
         })],
-        &[("an ACL by a stranger", User::ordinary(1, 1), |at| {
+        &[("an ACL set by another user", User::ordinary(1, 1), |at| {
             setxattr(at, ACL, &long_acl(), XattrFlags::empty())
         })],
         &[
-            ("an ACL by an owner not of the group", owner, |at| {
+            ("an ACL set by an owner outside the group", owner, |at| {
                 setxattr(at, ACL, &long_acl(), XattrFlags::empty())
             }),
-            ("chmod 02750 by an owner not of the group", owner, |at| {
+            ("chmod 02750 by an owner outside the group", owner, |at| {
                 chmod(at, 0o2750)
             }),
         ],
         &[
-            ("an ACL by an owner of the group", member, |at| {
+            ("an ACL set by an owner in the group", member, |at| {
                 setxattr(at, ACL, &long_acl(), XattrFlags::empty())
             }),
-            ("chmod 02750 by an owner of the group", member, |at| {
+            ("chmod 02750 by an owner in the group", member, |at| {
                 chmod(at, 0o2750)
             }),
         ],
@@ -134,7 +134,7 @@ fn acls_and_modes_change_each_other_as_on_the_disk() {
     for kind in ["file", "folder"] {
         for steps in steps {
             let names: Vec<&str> = steps.iter().map(|(what, ..)| *what).collect();
-            both.case(&format!("of a {kind}: {}", names.join(", ")), |folder| {
+            both.case(&format!("on a {kind}: {}", names.join(", ")), |folder| {
                 let at = folder.join(kind);
                 match kind {
                     "file" => fs::write(&at, "x").unwrap(),
@@ -159,7 +159,7 @@ fn chmod(at: &Path, mode: u32) -> Result<()> {
     errno(fs::set_permissions(at, Permissions::from_mode(mode)))
 }
 
-/// user::rwx, user:1002:r-x, group::r-x, group:1003:rw-, mask::r-x, other::--x.
+/// Returns the ACL user::rwx, user:1002:r-x, group::r-x, group:1003:rw-, mask::r-x, other::--x.
 fn long_acl() -> Vec<u8> {
     acl(&[
         (0x01, 7, NOBODY),

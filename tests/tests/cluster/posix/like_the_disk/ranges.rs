@@ -55,7 +55,8 @@ fn fallocate_changes_content_and_size_as_on_the_disk() {
     both.end();
 }
 
-/// What a file of 64 KiB holds after a fallocate, as long as it now is.
+/// Returns the expected content of the 64 KiB test file after a fallocate, resized to the length of
+/// `content`.
 fn expected(content: &[u8], flags: FallocateFlags, offset: u64, len: u64) -> Vec<u8> {
     let mut bytes = numbers(0, 64 * KIB);
     bytes.resize(content.len(), 0);
@@ -116,7 +117,8 @@ fn holes_are_found_where_they_are() {
 #[test]
 fn ranges_are_copied_as_on_the_disk() {
     let mut both = Both::new();
-    // (from, to, length) of a file of 100,000 bytes to one of 1,000.
+    // (source offset, target offset, length) for copies from a file of 100,000 bytes to one of
+    // 1,000.
     let copies: [(u64, u64, u64); 7] = [
         (0, 0, 100_000),
         (0, 0, 1 << 40),
@@ -140,7 +142,7 @@ fn ranges_are_copied_as_on_the_disk() {
     let within = [(0, 50_000, 50_000), (0, 10, 100), (10, 0, 100), (0, 0, 10)];
     for (from, to, len) in within {
         both.case(
-            &format!("{len} from {from} to {to} of one file"),
+            &format!("{len} from {from} to {to} within one file"),
             |folder| {
                 let file = file(folder, "file");
                 file.write_all_at(&numbers(0, 60_000), 0).unwrap();
@@ -150,14 +152,14 @@ fn ranges_are_copied_as_on_the_disk() {
             },
         );
     }
-    both.case("to a file opened for appending, to a folder", |folder| {
+    both.case("to a file opened for appending, and to a directory", |folder| {
         let source = file(folder, "source");
         source.write_all_at(b"0123456789", 0).unwrap();
         let append = OpenOptions::new().append(true).open(folder.join("source"));
         let folder = File::open(folder).unwrap();
         [append.unwrap(), folder].map(|to| copy_file_range(&source, None, to, None, 5))
     });
-    // From one mount of the volume to another, where the kernel reads and writes.
+    // Between two mounts of the volume, the kernel falls back to reads and writes.
     let other = both.cluster.mount("client", "gfs02:/v01", "");
     let source = numbers(0, 3 << 20);
     fs::write(other.join("source"), &source).unwrap();

@@ -35,7 +35,7 @@ fn make(kind: &str, at: &Path) {
     }
 }
 
-/// Every name below a folder with what it is, sorted.
+/// Returns a sorted, recursive listing of `folder` that describes each entry.
 fn listing(folder: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
@@ -49,7 +49,7 @@ fn listing(folder: &Path) -> Vec<String> {
             () if kind.is_dir() => {
                 let below = listing(&path);
                 lines.extend(below.iter().map(|line| format!("{name}/{line}")));
-                format!("folder of {} links", meta.nlink())
+                format!("directory with {} links", meta.nlink())
             }
             () if kind.is_file() => {
                 format!("'{}' {}", fs::read_to_string(&path).unwrap(), meta.nlink())
@@ -96,14 +96,14 @@ fn every_kind_is_renamed_onto_every_kind_as_on_the_disk() {
         }
     }
     for (how, flags) in hows() {
-        both.case(&format!("{how} of a folder below itself"), |folder| {
+        both.case(&format!("{how} of a directory into its own subtree"), |folder| {
             fs::create_dir_all(folder.join("a/b")).unwrap();
             let (above, below) = (folder.join("a"), folder.join("a/b/c"));
             let into = renameat_with(CWD, &above, CWD, &below, flags);
             let over = renameat_with(CWD, folder.join("a/b"), CWD, &above, flags);
             (into, over, listing(folder))
         });
-        both.case(&format!("{how} of two names of one file"), |folder| {
+        both.case(&format!("{how} between two links to one file"), |folder| {
             fs::write(folder.join("a"), "x").unwrap();
             fs::hard_link(folder.join("a"), folder.join("b")).unwrap();
             let outcome = renameat_with(CWD, folder.join("a"), CWD, folder.join("b"), flags);

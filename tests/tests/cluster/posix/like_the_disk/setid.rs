@@ -4,7 +4,7 @@ const SOURCE: &str = "source";
 
 type Act = fn(&Path) -> Result<()>;
 
-/// Everything that changes a file's bytes, size or owner.
+/// Every operation that changes a file's content, size or owner, and two that change nothing.
 const ACTS: [(&str, Act); 16] = [
     ("write", |file| {
         errno(open_with(file, OFlags::WRONLY)?.write_all_at(b"new", 0))
@@ -17,7 +17,7 @@ const ACTS: [(&str, Act); 16] = [
         let file = open_with(file, OFlags::WRONLY | OFlags::SYNC)?;
         errno(file.write_all_at(b"new", 0))
     }),
-    ("write of nothing", |file| {
+    ("zero-length write", |file| {
         rustix::io::pwrite(open_with(file, OFlags::WRONLY)?, b"", 0).map(|_| ())
     }),
     ("read", |file| {
@@ -63,7 +63,7 @@ const ACTS: [(&str, Act); 16] = [
         let to = open_with(file, OFlags::WRONLY)?;
         copy_file_range(from, None, to, None, 4).map(|_| ())
     }),
-    ("chown to who owns it", |file| {
+    ("chown to the current owner", |file| {
         let owner = fs::metadata(file).unwrap();
         let owner = (Uid::from_raw(owner.uid()), Gid::from_raw(owner.gid()));
         chownat(CWD, file, Some(owner.0), Some(owner.1), AtFlags::empty())
@@ -79,10 +79,10 @@ fn setuid_setgid_and_capabilities_go_as_on_the_disk() {
     const FOREIGN_GROUP: (u32, u32) = (1000, 3000);
     let users = [
         ("root", User::ROOT, OWNER),
-        ("a stranger", User::ordinary(65534, 65534), OWNER),
-        ("one of the group", User::ordinary(1001, 1000), OWNER),
+        ("another user", User::ordinary(65534, 65534), OWNER),
+        ("a group member", User::ordinary(1001, 1000), OWNER),
         (
-            "one of the group by a supplementary group",
+            "a member through a supplementary group",
             User {
                 groups: &[1000],
                 ..User::ordinary(1001, 1001)
@@ -98,7 +98,7 @@ fn setuid_setgid_and_capabilities_go_as_on_the_disk() {
             OWNER,
         ),
         (
-            "its owner, not of its group",
+            "its owner, outside its group",
             User {
                 groups: &[2000],
                 ..User::ordinary(1000, 1000)
@@ -106,7 +106,7 @@ fn setuid_setgid_and_capabilities_go_as_on_the_disk() {
             FOREIGN_GROUP,
         ),
     ];
-    // (mode, whether there is a capability)
+    // (mode, whether the file has a capability)
     let files = [
         (0o6777, true),
         (0o6777, false),
@@ -117,14 +117,14 @@ fn setuid_setgid_and_capabilities_go_as_on_the_disk() {
     let mut both = Both::new();
     for (who, user, owner) in users {
         for (mode, capable) in files {
-            let is_foreign = who == "a stranger" || owner == FOREIGN_GROUP;
+            let is_foreign = who == "another user" || owner == FOREIGN_GROUP;
             if mode == 0o2766 && is_foreign {
-                // Setgid without execution by the group stays, as FUSE has it; the disk clears it
-                // when somebody writes who is not of the group.
+                // FUSE keeps setgid on a file without group execute permission, whereas the local
+                // file system clears it on a write by a user outside the group.
                 continue;
             }
             for (what, act) in ACTS {
-                let name = format!("{what} of a file of {mode:o}, {capable}, by {who}");
+                let name = format!("{what} on a file of mode {mode:o}, capability {capable}, by {who}");
                 let (_, after, has_capability) = both.case_seen(&name, |folder| {
                     fs::write(folder.join(SOURCE), "source").unwrap();
                     let file = folder.join("file");
@@ -140,8 +140,8 @@ fn setuid_setgid_and_capabilities_go_as_on_the_disk() {
                     let capability = xattr(&file, CAPABILITY).is_ok();
                     (outcome, mode_of(&file), capability)
                 });
-                // That anything at all is cleared is what makes the comparison worth it.
-                if mode == 0o6777 && what == "write" && who == "a stranger" {
+                // The comparison is meaningful only if some case clears the bits.
+                if mode == 0o6777 && what == "write" && who == "another user" {
                     assert_eq!((after, has_capability), (0o777, false));
                 }
             }

@@ -3,7 +3,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 
 use super::*;
 
-/// The kernel does what these stand for; the volume only keeps them.
+/// The kernel implements special files; the volume only stores their inodes.
 #[test]
 fn fifos_sockets_and_devices_work_where_they_are_mounted() {
     let both = Both::new();
@@ -29,7 +29,7 @@ fn fifos_sockets_and_devices_work_where_they_are_mounted() {
     text.clear();
     let mut accepted = listener.accept().unwrap().0;
     accepted.read_to_string(&mut text).unwrap();
-    // Either keeps the mount in use.
+    // Either socket would keep the mount busy.
     drop((listener, accepted));
     assert_eq!(text, "through the socket");
 
@@ -46,7 +46,7 @@ fn fifos_sockets_and_devices_work_where_they_are_mounted() {
     let device = both.mount.join("of-a-user");
     let refused =
         ordinary.does(|| mknodat(CWD, &device, FileType::CharacterDevice, mode, makedev(1, 5)));
-    assert_eq!(refused, Err(Errno::ACCESS), "the folder is root's");
+    assert_eq!(refused, Err(Errno::ACCESS), "the directory belongs to root");
     fs::set_permissions(both.mount.path(), Permissions::from_mode(0o1777)).unwrap();
     let refused =
         ordinary.does(|| mknodat(CWD, &device, FileType::CharacterDevice, mode, makedev(1, 5)));

@@ -12,7 +12,7 @@ fn make(kind: &str, at: &Path) {
     chown(at, Some(1000), Some(1000)).unwrap_or_else(|_| assert_eq!(kind, "symlink"));
 }
 
-/// The names an object has, sorted.
+/// Returns the sorted xattr names of `path`.
 fn names(path: &Path) -> Result<Vec<String>> {
     let mut list = vec![0u8; XATTR_BYTES_MAX];
     let len = rustix::fs::llistxattr(path, &mut list[..])?;
@@ -30,7 +30,7 @@ fn every_kind_takes_the_attributes_it_takes_on_the_disk() {
     let users = [
         ("root", User::ROOT),
         ("its owner", User::ordinary(1000, 1000)),
-        ("a stranger", User::ordinary(65534, 65534)),
+        ("another user", User::ordinary(65534, 65534)),
     ];
     let attributes = [
         "user.a",
@@ -65,7 +65,7 @@ fn every_kind_takes_the_attributes_it_takes_on_the_disk() {
             }
         }
     }
-    both.case("what root set, as another user", |folder| {
+    both.case("xattrs set by root, read by another user", |folder| {
         let at = folder.join("at");
         make("file", &at);
         for name in ["user.a", "trusted.a", "security.a"] {
@@ -108,7 +108,7 @@ fn values_and_names_have_the_disks_limits() {
             (set, xattr(&at, &name))
         });
     }
-    both.case("a name that is no text", |folder| {
+    both.case("a name that is not UTF-8", |folder| {
         let at = folder.join("at");
         fs::write(&at, "").unwrap();
         let name = OsStr::from_bytes(b"user.\xff\xfe\n");
@@ -119,8 +119,8 @@ fn values_and_names_have_the_disks_limits() {
     both.end();
 }
 
-/// More than an object can hold is refused, and what it holds stays. A change that is ordered and
-/// cannot be applied would put its copies out.
+/// An xattr or file size beyond the disks' limits is rejected, and existing xattrs are preserved. A
+/// change that was ordered but cannot be applied would evict the replicas.
 #[test]
 fn what_no_disk_can_hold_is_refused_and_harms_no_copy() {
     let both = Both::new();
@@ -129,7 +129,7 @@ fn what_no_disk_can_hold_is_refused_and_harms_no_copy() {
     setxattr(&at, "user.kept", b"1", XattrFlags::empty()).unwrap();
     for bytes in [5_000, 60_000, 65_536, 65_537] {
         let refused = setxattr(&at, "user.big", &vec![b'x'; bytes], XattrFlags::empty());
-        let errno = refused.expect_err("too large for a disk of 4 KiB blocks");
+        let errno = refused.expect_err("too large for a file system with 4 KiB blocks");
         assert!([Errno::NOSPC, Errno::TOOBIG].contains(&errno), "{errno}");
     }
     assert_eq!(xattr(&at, "user.kept"), Ok(b"1".to_vec()));

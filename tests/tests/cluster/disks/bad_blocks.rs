@@ -1,4 +1,4 @@
-//! Single blocks that a disk cannot read: they are repaired from another replica, and stop nothing.
+//! Unreadable disk blocks are repaired from another replica and do not take a brick offline.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,14 +12,15 @@ use tests::cluster::{Cluster, FileSystem, Host, Mount, VOLUME, wait_until};
 const WITHIN: Duration = Duration::from_secs(90);
 const BLOCK: usize = 4096;
 const BLOCKS: usize = 200;
-/// The block that goes bad.
+/// Index of the block that is made unreadable.
 const BAD: usize = 70;
 
 fn mark(file: &str, block: usize) -> String {
     format!("{file} block {block};")
 }
 
-/// Whole blocks and a partial one, each beginning with its mark.
+/// Returns the test content of `file`: full blocks and a partial last one, each starting with a
+/// unique marker.
 fn content(file: &str) -> Vec<u8> {
     let blocks = (0..=BLOCKS).map(|block| format!("{:BLOCK$}", mark(file, block)));
     let mut content = blocks.collect::<String>().into_bytes();
@@ -117,7 +118,7 @@ fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
     let check = cluster.mortar("gfs03", "volume status --check").refused();
     assert!(check.contains("1 files with unreadable blocks"), "{check}");
 
-    // The cure that is named.
+    // Apply the documented cure: replace the listed file with a good copy.
     assert!(heal_info(&cluster).contains("/lost"));
     fs::write(mount.join("copy"), content("lost")).unwrap();
     fs::rename(mount.join("copy"), mount.join("lost")).unwrap();
@@ -144,12 +145,12 @@ fn a_heal_goes_on_past_a_bad_block_of_its_only_source() {
         let is_healed = || fs::read(stored(target, file)).is_ok_and(|it| it == content(file));
         wait_until(WITHIN, &format!("{file} is healed"), is_healed);
     }
-    wait_until(WITHIN, "it is listed", || {
+    wait_until(WITHIN, "heal info lists the damaged file", || {
         heal_info(&cluster).contains("unreadable block")
     });
     cluster.wait_in_sync(VOLUME);
 
-    // The target serves the file now. It knows which block it lacks.
+    // The heal target now serves the file and knows which block is missing.
     source.stop_brickd();
     let bad = open(&mount, "bad");
     let (mut block, at) = ([0; BLOCK], (BAD * BLOCK) as u64);
@@ -206,7 +207,7 @@ fn changes_that_need_a_bad_block_take_no_brick_out() {
     for (file, bytes) in expected {
         assert!(fs::read(mount.join(&file)).unwrap() == bytes, "{file}");
         for host in [primary, backup] {
-            wait_until(WITHIN, &format!("{file} is whole on {}", host.name), || {
+            wait_until(WITHIN, &format!("{file} is intact on {}", host.name), || {
                 host.drop_caches_of(&stored(host, &file));
                 fs::read(stored(host, &file)).is_ok_and(|stored| stored == bytes)
             });

@@ -1,6 +1,6 @@
-//! A brick's disk that fails under a running brickd, EIO on reads, on writes, or made read-only by
-//! the kernel: programs go on without an error, the copy is out, `volume status` says why, and it is
-//! healed when the disk is repaired or another one is in its place.
+//! A brick's disk fails under a running brickd: reads or writes return EIO, or the kernel remounts
+//! it read-only. Applications see no error, the replica is evicted, `volume status` gives the
+//! reason, and the replica is healed once the disk is repaired or replaced.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -13,29 +13,29 @@ use tests::stall::StallMeter;
 
 const NOTICED_WITHIN: Duration = Duration::from_secs(60);
 const SOURCE: &str = "gfs01,gfs02:/v01";
-/// Read back from the disk, past every cache.
+/// Size of the file that is read back from disk, bypassing all caches.
 const FILE_BYTES: usize = 4 << 20;
 
-/// What a failing disk has brickd log.
+/// Log lines that brickd is expected to emit when a disk fails.
 const FAILED: [Allowed<'static>; 5] = [
     Allowed {
-        text: "the disk failed",
-        why: "it did",
+        text: "disk failure",
+        why: "the test injects a disk fault",
     },
     Allowed {
-        text: "the brick failed",
-        why: "its disk did",
-    },
-    Allowed {
-        text: "this copy is closed",
+        text: "brick failed",
         why: "its disk failed",
     },
     Allowed {
-        text: "what the other copies have synced could not be written down",
+        text: "replica is fenced and does not serve clients",
         why: "its disk failed",
     },
     Allowed {
-        text: "the brick could not be synced at its stop",
+        text: "cannot persist the sync progress of the other replicas",
+        why: "its disk failed",
+    },
+    Allowed {
+        text: "cannot sync the brick at shutdown",
         why: "its disk failed",
     },
 ];
@@ -56,12 +56,13 @@ impl Pool {
         host.brick("disk/brick")
     }
 
-    /// The copy of this host is out, and every peer says so in these words.
+    /// Waits until the replica on `host` is evicted, and asserts that its `volume status` note
+    /// contains `words` and the command that restarts it.
     #[track_caller]
     fn assert_out(&self, host: &Host, words: &str) {
-        wait_until(NOTICED_WITHIN, "the copy is out", || {
+        wait_until(NOTICED_WITHIN, "the replica is evicted", || {
             let volume = self.cluster.volume(VOLUME);
-            let epoch = volume.sets[0].epoch.as_ref().expect("an epoch");
+            let epoch = volume.sets[0].epoch.as_ref().expect("the replica set has an epoch");
             epoch.in_sync.len() == 1 && self.cluster.primary(VOLUME).name != host.name
         });
         let said = self.cluster.mortar("gfs03", "volume status v01").ok();
@@ -71,10 +72,10 @@ impl Pool {
         assert!(note.contains("volume start v01 force"), "{said}");
     }
 
-    /// What the copy misses is listed by the other.
+    /// Waits until `volume heal info` lists `file` as pending heal.
     #[track_caller]
     fn assert_pending(&self, file: &str) {
-        wait_until(NOTICED_WITHIN, "what is missed is listed", || {
+        wait_until(NOTICED_WITHIN, "heal info lists the missed change", || {
             let info = self.cluster.mortar("gfs03", "volume heal v01 info").ok();
             info.contains(file)
         });
@@ -99,7 +100,7 @@ impl Pool {
     }
 }
 
-/// Of a file that was written once and is read from a disk that does not read.
+/// The file is written and synced first, then read while the primary's disk fails all reads.
 #[test]
 fn a_disk_that_cannot_be_read_is_out_and_the_other_copy_answers() {
     let pool = Pool::new();
@@ -111,18 +112,18 @@ fn a_disk_that_cannot_be_read_is_out_and_the_other_copy_answers() {
     let bad = pool.cluster.primary(VOLUME);
     bad.drop_caches_of(&pool.brick(bad).join("file"));
     bad.trouble_disk(DiskTrouble::ReadsFail);
-    // Another mount has nothing of it in a cache.
+    // A new mount has none of the file cached.
     let other = pool.cluster.mount("client", SOURCE, "");
-    let read = fs::read(other.join("file")).expect("the other copy answers");
-    assert!(read == content, "something else was read than was written");
-    assert!(bad.disk_failures() > 0, "the disk was not asked");
+    let read = fs::read(other.join("file")).expect("the other replica serves the read");
+    assert!(read == content, "the data read differs from the data written");
+    assert!(bad.disk_failures() > 0, "no I/O reached the failing disk");
     pool.assert_out(bad, "Input/output error");
     fs::write(other.join("missed"), "written while the disk is bad").unwrap();
     pool.assert_pending("/missed");
 
     bad.trouble_disk(DiskTrouble::Nothing);
     pool.start_again();
-    // A disk that came back is asked again, also for what was not cached.
+    // The recovered disk also serves reads of uncached data again.
     bad.drop_caches_of(&pool.brick(bad).join("file"));
     pool.assert_equal();
     other.unmount();
@@ -131,12 +132,12 @@ fn a_disk_that_cannot_be_read_is_out_and_the_other_copy_answers() {
             &FAILED[..],
             &[
                 Allowed {
-                    text: "a read failed",
-                    why: "it did",
+                    text: "cannot read from the brick",
+                    why: "the test injects read errors",
                 },
                 Allowed {
                     text: "unreadable blocks were repaired",
-                    why: "the first errors are taken for bad blocks",
+                    why: "the first errors are treated as bad blocks",
                 },
             ],
         ]
@@ -144,8 +145,8 @@ fn a_disk_that_cannot_be_read_is_out_and_the_other_copy_answers() {
     );
 }
 
-/// An fsync that failed is never believed: the copy that could not make it durable is out, for good,
-/// and another disk is filled in its place.
+/// A disk is never trusted after a failed fsync: its replica stays evicted until the brick is
+/// rebuilt on a new disk.
 #[test]
 fn a_disk_that_cannot_be_written_is_out_and_another_takes_its_place() {
     let pool = Pool::new();
@@ -157,9 +158,9 @@ fn a_disk_that_cannot_be_written_is_out_and_another_takes_its_place() {
         let bad = pool.cluster.host(&bad);
         bad.trouble_disk(DiskTrouble::WritesFail);
         pool.assert_out(bad, "error");
-        assert!(bad.disk_failures() > 0, "the disk was not asked");
+        assert!(bad.disk_failures() > 0, "no I/O reached the failing disk");
         meter.wait_for_progress();
-        // The copy does not come back by itself, whatever the disk says now.
+        // The replica does not rejoin automatically, even if the disk works again.
         bad.trouble_disk(DiskTrouble::Nothing);
         pool.assert_out(bad, "error");
         let spec = format!("{}:{}", bad.name, pool.brick(bad).display());
@@ -181,15 +182,15 @@ fn a_disk_that_cannot_be_written_is_out_and_another_takes_its_place() {
             &FAILED[..],
             &[
                 Allowed {
-                    text: "an ordered change could not be applied",
+                    text: "cannot apply an ordered change to the brick",
                     why: "the disk failed",
                 },
                 Allowed {
-                    text: "a read failed",
-                    why: "ext4 that has failed answers nothing",
+                    text: "cannot read from the brick",
+                    why: "ext4 also fails reads after a write error",
                 },
                 Allowed {
-                    text: "what a copy lacks could not be written down",
+                    text: "cannot write the heal log for an evicted replica",
                     why: "the disk failed",
                 },
             ],
@@ -198,8 +199,8 @@ fn a_disk_that_cannot_be_written_is_out_and_another_takes_its_place() {
     );
 }
 
-/// As ext4 does with a disk that it finds damaged. Nothing is written at that moment: the copy is
-/// out all the same.
+/// ext4 remounts a disk read-only when it detects corruption. The replica is evicted even though no
+/// write is in flight.
 #[test]
 fn a_disk_that_the_kernel_made_read_only_is_out() {
     let pool = Pool::new();
@@ -240,8 +241,8 @@ fn a_disk_that_the_kernel_made_read_only_is_out() {
     pool.end(&FAILED);
 }
 
-/// Nobody could go on in its place: it answers nothing rather than something untrue, and has all that
-/// was acknowledged when its disk is repaired.
+/// With no replica to fail over to, writes block instead of returning a wrong result, and all
+/// acknowledged data is present once the disk is repaired.
 #[test]
 fn the_last_copy_says_nothing_untrue_when_its_disk_is_read_only() {
     let pool = Pool::new();
@@ -255,7 +256,7 @@ fn the_last_copy_says_nothing_untrue_when_its_disk_is_read_only() {
     last.make_disk_read_only();
     let late = std::thread::scope(|scope| {
         let late = scope.spawn(|| fs::write(pool.mount.join("late"), "when it can be written"));
-        wait_until(NOTICED_WITHIN, "its status says why", || {
+        wait_until(NOTICED_WITHIN, "volume status reports the read-only disk", || {
             let said = pool.cluster.mortar("gfs03", "volume status v01").ok();
             said.contains("the disk is mounted read-only")
         });
@@ -263,7 +264,8 @@ fn the_last_copy_says_nothing_untrue_when_its_disk_is_read_only() {
         last.kill_brickd();
         last.repair_disk();
         last.start_brickd();
-        // Every copy was started anew: whether it was done may be unknown, and is said to be.
+        // All replicas restarted, so the outcome of the write may be unknown, which is reported as
+        // EIO.
         late.join().unwrap()
     });
     let read = |name: &str| fs::read_to_string(pool.mount.join(name)).unwrap();
@@ -275,8 +277,8 @@ fn the_last_copy_says_nothing_untrue_when_its_disk_is_read_only() {
     away.start_brickd();
     pool.assert_equal();
     let unknown = Allowed {
-        text: "whether it was made is not known",
-        why: "every copy was started anew while it waited",
+        text: "its outcome is unknown",
+        why: "all replicas restarted while the write was blocked",
     };
     pool.end(&[&FAILED[..], &[unknown]].concat());
 }

@@ -1,5 +1,6 @@
-//! A full disk is refused, not failed: ENOSPC, every acknowledged file whole, both copies in sync,
-//! and room again soon after something is removed. A copy that is healed keeps to that too.
+//! A full disk causes ENOSPC, not a brick failure: acknowledged files stay intact, both replicas
+//! stay in sync, and deleting files soon frees space. The same holds for a replica that is being
+//! healed.
 
 mod merge;
 mod others;
@@ -16,16 +17,16 @@ const DISK_MIB: u32 = 512;
 const ROOM_WITHIN: Duration = Duration::from_secs(10);
 static BLOCK: [u8; 1 << 20] = [b'x'; 1 << 20];
 
-/// Writes files of 1 MiB until one is refused; returns how many were taken.
+/// Writes 1 MiB files until a write fails with ENOSPC. Returns the number of files written.
 #[track_caller]
 fn fill(mount: &Mount) -> usize {
     let refused = (0..2 * DISK_MIB as usize).find_map(|number| {
         let done = fs::write(mount.join(format!("f{number}")), BLOCK);
         done.err().map(|error| (number, error))
     });
-    let (written, error) = refused.expect("a disk does not hold twice its size");
+    let (written, error) = refused.expect("the disk fills up before twice its size is written");
     assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
-    assert!(written > 0, "not even one file found room");
+    assert!(written > 0, "the first write already failed with ENOSPC");
     written
 }
 
@@ -35,14 +36,14 @@ fn assert_whole_then_remove_and_write_again(mount: &Mount, written: usize) {
         let path = mount.join(format!("f{number}"));
         assert!(
             fs::read(&path).unwrap() == BLOCK,
-            "{} was acknowledged and is not whole",
+            "{} was acknowledged but is not intact",
             path.display()
         );
     }
-    // The one that was refused may be there, empty.
+    // The file whose write failed may exist, empty.
     (0..=written).for_each(|number| drop(fs::remove_file(mount.join(format!("f{number}")))));
-    // Once in some thirty runs it is a little late (docs/limits.md).
-    wait_until(ROOM_WITHIN, "there is room again", || {
+    // In about one run in thirty the space is freed with a short delay (docs/limits.md).
+    wait_until(ROOM_WITHIN, "space is available again", || {
         fs::write(mount.join("again"), "there is room again").is_ok()
     });
 }
@@ -63,7 +64,8 @@ fn a_volume_that_fills_its_disk_says_enospc_and_stays_whole() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The fuller disk counts, on whichever side it is: no user can put a copy out by writing.
+/// The fuller disk sets the limit, whether it is the primary's or the backup's, so a user cannot
+/// get a replica evicted by writing.
 #[test(busy)]
 fn a_copy_whose_disk_is_full_stays_in_sync() {
     for small in ["gfs01", "gfs02"] {
@@ -93,7 +95,7 @@ fn a_copy_whose_disk_is_full_stays_in_sync() {
         assert_eq!(
             cluster.volume("v02").sets[0].epoch,
             epoch,
-            "a full disk changed who is in sync"
+            "a full disk changed the epoch"
         );
         let [one, other] = ["gfs01", "gfs02"].map(|name| cluster.host(name).brick("disk/brick"));
         assert_bricks_equal(&one, &other);
@@ -104,11 +106,12 @@ fn a_copy_whose_disk_is_full_stays_in_sync() {
 }
 
 const FEW_INODES: &str = "mkfs.ext4 -q -F -N 2048";
-/// So many inodes are given back to files with content.
+/// Number of inodes that are freed again for files with content.
 const FREED: usize = 300;
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Two copies on gfs01 and gfs02, and a mount.
+/// Creates and mounts a volume with replicas on gfs01 and gfs02. `make` holds each disk's mkfs
+/// command and `mib` its size.
 fn volume_on(make: [&str; 2], mib: [u32; 2]) -> (Cluster, Mount) {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
     let names = ["gfs01", "gfs02"];
@@ -129,7 +132,7 @@ fn assert_equal(cluster: &Cluster) {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// Writes so many files of 1 MiB.
+/// Writes `count` files of 1 MiB.
 #[track_caller]
 fn write_files(mount: &Mount, count: usize) {
     for number in 0..count {
@@ -137,7 +140,7 @@ fn write_files(mount: &Mount, count: usize) {
     }
 }
 
-/// Makes empty files until there is no inode for another; how many were made.
+/// Creates empty files until the inodes are exhausted. Returns the number of files created.
 #[track_caller]
 fn use_up_inodes(mount: &Mount) -> usize {
     fs::create_dir(mount.join("many")).unwrap();
@@ -145,13 +148,14 @@ fn use_up_inodes(mount: &Mount) -> usize {
         let made = File::create(mount.join(format!("many/{number}")));
         made.err().map(|error| (number, error))
     });
-    let (made, error) = refused.expect("a disk has no more inodes than it was made with");
+    let (made, error) = refused.expect("the disk runs out of inodes");
     assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
-    assert!(made > 1_000, "only {made} files were made");
+    assert!(made > 1_000, "only {made} files were created");
     made
 }
 
-/// No inode is free for users: nothing is made any more, all else goes on, on both copies.
+/// With no inodes left for users, creates fail while all other operations keep working on both
+/// replicas.
 #[test]
 fn a_volume_that_uses_up_the_inodes_of_one_disk_says_enospc_and_goes_on() {
     let (cluster, mount) = volume_on(["mkfs.ext4 -q -F", FEW_INODES], [DISK_MIB; 2]);
@@ -159,13 +163,13 @@ fn a_volume_that_uses_up_the_inodes_of_one_disk_says_enospc_and_goes_on() {
     let made = use_up_inodes(&mount);
     let sizes = statvfs(mount.path()).unwrap();
     assert_eq!(sizes.f_files, 2048, "df -i shows the smaller disk");
-    assert!(sizes.f_ffree < 2, "{} are free", sizes.f_ffree);
+    assert!(sizes.f_ffree < 2, "{} inodes are free", sizes.f_ffree);
     let refused = fs::create_dir(mount.join("directory")).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
 
     fs::write(mount.join("many/0"), "an existing file is written").unwrap();
     fs::rename(mount.join("many/1"), mount.join("many/renamed")).unwrap();
-    // More files lose their last name while they are in use than there are inodes left.
+    // Unlink more open files than there are free inodes.
     let held: Vec<File> = (2..600)
         .map(|number| {
             let path = mount.join(format!("many/{number}"));
@@ -178,20 +182,21 @@ fn a_volume_that_uses_up_the_inodes_of_one_disk_says_enospc_and_goes_on() {
     for number in 600..made {
         fs::remove_file(mount.join(format!("many/{number}"))).unwrap();
     }
-    wait_until(ROOM_WITHIN, "there are inodes again", || {
+    wait_until(ROOM_WITHIN, "inodes are available again", || {
         fs::write(mount.join("again"), "there is an inode again").is_ok()
     });
     assert_eq!(
         cluster.volume(VOLUME).sets[0].epoch,
         epoch,
-        "a full disk changed who is in sync"
+        "a full disk changed the epoch"
     );
     assert_equal(&cluster);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
-/// All of a full volume is replaced while a copy is away: what it has goes before the new comes.
+/// All files of a full volume are replaced while a replica is offline, so the heal must delete the
+/// old files before it copies the new ones.
 #[test(busy, long)]
 fn a_full_copy_that_comes_back_is_healed_in_the_room_it_has() {
     let (cluster, mount) = volume_on([FEW_INODES; 2], [DISK_MIB; 2]);
@@ -203,9 +208,9 @@ fn a_full_copy_that_comes_back_is_healed_in_the_room_it_has() {
     cluster.host("gfs02").kill_brickd();
     for number in 0..written {
         fs::remove_file(mount.join(format!("f{number}"))).unwrap();
-        // Some room is left for the small files.
+        // Leave some free space for the small files.
         if number % 10 > 0 {
-            wait_until(ROOM_WITHIN, "what was removed makes room", || {
+            wait_until(ROOM_WITHIN, "the deleted file's space is freed", || {
                 fs::write(mount.join(format!("new-{number}")), BLOCK).is_ok()
             });
         }
@@ -221,8 +226,8 @@ fn a_full_copy_that_comes_back_is_healed_in_the_room_it_has() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Another program took the inodes of a copy that was away, all but one. The heal waits, and goes on when files of the
-/// volume are removed.
+/// Another application uses all but one inode on an offline replica's disk. The heal pauses, and
+/// resumes when files are deleted from the volume.
 #[test]
 fn a_heal_waits_for_inodes_and_goes_on_by_itself() {
     let (cluster, mount) = volume_on(["mkfs.ext4 -q -F", FEW_INODES], [DISK_MIB; 2]);
@@ -240,8 +245,8 @@ fn a_heal_waits_for_inodes_and_goes_on_by_itself() {
     let made = (0..10_000).take_while(|number| File::create(other(*number)).is_ok());
     fs::remove_file(other(made.count() - 1)).unwrap();
     there.start_brickd();
-    wait_until(HEALED_WITHIN, "the heal waits", || {
-        note_of(&cluster, here).contains("waits for inodes")
+    wait_until(HEALED_WITHIN, "the heal pauses for lack of inodes", || {
+        note_of(&cluster, here).contains("heal is waiting for inodes")
     });
     for number in 0..FREED {
         fs::remove_file(old(number)).unwrap();
@@ -259,7 +264,7 @@ fn note_of(cluster: &Cluster, host: &Host) -> String {
     note.to_owned()
 }
 
-/// More was written than fits on the disk of a copy that was away.
+/// More data is written than fits on the offline replica's disk.
 #[test]
 fn a_heal_waits_for_room_says_so_and_goes_on_by_itself() {
     let (cluster, mount) = volume_on(["mkfs.ext4 -q -F -m 0"; 2], [2 * DISK_MIB, DISK_MIB]);
@@ -267,14 +272,14 @@ fn a_heal_waits_for_room_says_so_and_goes_on_by_itself() {
     there.kill_brickd();
     write_files(&mount, 400);
     there.start_brickd();
-    wait_until(HEALED_WITHIN, "the heal waits", || {
-        note_of(&cluster, here).contains("waits for room")
+    wait_until(HEALED_WITHIN, "the heal pauses for lack of space", || {
+        note_of(&cluster, here).contains("heal is waiting for free space")
     });
     let free = || {
         let disk = statvfs(there.brick("disk")).unwrap();
         (disk.f_bavail * disk.f_frsize) >> 20
     };
-    assert!(free() > 150, "{} MiB are free: the reserve is used", free());
+    assert!(free() > 150, "only {} MiB are free: the heal used the reserved space", free());
     fs::write(mount.join("meanwhile"), "work goes on").unwrap();
 
     for number in 0..250 {
@@ -286,7 +291,7 @@ fn a_heal_waits_for_room_says_so_and_goes_on_by_itself() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The old copy is not given up for one that cannot hold the volume.
+/// `replace-brick` keeps the old replica if the new disk cannot hold the volume.
 #[test]
 fn a_disk_that_is_too_small_does_not_take_a_bricks_place() {
     let (cluster, mount) = volume_on(["mkfs.ext4 -q -F"; 2], [2 * DISK_MIB; 2]);
@@ -304,12 +309,12 @@ fn a_disk_that_is_too_small_does_not_take_a_bricks_place() {
     let replace = format!("volume replace-brick {VOLUME} {old} {small} commit force");
     let said = first.mortar(&replace).refused();
     assert!(
-        said.contains("volume v01 holds ") && said.contains("has room for "),
+        said.contains("volume v01 holds ") && said.contains("MiB, but the new disk has only "),
         "{said}"
     );
     assert!(
         !third.brick("disk/brick").exists(),
-        "a refusal leaves no folder"
+        "a rejected command must not leave a brick directory"
     );
     let now = cluster.volume(VOLUME);
     assert_eq!((now.bricks, now.sets), (before.bricks, before.sets));

@@ -1,8 +1,9 @@
-//! Power cuts: hosts lose what was in memory alone, and come up on what their disks held. What was
-//! fsynced is there, the set recovers by itself, and both copies become equal.
+//! Power cuts: hosts lose their page cache and reboot from their disks. Fsynced data survives, the
+//! replica set recovers automatically, and both replicas converge.
 //!
-//! `MORTAR_TEST_SCALE=full` makes 100 cuts of one host and 50 of all, `MORTAR_POWER_CUTS=N` makes N.
-//! The seed is printed; `MORTAR_TEST_SEED` repeats its choices.
+//! `MORTAR_TEST_SCALE=full` runs 100 power cuts of one host and 50 of all hosts;
+//! `MORTAR_POWER_CUTS=N` runs N. The seed is printed, and `MORTAR_TEST_SEED` replays its random
+//! choices.
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
@@ -18,7 +19,7 @@ use tests::runner::Variant;
 use tests::scale;
 use tests::simulator::Random;
 
-/// Cuts before the hosts are made anew.
+/// Number of power cuts after which the cluster is recreated.
 const CUTS_A_CLUSTER: usize = 10;
 const SOURCE: &str = "gfs01,gfs02:/v01";
 
@@ -36,7 +37,7 @@ fn one_host_loses_power() {
         mount.unmount();
         pool.cluster.assert_logs_clean(&[]);
     }
-    assert!(lost > 0, "no cut lost anything that was not fsynced");
+    assert!(lost > 0, "no power cut lost any unsynced data");
 }
 
 #[test(also(Sqlite, Xfs), busy, long)]
@@ -51,11 +52,11 @@ fn all_hosts_lose_power() {
         }
         pool.cluster.assert_logs_clean(&[]);
     }
-    assert!(lost > 0, "no cut lost anything that was not fsynced");
+    assert!(lost > 0, "no power cut lost any unsynced data");
 }
 
-/// The program is on a host that keeps its power: what it wrote since its last fsync is in
-/// nobody's memory any more.
+/// The client host keeps its power while all servers lose theirs, so the application's writes since
+/// its last fsync are no longer in any page cache.
 #[test]
 fn a_program_that_lives_on_is_not_told_that_what_is_gone_is_durable() {
     let mut random = Random::of_this_run();
@@ -67,10 +68,10 @@ fn a_program_that_lives_on_is_not_told_that_what_is_gone_is_durable() {
     }
     mount.unmount();
     pool.cluster.assert_logs_clean(&[Allowed {
-        text: "what was not synced may be lost",
-        why: "it was",
+        text: "unsynced writes may be lost",
+        why: "all servers lost power",
     }]);
-    assert!(lost > 0, "no cut lost anything that was not fsynced");
+    assert!(lost > 0, "no power cut lost any unsynced data");
 }
 
 fn cuts(ci: usize, full: usize) -> usize {
@@ -79,7 +80,7 @@ fn cuts(ci: usize, full: usize) -> usize {
     asked.unwrap_or_else(|| scale::pick(ci, full))
 }
 
-/// A volume of two copies on disks that lose power.
+/// A two-replica volume on disks that simulate power loss.
 struct Pool {
     cluster: Cluster,
     peers: usize,
@@ -106,7 +107,7 @@ impl Pool {
         ["gfs01", "gfs02"].map(|host| self.cluster.host(host).brick("disk/brick"))
     }
 
-    /// Starts work and lets it run for a random time.
+    /// Starts the workloads for power cut `number` and lets them run for a random time.
     fn start_work(&self, mount: &Mount, number: usize, random: &mut Random) -> Works {
         let works = Works::start(&mount.join(folder(number)), random);
         works.wait_for_steps(3);
@@ -114,7 +115,8 @@ impl Pool {
         works
     }
 
-    /// How many loose files the disks that were cut do not hold any more.
+    /// Returns how many of the `made` unsynced files of power cut `number` are missing, summed over
+    /// `bricks`.
     fn lost_on(&self, bricks: &[PathBuf], number: usize, made: u64) -> u64 {
         let left = bricks
             .iter()
@@ -122,7 +124,8 @@ impl Pool {
         left.map(|left| made.saturating_sub(left)).sum()
     }
 
-    /// One copy's host loses power while clients go on. Returns what its disk had not got.
+    /// Cuts power to one replica's host under load. Returns the number of unsynced files that its
+    /// disk lost.
     fn cut_one(&self, mount: &Mount, number: usize, random: &mut Random) -> u64 {
         let start = Instant::now();
         let works = self.start_work(mount, number, random);
@@ -130,14 +133,14 @@ impl Pool {
             .cluster
             .hosts()
             .get(random.below(2))
-            .expect("two copies");
+            .expect("the volume has two replicas");
         let signs = if random.chance(30) {
             Signs::Silence
         } else {
             Signs::ClosedConnections
         };
         let flushes = host.disk_flushes();
-        assert!(flushes > 0, "nothing was fsynced before the cut");
+        assert!(flushes > 0, "nothing was fsynced before the power cut");
         let made = files_left(&mount.join(folder(number)));
         cut_power(&[host], signs, random);
         let brick = host.brick("disk/brick");
@@ -151,7 +154,8 @@ impl Pool {
         let mut wrong = std::mem::take(&mut done.errors);
         wrong.extend(done.check(&mount.join(folder(number)), Expect::Everything));
         println!(
-            "cut {number} of {} ({signs:?}), {flushes} flushes: {lost} loose files lost there, {:?}, {:.1?}",
+            "cut {number} of {} ({signs:?}), {flushes} flushes: {lost} unsynced files lost on \
+             that host, {:?}, {:.1?}",
             host.name,
             done.steps,
             start.elapsed()
@@ -162,7 +166,8 @@ impl Pool {
         lost
     }
 
-    /// All hosts lose power, the clients too. Returns what their disks had not got.
+    /// Cuts power to all servers and kills the client. Returns the number of unsynced files that
+    /// the disks lost.
     fn cut_all(&self, number: usize, random: &mut Random) -> u64 {
         let start = Instant::now();
         let how = How::any(number, random);
@@ -170,7 +175,7 @@ impl Pool {
         let works = self.start_work(&mount, number, random);
         let mut left = self.hosts();
         if how == How::OneAfterTheOther {
-            // What is fsynced from here on is on one copy alone.
+            // From here on, fsynced data is on one replica only.
             let first = left.remove(random.below(2));
             cut_power(&[first], Signs::ClosedConnections, random);
             works.wait_for_steps(5);
@@ -191,7 +196,7 @@ impl Pool {
         let mount = self.cluster.mount("client", SOURCE, "");
         let wrong = done.check(&mount.join(folder(number)), Expect::Fsynced);
         println!(
-            "cut {number} ({how:?}): {lost} loose files lost, {:?}, {:.1?}",
+            "cut {number} ({how:?}): {lost} unsynced files lost, {:?}, {:.1?}",
             done.steps,
             start.elapsed()
         );
@@ -202,8 +207,8 @@ impl Pool {
         lost
     }
 
-    /// All hosts lose power while a program has a file open, with bytes in it that were fsynced and
-    /// bytes that were not. Returns whether any of the latter were lost, as 0 or 1.
+    /// Cuts power to all servers while a file with both synced and unsynced data is open, and
+    /// asserts that its next fsync returns EIO. Returns 1 if unsynced data was lost, otherwise 0.
     fn cut_all_under_an_open_file(
         &self,
         mount: &Mount,
@@ -213,19 +218,19 @@ impl Pool {
         let name = format!("open-{number}");
         let (synced, loose) = (vec![b's'; 10_000], vec![b'l'; 100_000]);
         let path = mount.join(&name);
-        let mut file = File::create(&path).expect("a new file");
-        file.write_all(&synced).expect("bytes to be fsynced");
-        file.sync_all().expect("power is there");
-        file.write_all(&loose).expect("bytes that are not fsynced");
+        let mut file = File::create(&path).expect("create the file");
+        file.write_all(&synced).expect("write the data to be synced");
+        file.sync_all().expect("fsync before the power cut");
+        file.write_all(&loose).expect("write the unsynced data");
         cut_power(&self.hosts(), Signs::ClosedConnections, random);
         self.power_on_in_any_order(random);
 
         let told = file.sync_all();
         self.cluster.wait_healed(VOLUME);
         let [one, _] = self.bricks();
-        let held = fs::read(one.join(&name)).expect("an fsynced file");
+        let held = fs::read(one.join(&name)).expect("read the fsynced file from the brick");
         assert_eq!(held[..synced.len()], synced, "cut {number}");
-        assert_eq!(fs::read(&path).expect("it is there"), held, "cut {number}");
+        assert_eq!(fs::read(&path).expect("read the file"), held, "cut {number}");
         let is_lost = held.len() < synced.len() + loose.len();
         println!(
             "cut {number}: {} bytes left, then fsync: {told:?}",
@@ -234,18 +239,18 @@ impl Pool {
         let errno = told.as_ref().err().and_then(io::Error::raw_os_error);
         assert_eq!(errno, Some(libc::EIO), "cut {number}: {told:?}");
 
-        // It is told once: what it writes again is durable when that is said.
+        // The error is reported only once: rewritten data is durable when the next fsync succeeds.
         file.seek(SeekFrom::Start(synced.len() as u64))
             .and_then(|_| file.write_all(&loose))
             .and_then(|()| file.sync_all())
-            .expect("all is well again");
+            .expect("rewrite and fsync the lost data");
         drop(file);
         self.assert_equal();
         assert_eq!(
-            fs::read(&path).expect("it is there"),
+            fs::read(&path).expect("read the file"),
             [synced, loose].concat()
         );
-        fs::remove_file(&path).expect("it can be removed");
+        fs::remove_file(&path).expect("remove the file");
         usize::from(is_lost)
     }
 
@@ -256,13 +261,14 @@ impl Pool {
         }
     }
 
-    /// Although no copy lived on that would know in detail what another lacks.
+    /// Asserts that heals compared only the dirty time spans and never the whole brick, although no
+    /// replica survived with a detailed heal log.
     fn assert_only_touched_was_compared(&self) {
         let logs = self.cluster.hosts().iter().flat_map(Host::logs);
         let logs: String = logs
             .map(|log| std::fs::read_to_string(log).unwrap())
             .collect();
-        assert!(logs.contains("comparing what was touched"));
+        assert!(logs.contains("comparing the objects in dirty time spans"));
         assert!(!logs.contains("comparing everything"));
     }
 
@@ -273,18 +279,19 @@ impl Pool {
     }
 }
 
-/// How all hosts lose power.
+/// The order in which all hosts lose power.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum How {
     AtOnce,
-    /// One copy first; work goes on until the rest follows.
+    /// One replica loses power first; the workload continues until the other hosts follow.
     OneAfterTheOther,
-    /// At once, and once more while they recover from that.
+    /// All hosts lose power at once, and again during recovery.
     AgainWhileRecovering,
 }
 
 impl How {
-    /// A few cuts see all kinds, many see them in any order.
+    /// Picks the pattern for power cut `number`: each pattern once for the first three, then at
+    /// random.
     fn any(number: usize, random: &mut Random) -> Self {
         let kind = if number < 3 { number } else { random.below(3) };
         [
@@ -301,6 +308,6 @@ fn folder(number: usize) -> String {
 
 fn remove(mount: &Mount, number: usize) {
     let folder = mount.join(folder(number));
-    std::fs::remove_dir_all(&folder).expect("what was checked can be removed");
-    wait_until(Duration::from_secs(30), "it is gone", || !folder.exists());
+    std::fs::remove_dir_all(&folder).expect("remove the verified directory");
+    wait_until(Duration::from_secs(30), "the directory is removed", || !folder.exists());
 }

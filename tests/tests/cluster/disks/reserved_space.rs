@@ -1,4 +1,5 @@
-//! Space from fallocate(2) survives copies of a file, and a full set does not block new files.
+//! Space allocated with fallocate(2) survives heal and migration, and a full replica set does not
+//! block new files.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -11,7 +12,8 @@ use tests::cluster::{Cluster, VOLUME, wait_until};
 const WITHIN: Duration = Duration::from_secs(90);
 const MIB: u64 = 1 << 20;
 
-/// 8 MiB with data in the middle, a hole of 8 MiB, and 4 MiB beyond the end.
+/// Creates a file with 8 MiB preallocated and data in the middle, then an 8 MiB hole, and 4 MiB
+/// preallocated past EOF.
 fn preallocate(path: &Path) {
     let file = File::create(path).unwrap();
     file.set_len(16 * MIB).unwrap();
@@ -80,7 +82,7 @@ fn directories_of_a_full_set_get_new_files_in_another_one() {
     }
     assert!(
         log.write_all_at(&[0; 1 << 16], size).is_err(),
-        "the set is full"
+        "the replica set should be full"
     );
     for name in ["new", "data/new"] {
         fs::write(mount.join(name), "new").unwrap();

@@ -1,4 +1,4 @@
-//! Bricks of a volume in use are replaced, and copies are added and removed, while a program writes.
+//! Online brick changes under load: replacing, adding and removing bricks, and rebalancing.
 
 mod big_folder;
 mod copies;

@@ -1,4 +1,4 @@
-//! A volume grows while the clocks of its hosts differ.
+//! Volume expansion with clock skew between hosts.
 
 use std::fs;
 use std::time::Duration;
@@ -35,10 +35,11 @@ fn no_file_is_hidden_when_a_host_whose_clock_is_behind_adds_a_set() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// Commits the layout change that 0.2.0 proposed on a host whose clock was an hour behind.
+/// Commits a layout change backdated by one hour, as release 0.2.0 proposed it on a host whose
+/// clock was behind.
 fn cut_over_too_early(cluster: &Cluster) {
     let swapped = Layout::of_slots(|slot| match slot.get() {
-        // The root stays where it is.
+        // The root directory stays in set 0.
         0 => SetIndex(0),
         _ => SetIndex(1 - Layout::even(2).set_of(slot).0),
     });
@@ -77,8 +78,8 @@ fn files_that_an_early_cut_over_has_hidden_come_back() {
             }
         }
         cut_over_too_early(&cluster);
-        // A mount keeps the listings that it has read before.
-        wait_until(WITHIN, "all files are back", || {
+        // Use a new mount each time, because a mount caches the listings that it has read.
+        wait_until(WITHIN, "all files are reachable again", || {
             contents(cluster.mount("client", SOURCE, "").path()).len() == FILES
         });
         let mount = cluster.mount("client", SOURCE, "");
@@ -108,11 +109,11 @@ fn misplaced_files_beyond_the_limit_are_recovered_as_the_log_says() {
     }
     mount.unmount();
     cut_over_too_early(&cluster);
-    wait_until(WITHIN, "the log names the cure", || {
+    wait_until(WITHIN, "the log describes the recovery", || {
         let log = fs::read_to_string(host.log()).unwrap();
         log.contains("copy the files that the mount cannot open")
     });
-    wait_until(WITHIN, "the registry is full", || {
+    wait_until(WITHIN, "the registry's list of misplaced objects is full", || {
         cluster.volume(VOLUME).misplaced.len() == MISPLACED_MAX
     });
 
@@ -139,16 +140,16 @@ fn a_volume_grows_only_while_its_sets_answer_and_no_fence_stays() {
         host.brick_spec("brick")
     );
     cluster.host("gfs02").kill_brickd();
-    wait_until(WITHIN, "the silent set is named", || {
+    wait_until(WITHIN, "add-brick names the unreachable set", || {
         host.mortar(&add)
             .refused()
-            .contains("replica set 1 must answer")
+            .contains("replica set 1 must be reachable")
     });
     assert!(!host.view().unwrap().volumes[VOLUME].layout_fenced);
     cluster.host("gfs02").start_brickd();
     cluster.wait_in_sync(VOLUME);
 
-    // What a command leaves when its host dies.
+    // Simulate the layout fence that `add-brick` leaves behind if its host dies.
     let fence = What::FenceLayout(FenceLayout {
         volume: VOLUME.to_owned(),
         expect_layout_version: host.view().unwrap().volumes[VOLUME].layout_version,

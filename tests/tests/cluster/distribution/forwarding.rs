@@ -38,12 +38,12 @@ fn volume_check_follows_the_forwarding_record_of_a_migrated_file() {
     mortar("rebalance v01 start");
     let remote = source.brick("disk-1/brick/.mortar-set-1");
     let began = Instant::now();
-    // No pause: the pointer is updated a fraction of a second after the migration.
+    // Poll without sleeping: the pointer is updated a fraction of a second after the migration.
     while fs::read_dir(&remote).unwrap().count() == FILES {
         assert!(began.elapsed() < WITHIN, "no file migrates");
         std::thread::yield_now();
     }
-    // A new primary does not update it until its reclaim period has ended.
+    // A new primary does not update the pointer until its reclaim period has ended.
     source.kill_brickd();
     source.start_brickd();
     cluster.wait_in_sync(VOLUME);

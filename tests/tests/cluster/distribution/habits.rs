@@ -1,4 +1,5 @@
-//! What people's programs do in a folder costs the same on a volume of five replica sets as on one of one.
+//! Typical application workloads within one directory need as many requests on five replica sets as
+//! on one.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -10,49 +11,52 @@ use tests::cluster::run;
 use tests::counted::{Counted, Tally};
 use tests::{report, scale};
 
-/// Replica sets of the second volume.
+/// Number of replica sets in the second volume.
 const SETS: usize = 5;
-/// How often both volumes are measured before a difference counts. The kernel asks again for what it has not
-/// used for a second, so a busy machine adds requests to either volume. What the sets cost shows every time.
+/// Number of measurements before a difference fails the test. The kernel revalidates cache entries
+/// older than a second, so a busy machine adds requests on either volume; overhead caused by the
+/// sets shows in every attempt.
 const ATTEMPTS: usize = 3;
-/// How long one habit may take.
+/// Timeout for one workload script.
 const WITHIN: Duration = Duration::from_secs(60);
 const WITHIN_FULL: Duration = Duration::from_secs(1_200);
-/// What git, rsync and cp work with.
+/// Dimensions of the source tree that git, rsync and cp work on.
 const FOLDERS: usize = 4;
 const FILES: usize = 10;
 
-/// Whether a habit moves folders from one folder to another.
+/// Whether a workload renames directories to a different parent.
 ///
-/// On several sets each such move is made under a lock of the volume's root, after a look at the names above the
-/// new place: two mounts could put each of two folders into the other.
+/// With several sets, each such rename takes a lock on the volume root and checks the destination's
+/// ancestors. Otherwise two mounts could move two directories into each other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Folders {
     Stay,
     Move,
 }
 
-/// Of a folder that changes its parent: the lock, its end, and the names above both places of an exchange, those
-/// of one set at once.
+/// Overhead of renaming a directory to a different parent: the lock, the unlock, and the ancestor
+/// lookups for both ends of an exchange, batched per set.
 const LOCKS_OF_MOVE: u64 = 2;
 const LOOKS_OF_MOVE_MAX: u64 = 4;
 const NAMES_OF_MOVE_MAX: u64 = 8;
 
-/// What is removed in the moment in which it is closed is freed by a change of its own: at most this part of all.
+/// A file that is unlinked just as it is closed is freed by a separate change. The change counts
+/// may therefore differ by the total divided by this value.
 const FREED_SHARE: u64 = 20;
 
-/// A name that is older than a second is looked up again before it is used, so the number of lookups depends on
-/// the speed of the machine. It may differ by this part of all.
+/// A dentry older than a second is looked up again before use, so the number of lookups depends on
+/// the machine's speed. It may differ by the total divided by this value.
 const VERIFIED_SHARE: u64 = 10;
 
-/// Does the same in a folder of a volume with one set and of one with five.
+/// Runs `work` in a directory on a one-set and on a five-set volume, and asserts that both cost the
+/// same. `habit` names the workload in reports.
 #[track_caller]
 fn costs_the_same(habit: &str, folders: Folders, work: impl Fn(&Counted, &Path)) {
     for attempt in 1..=ATTEMPTS {
         let [one, five] = [1, SETS].map(|sets| {
             let counted = Counted::new(sets);
             let folder = counted.folder().join("work");
-            // The first change in a set begins a session there.
+            // Not counted: the first change in a set opens a session with it.
             fs::create_dir(&folder).unwrap();
             let tally = counted.tally(|| work(&counted, &folder));
             report::say(&format!(
@@ -71,7 +75,8 @@ fn costs_the_same(habit: &str, folders: Folders, work: impl Fn(&Counted, &Path))
     }
 }
 
-/// Says what costs more or less on five sets than on one.
+/// Compares the cost on five sets with the cost on one. The error describes the first unexpected
+/// difference.
 fn compare(one: &Tally, five: &Tally, folders: Folders) -> Result<(), String> {
     let one = &with_lookups_of(five, one);
     let expected = expected_on_several(one, five, folders);
@@ -99,7 +104,8 @@ fn compare(one: &Tally, five: &Tally, folders: Folders) -> Result<(), String> {
     Ok(())
 }
 
-/// `one`, with the lookups of `five` if old names explain the difference.
+/// Returns `one` with the lookup count of `five`, if dentry revalidation can explain the
+/// difference.
 fn with_lookups_of(five: &Tally, one: &Tally) -> Tally {
     let (mut one, lookups, wanted) = (one.clone(), one.of("Lookup"), five.of("Lookup"));
     if lookups != wanted && lookups.abs_diff(wanted) <= lookups / VERIFIED_SHARE {
@@ -109,10 +115,10 @@ fn with_lookups_of(five: &Tally, one: &Tally) -> Tally {
     one
 }
 
-/// What a habit may cost on several sets that costs `one` on a single one.
+/// Returns the cost allowed on several sets for a workload that costs `one` on a single set.
 fn expected_on_several(one: &Tally, five: &Tally, folders: Folders) -> Tally {
     let mut expected = one.clone();
-    // The room of a volume is that of all of its sets.
+    // statfs queries every set.
     let rooms = one.of("Statfs") * (SETS as u64 - 1);
     expected.add("Statfs", rooms);
     expected.requests += rooms;
@@ -121,7 +127,7 @@ fn expected_on_several(one: &Tally, five: &Tally, folders: Folders) -> Tally {
         let (locks, names) = (more("Setlock"), more("Rename"));
         let moves = locks / LOCKS_OF_MOVE;
         let looks = five.requests.saturating_sub(expected.requests + locks);
-        let cost = format!("{looks} requests for {names} names in {moves} moves");
+        let cost = format!("{looks} ancestor requests for {names} entries in {moves} directory renames");
         assert!((1..=one.of("Rename")).contains(&moves), "{cost}");
         assert!(names <= moves * NAMES_OF_MOVE_MAX, "{cost}");
         assert!(looks <= moves * LOOKS_OF_MOVE_MAX, "{cost}");
@@ -133,14 +139,14 @@ fn expected_on_several(one: &Tally, five: &Tally, folders: Folders) -> Tally {
     expected
 }
 
-/// Runs a script in a folder of the mount.
+/// Runs the shell script `text` on the client in the directory `folder`.
 #[track_caller]
 fn script(counted: &Counted, folder: &Path, text: &str) {
     let command = counted.client().script(folder, text);
     run(command, scale::pick(WITHIN, WITHIN_FULL)).ok();
 }
 
-/// Writes a file as programs do that want it to be there whole after a crash.
+/// Creates a file and fsyncs it, as crash-safe applications do.
 fn write_durably(path: &Path, text: &str) {
     let mut file = File::create_new(path).unwrap();
     file.write_all(text.as_bytes()).unwrap();
@@ -260,10 +266,10 @@ fn a_flat_folder_of_uploads() {
     });
 }
 
-/// Files outside of the volume, in folders `0`, `1` and so on, each with files `0`, `1` and so on.
+/// Creates a source tree outside the volume: directories `0`, `1`, … with files `0`, `1`, … each.
 ///
-/// All of it is old. git reads a file again that changed in the second in which it was added. rsync sets no time
-/// that is right to the second.
+/// All mtimes are in the past, because git rereads a file that changed in the second in which it
+/// was added, and rsync does not set a time that already matches to the second.
 fn sources() -> TempDir {
     let sources = tempfile::tempdir().unwrap();
     let old = SystemTime::now() - Duration::from_secs(3_600);

@@ -48,7 +48,7 @@ fn hidden_directories_are_private_and_do_not_collide_with_users_names() {
     host.start_brickd();
     wait_until(
         Duration::from_secs(60),
-        "an older mode is corrected",
+        "the mode of an existing hidden directory is corrected",
         || mode() == 0o700,
     );
 }

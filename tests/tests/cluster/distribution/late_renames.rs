@@ -1,4 +1,5 @@
-//! A rename between two sets is interrupted while they cannot reach each other, and completes later.
+//! A cross-set rename is interrupted by a network partition between the two sets, and is resolved
+//! later.
 
 use std::fs;
 use std::path::Path;
@@ -19,23 +20,23 @@ fn intents(cluster: &Cluster) -> usize {
     fs::read_dir(leaving).map_or(0, Iterator::count)
 }
 
-/// Cuts the sets apart, and kills `mv` once set 0 has recorded its intent.
+/// Partitions the two sets, starts `mv`, and kills it once set 0 has recorded its rename intent.
 fn interrupt_rename(cluster: &Cluster, from: &Path, to: &Path) {
     cluster.host("gfs01").drop_between(cluster.host("gfs02"));
     let mut mv = Command::new("mv");
     mv.arg("-T").arg(from).arg(to);
     let mv = Running::start(mv);
-    wait_until(WITHIN, "the rename has begun", || intents(cluster) == 1);
+    wait_until(WITHIN, "the rename intent is recorded", || intents(cluster) == 1);
     signal_process(mv.pid(), Signal::KILL);
     mv.finish(WITHIN);
 }
 
 fn complete_rename(cluster: &Cluster) {
     cluster.host("gfs01").drop_nothing();
-    // A new primary finishes the intents that it finds.
+    // A new primary resolves pending rename intents.
     cluster.host("gfs01").stop_brickd();
     cluster.host("gfs01").start_brickd();
-    wait_until(WITHIN, "the rename is settled", || intents(cluster) == 0);
+    wait_until(WITHIN, "the rename intent is resolved", || intents(cluster) == 0);
 }
 
 #[test]
@@ -47,7 +48,7 @@ fn a_late_rename_does_not_replace_a_file_that_was_made_since() {
         directory_in(&cluster, &mount, 1, "to"),
     );
     write_synced(&from.join("file"), "old");
-    // Without a target, mv(1) asks for RENAME_NOREPLACE.
+    // Create a target first; without one, mv(1) uses RENAME_NOREPLACE.
     write_synced(&to.join("file"), "target");
     interrupt_rename(&cluster, &from.join("file"), &to.join("file"));
     let other = cluster.mount("client", SOURCE, "");

@@ -1,4 +1,4 @@
-//! All bricks of a replica set are lost for good, and the administrator gives the set up.
+//! All bricks of a replica set are permanently lost, and the administrator abandons the set.
 
 use std::fs;
 use std::time::Duration;
@@ -28,9 +28,9 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
     let brick = host.brick_spec("brick");
     let reset = |step: &str| host.mortar(&format!("volume reset-brick {VOLUME} {brick} {step}"));
 
-    // A brick that is only stopped is not given up.
+    // A brick that is merely stopped cannot be abandoned.
     host.mortar(&format!("brick stop {brick}")).ok();
-    wait_until(WITHIN, "it has stopped", || {
+    wait_until(WITHIN, "the brick has stopped", || {
         host.brick_states(VOLUME)
             .unwrap()
             .iter()
@@ -45,11 +45,11 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
     host.mortar("volume start v01 force").ok();
     cluster.wait_in_sync(VOLUME);
 
-    // Nor is one whose host may only be rebooting.
+    // Neither can a brick whose host may just be rebooting.
     host.kill_brickd();
     let new = cluster.host("gfs03").brick_spec("brick");
     let replace = format!("volume replace-brick {VOLUME} {brick} {new} commit force");
-    wait_until(WITHIN, "the refusal names the cure", || {
+    wait_until(WITHIN, "the error suggests reset-brick", || {
         let refused = cluster.mortar("gfs03", &replace).refused();
         refused.contains("reset-brick v01 BRICK start")
     });
@@ -58,7 +58,7 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
     host.start_brickd();
     reset("start").ok();
     let said = reset(&format!("{brick} commit force")).ok();
-    assert!(said.contains("replica set 1 starts empty"), "{said}");
+    assert!(said.contains("replica set 1 has been recreated empty"), "{said}");
     let listed = host.mortar(&format!("volume check {VOLUME}")).refused();
     assert!(
         listed.contains("/lost") && listed.contains("/kept/remote"),
@@ -107,9 +107,9 @@ fn remove_brick_force_gives_up_a_lost_set_and_no_other() {
         cluster.host(host).kill_brickd();
     }
     let refused = remove(&bricks[2..3]).refused();
-    assert!(refused.contains("has these bricks"), "{refused}");
+    assert!(refused.contains("consists of: "), "{refused}");
     let said = remove(&bricks[2..]).ok();
-    assert!(said.contains("replica set 1 starts empty"), "{said}");
+    assert!(said.contains("replica set 1 has been recreated empty"), "{said}");
     cluster.wait_healed(VOLUME);
     let mount = cluster.mount("client", SOURCE, "");
     fs::remove_dir(mount.join("lost")).unwrap();
@@ -131,7 +131,8 @@ fn an_interrupted_give_up_is_completed_as_the_status_says() {
     complete_an_interrupted_give_up(SOURCE_BRICK);
 }
 
-/// Makes the steps of `replace-brick` by hand, except the last one, which starts the empty set.
+/// Performs the steps of `replace-brick` manually, except the last one, which starts the empty set.
+/// Then asserts that the command `cure` completes the replacement.
 fn complete_an_interrupted_give_up(cure: &str) {
     let cluster = cluster();
     let [admin, lost] = ["gfs01", "gfs02"].map(|name| cluster.host(name));
@@ -164,7 +165,7 @@ fn complete_an_interrupted_give_up(cure: &str) {
     let outcome = lost.propose_at(cluster.leader(), Command { what });
     assert_eq!(outcome.unwrap().refusal, "");
 
-    wait_until(WITHIN, "the status names a cure", || {
+    wait_until(WITHIN, "volume status suggests source-brick", || {
         let said = admin.mortar("volume status v01").said();
         said.contains(&format!("{SOURCE_BRICK} {new}"))
     });
@@ -212,7 +213,7 @@ fn the_files_of_other_sets_are_found_after_the_set_of_the_root_is_lost() {
             bricks[at], new[at]
         ))
     };
-    // The other brick's host may only be rebooting.
+    // The other brick's host may just be rebooting.
     let refused = replace(1).refused();
     assert!(refused.contains("reset-brick v01 BRICK start"), "{refused}");
     let doctor = mortar("doctor".to_owned()).refused();
@@ -223,7 +224,7 @@ fn the_files_of_other_sets_are_found_after_the_set_of_the_root_is_lost() {
     replace(0).ok();
     replace(1).ok();
     let mount = cluster.mount("client", SOURCE, "");
-    wait_until(WITHIN, "root finds the file", || {
+    wait_until(WITHIN, "root can read the surviving file", || {
         contents(mount.path()) == ["survivor"]
     });
     cluster.wait_healed(VOLUME);

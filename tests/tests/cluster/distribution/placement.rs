@@ -1,4 +1,4 @@
-//! Volumes of several replica sets: where new files and folders begin.
+//! Placement of new files and directories on volumes with several replica sets.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -11,17 +11,19 @@ use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 
 const SETS: usize = 3;
 const WISH: &str = "user.mortar.placement";
-/// Of so many that begin in sets of their own, two thirds are expected to live in another set than their folder.
+/// Number of objects per batch. If they are spread, two thirds are expected in a different set than
+/// their directory.
 const MANY: usize = 24;
 const APART_MIN: usize = 4;
-/// Another mount may believe for a second what it was told before.
+/// Time until another mount's cached policy expires (the TTL is one second).
 const TOLD_WITHIN: Duration = Duration::from_millis(1_300);
-/// By now both peers know that the other one knows the word.
+/// Timeout until both peers know that the other one supports inheriting the placement policy.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(30);
-/// What a slot holds is counted when its files have rested for a second or so.
+/// Timeout for a slot's usage to be counted, which happens once its files have been idle for about
+/// a second.
 const COUNTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Size of a brick's disk where one is to be filled, and of the files that do it.
+/// Disk size for the test that fills a brick, and the size of the files that fill it.
 const SMALL_DISK_MIB: u32 = 700;
 const FILE_BYTES: usize = 1 << 20;
 
@@ -54,7 +56,8 @@ fn make_folders(folder: &Path, name: &str) {
     }
 }
 
-/// How many objects of such names live in another set than their folder.
+/// Counts the objects named `name` plus a number that are stored in a different set than their
+/// directory.
 fn apart(cluster: &Cluster, name: &str) -> usize {
     let entries = (0..SETS).flat_map(|set| {
         let brick = cluster.brick("gfs01").display().to_string();
@@ -79,7 +82,7 @@ fn apart(cluster: &Cluster, name: &str) -> usize {
 #[track_caller]
 fn assert_spread(cluster: &Cluster, name: &str) {
     let apart = apart(cluster, name);
-    assert!((APART_MIN..MANY).contains(&apart), "{apart} of '{name}'");
+    assert!((APART_MIN..MANY).contains(&apart), "{apart} of the objects '{name}' are remote");
 }
 
 #[track_caller]
@@ -94,11 +97,11 @@ fn people_say_where_things_begin() {
     make_files(root, "anywhere");
     assert_spread(&cluster, "anywhere");
 
-    // Two copies of a tree with hard links between them, as backups have them.
+    // Trees that share files through hard links, as backup snapshots do.
     say(root, "together").unwrap();
     wait_until(
         TAKEN_OVER_WITHIN,
-        "a new folder takes the word over",
+        "a new directory inherits the policy",
         || {
             let probe = root.join("probe");
             fs::create_dir(&probe).unwrap();
@@ -137,7 +140,7 @@ fn people_say_where_things_begin() {
     assert_spread(&cluster, "deep");
     assert_eq!(said(&images.join("old")), None);
 
-    // The word survives its hosts, one after the other, and other mounts hear of it.
+    // The policy survives the restart of each host, and other mounts see it.
     let other = cluster.mount("other", "gfs01,gfs02:/v01", "");
     make_files(&other.join("images"), "elsewhere");
     assert_spread(&cluster, "elsewhere");
@@ -193,7 +196,7 @@ fn one_set_takes_the_words_and_does_as_before() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// Holes count too: an image grows into the size that it was made with.
+/// Holes count towards the size, because a sparse image eventually fills its apparent size.
 #[test]
 fn where_files_are_big_new_ones_are_spread() {
     let (cluster, mount) = cluster();
@@ -216,7 +219,7 @@ fn where_files_are_big_new_ones_are_spread() {
             file.set_len(bytes).unwrap();
         }
     };
-    // The mount hears of it a moment after there were enough of them.
+    // The mount starts spreading shortly after enough large files exist.
     wait_until(COUNTED_WITHIN, "new images are spread", || {
         make();
         apart(&cluster, "image") >= APART_MIN
@@ -242,7 +245,7 @@ fn a_large_folder_of_the_root_spreads_its_folders() {
         make_folders(&home, &name);
         apart(&cluster, &name)
     };
-    wait_until(COUNTED_WITHIN, "folders are spread", || {
+    wait_until(COUNTED_WITHIN, "new directories are spread", || {
         apart_now() >= APART_MIN
     });
     make_files(&home, "file");
@@ -250,14 +253,14 @@ fn a_large_folder_of_the_root_spreads_its_folders() {
     make_folders(&home.join("early0"), "below");
     assert_together(&cluster, "below");
 
-    // Where that folder is all that is mounted.
+    // The same applies when that directory is the root of a subdirectory mount.
     let other = cluster.mount("other", "gfs01,gfs02:/v01/home", "");
     make_folders(other.path(), "guest");
     assert_spread(&cluster, "guest");
     make_folders(&other.join("early1"), "deeper");
     assert_together(&cluster, "deeper");
 
-    // Its home still knows after a restart.
+    // The directory's home set still knows its size after a restart.
     for host in ["gfs01", "gfs02"] {
         cluster.host(host).stop_brickd();
         cluster.host(host).start_brickd();
@@ -267,10 +270,10 @@ fn a_large_folder_of_the_root_spreads_its_folders() {
     make_folders(&home, "late");
     assert_spread(&cluster, "late");
     fs::remove_file(home.join("early0/large")).unwrap();
-    wait_until(COUNTED_WITHIN, "folders stay together", || apart_now() == 0);
+    wait_until(COUNTED_WITHIN, "new directories stay with their parent", || apart_now() == 0);
 }
 
-/// Nothing of a folder is refused while another replica set has room.
+/// Creating files in a directory does not fail while another replica set has free space.
 #[test(busy, long)]
 fn a_folder_whose_set_is_full_goes_on_in_another_one() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
@@ -279,7 +282,7 @@ fn a_folder_whose_set_is_full_goes_on_in_another_one() {
     cluster.found_with(&hosts, &bricks, 1);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let room = statvfs(mount.path()).unwrap();
-    // More than one set has room for, and less than both.
+    // More data than fits in one set, but less than fits in both.
     let files = room.f_bavail * room.f_frsize / FILE_BYTES as u64 * 4 / 5;
     let folder = mount.join("letters");
     fs::create_dir(&folder).unwrap();

@@ -1,4 +1,5 @@
-//! A replica set comes back from a backup. The other sets keep the files whose names it has lost.
+//! A replica set is restored from a backup. The other sets keep the files whose directory entries
+//! were lost in the restore.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -36,12 +37,12 @@ fn files_without_a_name_are_quarantined_and_reported() {
     with_brick_stopped("mv brick new; mv old brick");
     let mount = cluster.mount("client", SOURCE, "");
     let quarantine = mount.join(".mortar-quarantine-1");
-    // Until they are moved there, only `volume check` knows of them.
-    wait_until(WITHIN, "volume check reports them", || {
+    // Until the objects are quarantined, only `volume check` reports them.
+    wait_until(WITHIN, "volume check reports the unreferenced objects", || {
         let said = cluster.mortar("gfs03", "volume check v01").said();
-        said.contains("no name leads to this")
+        said.contains("no directory entry refers to this object")
     });
-    wait_until(WITHIN, "both are quarantined", || {
+    wait_until(WITHIN, "both objects are quarantined", || {
         contents(&quarantine) == ["in a tree", "moved"]
     });
     assert_eq!(
@@ -54,13 +55,13 @@ fn files_without_a_name_are_quarantined_and_reported() {
         wait_until(WITHIN, words, || is_reported(command, words));
     }
 
-    // The cure that doctor names.
+    // Apply the fix that `doctor` suggests.
     for entry in fs::read_dir(&quarantine).unwrap() {
         let entry = entry.unwrap();
         fs::rename(entry.path(), mount.join("done").join(entry.file_name())).unwrap();
     }
     assert_eq!(contents(&mount.join("done")), ["in a tree", "moved"]);
-    wait_until(WITHIN, "the report ends", || {
+    wait_until(WITHIN, "doctor no longer reports quarantined files", || {
         !is_reported("doctor", "quarantined")
     });
 }
@@ -120,7 +121,7 @@ fn a_backup_from_the_middle_of_a_migration_does_not_free_the_migrated_file() {
     let copies = target.brick("disk-1/brick/.mortar-set-1");
     let first_copy = || Some(fs::read_dir(&copies).ok()?.next()?.ok()?.path());
     let began = Instant::now();
-    // No pause: the copy is complete within a second.
+    // Poll without sleeping: the copy completes within a second.
     while first_copy().is_none() {
         assert!(began.elapsed() < WITHIN, "no file migrates");
         std::thread::yield_now();
@@ -129,7 +130,7 @@ fn a_backup_from_the_middle_of_a_migration_does_not_free_the_migrated_file() {
     let copy = first_copy().unwrap();
     let name = &copy.file_name().unwrap().to_str().unwrap()[..1];
     let original = source.brick("disk-0/brick").join(name);
-    assert!(original.exists(), "the migration has ended too early");
+    assert!(original.exists(), "the migration finished before the backup was taken");
     let in_disk =
         |script: &str| run(source.script(&source.brick("disk-0"), script), CLI_WITHIN).ok();
     in_disk("cp -a brick old");
@@ -142,15 +143,16 @@ fn a_backup_from_the_middle_of_a_migration_does_not_free_the_migrated_file() {
     source.stop_brickd();
     in_disk("rm -r brick; mv old brick");
     source.start_brickd();
-    // That needs its pointer to be gone: the restored set has ended the migration then.
+    // The report requires the pointer to be gone, so the restored set has aborted the migration by
+    // then.
     wait_until(WITHIN, "the newer version is reported", || {
         assert_eq!(fs::read_to_string(&copy).unwrap(), "newer");
         let said = cluster.mortar("gfs03", "volume check v01").said();
-        said.contains("no name leads to this")
+        said.contains("no directory entry refers to this object")
     });
     source.stop_brickd();
     source.start_brickd();
-    wait_until(WITHIN, "doctor reports it", || {
+    wait_until(WITHIN, "doctor reports the quarantined file", || {
         cluster
             .mortar("gfs03", "doctor")
             .said()

@@ -1,4 +1,4 @@
-//! A replica set that is down as a whole holds up nobody who works in another one.
+//! A replica set that is completely down does not block I/O to the other sets.
 
 use std::fs;
 use std::path::Path;
@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 
-/// gfs01 and gfs02 hold the first set, and with it the root.
+/// gfs01 and gfs02 host the first set, which stores the root directory.
 const PEERS: [&str; 5] = ["gfs01", "gfs02", "gfs03", "gfs04", "gfs05"];
 const FOLDERS: usize = 12;
 const SOON: Duration = Duration::from_secs(60);
-/// Who uses what is up is answered within this, also when it is the first to find a set down.
+/// Maximum latency of an operation on an available set, even if it is the first to find another set
+/// down.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(20);
 
 fn cluster() -> Cluster {
@@ -24,7 +25,7 @@ fn cluster() -> Cluster {
     cluster
 }
 
-/// Folders with a file each, and a file beside them that is made last.
+/// Creates top-level directories with one file each, and finally the top-level file `last`.
 fn fill(mount: &Mount) {
     for number in 0..FOLDERS {
         let folder = mount.join(format!("folder{number}"));
@@ -34,7 +35,7 @@ fn fill(mount: &Mount) {
     fs::write(mount.join("last"), "last").unwrap();
 }
 
-/// The folders of the root that live in each set.
+/// Returns the names of the top-level directories, grouped by the replica set that stores them.
 fn folders_by_set(cluster: &Cluster) -> [Vec<String>; 2] {
     let is_second = |folder: &String| {
         let there = fs::read_dir(cluster.host("gfs03").brick("brick/.mortar-set-1"));
@@ -48,9 +49,9 @@ fn folders_by_set(cluster: &Cluster) -> [Vec<String>; 2] {
     [first, second]
 }
 
-/// Waits until the other hosts know this name of the root.
+/// Waits until the hosts of the second set have cached the root directory entry `name`.
 fn wait_until_known(cluster: &Cluster, name: &str) {
-    wait_until(SOON, "hosts know the names in the root", || {
+    wait_until(SOON, "the other hosts have cached the root directory's entries", || {
         ["gfs03", "gfs04"].iter().all(|host| {
             let known = fs::read_dir(cluster.host(host).data_dir().join("root-names"));
             known.into_iter().flatten().flatten().any(|file| {
@@ -79,7 +80,7 @@ fn uses_what_is_up(mount: &Mount, up: &[String], number: usize) {
     answered("df", || rustix::fs::statvfs(root).unwrap());
     for folder in up {
         let folder = root.join(folder);
-        answered("work in a folder", || {
+        answered("I/O in a directory", || {
             assert_eq!(fs::read_to_string(folder.join("file")).unwrap(), "old");
             let new = folder.join(format!("new{number}"));
             fs::write(&new, "new").unwrap();
@@ -113,14 +114,14 @@ fn the_rest_goes_on_while_the_set_that_holds_the_root_is_down() {
     let below = cluster.mount("other", &format!("gfs03:/v01/{}", up[0]), "");
     assert_eq!(fs::read_to_string(below.join("file")).unwrap(), "old");
 
-    // What lies in the set that is down waits for it.
+    // Reads of files in the offline set block until it is back.
     let mut waits = [
         reads(&cluster, "client", &mount.join(&down[0]).join("file")),
         reads(&cluster, "client", &mount.join("last")),
     ];
     std::thread::sleep(Duration::from_secs(3));
     for reader in &mut waits {
-        assert!(reader.try_wait().unwrap().is_none(), "{reader:?} has ended");
+        assert!(reader.try_wait().unwrap().is_none(), "{reader:?} exited instead of blocking");
     }
     for host in ["gfs01", "gfs02"] {
         cluster.host(host).start_brickd();
@@ -147,7 +148,7 @@ fn names_are_listed_while_another_set_is_down() {
         cluster.host(host).kill_brickd();
     }
     for number in 0..20 {
-        answered("a new file in the root", || {
+        answered("creating a file in the root directory", || {
             fs::write(mount.join(format!("new{number}")), "new").unwrap();
             fs::remove_file(mount.join(format!("new{number}"))).unwrap();
         });

@@ -1,4 +1,4 @@
-//! What an operation costs does not grow with the number of replica sets.
+//! The cost of an operation does not grow with the number of replica sets.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,13 +10,13 @@ use rustix::fs::{Mode, OFlags};
 use tests::counted::Counted;
 use tests::report;
 
-/// Entries of a directory whose listing takes one page, and of one that takes several.
+/// Entry counts of a directory whose listing fits in one page, and of one that needs several.
 const SMALL: usize = 10;
 const LARGE: usize = 1_000;
-/// Files made in the root: with two sets some live in each of them.
+/// Number of files created in the root directory; enough for each of two sets to get some.
 const IN_ROOT: usize = 24;
 
-/// Requests and ordered changes.
+/// The requests sent and the number of ordered changes.
 type Cost = (Vec<String>, u64);
 
 /// Keeps a dentry in the kernel's cache, which may otherwise reclaim it between two measurements.
@@ -24,7 +24,7 @@ fn pin(path: &Path) -> OwnedFd {
     rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).unwrap()
 }
 
-/// What work in a folder costs.
+/// Measures the cost of each basic operation in a subdirectory, keyed by operation name.
 fn in_a_folder(counted: Counted) -> BTreeMap<&'static str, Cost> {
     let folder = counted.mount.join("folder");
     for (name, count) in [("small", SMALL), ("large", LARGE)] {
@@ -41,7 +41,7 @@ fn in_a_folder(counted: Counted) -> BTreeMap<&'static str, Cost> {
     let mut costs = BTreeMap::new();
     let mut costs_of = |what, work: &dyn Fn()| {
         let (mut asked, changes) = counted.cost(work);
-        // The first page comes again when a listing begins too long after its open.
+        // The first page is fetched again if the listing starts too long after the open.
         asked.dedup_by(|next, last| next == last && next == "Getattr+Readdir");
         costs.insert(what, (asked, changes));
     };
@@ -68,14 +68,16 @@ fn in_a_folder(counted: Counted) -> BTreeMap<&'static str, Cost> {
     costs
 }
 
-/// A file of the root that lives in another set takes one change more.
+/// Asserts the cost of creating files in the root directory: a file placed in another set needs one
+/// extra change.
 fn in_the_root(counted: &Counted, sets: usize) {
     let (mut asked, changes) = counted.cost(|| {
         for number in 0..IN_ROOT {
             File::create(counted.mount.join(format!("file{number}"))).unwrap();
         }
     });
-    // The room of the sets is looked at from time to time. A session begins when a set is first used.
+    // Ignore the periodic free-space queries, and the session that is opened on the first use of
+    // each set.
     asked.retain(|ops| ops != "Statfs");
     let all = asked.len();
     asked.retain(|ops| ops != "SessionOpen");
@@ -95,10 +97,10 @@ fn in_the_root(counted: &Counted, sets: usize) {
     assert_eq!(
         far > 0,
         sets > 1,
-        "{far} of {IN_ROOT} files live in other sets"
+        "{far} of {IN_ROOT} files are stored in other sets"
     );
-    // Each is made, and released when it was closed. Two folders for pointers are made once, and one in each
-    // other set for what has its name here.
+    // Each file costs a create, and a release on close. The one-time changes create two directories
+    // for pointers, and a directory for remote objects in each other set.
     let once = (changes as usize).checked_sub(2 * IN_ROOT + far + sessions);
     let folders = if sets == 1 { 0..=0 } else { 3..=sets + 1 };
     assert!(

@@ -1,4 +1,5 @@
-//! Volumes of several replica sets: what lies in one and has its name in another.
+//! Cross-set operations: objects that are stored in one replica set and have their directory entry
+//! in another.
 
 mod moves;
 
@@ -15,7 +16,7 @@ use tests::outage::StopWhenDropped;
 
 const SETS: usize = 3;
 const SOON: Duration = Duration::from_secs(60);
-/// By each of two mounts.
+/// Number of times each of the two mounts takes the mkdir lock.
 const LOCKS_TAKEN: u32 = 100;
 
 fn cluster() -> Cluster {
@@ -24,7 +25,7 @@ fn cluster() -> Cluster {
     cluster
 }
 
-/// Names in `folder`, sorted.
+/// Returns the sorted entry names of `folder`.
 fn names(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).unwrap();
     let mut names: Vec<String> = entries
@@ -46,7 +47,7 @@ fn trees_and_files_of_the_root_are_spread_and_serve_on_when_a_host_is_lost() {
         fs::write(root.join(format!("file{number}")), format!("{number}")).unwrap();
     }
     assert_eq!(names(root).len(), 60);
-    // Each set has some of them.
+    // Each set stores some of the objects.
     for set in 1..SETS {
         let brick = cluster.brick("gfs01");
         let brick = format!("{}-{set}/.mortar-set-{set}", brick.display());
@@ -96,7 +97,7 @@ fn what_has_lost_its_last_name_is_freed_in_its_own_set() {
             fs::rename(root.join("new"), root.join(format!("link{number}"))).unwrap();
         }
     }
-    wait_until(SOON, "the sets have let go of what has no name", || {
+    wait_until(SOON, "the unlinked files are freed in their own sets", || {
         (1..SETS).all(|set| {
             let brick = cluster.brick("gfs01");
             let away = format!("{}-{set}/.mortar-set-{set}", brick.display());
@@ -111,8 +112,8 @@ fn what_has_lost_its_last_name_is_freed_in_its_own_set() {
     }
 }
 
-/// Programs use mkdir(2) as a lock. Whoever made the directory also removes it, though its name and the
-/// directory itself are in two sets.
+/// Applications use mkdir(2) as a lock. The mount that created the directory can also remove it,
+/// even though the entry and the directory are in different sets.
 #[test]
 fn a_directory_that_two_mounts_make_is_removed_by_who_made_it() {
     let cluster = cluster();
@@ -124,12 +125,12 @@ fn a_directory_that_two_mounts_make_is_removed_by_who_made_it() {
                 let (lock, mut made) = (mount.join("lock"), 0);
                 let deadline = Instant::now() + SOON;
                 while made < LOCKS_TAKEN {
-                    assert!(Instant::now() < deadline, "made only {made} times");
+                    assert!(Instant::now() < deadline, "the lock was taken only {made} times");
                     match fs::create_dir(&lock) {
                         Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                         other => other.unwrap(),
                     }
-                    assert!(!is_held.swap(true, Ordering::SeqCst), "both made it");
+                    assert!(!is_held.swap(true, Ordering::SeqCst), "mkdir succeeded on both mounts");
                     is_held.store(false, Ordering::SeqCst);
                     fs::remove_dir(&lock).unwrap();
                     made += 1;
@@ -140,7 +141,8 @@ fn a_directory_that_two_mounts_make_is_removed_by_who_made_it() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// For programs that count links: backups look for the other names of a file that has several.
+/// Applications rely on the link count: backup tools search for the other links of a file that has
+/// several.
 #[test]
 fn links_are_counted_over_all_sets() {
     let cluster = cluster();
@@ -162,7 +164,7 @@ fn links_are_counted_over_all_sets() {
             fs::hard_link(&new, &old).unwrap();
             assert_eq!((links(&new), links(&old)), (2, 2));
             fs::remove_file(&new).unwrap();
-            // As `find -links` and `ls -l` ask.
+            // Query the link count the way `find -links` and `ls -l` do.
             let listed = fs::read_dir(from).unwrap().map(|entry| entry.unwrap());
             let listed: Vec<u64> = listed
                 .map(|entry| entry.metadata().unwrap().nlink())
@@ -171,10 +173,10 @@ fn links_are_counted_over_all_sets() {
             fs::remove_file(&old).unwrap();
         }
     }
-    // What is in a folder stays in its set: there directories are counted as on a local disk.
+    // Subdirectories stay in their parent's set, where they are counted as on a local file system.
     fs::create_dir_all(folders[0].join("one/two")).unwrap();
     assert_eq!(links(&folders[0].join("one")), 3);
-    // Where some are elsewhere, the number says that it tells nothing.
+    // A directory with remote subdirectories reports a link count of 1, which means unknown.
     for folder in &folders[1..] {
         let moved = folders[0].join(folder.file_name().unwrap());
         fs::rename(folder, moved).unwrap();
@@ -182,7 +184,7 @@ fn links_are_counted_over_all_sets() {
     assert_eq!([links(root), links(&folders[0])], [1, 1]);
 }
 
-/// Mail readers, make and backups go by that time.
+/// Mail readers, make and backup tools rely on a directory's mtime and ctime.
 #[test]
 fn a_folder_shows_when_its_names_have_changed() {
     let cluster = cluster();
@@ -206,29 +208,30 @@ fn a_folder_shows_when_its_names_have_changed() {
         let [file, other, folder] = ["file", "other", "folder"].map(|it| format!("{it}{number}"));
         let [file, other, folder] = [file, other, folder].map(|name| root.join(name));
         fs::write(&file, b"something").unwrap();
-        has_changed("a file is made");
+        has_changed("create");
         fs::create_dir(&folder).unwrap();
-        has_changed("a folder is made");
+        has_changed("mkdir");
         fs::hard_link(&file, &other).unwrap();
-        has_changed("a link is made");
+        has_changed("link");
         fs::remove_file(&other).unwrap();
-        has_changed("a link is removed");
+        has_changed("unlink of a hard link");
         fs::rename(&file, &other).unwrap();
-        has_changed("a file gets another name");
+        has_changed("rename within the directory");
         fs::rename(&other, folder.join("file")).unwrap();
-        has_changed("a file leaves");
+        has_changed("rename out of the directory");
         fs::rename(folder.join("file"), &file).unwrap();
-        has_changed("a file comes back");
+        has_changed("rename into the directory");
         fs::remove_file(&file).unwrap();
-        has_changed("a file is removed");
+        has_changed("unlink");
         fs::remove_dir(&folder).unwrap();
-        has_changed("a folder is removed");
+        has_changed("rmdir");
     }
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
-/// The file has its name in one replica set and lives in another. A third one has told of the rename.
+/// The file's directory entry and the file itself are in different replica sets, and a third set
+/// replied to the rename.
 #[test]
 fn a_file_that_has_just_replaced_another_gets_a_link() {
     let cluster = cluster();
@@ -249,7 +252,7 @@ fn a_file_that_has_just_replaced_another_gets_a_link() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// Each replica set hears at another moment that files may move from now on.
+/// Each replica set learns at a different time that migration is now enabled.
 #[test]
 fn files_are_made_and_written_while_a_first_rebalance_starts() {
     let cluster = cluster();
@@ -269,10 +272,10 @@ fn files_are_made_and_written_while_a_first_rebalance_starts() {
             });
         }
         let files = || fs::read_dir(mount.path()).unwrap().count();
-        wait_until(SOON, "programs work", || files() > 50);
+        wait_until(SOON, "the writers have started", || files() > 50);
         let start = cluster.host("gfs01").mortar("volume rebalance v01 start");
         let then = files();
-        wait_until(SOON, "they go on", || {
+        wait_until(SOON, "the writers make progress", || {
             files() > then + 100 || is_over.load(Ordering::Relaxed)
         });
         is_over.store(true, Ordering::Relaxed);

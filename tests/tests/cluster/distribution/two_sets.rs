@@ -1,4 +1,4 @@
-//! A volume of two replica sets on different hosts, for tests that lose or separate them.
+//! Fixture with two replica sets on different hosts, for tests that lose or partition a set.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ pub const SOURCE: &str = "gfs03,gfs01,gfs02:/v01";
 /// The host of each set.
 pub const HOSTS: [&str; 2] = ["gfs01", "gfs02"];
 
-/// One brick in each set, and a witness.
+/// Creates a cluster with two single-brick replica sets and a witness.
 pub fn cluster() -> Cluster {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     let bricks = HOSTS.map(|host| cluster.host(host).brick_spec("brick"));
@@ -17,7 +17,8 @@ pub fn cluster() -> Cluster {
     cluster
 }
 
-/// Makes a directory of the root that lives in this set.
+/// Creates the top-level directory `name` in replica set `set`, retrying until placement picks that
+/// set.
 pub fn directory_in(cluster: &Cluster, mount: &Mount, set: usize, name: &str) -> PathBuf {
     for attempt in 0..200 {
         let tried = format!("{name}{attempt}");
@@ -36,7 +37,7 @@ pub fn write_synced(path: &Path, text: &str) {
     File::open(path).unwrap().sync_all().unwrap();
 }
 
-/// The sorted contents of all readable files below a directory.
+/// Returns the sorted contents of all readable files under `directory`.
 pub fn contents(directory: &Path) -> Vec<String> {
     let mut all = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {

@@ -1,4 +1,4 @@
-//! Two hosts without a witness that both went on alone: what becomes of what each changed.
+//! Split-brain between two hosts without a witness: the fate of each side's changes.
 
 mod conflicts;
 mod merges;
@@ -9,22 +9,22 @@ use std::time::Duration;
 
 use tests::cluster::{Allowed, Cluster, Mount, VOLUME, wait_until};
 
-/// Both sides are alone well before this.
+/// Timeout for both sides to continue standalone.
 const ALONE_WITHIN: Duration = Duration::from_secs(60);
 const MERGED_WITHIN: Duration = Duration::from_secs(90);
-/// What a test expects to be logged at a split.
+/// The log line that is expected after a split-brain.
 const SPLIT_IS_LOGGED: Allowed<'static> = Allowed {
-    text: "this copy is closed",
-    why: "both sides went on alone: one of them closes until it is merged",
+    text: "replica is fenced and does not serve clients",
+    why: "split-brain: one replica is fenced until it is merged",
 };
 
-/// The operator goes on with the side that served others.
+/// The log line that is expected when the administrator picks the side that a client was not using.
 const UNSYNCED_MAY_BE_LOST: Allowed<'static> = Allowed {
-    text: "every copy was started anew and the one that serves has another page cache",
-    why: "what the other side's clients wrote is given up",
+    text: "all replicas restarted and the primary's page cache did not survive",
+    why: "the writes of the other side's clients are discarded",
 };
 
-/// Two hosts, each with a client of its own.
+/// Two hosts, each with its own mount.
 struct Split {
     cluster: Cluster,
     mounts: [Mount; 2],
@@ -33,7 +33,7 @@ struct Split {
 const SIDES: [&str; 2] = ["gfs01", "gfs02"];
 
 impl Split {
-    /// With what `before` makes while both hosts are one.
+    /// Creates the cluster and runs `before` on a mount while the hosts are still connected.
     fn new(before: impl FnOnce(&Path)) -> Self {
         let cluster = Cluster::two_hosts();
         let mounts = SIDES.map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
@@ -41,19 +41,20 @@ impl Split {
         Split { cluster, mounts }
     }
 
-    /// Cuts the hosts off from each other, lets each side work alone, and joins them again.
+    /// Partitions the hosts, runs `one` and `two` on their mounts once both are standalone, and
+    /// reconnects them.
     fn apart(&self, one: impl FnOnce(&Path) + Send, two: impl FnOnce(&Path) + Send) {
         let cluster = &self.cluster;
         cluster.host("gfs01").cut_link();
         std::thread::scope(|scope| {
             for mount in &self.mounts {
-                // Only a side that has clients goes on alone.
+                // A side continues standalone only if it has clients.
                 scope.spawn(move || fs::write(mount.join("alone"), "").unwrap());
             }
         });
-        // That both could do this is the split.
+        // The write reaching both bricks proves the split-brain.
         for host in SIDES {
-            let what = format!("{host} went on alone");
+            let what = format!("{host} continues standalone");
             wait_until(ALONE_WITHIN, &what, || {
                 cluster.brick(host).join("alone").exists()
             });
@@ -79,7 +80,8 @@ impl Split {
             .ok()
     }
 
-    /// The places in the volume of the other side's versions, as the CLI lists them.
+    /// Returns each conflict in `heal info split-brain` as the file's path in the volume and the
+    /// mount path of the fenced replica's version.
     fn versions(&self) -> Vec<(String, PathBuf)> {
         let info = self.heal("info split-brain");
         let listed = info
@@ -87,7 +89,7 @@ impl Split {
             .filter_map(|line| line.split_once(" - version of "));
         let mut versions: Vec<(String, PathBuf)> = listed
             .map(|(path, rest)| {
-                let place = rest.split_once(": /").expect("where it is").1;
+                let place = rest.split_once(": /").expect("the line has the version's path").1;
                 (path.to_owned(), self.mounts[0].join(place))
             })
             .collect();

@@ -1,5 +1,5 @@
-//! Two hosts without a witness, of which one is lost: what an administrator does then, typed as the
-//! commands' own words say it, loses nothing that was synced.
+//! One of two hosts without a witness is lost. Recovery with exactly the commands that Mortar's
+//! messages suggest loses no synced data.
 
 mod several_sets;
 
@@ -14,15 +14,15 @@ const WITHIN: Duration = Duration::from_secs(90);
 const SIDES: [&str; 2] = ["gfs01", "gfs02"];
 
 const CLOSED: Allowed<'static> = Allowed {
-    text: "this copy is closed",
-    why: "both sides went on alone: one of them closes until it is merged",
+    text: "replica is fenced and does not serve clients",
+    why: "split-brain: one replica is fenced until it is merged",
 };
 const LEFT_BEHIND: Allowed<'static> = Allowed {
-    text: "this peer's bricks answer nothing: the pool went on without",
-    why: "the pool was recovered while this host was away",
+    text: "this peer's bricks will not serve requests: the pool was recovered without",
+    why: "the pool was recovered while this host was offline",
 };
 
-/// Writes a file and syncs it, its name too.
+/// Writes a file whose content is its name, and fsyncs both the file and its directory.
 fn put(mount: &Mount, name: &str) {
     let mut file = File::create(mount.join(name)).unwrap();
     file.write_all(name.as_bytes()).unwrap();
@@ -30,7 +30,7 @@ fn put(mount: &Mount, name: &str) {
     File::open(mount.path()).unwrap().sync_all().unwrap();
 }
 
-/// Waits until a mount has all these files with their content.
+/// Waits until each file in `names` is readable on `mount` with its name as its content.
 #[track_caller]
 fn assert_has(mount: &Mount, names: &[&str]) {
     for name in names {
@@ -40,13 +40,14 @@ fn assert_has(mount: &Mount, names: &[&str]) {
     }
 }
 
-/// Runs `peer probe` until it is taken: on a busy machine a peer may not answer in time.
+/// Runs `peer probe` until it succeeds, because a peer may time out on a busy machine. Returns the
+/// command's output.
 #[track_caller]
 fn probe(from: &Host, host: &str) -> String {
     let mut said = String::new();
     wait_until(
         WITHIN,
-        &format!("{} takes {host} into the pool", from.name),
+        &format!("{} adds {host} to the pool", from.name),
         || {
             let ran = from.mortar(&format!("peer probe {host}"));
             said = ran.to_string();
@@ -55,7 +56,7 @@ fn probe(from: &Host, host: &str) -> String {
     );
     let status = from.mortar("peer status").ok();
     assert!(
-        !status.contains(&format!("{host} and this peer are apart")),
+        !status.contains(&format!("{host} and this peer have had separate registries")),
         "{status}"
     );
     said
@@ -70,7 +71,7 @@ fn spec(host: &Host) -> String {
     host.brick_spec("glusterfs/distributed")
 }
 
-/// `volume status` of the volume, on this host.
+/// Returns the output of `volume status` on `host`.
 #[track_caller]
 fn status(host: &Host) -> String {
     host.mortar(&format!("volume status {VOLUME}")).ok()
@@ -79,7 +80,7 @@ fn status(host: &Host) -> String {
 #[track_caller]
 fn wait_for_note(host: &Host, words: &str) -> String {
     let mut said = String::new();
-    let what = format!("'volume status' on {} says '{words}'", host.name);
+    let what = format!("'volume status' on {} contains '{words}'", host.name);
     wait_until(WITHIN, &what, || {
         said = status(host);
         said.contains(words)
@@ -87,13 +88,14 @@ fn wait_for_note(host: &Host, words: &str) -> String {
     said
 }
 
-/// Both lose their power and one is gone for good: the other says what has it serve again.
+/// Both hosts lose power and only one returns. Its `volume status` shows the commands that restore
+/// service.
 #[test]
 fn the_one_of_two_that_comes_back_says_what_helps() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     put(&mount, "kept");
-    // Neither lives to see the other's end and to go on alone.
+    // Freeze both first, so that neither sees the other die and continues standalone.
     let hosts = SIDES.map(|host| cluster.host(host));
     hosts.iter().for_each(|host| host.freeze_brickd());
     hosts.iter().for_each(|host| host.kill_brickd());
@@ -103,13 +105,13 @@ fn the_one_of_two_that_comes_back_says_what_helps() {
     let said = wait_for_note(left, "registry recover --force");
     assert!(said.contains(&trust), "{said}");
     let row = said.lines().find(|line| line.contains(" N "));
-    assert!(row.is_some(), "the brick does not serve: {said}");
+    assert!(row.is_some(), "the brick should be shown as offline: {said}");
     let refused = left.mortar(&trust).refused();
     assert!(refused.contains("registry recover --force"), "{refused}");
     let refused = left
         .mortar(&format!("volume start {VOLUME} force"))
         .refused();
-    assert!(refused.contains("no copy of it may serve"), "{refused}");
+    assert!(refused.contains("no replica of the volume can become primary"), "{refused}");
 
     left.mortar("registry recover --force").ok();
     let said = wait_for_note(left, &trust);
@@ -117,7 +119,7 @@ fn the_one_of_two_that_comes_back_says_what_helps() {
     left.mortar(&trust).ok();
     assert_has(&mount, &["kept"]);
     put(&mount, "later");
-    // The lost one is found again after all.
+    // The lost host returns after all.
     cluster.host("gfs01").start_brickd();
     probe(left, "gfs01");
     cluster.assert_healed_and_equal();
@@ -126,8 +128,8 @@ fn the_one_of_two_that_comes_back_says_what_helps() {
     cluster.assert_logs_clean(&[LEFT_BEHIND]);
 }
 
-/// The lost host had gone on alone before it was lost, and the other one is trusted in its place. It
-/// comes back.
+/// A host continues standalone and is then lost, and the other host's brick is forced to start in
+/// its place. The lost host then returns.
 #[test]
 fn a_lost_host_that_comes_back_waits_and_what_it_had_is_merged() {
     let cluster = Cluster::two_hosts();
@@ -150,8 +152,8 @@ fn a_lost_host_that_comes_back_waits_and_what_it_had_is_merged() {
     lost.start_brickd();
     let words = format!("peer probe {}", lost.name);
     let said = wait_for_note(lost, &words);
-    assert!(said.contains("went on without"), "{said}");
-    // Also when the other one is away.
+    assert!(said.contains("was recovered without"), "{said}");
+    // The note survives a restart, even while the other host is down.
     left.kill_brickd();
     lost.stop_brickd();
     lost.start_brickd();
@@ -167,7 +169,7 @@ fn a_lost_host_that_comes_back_waits_and_what_it_had_is_merged() {
     cluster.assert_logs_clean(&[CLOSED, LEFT_BEHIND]);
 }
 
-/// Each side of a cut is made a pool of its own.
+/// Each side of a network partition is recovered into its own pool.
 #[test]
 fn both_recovered_become_one_pool_again() {
     let cluster = Cluster::two_hosts();
@@ -197,7 +199,8 @@ fn both_recovered_become_one_pool_again() {
     cluster.assert_logs_clean(&[CLOSED]);
 }
 
-/// Each side of a cut is made a pool of its own, and one has a new volume: it is not taken in by the other.
+/// Each side of a network partition is recovered into its own pool. One side creates a new volume,
+/// so the other's probe of it is rejected.
 #[test]
 fn a_probe_that_is_refused_changes_nothing() {
     let cluster = Cluster::two_hosts();
@@ -215,7 +218,7 @@ fn a_probe_that_is_refused_changes_nothing() {
     cluster.host("gfs01").restore_link();
 
     let mut refused = String::new();
-    wait_until(WITHIN, "gfs02 says why it does not join", || {
+    wait_until(WITHIN, "the probe reports why gfs02 cannot join", || {
         refused = cluster.mortar("gfs01", "peer probe gfs02").refused();
         refused.contains("which this pool does not have")
     });
@@ -236,7 +239,8 @@ fn a_probe_that_is_refused_changes_nothing() {
     cluster.assert_logs_clean(&[CLOSED]);
 }
 
-/// As docs/administration.md has it: the pool is recovered, a new host is probed, and takes the lost one's place.
+/// Follows docs/administration.md: recover the registry, probe a new host, and replace the lost
+/// host's brick.
 #[test]
 fn a_host_that_is_lost_for_good_is_replaced() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
@@ -256,7 +260,7 @@ fn a_host_that_is_lost_for_good_is_replaced() {
     left("peer detach gfs02 force");
     cluster.wait_healed(VOLUME);
     tests::cluster::assert_bricks_equal(&cluster.brick("gfs01"), &cluster.brick("gfs03"));
-    // The new one is a full partner: it goes on alone, too.
+    // The new host is a full voter, so it can continue standalone too.
     cluster.host("gfs01").kill_brickd();
     assert_has(&mount, &["before", "alone"]);
     put(&mount, "later");
@@ -266,7 +270,7 @@ fn a_host_that_is_lost_for_good_is_replaced() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// One of two lost its data directory, but not its brick.
+/// One of two hosts loses its data directory, but not its brick.
 #[test]
 fn a_wiped_host_of_two_has_its_brick_again() {
     let cluster = Cluster::two_hosts();
@@ -288,7 +292,7 @@ fn a_wiped_host_of_two_has_its_brick_again() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// A host that was detached is another peer when it is probed again: it runs bricks all the same.
+/// A detached host gets a new peer identity when it is probed again, and can still run bricks.
 #[test]
 fn a_host_that_left_and_came_back_runs_bricks() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
@@ -310,8 +314,8 @@ fn a_host_that_left_and_came_back_runs_bricks() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// With a witness: the only copy in sync is lost, and the other one is trusted. When the lost one
-/// comes back, what it alone had is merged.
+/// With a witness: the only in-sync replica is lost, and the stale one is forced to start. When the
+/// lost replica returns, the changes that only it had are merged.
 #[test]
 fn a_copy_trusted_over_the_only_one_in_sync_loses_nothing() {
     let cluster = Cluster::three_peers();

@@ -1,5 +1,6 @@
-//! Two hosts that went on alone made more together than their disks hold: what one of them has is
-//! merged as far as there is room, the volume is used meanwhile, and the rest follows by itself.
+//! The two sides of a split-brain together wrote more than their disks hold. The merge proceeds
+//! until the disk is full, the volume stays usable, and the merge resumes automatically once space
+//! is freed.
 
 use std::fs;
 use std::path::Path;
@@ -10,14 +11,15 @@ use tests::cluster::{Allowed, Cluster, VOLUME, wait_until};
 use super::{BLOCK, DISK_MIB, assert_equal};
 
 const SIDES: [&str; 2] = ["gfs01", "gfs02"];
-/// What each side writes alone, in MiB. One disk holds that, and not twice that.
+/// Data that each side writes while standalone, in MiB. One disk holds this amount, but not twice
+/// as much.
 const ALONE_MIB: usize = 150;
 const REMOVED: usize = 130;
 const WITHIN: Duration = Duration::from_secs(90);
 
 const SPLIT_IS_LOGGED: Allowed<'static> = Allowed {
-    text: "this copy is closed",
-    why: "both sides went on alone: one of them closes until it is merged",
+    text: "replica is fenced and does not serve clients",
+    why: "split-brain: one replica is fenced until it is merged",
 };
 
 #[test(busy, long)]
@@ -40,11 +42,11 @@ fn a_merge_waits_for_room_says_so_and_goes_on_by_itself() {
     });
     cluster.host("gfs01").restore_link();
 
-    wait_until(WITHIN, "the status says that the merge has no room", || {
+    wait_until(WITHIN, "volume status reports that the merge lacks space", || {
         let said = cluster
             .mortar("gfs01", &format!("volume status {VOLUME}"))
             .ok();
-        said.contains("has no room in the volume")
+        said.contains("the volume has too little free space to merge")
     });
     // Choosing a side now would discard the files that are not merged yet.
     let choose = format!(
@@ -59,7 +61,7 @@ fn a_merge_waits_for_room_says_so_and_goes_on_by_itself() {
         found.is_ok_and(|bytes| bytes == BLOCK)
     };
     let base = (0..2).find(|&at| is_there(mounts[0].path(), at, ALONE_MIB - 1));
-    let base = base.expect("one side's files are all in the volume");
+    let base = base.expect("all files of the surviving side are in the volume");
     for number in 0..REMOVED {
         fs::remove_file(mounts[0].join(format!("{base}-{number}"))).unwrap();
     }

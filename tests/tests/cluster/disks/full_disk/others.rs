@@ -1,6 +1,6 @@
-//! Both disks run full while the volume is written to, and not by the volume: another program takes
-//! all there is, or a quota that no statfs shows is used up. Programs get ENOSPC at most, no copy
-//! answers wrongly, and when there is room again everything goes on by itself.
+//! Both disks fill up under write load for reasons outside the volume: another application uses all
+//! free space, or a quota that statfs does not show is exceeded. Applications see at most ENOSPC,
+//! no replica returns wrong data, and I/O resumes automatically once space is available.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -17,27 +17,27 @@ use super::{DISK_MIB, assert_equal, volume_on};
 const WRITERS: usize = 4;
 const FILE_BYTES: usize = 256 << 10;
 const MUCH: u64 = 200 << 20;
-/// How long the writers go on after the disks were filled, at least.
+/// Minimum time for which the writers keep running on full disks.
 const FULL_FOR: Duration = Duration::from_secs(5);
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// A copy may go out; the other one goes on.
+/// Log lines that are expected if one replica is evicted while the other keeps serving.
 const WENT_OUT: [Allowed<'static>; 3] = [
     Allowed {
-        text: "a copy failed at a change",
+        text: "a replica failed to apply a change",
         why: "its disk was full",
     },
     Allowed {
-        text: "the brick failed",
-        why: "its disk was full, and another copy had the change",
+        text: "brick failed",
+        why: "its disk was full, and another replica had the change",
     },
     Allowed {
-        text: "this copy is closed",
-        why: "its disk was full, and another copy had the change",
+        text: "replica is fenced and does not serve clients",
+        why: "its disk was full, and another replica had the change",
     },
 ];
 
-/// Programs that write small files to the volume all the time.
+/// Threads that continuously write small files to the volume.
 struct Writers {
     folder: PathBuf,
     stops: AtomicBool,
@@ -66,7 +66,7 @@ impl Writers {
         text.bytes().cycle().take(FILE_BYTES).collect()
     }
 
-    /// One program: what it was refused it tries again.
+    /// Runs one writer until stopped, retrying writes that fail with ENOSPC.
     fn run(&self, writer: usize) {
         while !self.stops.load(Ordering::Relaxed) {
             let number = self.written[writer].load(Ordering::Relaxed);
@@ -89,23 +89,23 @@ impl Writers {
     #[track_caller]
     fn wait_for_more(&self, more: usize) {
         let enough = self.count() + more;
-        wait_until(WITHIN, "files are written", || self.count() >= enough);
+        wait_until(WITHIN, "the writers make progress", || self.count() >= enough);
     }
 
-    /// Every file that was acknowledged is whole.
+    /// Asserts that every acknowledged file is intact.
     #[track_caller]
     fn assert_whole(&self) {
         for (writer, count) in self.written.iter().enumerate() {
             for number in 0..count.load(Ordering::Relaxed) {
                 let path = self.path(writer, number);
                 let whole = fs::read(&path).unwrap() == Self::content(writer, number);
-                assert!(whole, "{} is not as it was written", path.display());
+                assert!(whole, "{} differs from what was written", path.display());
             }
         }
     }
 }
 
-/// Another program takes all that is left of a disk, the last block too.
+/// Fills `disk` to the last block with a file outside the brick. Returns the file's path.
 fn take_all(disk: &Path) -> PathBuf {
     let path = disk.join("of-another-program");
     let mut file = File::create(&path).unwrap();
@@ -125,7 +125,8 @@ fn free_bytes(disk: &Path) -> u64 {
     disk.f_bfree * disk.f_frsize
 }
 
-/// Writes while `fill` fills the disks of both hosts, and until `make_room` has undone that.
+/// Runs writers while `fill` fills the disks of both hosts and `make_room` frees them again.
+/// Asserts that writing resumes and that no acknowledged data is lost.
 #[track_caller]
 fn go_on_when_there_is_room(
     (cluster, mount): &(Cluster, Mount),
@@ -143,12 +144,12 @@ fn go_on_when_there_is_room(
         writers.wait_for_more(40);
         hosts.iter().for_each(|host| fill(host));
         let filled = Instant::now();
-        wait_until(WITHIN, "a program is told that there is no room", || {
+        wait_until(WITHIN, "a writer gets ENOSPC", || {
             writers.refused.load(Ordering::Relaxed) > 0
         });
         fs::remove_file(mount.join("to be removed")).unwrap();
         let read = fs::read(writers.path(0, 0)).unwrap();
-        assert!(read == Writers::content(0, 0), "reads go on");
+        assert!(read == Writers::content(0, 0), "reads must keep working on full disks");
         thread::sleep(FULL_FOR.saturating_sub(filled.elapsed()));
         hosts.iter().for_each(|host| make_room(host));
         writers.wait_for_more(40);
@@ -166,7 +167,7 @@ fn another_program_fills_both(make: &str) {
         |host| drop(take_all(&disk(host))),
         |host| {
             let free = free_bytes(&disk(host));
-            assert!(free < 64 << 20, "{free} bytes are free: it was not filled");
+            assert!(free < 64 << 20, "{free} bytes are free: the disk was not filled");
             fs::remove_file(disk(host).join("of-another-program")).unwrap();
         },
     );
@@ -183,7 +184,8 @@ fn another_program_fills_the_xfs_of_both_copies() {
     another_program_fills_both("mkfs.xfs -q -f");
 }
 
-/// btrfs counts a quota for root's programs too, and shows nothing of it to statfs.
+/// Creates a volume on btrfs disks with quotas enabled. btrfs applies quotas to root too, and
+/// statfs does not show them.
 fn volume_with_quotas() -> (Cluster, Mount) {
     let volume = volume_on(["mkfs.btrfs -q -f"; 2], [2 * DISK_MIB; 2]);
     for name in ["gfs01", "gfs02"] {
@@ -199,7 +201,7 @@ fn btrfs(host: &Host, words: &str) {
     host.run(&words, WITHIN).ok();
 }
 
-/// Little more than a new brick holds.
+/// Sets a quota slightly above the size of a new brick.
 fn set_quota(host: &Host) {
     btrfs(host, "qgroup limit 64M 0/5");
 }
@@ -232,7 +234,7 @@ fn a_quota_is_used_up_on_the_disks_of_both_copies() {
     end(volume);
 }
 
-/// One change that takes more than a brick keeps for such a case.
+/// Issues one fallocate that is larger than a brick's emergency reserve.
 fn take_much(mount: &Mount) {
     let file = File::create(mount.join("much")).unwrap();
     fallocate(&file, FallocateFlags::empty(), 0, MUCH).unwrap();
@@ -248,13 +250,13 @@ fn a_change_that_no_disk_has_room_for_waits_with_the_last_copy() {
     hosts.iter().for_each(|host| set_quota(host));
     thread::scope(|scope| {
         let taken = scope.spawn(|| take_much(mount));
-        wait_for_note(cluster, primary, "changes wait for room on the disk");
+        wait_for_note(cluster, primary, "changes are blocked until the disk has free space");
         let other = cluster.mount("client", "gfs01,gfs02:/v01", "");
         let read = fs::read_to_string(other.join("small")).unwrap();
         assert_eq!(read, "it is read meanwhile");
         fs::remove_file(other.join("small")).unwrap();
         other.unmount();
-        assert!(!taken.is_finished(), "there was no room for it");
+        assert!(!taken.is_finished(), "the fallocate must block while the quota is exceeded");
         hosts.iter().for_each(|host| lift_quota(host));
     });
     assert_eq!(fs::metadata(mount.join("much")).unwrap().len(), MUCH);
@@ -269,7 +271,7 @@ fn a_copy_that_had_no_room_comes_back_by_itself() {
     set_quota(full);
     take_much(mount);
     let now = &cluster.primary(VOLUME).name;
-    assert_ne!(now, &full.name, "it had room for the change");
+    assert_ne!(now, &full.name, "the replica with the exceeded quota is still primary");
     fs::write(mount.join("missed"), "by the full copy").unwrap();
     lift_quota(full);
     end(volume);

@@ -1,4 +1,5 @@
-//! A folder of very many files moves to other disks while programs use it. `MORTAR_TEST_SCALE=full` gives it a million.
+//! `remove-brick` migrates a very large directory to other disks while it is in use. With
+//! `MORTAR_TEST_SCALE=full` the directory has a million files.
 
 use std::fs;
 use std::ops::Range;
@@ -14,17 +15,18 @@ use super::writer::folder;
 
 const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
 const PROGRAMS: usize = 6;
-/// As `--watch` does.
+/// Interval between status queries, the same as with `--watch`.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
-/// Makes files of these numbers, each empty.
+/// Creates an empty file for each number in `numbers`.
 fn make(folder: &Path, numbers: Range<usize>) {
     for number in numbers {
         fs::write(folder.join(format!("file{number}")), "").unwrap();
     }
 }
 
-/// Renames files to and fro and makes others, until it is told to stop. Returns the longest time that a change took.
+/// Renames, creates and deletes files until `stop` is set. Returns the highest latency of an
+/// operation.
 fn change(folder: &Path, files: usize, stop: &AtomicBool) -> Duration {
     let mut longest = Duration::ZERO;
     for round in 0.. {
@@ -69,10 +71,10 @@ fn a_big_folder_moves_to_other_disks() {
             scope.spawn(move || make(folder, numbers));
         }
     });
-    println!("{files} files were made in {:?}", began.elapsed());
+    println!("created {files} files in {:?}", began.elapsed());
     cluster.lives_on();
 
-    // The replica set that has the folder.
+    // Find the replica set that stores the directory.
     let names = |brick: &str| {
         let tree = [
             folder(brick).join("big"),
@@ -81,7 +83,7 @@ fn a_big_folder_moves_to_other_disks() {
         let entries = tree.iter().filter_map(|it| fs::read_dir(it).ok()).flatten();
         entries.count()
     };
-    println!("names in each: {:?}", [0, 2].map(|at| names(&bricks[at])));
+    println!("entries per replica set: {:?}", [0, 2].map(|at| names(&bricks[at])));
     let at = if names(&bricks[0]) > files / 2 { 0 } else { 2 };
     let old = bricks[at..at + 2].join(" ");
     let remove = |what: &str| {
@@ -98,9 +100,9 @@ fn a_big_folder_moves_to_other_disks() {
         let _stop = StopWhenDropped(&stop);
         let program = scope.spawn(|| change(&big[0], files, &stop));
         remove("start");
-        // Each question costs the hosts something too.
+        // Poll sparingly: each status query also loads the hosts.
         let mut asked = began;
-        wait_until(within, "the folder is there", || {
+        wait_until(within, "the directory has been migrated", || {
             cluster.lives_on();
             if program.is_finished() {
                 return true;
@@ -109,20 +111,20 @@ fn a_big_folder_moves_to_other_disks() {
                 return false;
             }
             asked = Instant::now();
-            remove("status").contains("'commit' frees the old bricks")
+            remove("status").contains("run 'commit' to remove the old bricks")
         });
-        println!("it moved in {:?}", began.elapsed());
+        println!("migrated the directory in {:?}", began.elapsed());
         if !program.is_finished() {
             remove("commit");
         }
         stop.store(true, Ordering::Relaxed);
         program.join().unwrap()
     });
-    println!("the longest change took {longest:?}");
+    println!("the slowest operation took {longest:?}");
     for folder in &big {
         let began = Instant::now();
         assert_eq!(fs::read_dir(folder).unwrap().count(), files);
-        println!("it was listed in {:?}", began.elapsed());
+        println!("listed the directory in {:?}", began.elapsed());
     }
     for brick in &bricks[at..at + 2] {
         assert!(!folder(brick).join(".mortar").exists(), "{brick}");

@@ -1,5 +1,5 @@
-//! A volume gets more copies of its files, and fewer, while a program writes: nothing acknowledged is lost
-//! and no error is seen.
+//! The replica count is raised and lowered under write load, with no loss of acknowledged data and
+//! no application errors.
 
 use std::fs;
 
@@ -10,12 +10,13 @@ use super::writer::{Writer, fill, folder};
 
 const FILES: usize = 200;
 
-/// The volume has these bricks in this order, they are healed and equal.
+/// Asserts that the volume consists of `bricks` in that order, and that they are healed and
+/// identical. `number` is the expected "Number of Bricks" in `volume info`.
 #[track_caller]
 fn assert_bricks_are(cluster: &Cluster, writer: &Writer, number: &str, bricks: &[&String]) {
     writer.wait_for_progress();
     cluster.wait_in_sync(VOLUME);
-    // There is nothing to heal where each file is on one brick alone.
+    // A volume with a single replica has nothing to heal.
     if bricks.len() > 1 {
         cluster.wait_healed(VOLUME);
     }
@@ -57,7 +58,7 @@ fn copies_come_and_go_under_load() {
     assert_eq!(added.trim(), "volume add-brick: success");
     assert_bricks_are(&cluster, &writer, "1 x 3 = 3", &[&one, &two, &three]);
 
-    // The primary goes.
+    // Remove the primary.
     let primary = cluster.primary(VOLUME).name.clone();
     let all = [("gfs01", &one), ("gfs02", &two), ("gfs03", &three)];
     let goes = all.iter().find(|(host, _)| **host == *primary).unwrap().1;
@@ -68,7 +69,7 @@ fn copies_come_and_go_under_load() {
         "{removed}"
     );
     assert_bricks_are(&cluster, &writer, "1 x 2 = 2", &stay);
-    assert!(folder(goes).join("big").exists(), "its files stay");
+    assert!(folder(goes).join("big").exists(), "the removed brick must keep its files");
 
     mortar(&format!(
         "remove-brick {VOLUME} replica 1 {} force",
@@ -80,7 +81,7 @@ fn copies_come_and_go_under_load() {
     let refused = mortar(&format!("remove-brick {VOLUME} replica 0 {last} force")).refused();
     assert!(refused.contains("at least 1"), "{refused}");
 
-    // Two at once, one of them beside the copy that is left.
+    // Add two replicas at once; one may share a host with the remaining replica.
     let [fourth, fifth] = ["gfs01", "gfs02"].map(|host| cluster.host(host).brick_spec("again"));
     let add = format!("add-brick {VOLUME} replica 3 {fourth} {fifth}");
     let shares = last.starts_with("gfs01") || last.starts_with("gfs02");
@@ -105,11 +106,11 @@ fn each_set_of_a_distributed_volume_gets_a_second_copy() {
     for number in 0..FILES {
         fs::write(mount.join(format!("f{number}")), format!("{number}")).unwrap();
     }
-    // The first new brick joins the first set.
+    // The first new brick joins the first replica set.
     let new = ["gfs02", "gfs01"].map(|host| cluster.host(host).brick_spec("two"));
     let mortar = |words: &str| cluster.mortar("gfs03", &format!("volume {words}"));
     let refused = mortar(&format!("add-brick {VOLUME} replica 2 {}", new[0])).refused();
-    assert!(refused.contains("and 1 were named"), "{refused}");
+    assert!(refused.contains("but 1 were given"), "{refused}");
     mortar(&format!(
         "add-brick {VOLUME} replica 2 {} force",
         new.join(" ")
@@ -129,7 +130,7 @@ fn each_set_of_a_distributed_volume_gets_a_second_copy() {
     for (old, new) in bricks.iter().zip(&new) {
         assert_bricks_equal(&folder(old), &folder(new));
     }
-    // Both sets live on without a host that had the only copy before.
+    // Both sets survive the loss of a host that used to hold the only replica of one.
     cluster.host("gfs01").kill_brickd();
     for number in 0..FILES {
         let text = fs::read_to_string(mount.join(format!("f{number}"))).unwrap();
@@ -138,7 +139,7 @@ fn each_set_of_a_distributed_volume_gets_a_second_copy() {
     cluster.host("gfs01").start_brickd();
     cluster.wait_healed(VOLUME);
     cluster.assert_check_finds_nothing(VOLUME);
-    // One brick of each set has to go.
+    // Lowering the replica count must remove one brick from each set.
     let both = format!(
         "remove-brick {VOLUME} replica 1 {} {} force",
         bricks[0], new[0]

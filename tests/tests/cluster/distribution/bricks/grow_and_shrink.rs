@@ -1,6 +1,7 @@
-//! A volume gets a third replica set and gives its disks back, while programs check every byte of many files.
+//! A third replica set is added and its bricks are removed again, while workers verify every byte
+//! of many files.
 //!
-//! `MORTAR_TEST_SCALE=full` does it with 50,000 files of 5 GiB together.
+//! `MORTAR_TEST_SCALE=full` uses 50,000 files with 5 GiB in total.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -18,12 +19,13 @@ use tests::simulator::Random;
 use super::writer::folder;
 
 const BLOCK_BYTES: usize = 4096;
-/// Each works on files of its own.
+/// Number of worker threads; each has its own files.
 const PROGRAMS: usize = 3;
-/// In the root, so that all sets have some.
+/// Number of top-level directories, which are distributed over all replica sets.
 const FOLDERS: usize = 24;
 
-/// A file as it must be: each block holds its own place and how often it was written.
+/// The expected state of a file. Each block encodes its file, its index and its version (write
+/// count).
 struct Known {
     number: usize,
     folder: usize,
@@ -51,7 +53,8 @@ impl Known {
             .collect()
     }
 
-    /// The first difference of the file in this mount, if any.
+    /// Describes the first difference from the expected content in the mount at `root`, or returns
+    /// `None` if the file matches.
     fn difference(&self, root: &Path) -> Option<String> {
         let path = self.path(root);
         let there = match fs::read(&path) {
@@ -73,19 +76,20 @@ impl Known {
         if let Some(difference) = self.difference(root) {
             std::thread::sleep(Duration::from_secs(2));
             let later = self.difference(root);
-            panic!("there and expected differ in {difference}; later: {later:?}");
+            panic!("actual and expected content differ in {difference}; on a later read: {later:?}");
         }
     }
 }
 
-/// What programs did since they were last asked.
+/// Operation count and highest latency of the workers since the last measurement.
 #[derive(Default, Clone, Copy)]
 struct Pace {
     operations: u32,
     longest: Duration,
 }
 
-/// Changes files through one mount and reads them through both, until it is told to stop.
+/// Modifies `files` through the first mount and verifies them through both until `stop` is set.
+/// Returns their final expected state.
 fn work(
     mut files: Vec<Known>,
     roots: [&Path; 2],
@@ -112,7 +116,7 @@ fn change(known: &mut Known, root: &Path, random: &mut Random) {
     let path = known.path(root);
     let len = known.blocks.len();
     match random.below(10) {
-        // Some blocks in the middle.
+        // Overwrite some blocks in place.
         0..=4 => {
             let file = File::options().write(true).open(path).unwrap();
             for at in (0..len).filter(|_| random.chance(20)) {
@@ -136,7 +140,7 @@ fn change(known: &mut Known, root: &Path, random: &mut Random) {
             let file = File::options().write(true).open(path).unwrap();
             file.set_len(len).unwrap();
         }
-        // As editors save.
+        // Replace the file atomically, as editors do.
         7 => {
             known.blocks.iter_mut().for_each(|version| *version += 1);
             let new = path.with_extension("new");
@@ -154,7 +158,7 @@ fn change(known: &mut Known, root: &Path, random: &mut Random) {
     }
 }
 
-/// What the files of a brick take.
+/// Returns the disk space allocated to the files under `folder`.
 fn used_bytes(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
@@ -217,10 +221,11 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
         let some_work = || {
             let began = Instant::now();
             let is_done = || fails() || pace.lock().unwrap().operations > scale::pick(200, 10_000);
-            wait_until(within, "programs work", is_done);
+            wait_until(within, "the workers make progress", is_done);
             began
         };
-        // Kills the brickd of two hosts, each after something has come to pass. Then one has no power for a while.
+        // Kills and restarts brickd on two hosts, each after `wait_before` returns, then briefly
+        // cuts power to a third.
         let mut lose_hosts = |killed: [&str; 2], wait_before: &dyn Fn(usize)| {
             for (at, host) in killed.into_iter().enumerate() {
                 wait_before(at);
@@ -228,7 +233,8 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
                 some_work();
                 cluster.host(host).start_brickd();
             }
-            // What is not synced is on the other copy alone, if one was away.
+            // Wait first: while a replica is out of sync, unsynced data exists only on the other
+            // one.
             cluster.wait_in_sync(VOLUME);
             cut_power(&[cluster.host("gfs05")], Signs::Silence, &mut random);
             some_work();
@@ -238,15 +244,15 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
 
         mortar(&format!("add-brick {VOLUME} {new} force")).ok();
         mortar(&format!("rebalance {VOLUME} start")).ok();
-        measured("while files move", some_work());
+        measured("during the rebalance", some_work());
         mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
         let arrived = |bytes: u64| {
             let there = || used_bytes(&folder(&bricks[5])) > bytes;
-            wait_until(within, "files move", || fails() || there());
+            wait_until(within, "files migrate", || fails() || there());
         };
-        // The primary of a set that gives, then one of the set that takes, then a host without power.
+        // Kill the primary of a source set, then that of the target set, then cut power to a host.
         lose_hosts(["gfs01", "gfs06"], &|at| arrived([1, 4][at] << 20));
-        wait_until(within, "the sets are even", || {
+        wait_until(within, "the rebalance completes", || {
             let status = mortar(&format!("rebalance {VOLUME} status")).ok();
             fails() || !status.contains("in progress")
         });
@@ -257,11 +263,11 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
         std::mem::take(&mut *pace.lock().unwrap());
         let remove = |what: &str| mortar(&format!("remove-brick {VOLUME} {new} {what}"));
         remove("start").ok();
-        measured("while a set moves to other disks", some_work());
+        measured("during remove-brick", some_work());
         lose_hosts(["gfs03", "gfs06"], &|_| ());
-        wait_until(within, "the disks can be freed", || {
+        wait_until(within, "remove-brick is ready to commit", || {
             let status = remove("status").ok();
-            fails() || status.contains("'commit' frees the old bricks")
+            fails() || status.contains("run 'commit' to remove the old bricks")
         });
         if !fails() {
             remove("commit").ok();

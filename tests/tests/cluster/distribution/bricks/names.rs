@@ -1,4 +1,4 @@
-//! Names of files that move from set to set and back, looked at all the time.
+//! Namespace operations on files that continuously migrate between replica sets.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -16,7 +16,8 @@ fn name(number: usize) -> String {
     format!("file{number}")
 }
 
-/// Finds, reads and lists all files, by their names alone.
+/// Stats, reads and lists all files by path until the deadline `until`. Returns the number of
+/// rounds.
 fn look(folder: &Path, until: Instant) -> usize {
     let mut rounds = 0;
     while Instant::now() < until {
@@ -37,13 +38,14 @@ fn look(folder: &Path, until: Instant) -> usize {
             );
         }
         let listed = fs::read_dir(folder).unwrap().count();
-        assert_eq!(listed, FILES, "names in {}", folder.display());
+        assert_eq!(listed, FILES, "entries in {}", folder.display());
         rounds += 1;
     }
     rounds
 }
 
-/// Replaces files, appends to them and takes them away, and makes them anew.
+/// Creates, appends to, renames, links and unlinks a file until the deadline `until`. Returns the
+/// number of rounds.
 fn change(folder: &Path, until: Instant) -> usize {
     let mut rounds = 0;
     while Instant::now() < until {
@@ -85,7 +87,7 @@ fn names_are_there_all_the_time_while_files_move_to_and_fro() {
     let until = Instant::now() + scale::pick(FOR, FOR_FULL);
     std::thread::scope(|scope| {
         for root in [one, two] {
-            scope.spawn(move || println!("{} rounds of looks", look(&root.join("read"), until)));
+            scope.spawn(move || println!("{} rounds of lookups", look(&root.join("read"), until)));
         }
         for folder in [one.join("changed"), two.join("changed-there")] {
             scope.spawn(move || println!("{} rounds of changes", change(&folder, until)));

@@ -1,4 +1,4 @@
-//! Files move to a replica set that was added while programs have them open all the time.
+//! Files migrate to a new replica set while applications keep them open.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -18,19 +18,19 @@ use tests::sqlite::Sqlite;
 
 use super::writer::{WITHIN, folder};
 
-/// Of each brick's disk.
+/// Size of each brick's disk.
 const DISK_MIB: u32 = 1200;
-/// Each of these is held open.
+/// Files that are held open throughout the migration.
 const NAMES: [&str; 9] = [
     "image", "log", "locked", "flocked", "mapped", "idle", "removed", "renamed", "cut",
 ];
 const DATABASE: &str = "rows.db";
 const BYTES: usize = 16 << 20;
-/// Files that nobody holds, and that are smaller: they go after the others.
+/// Number of smaller files that are not held open; they migrate after the open ones.
 const OTHERS: usize = 60;
 const OTHER_BYTES: usize = 4 << 20;
 const BLOCK: usize = 4096;
-/// No write may wait for longer while its file moves. A quiet machine needs some milliseconds.
+/// Maximum write latency while the file migrates. An idle machine needs a few milliseconds.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 fn content(number: usize, len: usize) -> Vec<u8> {
@@ -41,7 +41,8 @@ fn open(path: &Path) -> File {
     File::options().read(true).write(true).open(path).unwrap()
 }
 
-/// Writes blocks anywhere in a file, through one descriptor, and reads others back.
+/// Writes and verifies random blocks through one descriptor until `stop` is set. Returns the
+/// expected content and the highest write latency.
 fn use_image(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
     let mut expected = content(0, BYTES);
     let mut random = Random::of_this_run();
@@ -57,7 +58,7 @@ fn use_image(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
         let at = random.below(BYTES / BLOCK) * BLOCK;
         let mut there = [0; BLOCK];
         file.read_exact_at(&mut there, at as u64).unwrap();
-        assert!(there == expected[at..at + BLOCK], "the block at {at}");
+        assert!(there == expected[at..at + BLOCK], "wrong data in the block at offset {at}");
         if random.below(50) == 0 {
             file.sync_data().unwrap();
         }
@@ -65,17 +66,18 @@ fn use_image(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
     (expected, longest)
 }
 
-/// Cuts a file, writes behind its end and reads it back: what was cut off must not come back.
+/// Truncates `file`, writes at random offsets (also past EOF) and reads it back until `stop` is
+/// set. Truncated data must not reappear.
 fn cut(file: &File, stop: &AtomicBool) {
     let mut random = Random::of_this_run();
     let mut expected = content(NAMES.len() - 1, BYTES);
     while !stop.load(Ordering::Relaxed) {
-        // It stays one of the largest, which go first.
+        // Keep it among the largest files, which migrate first.
         let end = BYTES / 2 + random.below(BYTES / 2);
         let at = random.below(BYTES - BLOCK);
         file.set_len(end as u64).unwrap();
         expected.truncate(end);
-        // It may be copied while it is short.
+        // Give the migration a chance to copy the file while it is truncated.
         std::thread::sleep(Duration::from_millis(random.between(0, 60)));
         let block = [random.below(256) as u8; BLOCK];
         file.write_all_at(&block, at as u64).unwrap();
@@ -86,15 +88,16 @@ fn cut(file: &File, stop: &AtomicBool) {
         file.read_exact_at(&mut there, from as u64).unwrap();
         assert!(
             there == expected[from..from + there.len()],
-            "what was cut, from {from}"
+            "wrong data in the truncated file, from offset {from}"
         );
     }
     let mut there = vec![0; expected.len()];
     file.read_exact_at(&mut there, 0).unwrap();
-    assert!(there == expected, "what was cut");
+    assert!(there == expected, "wrong data in the truncated file");
 }
 
-/// Appends lines through one descriptor. Returns how many.
+/// Appends numbered lines prefixed with `who` through one descriptor until `stop` is set. Returns
+/// the number of lines.
 fn append(path: &Path, who: char, stop: &AtomicBool) -> usize {
     let mut log = File::options().append(true).open(path).unwrap();
     let lines = (0..).take_while(|_| !stop.load(Ordering::Relaxed));
@@ -107,7 +110,7 @@ fn append(path: &Path, who: char, stop: &AtomicBool) -> usize {
         .count()
 }
 
-/// Adds rows, one transaction each. Returns how many.
+/// Inserts one row per transaction until `stop` is set. Returns the number of rows.
 fn insert(database: &Path, stop: &AtomicBool) -> usize {
     let mut sqlite = Sqlite::start(database).unwrap();
     let rows = (0..).take_while(|_| !stop.load(Ordering::Relaxed));
@@ -119,7 +122,8 @@ fn insert(database: &Path, stop: &AtomicBool) -> usize {
     .count()
 }
 
-/// Who cannot have a lock that somebody else has.
+/// Tries to take the test's byte-range lock on `file`. Returns whether a conflicting lock prevented
+/// it.
 fn is_refused(file: &File) -> bool {
     range(file, libc::F_OFD_SETLK, libc::F_WRLCK, 100, 10) == Err(rustix::io::Errno::AGAIN)
 }
@@ -133,7 +137,7 @@ fn files_move_while_they_are_open() {
 fn open_files_move_although_primaries_die() {
     move_open_files(|cluster, has_moved| {
         for (moved, host) in [(1, "gfs01"), (3, "gfs03")] {
-            wait_until(WITHIN, "files move", || has_moved() >= moved);
+            wait_until(WITHIN, "files migrate", || has_moved() >= moved);
             cluster.host(host).kill_brickd();
             cluster.host(host).start_brickd();
         }
@@ -152,7 +156,7 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
         fs::write(one.join(name), content(number, BYTES)).unwrap();
     }
     fs::write(one.join("log"), []).unwrap();
-    // Its first lines are as long as the others.
+    // The initial lines have the same length as the appended ones.
     let mut log = File::options().append(true).open(one.join("log")).unwrap();
     log.write_all(&b"0       \n".repeat(BYTES / 9)).unwrap();
     drop(log);
@@ -213,7 +217,7 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
         mortar(&format!("rebalance {VOLUME} start")).ok();
         meanwhile(&cluster, &has_moved);
         let mut stored = 0;
-        wait_until(WITHIN, "all open files have moved", || {
+        wait_until(WITHIN, "all open files have migrated", || {
             stored += 1;
             mapping.store(stored * 5000 % BYTES, &[stored as u8]);
             assert!(is_refused(&other_side) && other_flock.try_lock().is_err());
@@ -233,7 +237,7 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
     println!("the longest write took {} ms", longest.as_millis());
     assert!(longest < PAUSE_MAX * 4, "{longest:?}");
 
-    // What is seen through descriptors from before, and by names on the other mount.
+    // Verify the files through the old descriptors, and by path on the other mount.
     assert!(fs::read(two.join("image")).unwrap() == written);
     assert_eq!(image.metadata().unwrap().ino(), inode);
     let log = fs::read_to_string(two.join("log")).unwrap();
@@ -254,8 +258,8 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
     assert!(fs::read(two.join("mapped")).unwrap() == stored);
     assert!(is_refused(&other_side) && other_flock.try_lock().is_err());
     drop((locked, flocked));
-    // close(2) does not wait until the locks are given up; another mount may ask before that.
-    wait_until(WITHIN, "the locks are free", || {
+    // close(2) releases locks asynchronously, so another mount may still see them briefly.
+    wait_until(WITHIN, "the locks are released", || {
         !is_refused(&other_side) && other_flock.try_lock().is_ok()
     });
     fs::remove_file(two.join("removed")).unwrap();
@@ -285,7 +289,7 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
         other_flock,
     ));
     fs::remove_dir_all(&one).unwrap();
-    // Nobody has anything open any more, and it takes no room.
+    // With all descriptors closed, the deleted files must be freed.
     let files = || {
         let away = folder(&new[0]).join(".mortar-set-1");
         fs::read_dir(away).map_or(0, Iterator::count)

@@ -1,4 +1,4 @@
-//! Files move to a replica set that was added, while programs read and write them.
+//! Files migrate to a new replica set while applications read and write them.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -13,13 +13,13 @@ use tests::simulator::Random;
 
 use super::writer::{WITHIN, Writer, folder, folder_of_each_set};
 
-/// Of each brick's disk.
+/// Size of each brick's disk.
 const DISK_MIB: u32 = 600;
 const FILES: usize = 60;
 const FILE_BYTES: usize = 2 << 20;
-/// Files that a program changes all the time.
+/// Number of files that are modified continuously.
 const CHANGED: usize = 10;
-/// Files that move before a host dies.
+/// Number of files that migrate before a host is killed.
 const MOVED_BEFORE: usize = 5;
 
 fn content(number: usize) -> Vec<u8> {
@@ -32,7 +32,8 @@ fn path_of(root: &Path, number: usize) -> std::path::PathBuf {
     root.join(format!("tree/{}/f{number}", number % 5))
 }
 
-/// Writes a block into one file after the other, under a lock for nobody, and reads back what it wrote before.
+/// Rewrites the last 8 bytes of each modified file in turn until `stop` is set, checking the
+/// previous value first. Returns the last value written to each file.
 fn change_files(root: &Path, stop: &AtomicBool) -> Vec<u64> {
     let mut written = vec![0; CHANGED];
     for round in 1.. {
@@ -60,7 +61,7 @@ fn change_files(root: &Path, stop: &AtomicBool) -> Vec<u64> {
     written
 }
 
-/// Files that have come to a brick of the new set.
+/// Counts the files that have fully migrated to `brick`, a brick of the new set.
 fn moved(brick: &str) -> usize {
     let away = fs::read_dir(folder(brick).join(".mortar-set-1"));
     let files = away.into_iter().flatten().flatten();
@@ -82,7 +83,7 @@ fn files_move_to_a_new_set_while_they_are_used() {
         fs::write(&path, content(number)).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
     }
-    // A hole stays one.
+    // Holes must survive the migration.
     let sparse = File::create(one.join("tree/sparse")).unwrap();
     sparse.write_all_at(&content(1), 64 << 20).unwrap();
     sparse.set_len(100 << 20).unwrap();
@@ -98,7 +99,7 @@ fn files_move_to_a_new_set_while_they_are_used() {
 
     let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}"));
     let refused = mortar(&format!("rebalance {VOLUME} start")).refused();
-    assert!(refused.contains("nothing to even out"), "{refused}");
+    assert!(refused.contains("nothing to rebalance"), "{refused}");
     let new = [disk("gfs03"), disk("gfs04")];
     mortar(&format!("add-brick {VOLUME} {} force", new.join(" "))).ok();
     let stop = AtomicBool::new(false);
@@ -107,16 +108,16 @@ fn files_move_to_a_new_set_while_they_are_used() {
         let changer = scope.spawn(|| change_files(two, &stop));
         mortar(&format!("set {VOLUME} cluster.rebal-throttle lazy")).ok();
         mortar(&format!("rebalance {VOLUME} start")).ok();
-        // The primary of each set dies while files move.
+        // Kill the primary of each set during the rebalance.
         for (number, host) in [(MOVED_BEFORE, "gfs01"), (2 * MOVED_BEFORE, "gfs03")] {
-            wait_until(WITHIN, "files move", || {
+            wait_until(WITHIN, "files migrate", || {
                 changer.is_finished() || moved(&new[1]) > number
             });
             cluster.host(host).kill_brickd();
             cluster.host(host).start_brickd();
         }
         mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
-        wait_until(WITHIN, "the sets are even", || {
+        wait_until(WITHIN, "the rebalance completes", || {
             let status = mortar(&format!("rebalance {VOLUME} status")).ok();
             changer.is_finished() || !status.contains("in progress")
         });
@@ -157,7 +158,7 @@ fn files_move_to_a_new_set_while_they_are_used() {
     let moved = moved(&new[0]);
     assert!(
         (FILES / 3..=FILES / 2 + 2).contains(&moved),
-        "{moved} files moved"
+        "{moved} files migrated"
     );
     writer.finish();
     fs::remove_dir_all(one.join("tree")).unwrap();
@@ -166,7 +167,7 @@ fn files_move_to_a_new_set_while_they_are_used() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// It is full, too: making room is what more sets are for.
+/// The source set is also full, which is the usual reason for adding a set.
 #[test]
 fn a_set_that_does_not_have_the_root_gives_files_too() {
     let hosts = ["gfs01", "gfs02", "gfs03"];
@@ -193,10 +194,10 @@ fn a_set_that_does_not_have_the_root_gives_files_too() {
         let whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
         files.filter(whole).count()
     };
-    wait_until(WITHIN, "both other sets have a share", || {
+    wait_until(WITHIN, "both other sets have received files", || {
         arrived(2) > FILES / 5 && arrived(0) > FILES / 5
     });
-    wait_until(WITHIN, "the sets are even", || {
+    wait_until(WITHIN, "the rebalance completes", || {
         let status = mortar(&format!("rebalance {VOLUME} status")).ok();
         !status.contains("in progress")
     });
@@ -210,13 +211,15 @@ fn a_set_that_does_not_have_the_root_gives_files_too() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Files of a folder that is spread have their names in one set, and lie in any. They go on to a third one, and their
-/// names lead there for mounts that knew them before too.
+/// With the `spread` policy, a directory's entries are in one set and its files in any set. Remote
+/// files then migrate to a third set, and their pointers resolve to it, also on mounts that looked
+/// them up earlier.
 #[test]
 fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
     let hosts = ["gfs01", "gfs02", "gfs03"];
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client", "other"]);
-    // The third has room for most files. So the others give many, whoever got more of them at first.
+    // The third disk can hold most of the files, so both other sets migrate many, regardless of the
+    // initial placement.
     let disks = [DISK_MIB, DISK_MIB, 4 * DISK_MIB];
     let bricks: [String; 3] =
         std::array::from_fn(|at| cluster.host(hosts[at]).small_disk(disks[at], "noatime"));
@@ -238,7 +241,7 @@ fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
     let held: Vec<File> = (0..FILES)
         .map(|number| File::open(two.join(name(number))).unwrap())
         .collect();
-    // A file of set 0 lies in set 1 if its name there ends so.
+    // Count the remote files in a set: those whose directory entry is in another set.
     let lie_in = |set: usize| {
         let away = fs::read_dir(folder(&bricks[set]).join(format!(".mortar-set-{set}")));
         let files = away.into_iter().flatten().flatten();
@@ -250,12 +253,12 @@ fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
     mortar(&format!("add-brick {VOLUME} {} force", bricks[2])).ok();
     mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
     mortar(&format!("rebalance {VOLUME} start")).ok();
-    wait_until(WITHIN, "the sets are even", || {
+    wait_until(WITHIN, "the rebalance completes", || {
         let status = mortar(&format!("rebalance {VOLUME} status")).ok();
         lie_in(2) > FILES / 5 && !status.contains("in progress")
     });
     let after = [lie_in(0), lie_in(1), lie_in(2)];
-    println!("files that lie beside their names: {before:?}, then {after:?}");
+    println!("remote files per set: {before:?}, then {after:?}");
     assert!(after[0] + after[1] < before[0] + before[1], "{after:?}");
     for (number, held) in held.iter().enumerate() {
         for root in [&one, &two] {
@@ -266,7 +269,7 @@ fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
         held.read_exact_at(&mut there, 0).unwrap();
         assert!(there == content(number), "{}", name(number));
     }
-    // Names of files that have moved on are changed like any others.
+    // Migrated files can be unlinked, renamed and linked like any others.
     for number in 0..FILES {
         let path = one.join(name(number));
         match number % 3 {
@@ -286,7 +289,7 @@ fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Files that power cuts find on their way, of 1 MiB each.
+/// Number of fsynced 1 MiB files that are being rebalanced when the power is cut.
 const SYNCED: usize = 80;
 
 #[test(busy, long)]
@@ -311,13 +314,13 @@ fn synced_files_outlive_power_cuts_while_they_move() {
     let mut random = Random::of_this_run();
     let all: Vec<&Host> = hosts.iter().map(|host| cluster.host(host)).collect();
     for before in [0, MOVED_BEFORE] {
-        wait_until(WITHIN, "files move", || away(&bricks[2]) > before);
+        wait_until(WITHIN, "files migrate", || away(&bricks[2]) > before);
         cut_power(&all, Signs::ClosedConnections, &mut random);
         all.iter().for_each(|host| host.power_on());
         cluster.wait_in_sync(VOLUME);
     }
     mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
-    wait_until(WITHIN, "the sets are even", || {
+    wait_until(WITHIN, "the rebalance completes", || {
         let status = mortar(&format!("rebalance {VOLUME} status")).ok();
         away(&bricks[2]) > 2 * MOVED_BEFORE && !status.contains("in progress")
     });
@@ -333,7 +336,7 @@ fn synced_files_outlive_power_cuts_while_they_move() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Names of other sets in a brick of the new one.
+/// Counts the remote objects on `brick`, a brick of the new set.
 fn away(brick: &str) -> usize {
     fs::read_dir(folder(brick).join(".mortar-set-1")).map_or(0, Iterator::count)
 }

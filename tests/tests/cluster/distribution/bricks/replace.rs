@@ -1,5 +1,5 @@
-//! A brick's place is given to another one while a program writes: nothing acknowledged is lost, no
-//! error is seen, the new copy is filled and the old one serves no more.
+//! Bricks are replaced under write load: no acknowledged data is lost, applications see no error,
+//! the new replica is fully healed, and the old brick is no longer served.
 
 use std::fs;
 use std::path::Path;
@@ -11,11 +11,11 @@ use tests::scale::pick;
 
 use super::writer::{WITHIN, Writer, fill, folder};
 
-/// Files that a new brick is filled with.
+/// Base number of files that are healed to a new brick.
 const FILES: usize = 800;
 
-/// Whether the command also freed the old brick's folder; a slow disk may leave that undone, which it
-/// says.
+/// Runs `replace-brick` on host `asked`. Returns whether the command also removed the old brick's
+/// `.mortar` directory; on a slow disk it may not, and reports that.
 fn replace(cluster: &Cluster, volume: &str, asked: &str, old: &str, new: &str) -> bool {
     let said = cluster
         .mortar(
@@ -32,7 +32,7 @@ fn replace(cluster: &Cluster, volume: &str, asked: &str, old: &str, new: &str) -
     !said.contains("could not be removed")
 }
 
-/// The bricks of the volume, as its registry has them, are healed, equal, and exactly these.
+/// Asserts that the volume consists of exactly `bricks`, and that they are healed and identical.
 fn assert_bricks_are(cluster: &Cluster, writer: &Writer, bricks: [&str; 2]) {
     cluster.wait_healed(VOLUME);
     let info = cluster
@@ -48,7 +48,7 @@ fn assert_bricks_are(cluster: &Cluster, writer: &Writer, bricks: [&str; 2]) {
     writer.wait_for_progress();
 }
 
-/// Whether a brick was in sync in any epoch that the registry remembers.
+/// Returns whether `brick` was in sync in any epoch in the registry's history.
 fn ever_in_sync(cluster: &Cluster, volume: &str, brick: u64) -> bool {
     let volume = cluster.volume(volume);
     let set = &volume.sets[0];
@@ -63,7 +63,7 @@ fn id_of(cluster: &Cluster, volume: &str, brick: &str) -> u64 {
         .bricks
         .iter()
         .find(|one| Path::new(&one.path) == path);
-    found.expect("a brick of the volume").id
+    found.expect("the brick belongs to the volume").id
 }
 
 fn is_brick(folder: &Path) -> bool {
@@ -74,8 +74,8 @@ fn old_spec(host: &Host, cluster: &Cluster) -> String {
     format!("{}:{}", host.name, cluster.brick(&host.name).display())
 }
 
-/// Replaces a brick whose brickd was killed by one on another host. When the dead host is back, its
-/// old brick is served no more, and it can leave the pool.
+/// Kills brickd on `dead` and replaces its brick with one on `other`. Asserts that the restarted
+/// host no longer serves the old brick and can be detached.
 fn replace_dead(
     cluster: &Cluster,
     writer: &Writer,
@@ -91,7 +91,7 @@ fn replace_dead(
     assert_bricks_are(cluster, writer, [stays, &new]);
     dead.start_brickd();
     writer.wait_for_progress();
-    assert!(is_brick(&folder(old)), "nobody could take that from it");
+    assert!(is_brick(&folder(old)), "the old brick could not be cleaned up while its host was down");
     wait_until(WITHIN, "the old brick is not served", || {
         let states = dead.brick_states(VOLUME).unwrap_or_default();
         !states.is_empty() && states.iter().all(|state| state.id != gone)
@@ -111,7 +111,7 @@ fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
     fill(mount.path(), pick(FILES / 4, FILES * 4));
     let writer = Writer::start(mount.path());
 
-    // A backup that runs.
+    // Replace a running backup.
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     let (first, old) = (old_spec(primary, &cluster), old_spec(backup, &cluster));
     let spare = cluster.host("gfs03").brick_spec("spare");
@@ -119,9 +119,9 @@ fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
     writer.wait_for_progress();
     assert_bricks_are(&cluster, &writer, [&first, &spare]);
     assert_eq!(is_brick(&folder(&old)), !freed);
-    assert!(folder(&old).join("big").exists(), "its files stay");
+    assert!(folder(&old).join("big").exists(), "the replaced brick must keep its files");
 
-    // The primary, which runs.
+    // Replace the running primary.
     let primary = cluster.primary(VOLUME).name.clone();
     let (old, stays) = if primary == "gfs03" {
         (spare, first)
@@ -134,7 +134,7 @@ fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
     assert_bricks_are(&cluster, &writer, [&stays, &second]);
     assert_eq!(is_brick(&folder(&old)), !freed);
 
-    // One whose host is dead, the primary of now.
+    // Replace the current primary while its host is down.
     let dead = cluster.host(stays.split(':').next().unwrap());
     let names = ["gfs01", "gfs02", "gfs03"];
     let other = |name: &&str| **name != *dead.name && **name != *backup.name;
@@ -146,12 +146,12 @@ fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Waits until a part of the files has come to a new brick.
+/// Waits until at least `files` files have been healed to the brick `new`.
 fn wait_filled(new: &str, files: usize) {
     let data = folder(new).join("data");
     let start = Instant::now();
     while files_below(&data) < files {
-        assert!(start.elapsed() < WITHIN, "no {files} files came to {new}");
+        assert!(start.elapsed() < WITHIN, "fewer than {files} files were healed to {new}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -159,7 +159,7 @@ fn wait_filled(new: &str, files: usize) {
 #[track_caller]
 fn assert_still_filled(cluster: &Cluster, volume: &str, new: u64) {
     let ended = ever_in_sync(cluster, volume, new);
-    assert!(!ended, "the fill had ended: nothing was interrupted");
+    assert!(!ended, "the heal had already finished, so nothing was interrupted");
 }
 
 #[test(busy, long)]
@@ -198,7 +198,7 @@ fn a_fill_goes_on_after_kills_of_the_new_brick_and_of_the_primary() {
     assert_ne!(
         cluster.primary(THREE).name,
         primary.name,
-        "nobody took over"
+        "no failover happened"
     );
     primary.start_brickd();
 
@@ -229,18 +229,18 @@ fn a_copy_that_is_not_filled_yet_serves_nobody_while_the_only_whole_one_is_dead(
     replace(&cluster, VOLUME, &primary.name, &old, &spare);
     let new = id_of(&cluster, VOLUME, &spare);
     wait_filled(&spare, files / 20);
-    // It rests: a change that is under way when every copy that knows its session restarts gets EIO.
+    // Pause the writer: an in-flight write gets EIO if all replicas that know its session restart.
     writer.while_it_rests(|| {
         primary.kill_brickd();
         assert_still_filled(&cluster, VOLUME, new);
         let (epoch, start) = (cluster.volume(VOLUME).sets[0].epoch.clone(), Instant::now());
-        // Longer than a copy in sync takes to take over.
+        // Wait longer than a failover to an in-sync replica takes.
         while start.elapsed() < Duration::from_secs(3) {
             assert_eq!(cluster.volume(VOLUME).sets[0].epoch, epoch);
             std::thread::sleep(Duration::from_millis(100));
         }
         primary.start_brickd();
-        // The client finds out by a read, which may be repeated.
+        // Let the client detect the restart with a read, which is safe to retry.
         let nothing = fs::metadata(mount.join("never-made")).unwrap_err();
         assert_eq!(nothing.kind(), std::io::ErrorKind::NotFound);
     });
@@ -251,7 +251,8 @@ fn a_copy_that_is_not_filled_yet_serves_nobody_while_the_only_whole_one_is_dead(
     cluster.assert_logs_clean(&[]);
 }
 
-/// A command is refused in words that hold these, and the registry is as it was.
+/// Asserts that `mortar volume` with the arguments `words` fails with a message containing
+/// `because`, and leaves the volume's bricks and sets unchanged.
 #[track_caller]
 fn assert_refused(cluster: &Cluster, words: &str, because: &str) {
     let before = cluster.volume(VOLUME);
@@ -265,7 +266,8 @@ fn assert_refused(cluster: &Cluster, words: &str, because: &str) {
     assert_eq!(now, before, "{words}");
 }
 
-/// A command succeeds in exactly these words.
+/// Asserts that `mortar volume` with the arguments `words` prints exactly the success message for
+/// the `reset-brick` step `said`.
 #[track_caller]
 fn assert_done(cluster: &Cluster, words: &str, said: &str) {
     let done = cluster.mortar("gfs03", &format!("volume {words}")).ok();
@@ -305,9 +307,9 @@ fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
     assert_done(&cluster, &format!("{reset} start"), "start");
     refused(
         &format!("{replace} {kept} {spare} commit force"),
-        "it holds the only up-to-date copy",
+        "it is the only in-sync replica",
     );
-    assert!(!folder(&spare).exists(), "a refusal leaves no folder");
+    assert!(!folder(&spare).exists(), "a rejected command must not leave a brick directory");
     refused(
         &format!("{reset} {spare} commit force"),
         "please use replace-brick command",
@@ -325,12 +327,12 @@ fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
     assert_ne!(
         id_of(&cluster, VOLUME, &emptied),
         old,
-        "it is another brick"
+        "the reset brick must have a new id"
     );
     assert_bricks_are(&cluster, &writer, [&kept, &emptied]);
 
-    // And again: over what the brick held ('force' gives that up), in the same folder without its
-    // files, and over a copy that somebody made of the other brick.
+    // Reset the brick three more times: with its old contents ('force' discards them), with its
+    // directory emptied, and with a manual copy of the other brick.
     let leave = |_: &Path| {};
     let empty = |folder: &Path| {
         for entry in fs::read_dir(folder).unwrap() {

@@ -1,5 +1,5 @@
-//! A volume gets more replica sets while programs work on two mounts: they see no error, and new files begin
-//! in the new set at once.
+//! Replica sets are added while applications run on two mounts. They see no error, and new files
+//! are placed in the new sets immediately.
 
 use std::fs;
 use std::io;
@@ -12,10 +12,10 @@ use tests::outage::StopWhenDropped;
 use super::writer::{WITHIN, Writer, fill, folder};
 
 const FILES: usize = 100;
-/// Names that come to each new set.
+/// Number of new objects that must be placed in each new set.
 const MADE: usize = 20;
 
-/// Makes folders and files in the root, one after the other, until it is told to stop. Returns their names.
+/// Alternately creates directories and files in `root` until `stop` is set. Returns their paths.
 fn make_names(root: &Path, prefix: &str, stop: &AtomicBool) -> io::Result<Vec<PathBuf>> {
     let mut made = Vec::new();
     while !stop.load(Ordering::Relaxed) {
@@ -35,7 +35,8 @@ fn make_names(root: &Path, prefix: &str, stop: &AtomicBool) -> io::Result<Vec<Pa
     Ok(made)
 }
 
-/// All of them hold what was written, as another mount sees it.
+/// Asserts that the objects in `made`, written through the mount `written_at`, have the right
+/// content on the mount `seen_at`.
 #[track_caller]
 fn assert_whole(made: &[PathBuf], written_at: &Path, seen_at: &Path) {
     for path in made {
@@ -50,7 +51,8 @@ fn assert_whole(made: &[PathBuf], written_at: &Path, seen_at: &Path) {
     }
 }
 
-/// What lies in a new set and has its name in another one.
+/// Counts the remote objects on `brick` of replica set `set`: those whose directory entry is in
+/// another set.
 fn away(brick: &str, set: usize) -> usize {
     let away = folder(brick).join(format!(".mortar-set-{set}"));
     fs::read_dir(&away).map_or(0, Iterator::count)
@@ -77,12 +79,12 @@ fn a_volume_gets_more_sets_under_load() {
             let grow = format!("volume add-brick {VOLUME} {} force", bricks.join(" "));
             let added = cluster.mortar("gfs02", &grow).ok();
             assert!(added.starts_with("volume add-brick: success"), "{added}");
-            wait_until(WITHIN, "new names begin in the new set", || {
+            wait_until(WITHIN, "new files are placed in the new set", || {
                 makers.iter().any(|it| it.is_finished()) || away(&bricks[0], at + 1) > MADE
             });
         }
         stop.store(true, Ordering::Relaxed);
-        makers.map(|maker| maker.join().unwrap().expect("a program sees no error"))
+        makers.map(|maker| maker.join().unwrap().expect("applications see no error"))
     });
     let info = cluster
         .mortar("gfs01", &format!("volume info {VOLUME}"))
@@ -98,7 +100,7 @@ fn a_volume_gets_more_sets_under_load() {
     assert_whole(&made[1], two, one);
     cluster.wait_in_sync(VOLUME);
     cluster.wait_healed(VOLUME);
-    // All sets go on without a host that has bricks of two.
+    // All sets survive the loss of a host that has bricks in two of them.
     cluster.host("gfs01").kill_brickd();
     writer.wait_for_progress();
     assert_whole(&made[0], one, two);

@@ -1,4 +1,5 @@
-//! A replica set moves to other disks while programs use all that lies in it, and its own disks are free.
+//! `remove-brick` moves a replica set to other disks and frees the old ones while the set's files
+//! are in use.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
@@ -10,12 +11,12 @@ use tests::cluster::{Cluster, VOLUME, wait_until};
 
 use super::writer::{WITHIN, Writer, fill, folder, folder_of_each_set};
 
-/// Of each disk.
+/// Size of each brick's disk.
 const DISK_MIB: u32 = 600;
 const FILES: usize = 300;
 const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
 
-/// What a program has in its hands while the set moves.
+/// Files that stay open during the move: a hard-linked log, a locked file and an unlinked file.
 struct Held {
     log: File,
     _locked: File,
@@ -42,7 +43,8 @@ impl Held {
         }
     }
 
-    /// All of it is as it was, also as another mount sees it.
+    /// Asserts that the descriptors, the hard link and the lock still work. `folder` is their
+    /// directory on another mount, and `line` is appended to the log.
     fn assert_holds(&mut self, folder: &Path, line: &str) {
         self.log.write_all(line.as_bytes()).unwrap();
         let link = fs::read_to_string(folder.join("link")).unwrap();
@@ -75,22 +77,22 @@ fn a_set_moves_to_other_disks_under_load() {
     let remove = |what: &str| mortar(&format!("remove-brick {VOLUME} {old} {what}"));
 
     let refused = remove("commit").refused();
-    assert!(refused.contains("does not move"), "{refused}");
+    assert!(refused.contains("is not being moved"), "{refused}");
     let refused = mortar(&format!("remove-brick {VOLUME} {} start", bricks[0])).refused();
     assert!(refused.contains(&old), "{refused}");
     let refused = remove("force").refused();
     assert!(refused.contains("would lose the files"), "{refused}");
 
-    // Begun, given up, and begun again.
+    // Start the move, cancel it, and start it again.
     let started = remove("start").ok();
-    assert!(started.contains("moves to gfs0"), "{started}");
+    assert!(started.contains("is being moved to gfs0"), "{started}");
     remove("stop").ok();
     let info = mortar(&format!("info {VOLUME}")).ok();
     assert!(info.contains("Number of Bricks: 2 x 2 = 4\n"), "{info}");
     remove("start").ok();
     let refused = remove("start").refused();
-    assert!(refused.contains("moves already"), "{refused}");
-    // The primary dies meanwhile, and a host with a new copy.
+    assert!(refused.contains("is already being moved"), "{refused}");
+    // During the move, kill the primary and then a host with a new replica.
     for host in ["gfs01", "gfs03"] {
         cluster.host(host).kill_brickd();
         writer.wait_for_progress();
@@ -99,22 +101,23 @@ fn a_set_moves_to_other_disks_under_load() {
     for (held, name) in held.iter_mut().zip(&folders) {
         held.assert_holds(&two.join(name).join("held"), "while it moves\n");
     }
-    wait_until(WITHIN, "all files are there", || {
+    wait_until(WITHIN, "all files have been migrated", || {
         let status = remove("status").ok();
-        status.contains("'commit' frees the old bricks")
+        status.contains("run 'commit' to remove the old bricks")
     });
-    // A commit that is cut off leaves an old brick stopped: the new copies are not given up for it.
+    // An interrupted commit leaves an old brick stopped. 'stop' must not drop the new replicas in
+    // favor of it.
     let stopped = cluster.mortar("gfs04", &format!("brick stop {}", bricks[0]));
     stopped.ok();
     writer.wait_for_progress();
     let status = remove("status").ok();
-    assert!(status.contains("say 'commit' again"), "{status}");
+    assert!(status.contains("run 'commit' again"), "{status}");
     let refused = remove("stop").refused();
-    assert!(refused.contains("lacks changes"), "{refused}");
+    assert!(refused.contains("is out of sync and being healed"), "{refused}");
     let committed = remove("commit").ok();
-    assert!(committed.contains("are free"), "{committed}");
+    assert!(committed.contains("are no longer in use"), "{committed}");
 
-    // The old disks can be taken away.
+    // The old disks are no longer needed.
     for host in ["gfs01", "gfs02"] {
         cluster.host(host).kill_brickd();
     }
@@ -137,7 +140,7 @@ fn a_set_moves_to_other_disks_under_load() {
     for (host, brick) in [("gfs03", &bricks[2]), ("gfs04", &bricks[3])] {
         assert!(info.contains(&format!("{brick}.set0-")), "{host}: {info}");
     }
-    // Two sets share a disk now, and its room is counted once.
+    // Two sets now share a disk, whose capacity must be counted only once.
     let sizes = rustix::fs::statvfs(one).unwrap();
     let mib = (sizes.f_blocks * sizes.f_frsize) >> 20;
     assert!(mib <= u64::from(DISK_MIB), "{mib} MiB");

@@ -1,4 +1,4 @@
-//! Small files that are open move to another replica set and back, several at once, while a program works on them.
+//! Small open files migrate to another replica set and back, several at a time, under I/O.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -12,16 +12,17 @@ use tests::simulator::Random;
 use super::writer::{WITHIN, folder};
 
 const DISK_MIB: u32 = 1600;
-/// What lies beside a brick and makes its disk the fuller one.
+/// Size of the file placed next to a brick to make its disk the fuller one.
 const BALLAST_MIB: u64 = 700;
 const FILES: usize = 80;
 const BYTES: usize = 200_000;
-/// They go, and come back, so often.
+/// Number of round trips that the files make.
 const ROUNDS: usize = 2;
-/// Programs on the mount. Each has its part of the files.
+/// Number of worker threads; each has its own share of the files.
 const PROGRAMS: usize = 4;
 
-/// Writes into files and appends to others, through descriptors that are open all the time, and reads them back.
+/// Overwrites or appends to the files of worker `program` through descriptors that stay open, and
+/// verifies them, until `stop` is set.
 fn use_files(tree: &Path, program: usize, stop: &AtomicBool) {
     let mut random = Random::of_this_run();
     let mut files: Vec<(File, Vec<u8>, bool)> = (program..FILES)
@@ -45,7 +46,7 @@ fn use_files(tree: &Path, program: usize, stop: &AtomicBool) {
                 file.set_len(BYTES as u64).unwrap();
                 content.truncate(BYTES);
             }
-            // Written where it ends, whatever the offset.
+            // O_APPEND writes at EOF, regardless of the offset.
             file.write_all_at(&block, 0).unwrap();
             content.extend(&block);
         } else {
@@ -60,16 +61,16 @@ fn use_files(tree: &Path, program: usize, stop: &AtomicBool) {
         assert_eq!(
             (seen.nlink(), seen.len()),
             (1, content.len() as u64),
-            "file {at} of {program}"
+            "file {at} of worker {program}"
         );
         let mut there = vec![0; content.len()];
         file.read_exact_at(&mut there, 0).unwrap();
-        assert!(there == *content, "file {at} of {program}");
+        assert!(there == *content, "file {at} of worker {program}");
     }
     for (at, (file, content, _)) in files.into_iter().enumerate() {
         drop(file);
         let there = fs::read(tree.join(format!("f{}", program + at * PROGRAMS))).unwrap();
-        assert!(there == content, "file {at} of {program}, by its name");
+        assert!(there == content, "file {at} of worker {program}, opened by path");
     }
 }
 
@@ -110,7 +111,7 @@ fn open_files_go_to_another_set_and_come_back() {
         let programs =
             [0, 1, 2, 3].map(|program| scope.spawn(move || use_files(tree, program, stop)));
         let fails = || programs.iter().any(|it| it.is_finished());
-        wait_until(WITHIN, "the files are there", || {
+        wait_until(WITHIN, "all files have been created", || {
             fails() || files_in(0) + files_in(1) == FILES
         });
         for round in 0..2 * ROUNDS {
@@ -131,7 +132,7 @@ fn open_files_go_to_another_set_and_come_back() {
             if round == 0 {
                 mortar(&format!("rebalance {VOLUME} start")).ok();
             }
-            wait_until(WITHIN, "the files have gone to the other set", || {
+            wait_until(WITHIN, "all files have migrated to the other set", || {
                 fails() || files_in(full) == 0
             });
         }

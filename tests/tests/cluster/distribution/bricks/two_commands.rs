@@ -1,4 +1,4 @@
-//! Two administrators give commands at once that do not go together.
+//! Two administrators run conflicting commands concurrently.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,8 @@ use tests::cluster::{Cluster, VOLUME, wait_until};
 use super::writer::WITHIN;
 
 const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
-/// As long as programs may wait when a host is silent, and some more for the commands themselves.
+/// The longest I/O stall allowed for an unresponsive host, plus a margin for the commands
+/// themselves.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(15);
 
 #[test]
@@ -23,9 +24,9 @@ fn a_move_that_is_ended_and_given_up_at_once_stops_nothing() {
         cluster.mortar(host, &format!("volume remove-brick {VOLUME} {old} {what}"))
     };
     remove("gfs04", "start").ok();
-    wait_until(WITHIN, "all files are there", || {
+    wait_until(WITHIN, "all files have been migrated", || {
         let status = remove("gfs04", "status").ok();
-        status.contains("'commit' frees the old bricks")
+        status.contains("run 'commit' to remove the old bricks")
     });
     let began = Instant::now();
     std::thread::scope(|scope| {
@@ -33,7 +34,7 @@ fn a_move_that_is_ended_and_given_up_at_once_stops_nothing() {
         scope.spawn(|| remove("gfs04", "stop"));
     });
     let took = began.elapsed();
-    assert!(took < ANSWERED_WITHIN, "they took {took:?}");
+    assert!(took < ANSWERED_WITHIN, "the commands took {took:?}");
     std::fs::write(mount.join("folder/after"), "after").unwrap();
     assert_eq!(
         std::fs::read(mount.join("folder/before")).unwrap(),
@@ -41,7 +42,7 @@ fn a_move_that_is_ended_and_given_up_at_once_stops_nothing() {
     );
     assert!(
         began.elapsed() < ANSWERED_WITHIN,
-        "a program has waited for {:?}",
+        "I/O was blocked for {:?}",
         began.elapsed()
     );
     cluster.wait_in_sync(VOLUME);

@@ -1,4 +1,5 @@
-//! A program that writes while bricks come and go, and what it finds in the end.
+//! A background writer that verifies its data after brick changes, and helpers shared by the brick
+//! tests.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -10,16 +11,16 @@ use std::time::Duration;
 
 use tests::cluster::wait_until;
 
-/// Bytes of the one big file.
+/// Size of the single large file.
 const BIG_BYTES: usize = 24 << 20;
-/// How long anything may take.
+/// Timeout for every wait in the brick tests.
 pub const WITHIN: Duration = Duration::from_secs(90);
-/// A new file is made with every so many records.
+/// Number of records after which the writer also creates a new file.
 const RECORDS_A_FILE: u64 = 16;
-/// Between two records: a program that never rests leaves a small machine no time for the fill.
+/// Delay between records. Without it, the writer would starve the heal on a small machine.
 const REST: Duration = Duration::from_millis(10);
 
-/// A program that appends records, makes each durable, and counts what was acknowledged.
+/// A thread that appends records to a log, syncs each one, and counts the acknowledged records.
 pub struct Writer {
     folder: PathBuf,
     stop: Arc<AtomicBool>,
@@ -28,7 +29,8 @@ pub struct Writer {
     thread: JoinHandle<std::io::Result<()>>,
 }
 
-/// The writer rests while this is wanted, and says that it does.
+/// Handshake for pausing the writer: it idles while `wanted` is set, and confirms by setting
+/// `rests`.
 #[derive(Default)]
 struct Pause {
     wanted: AtomicBool,
@@ -87,32 +89,34 @@ impl Writer {
 
     pub fn wait_for_progress(&self) {
         let before = self.acknowledged.load(Ordering::Relaxed);
-        wait_until(WITHIN, "the writer goes on", || {
+        wait_until(WITHIN, "the writer makes progress", || {
             self.thread.is_finished()
                 || self.acknowledged.load(Ordering::Relaxed) > before + RECORDS_A_FILE
         });
     }
 
-    /// Does something while the program rests: bricks that are written to cannot be compared.
+    /// Runs `work` with the writer paused, because bricks cannot be compared while they are being
+    /// written.
     pub fn while_it_rests(&self, work: impl FnOnce()) {
         self.pause.rests.store(false, Ordering::SeqCst);
         self.pause.wanted.store(true, Ordering::SeqCst);
-        wait_until(WITHIN, "the writer rests", || {
+        wait_until(WITHIN, "the writer is paused", || {
             self.pause.rests.load(Ordering::SeqCst) || self.thread.is_finished()
         });
         work();
         self.pause.wanted.store(false, Ordering::SeqCst);
     }
 
-    /// Ends it; everything acknowledged must be there, and it must have seen no error.
+    /// Stops the writer, and asserts that it saw no error and that all acknowledged records are
+    /// present.
     pub fn finish(self) {
         self.stop.store(true, Ordering::Relaxed);
-        let seen = self.thread.join().expect("the writer");
-        assert!(seen.is_ok(), "the program saw {seen:?}");
+        let seen = self.thread.join().expect("join the writer thread");
+        assert!(seen.is_ok(), "the writer failed: {seen:?}");
         let count = self.acknowledged.load(Ordering::Relaxed);
         let log = fs::read_to_string(self.folder.join("log")).unwrap();
         let expected: String = (0..count).map(record).collect();
-        assert!(log.starts_with(&expected), "acknowledged records are lost");
+        assert!(log.starts_with(&expected), "acknowledged records were lost");
         for number in (0..count).step_by(RECORDS_A_FILE as usize) {
             let file = self.folder.join(format!("file-{number}"));
             assert_eq!(fs::read_to_string(file).unwrap(), record(number));
@@ -120,7 +124,7 @@ impl Writer {
     }
 }
 
-/// What the volume holds before a brick is replaced.
+/// Populates the volume at `mount` with `files` small files and one large file.
 pub fn fill(mount: &Path, files: usize) {
     for number in 0..files {
         let folder = mount.join(format!("data/{}", number % 20));
@@ -131,23 +135,25 @@ pub fn fill(mount: &Path, files: usize) {
     fs::write(mount.join("big"), pattern).unwrap();
 }
 
-/// The folder of a brick named HOST:/PATH.
+/// Returns the directory of a brick given as HOST:/PATH.
 pub fn folder(brick: &str) -> PathBuf {
     brick.split_once(':').expect("HOST:/PATH").1.into()
 }
 
-/// Folders of the root until each of the two sets has one.
+/// Creates top-level directories in the mount `root` until each of two replica sets has one, and
+/// returns their names by set. `brick` is a brick directory of the first set.
 pub fn folder_of_each_set(root: &Path, brick: &Path) -> [String; 2] {
     let mut of_set: [Option<String>; 2] = [None, None];
     for number in 0.. {
         let name = format!("d{number}");
         fs::create_dir(root.join(&name)).unwrap();
-        // The root lies in the first set, which has the folders that live there.
+        // The first set stores the root directory, so its own subdirectories appear directly in its
+        // brick.
         let set = usize::from(!brick.join(&name).exists());
         of_set[set].get_or_insert(name);
         if let [Some(first), Some(second)] = &of_set {
             return [first.clone(), second.clone()];
         }
     }
-    unreachable!("names do not end")
+    unreachable!("the range is unbounded")
 }

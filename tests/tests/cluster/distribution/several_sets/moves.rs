@@ -1,10 +1,10 @@
-//! Names that move to directories of other replica sets.
+//! Renames between directories in different replica sets.
 
 use std::sync::atomic::AtomicUsize;
 
 use super::*;
 
-/// Folders of the root, which lie in different sets.
+/// Number of top-level directories, which are distributed over the sets.
 const FOLDERS: usize = 6;
 
 #[test]
@@ -23,7 +23,8 @@ fn names_move_to_folders_of_other_sets_while_hosts_are_lost() {
         )
         .unwrap();
     }
-    // Each goes once around, over what the one before has left there.
+    // Each file and tree is renamed once through all directories, reusing the names that the
+    // previous one had.
     for step in 0..FOLDERS {
         let victim = cluster.host(["gfs01", "gfs02"][step % 2]);
         victim.kill_brickd();
@@ -51,7 +52,7 @@ fn names_move_to_folders_of_other_sets_while_hosts_are_lost() {
         for file in ["moved".to_owned(), format!("{tree}/below/file")] {
             let path = folder.join(file);
             assert_eq!(fs::read_to_string(&path).unwrap(), at.to_string());
-            wait_until(SOON, "its old names are gone in its own set", || {
+            wait_until(SOON, "the file's old links are removed in its home set", || {
                 path.metadata().unwrap().nlink() == 1
             });
         }
@@ -59,8 +60,8 @@ fn names_move_to_folders_of_other_sets_while_hosts_are_lost() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// A request that a killed primary had begun comes again, and others may have ended it meanwhile: the program
-/// hears that its move is done.
+/// A rename that a killed primary had started is retried, and may have been completed by another
+/// party in the meantime. The application must still see it succeed.
 #[test]
 fn moves_are_done_once_while_primaries_are_killed() {
     const KILLS: usize = 8;
@@ -80,13 +81,13 @@ fn moves_are_done_once_while_primaries_are_killed() {
                 let (from, to) = (folder(moves), folder(moves + 1));
                 for name in ["file", "tree"] {
                     let moved = fs::rename(from.join(name), to.join(name));
-                    moved.unwrap_or_else(|error| panic!("move {moves} of {name}: {error}"));
+                    moved.unwrap_or_else(|error| panic!("rename {moves} of {name}: {error}"));
                     assert!(
                         !from.join(name).exists(),
-                        "move {moves}: {name} is still there"
+                        "rename {moves}: {name} still exists at the source"
                     );
                 }
-                // The folder is in use as before.
+                // The destination directory is still usable.
                 fs::write(to.join("new"), "new").unwrap();
                 fs::remove_file(to.join("new")).unwrap();
                 moves += 1;
@@ -99,9 +100,9 @@ fn moves_are_done_once_while_primaries_are_killed() {
             victim.kill_brickd();
             victim.start_brickd();
             cluster.wait_healed(VOLUME);
-            // Or all later kills could hit one move that waits for a timeout.
+            // Otherwise all later kills could hit a single rename that is waiting for a timeout.
             let before = done.load(Ordering::Relaxed);
-            wait_until(SOON, "the moves go on", || {
+            wait_until(SOON, "the renames make progress", || {
                 done.load(Ordering::Relaxed) > before || mover.is_finished()
             });
         }
@@ -114,7 +115,7 @@ fn moves_are_done_once_while_primaries_are_killed() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// Workers that share a queue claim a job by moving it into a folder of their own.
+/// Workers that share a queue claim a job by renaming it into their own directory.
 #[test]
 fn only_one_of_many_moves_a_name() {
     const JOBS: usize = 60;
@@ -157,7 +158,7 @@ fn only_one_of_many_moves_a_name() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// Two names change places again and again, each by a client of its own.
+/// Two clients repeatedly rename the same two paths in opposite directions.
 #[test]
 fn opposite_moves_come_to_an_end() {
     let cluster = cluster();
@@ -176,14 +177,15 @@ fn opposite_moves_come_to_an_end() {
                         [pair[1], pair[0]]
                     };
                     let path = |at: usize| mount.join(format!("folder{at}/file"));
-                    // The other moves it away again and again: docs/programs.md.
+                    // The other client keeps renaming the file away, which can cause ESTALE:
+                    // docs/programs.md.
                     let is_stale = |error: &std::io::Error| {
                         error.kind() == std::io::ErrorKind::StaleNetworkFileHandle
                     };
                     while let Err(error) = fs::write(path(from), "content") {
                         assert!(is_stale(&error), "{error}");
                     }
-                    // The other may have taken it.
+                    // The other client may have renamed it first.
                     if let Err(error) = fs::rename(path(from), path(to)) {
                         assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
                     }
@@ -198,7 +200,7 @@ fn opposite_moves_come_to_an_end() {
     }
     // A rename that loses a race can leave a surplus link behind: docs/failures.md.
     let said = cluster.mortar("gfs01", "volume check v01").said();
-    let surplus = said.matches("no name leads to this").count();
+    let surplus = said.matches("no directory entry refers to this object").count();
     match surplus {
         0 => cluster.assert_check_finds_nothing(VOLUME),
         _ => assert!(
@@ -208,7 +210,7 @@ fn opposite_moves_come_to_an_end() {
     }
 }
 
-/// Each of two mounts puts one directory into the other: one of them comes too late.
+/// Two mounts concurrently move two directories into each other; exactly one rename must succeed.
 #[test]
 fn two_directories_are_never_put_into_each_other() {
     const ROUNDS: usize = 40;
@@ -244,7 +246,7 @@ fn two_directories_are_never_put_into_each_other() {
             true => (&names[1], &names[0]),
             false => (&names[0], &names[1]),
         };
-        wait_until(SOON, "one lies in the other on both mounts", || {
+        wait_until(SOON, "both mounts show one directory inside the other", || {
             mounts.iter().all(|mount| {
                 let path = mount.join(outer).join("inside").join(inner).join("inside");
                 path.is_dir() && !mount.join(inner).exists()
@@ -254,7 +256,7 @@ fn two_directories_are_never_put_into_each_other() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// One mount moves an empty directory while the other removes it: one of them wins.
+/// One mount renames an empty directory while the other removes it; exactly one must succeed.
 #[test]
 fn a_directory_is_moved_or_removed_and_never_both() {
     const ROUNDS: usize = 40;
@@ -265,7 +267,7 @@ fn a_directory_is_moved_or_removed_and_never_both() {
     }
     for round in 0..ROUNDS {
         let name = format!("moved{round}");
-        // Within the root, and to a directory that may lie in any set.
+        // Rename within the root directory, or into a directory that may be in any set.
         let to = match round % 5 {
             4 => format!("renamed{round}"),
             number => format!("into{number}/{name}"),
@@ -295,13 +297,13 @@ fn a_directory_is_moved_or_removed_and_never_both() {
     cluster.assert_check_finds_nothing(VOLUME);
 }
 
-/// All bricks may stop while a file moves to another set. The program hears what came of it: a move that failed
-/// is not made later, over what was written since.
+/// All bricks may stop during a cross-set rename. The result that the application sees is final: a
+/// failed rename is not applied later, over data written since.
 #[test]
 fn a_move_that_failed_is_not_made_later() {
     const STOPS: usize = 6;
     const MOVERS: usize = 4;
-    /// A move that was left off is ended after half a second or so.
+    /// An interrupted rename is resolved after about half a second.
     const LATER: Duration = Duration::from_secs(3);
     let cluster = cluster();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
@@ -321,7 +323,7 @@ fn a_move_that_failed_is_not_made_later() {
             let name = format!("{mover}-{number}");
             let [from, to] =
                 [number, number / 6 + number + 1].map(|it| folders[it % 6].join(&name));
-            // Either may fail too: whether a file was made is not known then.
+            // Either write may fail too, in which case it is unknown whether the file was created.
             if from == to || fs::write(&from, "new").is_err() || fs::write(&to, "old").is_err() {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! What both sides changed, and who decides.
+//! Files that both sides of a split-brain changed, and how the conflicts are resolved.
 
 use std::fs::{self, File};
 use std::sync::mpsc;
@@ -7,8 +7,9 @@ use tests::cluster::{VOLUME, wait_until};
 
 use super::{MERGED_WITHIN, SIDES, SPLIT_IS_LOGGED, Split, UNSYNCED_MAY_BE_LOST, read};
 
-/// A volume with files that both sides then change. Either side can survive.
-/// Also returned: the file `a`, open at gfs01 all the while.
+/// Sets the volume option `option` (if not empty) and causes a split-brain in which both sides
+/// change the same files. Either side can survive. Also returns the file `a`, held open on gfs01
+/// throughout.
 fn conflict(option: &str) -> (Split, File) {
     let split = Split::new(|root| {
         for name in ["a", "b", "c", "quiet"] {
@@ -30,7 +31,7 @@ fn conflict(option: &str) -> (Split, File) {
             fs::write(root.join("new"), "new of one").unwrap();
         },
         |root| {
-            // Written later than those of the other side.
+            // These writes are later than those of the other side.
             fs::write(root.join("a"), "a of two").unwrap();
             fs::write(root.join("b"), "b of two").unwrap();
             fs::write(root.join("c"), "c of two").unwrap();
@@ -45,7 +46,7 @@ fn conflict(option: &str) -> (Split, File) {
 fn what_both_changed_gives_eio_until_it_is_decided() {
     let (split, still_open) = conflict("");
     split.merged();
-    split.both("the files in conflict give EIO", |root| {
+    split.both("the conflicting files return EIO", |root| {
         ["a", "b", "c", "new"].iter().all(|name| {
             let read = fs::read(root.join(name));
             read.is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
@@ -54,14 +55,15 @@ fn what_both_changed_gives_eio_until_it_is_decided() {
     drop(still_open);
     let written = fs::write(split.mounts[1].join("a"), "a third").unwrap_err();
     assert_eq!(written.raw_os_error(), Some(libc::EIO));
-    // The rest works.
+    // Files without a conflict remain usable.
     assert_eq!(read(split.mounts[0].join("quiet")).unwrap(), "before");
-    split.both("what one side made is there", |root| {
+    split.both("the file created on only one side is visible", |root| {
         read(root.join("of-two")).as_deref() == Some("two")
     });
     fs::write(split.mounts[1].join("quiet"), "after").unwrap();
 
-    // Both versions can be read: the one in the mount, the other in the file's place on a brick.
+    // Both versions are readable: the fenced one through the mount, the surviving one at the file's
+    // path on a brick.
     let versions = split.versions();
     let names: Vec<&str> = versions.iter().map(|(path, _)| path.as_str()).collect();
     assert_eq!(names, ["/a", "/b", "/c", "/new"]);
@@ -80,9 +82,9 @@ fn what_both_changed_gives_eio_until_it_is_decided() {
         ),
     };
     assert_eq!(texts, fenced);
-    // The conflict is known at the base before the other brick is healed.
+    // The surviving replica lists the conflict before the other brick is healed.
     for host in SIDES {
-        let what = format!("{host} has the base's version");
+        let what = format!("{host} has the surviving version");
         let file = split.cluster.brick(host).join("a");
         wait_until(MERGED_WITHIN, &what, || {
             read(file.clone()).as_deref() == Some(surviving)
@@ -90,7 +92,7 @@ fn what_both_changed_gives_eio_until_it_is_decided() {
     }
     split.merged();
 
-    // Each is decided by itself, in another way.
+    // Resolve each file separately, each with a different policy.
     let spec = |host: &str| split.cluster.host(host).brick_spec("glusterfs/distributed");
     let decide = |how: &str| split.heal(&format!("split-brain {how}"));
     assert_eq!(decide("latest-mtime /a").trim(), "Healed /a.");
@@ -112,7 +114,7 @@ fn what_both_changed_gives_eio_until_it_is_decided() {
         ("c", "c of one, the longer"),
         ("new", "new of two"),
     ] {
-        split.both(&format!("{name} is decided"), |root| {
+        split.both(&format!("{name} is resolved"), |root| {
             read(root.join(name)).as_deref() == Some(text)
         });
     }
@@ -125,7 +127,7 @@ fn a_policy_decides_without_asking() {
     let (split, _) = conflict("cluster.favorite-child-policy mtime");
     split.merged();
     for (name, text) in [("a", "a of two"), ("c", "c of two"), ("new", "new of two")] {
-        split.both(&format!("{name} is the later one"), |root| {
+        split.both(&format!("{name} has the version with the later mtime"), |root| {
             read(root.join(name)).as_deref() == Some(text)
         });
     }
@@ -133,9 +135,10 @@ fn a_policy_decides_without_asking() {
     split.end();
 }
 
-/// A split-brain that is not merged. Returns it with the closed side and the serving one.
+/// Causes a split-brain that is not merged automatically. Returns it with the fenced side and the
+/// serving side, in that order.
 ///
-/// The registry commits the old primary's epoch as a rule, but the other one's can arrive first.
+/// The registry usually commits the old primary's epoch, but the other side's can arrive first.
 fn unmerged() -> (Split, [Side; 2]) {
     let (split, _) = conflict("cluster.split-unit volume");
     let mut sides =
@@ -155,12 +158,12 @@ fn unmerged() -> (Split, [Side; 2]) {
 
 struct Side {
     host: &'static str,
-    /// Its version of the file `a`.
+    /// This side's content of the file `a`.
     a: &'static str,
 }
 
 fn wait_until_listed(split: &Split, closed: &Side) {
-    wait_until(MERGED_WITHIN, "the closed side lists its changes", || {
+    wait_until(MERGED_WITHIN, "the fenced side lists its changes", || {
         let report = split.cluster.host(closed.host).heal_info(VOLUME);
         let mut bricks = report.into_iter().flat_map(|report| report.bricks);
         bricks.any(|it| it.host == closed.host && it.closed && it.split_brain > 0)
@@ -173,11 +176,11 @@ fn the_closed_side_serves_when_the_other_is_lost_for_good() {
     split.cluster.host(serving.host).kill_brickd();
     let left = split.cluster.host(closed.host);
     let mut said = String::new();
-    wait_until(MERGED_WITHIN, "the status names the cure", || {
+    wait_until(MERGED_WITHIN, "volume status suggests the recovery commands", || {
         said = left.mortar("volume status v01").said();
-        said.contains("lost for good, run 'mortar registry recover")
+        said.contains("permanently lost, run 'mortar registry recover")
     });
-    let (_, cure) = said.split_once("lost for good, run").unwrap();
+    let (_, cure) = said.split_once("permanently lost, run").unwrap();
     for command in cure.split("'mortar ").skip(1).take(2) {
         left.mortar(command.split('\'').next().unwrap()).ok();
     }
@@ -197,23 +200,24 @@ fn a_volume_that_is_one_unit_waits_for_the_operator() {
             side.a
         );
     }
-    // It may lose its process meanwhile.
+    // The fenced side's state survives a crash of its brickd.
     host.kill_brickd();
     host.start_brickd();
     wait_until_listed(&split, &closed);
 
     let spec = host.brick_spec("glusterfs/distributed");
-    // Trusted as if it were the only one, it would stay closed, and with it the other.
+    // Forcing the fenced brick to start is rejected: it would stay fenced, and get the other one
+    // fenced too.
     other.kill_brickd();
     let refusal = host
         .mortar(&format!("volume start {VOLUME} force {spec}"))
         .refused();
-    assert!(refusal.contains("both sides went on alone"), "{refusal}");
+    assert!(refusal.contains("is fenced because of a split-brain"), "{refusal}");
     assert!(refusal.contains("source-brick"), "{refusal}");
     other.start_brickd();
     wait_until_listed(&split, &closed);
     let said = split.heal(&format!("split-brain source-brick {spec}"));
-    assert!(said.contains("goes on with this brick"), "{said}");
+    assert!(said.contains("the volume continues from this brick"), "{said}");
     split.merged();
     let of_two = (closed.host == "gfs02").then_some("two");
     for (name, text) in [
@@ -221,7 +225,7 @@ fn a_volume_that_is_one_unit_waits_for_the_operator() {
         ("of-two", of_two),
         ("quiet", Some("before")),
     ] {
-        split.both(&format!("{name} is that of the brick named"), |root| {
+        split.both(&format!("{name} matches the chosen brick"), |root| {
             read(root.join(name)).as_deref() == text
         });
     }

@@ -1,4 +1,4 @@
-//! What only one side changed is merged, whatever happens meanwhile.
+//! Changes made on only one side of a split-brain are merged, even under load and across crashes.
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
@@ -13,13 +13,14 @@ use super::{
     ALONE_WITHIN, MERGED_WITHIN, SIDES, SPLIT_IS_LOGGED, Split, UNSYNCED_MAY_BE_LOST, read,
 };
 
-/// What the kill of a base may bring: the other side's changes come through a client's session.
+/// The log line that may appear when the surviving replica is killed, because the merge applies its
+/// changes through a client session.
 const MERGER_IS_PUT_OUT: Allowed<'static> = Allowed {
-    text: "a change was under way when this client was put out",
-    why: "the merge is a client of the base, which was killed: it begins anew",
+    text: "a modification was in flight when this client timed out and was evicted",
+    why: "the merge is a client of the surviving replica, which was killed; the merge restarts",
 };
 
-/// Sets a flag when it goes, also with a test that fails.
+/// Sets a flag when dropped, also if the test panics.
 struct Sets<'a>(&'a AtomicBool);
 
 impl Drop for Sets<'_> {
@@ -33,7 +34,8 @@ fn what_one_side_changed_heals_without_asking() {
     merge_what_each_changed(&[]);
 }
 
-/// A kill takes nothing from a host that went on alone: what both had before the cut is no change of the other.
+/// A standalone host loses no state in a crash: data that both sides had before the partition is
+/// not mistaken for a change by the other side.
 #[test]
 fn so_it_does_after_brickd_was_killed_on_the_first_host() {
     merge_what_each_changed(&["gfs01"]);
@@ -44,7 +46,8 @@ fn so_it_does_after_brickd_was_killed_on_both_hosts() {
     merge_what_each_changed(&SIDES);
 }
 
-/// `killed`: where brickd is killed and started while the hosts are apart.
+/// Makes non-conflicting changes on both sides and asserts that all are merged. brickd is killed
+/// and restarted during the partition on the hosts in `killed`.
 fn merge_what_each_changed(killed: &[&str]) {
     let restart = |split: &Split, host: &str| {
         if killed.contains(&host) {
@@ -104,7 +107,7 @@ fn merge_what_each_changed(killed: &[&str]) {
     after("dir/linked", "before");
     after("both/deep/one", "one");
     after("both/deep/two", "two");
-    split.both("what was removed is", |root| {
+    split.both("the removed files are gone", |root| {
         ["removed-by-one", "removed-by-two", "moved-by-two"]
             .iter()
             .all(|name| !root.join(name).exists())
@@ -113,7 +116,8 @@ fn merge_what_each_changed(killed: &[&str]) {
     split.end();
 }
 
-/// Each side makes one of every kind of object, with an owner, a time and an xattr where it may have one.
+/// Each side creates one object of every special file type and a directory, with a non-default
+/// owner.
 #[test]
 fn every_kind_of_object_is_merged() {
     fn make(root: &Path, side: &str) {
@@ -143,7 +147,7 @@ fn every_kind_of_object_is_merged() {
     split.apart(|root| make(root, "one"), |root| make(root, "two"));
     split.merged();
     for side in ["one", "two"] {
-        split.both(&format!("what side {side} made is there"), |root| {
+        split.both(&format!("the objects created on side {side} are merged"), |root| {
             let of = |name: &str| root.join(format!("{name}-of-{side}"));
             let is = |name: &str, mode: u32| {
                 let meta = fs::symlink_metadata(of(name));
@@ -165,7 +169,7 @@ fn every_kind_of_object_is_merged() {
     split.end();
 }
 
-/// While the hosts are apart each brickd is started anew, twice, the second time by a kill.
+/// During the partition each brickd is restarted twice: first cleanly, then after a kill.
 #[test]
 fn what_is_synced_after_a_restart_alone_is_not_lost() {
     let split = Split::new(|root| fs::write(root.join("shared"), "before").unwrap());
@@ -187,7 +191,8 @@ fn what_is_synced_after_a_restart_alone_is_not_lost() {
     split.apart(
         |root| {
             work("gfs01", root);
-            // What the base changed after its restarts is not replaced by the other's version.
+            // A change that the surviving replica made after its restarts must not be overwritten
+            // by the other side's version.
             fs::write(root.join("shared"), "of one").unwrap();
         },
         |root| {
@@ -196,7 +201,7 @@ fn what_is_synced_after_a_restart_alone_is_not_lost() {
         },
     );
     split.merged();
-    split.both("all that was synced is there", |root| {
+    split.both("all synced files are present", |root| {
         SIDES.iter().all(|host| {
             ["first", "second", "third"]
                 .iter()
@@ -215,12 +220,13 @@ fn what_is_synced_after_a_restart_alone_is_not_lost() {
     split.end_with(&[SPLIT_IS_LOGGED, UNSYNCED_MAY_BE_LOST]);
 }
 
-/// Programs write as the hosts lose each other, while they are apart, and while they merge. What one had no answer
-/// to it asks the side that it still reaches: both sides then have that change, and it is no conflict. Whoever comes
-/// back from the closed side waits until its changes are there, and goes on with the files that it has open.
+/// Applications write as the partition starts, while it lasts, and during the merge. A request that
+/// got no reply is retried on the side that is still reachable; both sides then have that change,
+/// which is not a conflict. A client of the fenced side blocks until its changes are merged, and
+/// then continues with its open files.
 #[test(busy)]
 fn programs_that_write_all_the_time_notice_nothing() {
-    /// Rounds before the cut, of each side alone, and afterwards.
+    /// Minimum number of rounds before, during and after the partition.
     const ROUNDS: usize = 50;
     let split = Split::new(|root| {
         for side in SIDES {
@@ -261,7 +267,7 @@ fn programs_that_write_all_the_time_notice_nothing() {
         }
         let some_more = |at: usize| {
             let before = rounds[at].load(Ordering::Relaxed);
-            wait_until(ALONE_WITHIN, &format!("work at {}", SIDES[at]), || {
+            wait_until(ALONE_WITHIN, &format!("the worker on {} makes progress", SIDES[at]), || {
                 rounds[at].load(Ordering::Relaxed) >= before + ROUNDS || workers[at].is_finished()
             });
         };
@@ -280,7 +286,7 @@ fn programs_that_write_all_the_time_notice_nothing() {
         let rounds = rounds[at].load(Ordering::Relaxed);
         let log: String = (0..rounds).map(|round| format!("{round}\n")).collect();
         let last = format!("{}\n", rounds - 1);
-        split.both(&format!("what was written at {side} is there"), |root| {
+        split.both(&format!("the data written on {side} is merged"), |root| {
             let folder = root.join(side);
             let mut names: Vec<_> = fs::read_dir(&folder)
                 .unwrap()
@@ -297,8 +303,8 @@ fn programs_that_write_all_the_time_notice_nothing() {
     split.end();
 }
 
-/// Work goes on at the base while the other side's changes are brought, and both processes are
-/// killed in the middle of it: first the one that brings, then the base.
+/// Writes continue on the surviving replica during the merge, and both brickd processes are killed
+/// midway: first the fenced side's, which runs the merge, then the survivor's.
 #[test(busy, long)]
 fn a_merge_goes_on_after_kills_while_others_write() {
     const FILES: usize = 400;
@@ -333,7 +339,7 @@ fn a_merge_goes_on_after_kills_while_others_write() {
         (0..FILES).filter(is_there).count()
     };
     let mut survivor = 0;
-    wait_until(MERGED_WITHIN, "the merge has begun", || {
+    wait_until(MERGED_WITHIN, "the merge has started", || {
         let found = (0..SIDES.len()).find(|&at| merged_into(at) > 0);
         found.inspect(|&at| survivor = at).is_some()
     });
@@ -348,8 +354,8 @@ fn a_merge_goes_on_after_kills_while_others_write() {
             for number in 0.. {
                 match fs::write(root.join(live(number)), text(number)) {
                     Ok(()) => written.push(number),
-                    // The base is the only copy: what was under way when it was killed may be done
-                    // or not, and says so.
+                    // The survivor is the only in-sync replica, so a write that was in flight when
+                    // it was killed has an unknown outcome and returns EIO.
                     Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}"),
                 }
                 if done.load(Ordering::Relaxed) {
@@ -361,19 +367,19 @@ fn a_merge_goes_on_after_kills_while_others_write() {
         });
         let mut before = 0;
         for host in [SIDES[1 - survivor], SIDES[survivor]] {
-            let what = format!("the merge is under way before {host} is killed");
+            let what = format!("the merge is in progress before {host} is killed");
             wait_until(MERGED_WITHIN, &what, || brought() >= before + FEW);
             cluster.host(host).kill_brickd();
             before = brought();
-            assert!(before < FILES, "{host} was killed too late to matter");
+            assert!(before < FILES, "the merge finished before {host} was killed");
             cluster.host(host).start_brickd();
         }
         split.merged();
         drop(end);
-        writer.join().expect("the writer")
+        writer.join().expect("join the writer thread")
     });
     assert!(written.len() > FEW);
-    split.both("everything is there", |root| {
+    split.both("all changes are merged", |root| {
         let has_work_of = |side: &&str| {
             (0..FILES).all(|number| read(root.join(file(side, number))) == Some(text(number)))
                 && (0..FEW).all(|number| !root.join(removed(side, number)).exists())
@@ -417,7 +423,7 @@ fn reserved_space_survives_a_merge() {
     };
     split.apart(work("one"), work("two"));
     for name in ["one", "two"].iter().flat_map(|side| names(side)) {
-        split.both(&format!("{name} has its space"), |root| {
+        split.both(&format!("{name} keeps its preallocated space"), |root| {
             fs::metadata(root.join(&name)).is_ok_and(|file| file.blocks() * 512 >= RESERVED)
         });
     }

@@ -1,5 +1,5 @@
-//! Two hosts with two replica sets each: one may be lost at any time, and after a cut all sets go on with
-//! the bricks of the same host.
+//! Two hosts that share two replica sets. Either host may fail at any time, and after a network
+//! partition all sets continue from the bricks of the same host.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -8,7 +8,7 @@ use super::*;
 
 const BRICKS: [&str; 2] = ["one", "two"];
 const FOLDERS: usize = 8;
-/// Longer than it takes to notice that a host is silent.
+/// Longer than the timeout for detecting an unresponsive host.
 const SILENT_FOR: Duration = Duration::from_secs(12);
 
 fn cluster(others: &[&str]) -> Cluster {
@@ -18,7 +18,7 @@ fn cluster(others: &[&str]) -> Cluster {
     cluster
 }
 
-/// Folders of the root, which lie in both sets, with a file each.
+/// Creates top-level directories, distributed over both sets, with one file each.
 fn fill(root: &Path) {
     for number in 0..FOLDERS {
         let folder = root.join(format!("folder{number}"));
@@ -27,7 +27,8 @@ fn fill(root: &Path) {
     }
 }
 
-/// Changes names in the root and in folders of both sets, and syncs them.
+/// Creates, fsyncs, renames and overwrites files in the root directory and in directories of both
+/// sets. `by` tags their names and content.
 fn work(root: &Path, by: &str) {
     for number in 0..FOLDERS {
         let folder = root.join(format!("folder{number}"));
@@ -40,7 +41,7 @@ fn work(root: &Path, by: &str) {
     }
 }
 
-/// Whether all that [`work`] did is there, and nothing else.
+/// Returns whether `root` contains exactly the result of [`work`] with the tag `by`.
 fn has_work_of(root: &Path, by: &str) -> bool {
     let text = |path: PathBuf| fs::read_to_string(path).ok();
     let names = fs::read_dir(root).unwrap().flatten();
@@ -59,9 +60,9 @@ fn has_work_of(root: &Path, by: &str) -> bool {
         })
 }
 
-/// The number of each set's epoch, and how many copies are in sync in it.
+/// Returns each set's epoch number and its count of in-sync replicas.
 fn epochs(host: &Host) -> Vec<(u64, usize)> {
-    let view = host.view().expect("a view of the registry");
+    let view = host.view().expect("read the registry view");
     let epochs = view.volumes[VOLUME].sets.iter().flat_map(|set| &set.epoch);
     epochs
         .map(|epoch| (epoch.number, epoch.in_sync.len()))
@@ -88,21 +89,22 @@ fn no_program_notices_that_a_host_is_lost() {
             let before = newest().ok();
             wait_until(WITHIN, what, || newest().ok() > before);
         };
-        rounds_go_on("work has begun");
+        rounds_go_on("the workload has started");
         for host in SIDES.map(|host| cluster.host(host)) {
             host.kill_brickd();
-            rounds_go_on("work goes on without a host that died");
+            rounds_go_on("the workload continues after a host is killed");
             host.start_brickd();
             cluster.wait_in_sync(VOLUME);
-            // A host that is gone without a word: its partner has no proof.
+            // The host becomes unreachable, so its peer has no proof of death.
             let partner = cluster.host(other(host));
             let before = epochs(partner);
             host.cut_link();
             thread::sleep(SILENT_FOR);
-            rounds_go_on("work goes on without a host that is silent");
+            rounds_go_on("the workload continues while a host is unreachable");
             host.restore_link();
-            // It was left in one epoch and comes back in the next. Until then both say that they are in sync.
-            wait_until(WITHIN, "the host that was silent is healed", || {
+            // One epoch evicts the host and the next readmits it. Until then, both hosts report
+            // being in sync.
+            wait_until(WITHIN, "the unreachable host is healed", || {
                 let now = epochs(partner);
                 let mut sets = now.iter().zip(&before);
                 sets.all(|((now, copies), (before, _))| *now >= before + 2 && *copies == 2)
@@ -118,7 +120,8 @@ fn no_program_notices_that_a_host_is_lost() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Cuts the hosts off from each other until both have gone on alone.
+/// Partitions the hosts, runs `work` on each mount, and reconnects them after both have continued
+/// standalone.
 fn apart(cluster: &Cluster, mounts: &[Mount; 2], work: impl Fn(&Mount, &str) + Sync) {
     cluster.host("gfs01").cut_link();
     thread::scope(|scope| {
@@ -130,10 +133,10 @@ fn apart(cluster: &Cluster, mounts: &[Mount; 2], work: impl Fn(&Mount, &str) + S
     cluster.host("gfs01").restore_link();
 }
 
-/// The host whose bricks are closed.
+/// Waits until all bricks of one host are fenced, and returns that host's name.
 fn closed_host(cluster: &Cluster) -> &'static str {
     let mut closed = Vec::new();
-    wait_until(WITHIN, "all bricks of one host are closed", || {
+    wait_until(WITHIN, "all bricks of one host are fenced", || {
         let status = status(cluster.host("gfs01"));
         let lines = status.lines().filter(|line| line.contains("split-brain"));
         let lines: Vec<&str> = lines.collect();
@@ -162,10 +165,10 @@ fn after_a_cut_all_sets_go_on_with_the_bricks_of_one_host() {
         let closed = closed_host(&cluster);
         let base = other(cluster.host(closed));
         for mount in &mounts {
-            let what = "all that is there is of the host that goes on";
+            let what = "the volume has exactly the surviving host's changes";
             wait_until(WITHIN, what, || has_work_of(mount.path(), base));
         }
-        // Choosing the closed host discards these too.
+        // Choosing the fenced host would discard these later changes too.
         for number in 0..FOLDERS {
             let later = format!("folder{number}/later");
             fs::write(mounts[0].join(&later), "").unwrap();
@@ -180,7 +183,7 @@ fn after_a_cut_all_sets_go_on_with_the_bricks_of_one_host() {
         cluster.host(base).mortar(&choose).ok();
         cluster.wait_healed(VOLUME);
         for mount in &mounts {
-            let what = "all that is there is of the host that was chosen";
+            let what = "the volume has exactly the chosen host's changes";
             wait_until(WITHIN, what, || has_work_of(mount.path(), chosen));
         }
         cluster.assert_check_finds_nothing(VOLUME);
@@ -201,7 +204,7 @@ fn a_host_that_changed_nothing_alone_is_healed_without_asking() {
     });
     cluster.wait_healed(VOLUME);
     for mount in &mounts {
-        wait_until(WITHIN, "the work is there", || {
+        wait_until(WITHIN, "the changes are visible on the mount", || {
             has_work_of(mount.path(), SIDES[0])
         });
     }

@@ -550,7 +550,7 @@ mod tests {
         assert!(refusal("attribute-timeout=-1").contains("between"));
         assert!(refusal("transport=rdma").contains("use tcp"));
         assert!(refusal("fuse-loop=best").contains("use own or fuser"));
-        assert!(refusal("cpu-latency=none").contains("neither low nor any"));
+        assert!(refusal("cpu-latency=none").contains("expected low or any"));
         assert!(refusal("log-level=loud").contains("log level"));
         assert!(refusal("log-file=").contains("needs a value"));
         assert!(read(&["-s", "h:/v", "/mnt", "-o", "frobnicate"]).is_ok());

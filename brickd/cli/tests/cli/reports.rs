@@ -61,13 +61,17 @@ fn volume_status_table() {
     let fake = Fake::start(|script| script.status = status_reply());
     let dashes = "-".repeat(78);
     let expected = format!(
-        "Status of volume: gv0\nMortar process                              TCP Port  RDMA Port  \
-         Online  Pid\n{dashes}\nBrick gfs01:/data/gv0                       24017     0          \
-         Y       1234 \nBrick gfs02:/data/gv0                       N/A       N/A        N       \
-         N/A  \nSelf-heal Daemon on gfs01                   N/A       N/A        Y       1234 \
-         \nSelf-heal Daemon on gfs02                   N/A       N/A        N       N/A  \n \
-         \nNote: gfs02:/data/gv0: gfs02 does not respond\n \nTask Status of Volume \
-         gv0\n{dashes}\nThere are no active volume tasks\n \n"
+        "Status of volume: gv0\n\
+         Mortar process                              TCP Port  RDMA Port  Online  Pid\n\
+         {dashes}\n\
+         Brick gfs01:/data/gv0                       24017     0          Y       1234 \n\
+         Brick gfs02:/data/gv0                       N/A       N/A        N       N/A  \n\
+         Self-heal Daemon on gfs01                   N/A       N/A        Y       1234 \n\
+         Self-heal Daemon on gfs02                   N/A       N/A        N       N/A  \n \n\
+         Note: gfs02:/data/gv0: gfs02 does not respond\n \n\
+         Task Status of Volume gv0\n\
+         {dashes}\n\
+         There are no active volume tasks\n \n"
     );
     assert_eq!(fake.run("volume status gv0").ok(), expected);
     assert_eq!(fake.run("volume status").ok(), expected);

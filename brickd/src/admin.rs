@@ -6,30 +6,30 @@
 //! also on the TCP port, so that `mortar --host` works. The port should therefore be reachable only
 //! from the pool's own network.
 
+mod access_summary;
 pub mod bricks;
+mod capacity;
 mod check;
-mod copies;
 mod cut_over;
 mod doctor;
-mod exposure;
+mod expand;
+mod force_start;
 mod heal;
+pub mod health;
 mod lost_set;
-mod making;
+pub mod overview;
+pub mod peer_rpc;
 pub mod peers;
-pub mod picture;
-pub mod reach;
-mod reason;
+mod provisioning;
 mod rebalance;
 mod replace;
+mod replica_count;
 mod restart;
-mod room;
 mod serve;
 mod service;
-mod sets;
 mod shrink;
+mod state_reason;
 mod status;
-pub mod troubles;
-mod trust;
 mod volumes;
 
 use std::collections::BTreeSet;
@@ -49,7 +49,7 @@ use crate::options::InvalidOption;
 use crate::registry::LocalBricks;
 
 pub use bricks::BrickSpec;
-pub use reach::DirectPeers;
+pub use peer_rpc::DirectPeers;
 pub use serve::{ServeError, serve_socket};
 
 /// Name of the admin socket in the data directory.
@@ -64,9 +64,9 @@ pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// Timeout of one request to a peer or to this host's disks. A frozen peer delays a command by this
 /// long and is then treated as offline.
-const PEER_ANSWER_MAX: Duration = Duration::from_millis(2500);
+const PEER_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout of a registry change. Leaves ample time for an election and a commit.
-const REGISTRY_ANSWER_MAX: Duration = Duration::from_secs(15);
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long `volume start` waits for the bricks to come online before it replies anyway.
 const START_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent calls to this host's bricks, so that a hung disk cannot exhaust the
@@ -84,8 +84,8 @@ pub struct Refusal(pub String);
 
 impl Refusal {
     /// Creates a command error from any message or error value.
-    pub fn new(sentence: impl ToString) -> Self {
-        Refusal(sentence.to_string())
+    pub fn new(message: impl ToString) -> Self {
+        Refusal(message.to_string())
     }
 }
 
@@ -100,7 +100,7 @@ impl From<InvalidOption> for Refusal {
 pub enum ProposeError {
     /// The change was not applied and never will be ("no quorum: 1 of 2 voters reachable").
     #[error("{0}")]
-    NotMade(String),
+    NotApplied(String),
     /// The reply was lost: the change may have been applied, or may be applied later.
     #[error("{0}")]
     Unknown(String),
@@ -108,16 +108,16 @@ pub enum ProposeError {
 
 /// The result of probing a host to add it to the pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Invited {
+pub enum ProbeOutcome {
     /// The host was in no pool and has joined this one.
     Joined,
     /// The host had lost its data directory and has rejoined as its former peer. Holds the message
     /// for the administrator.
-    Returned(String),
+    Rejoined(String),
     /// The host is already in this pool. Holds its port.
     AlreadyMember(u32),
     /// The probed host is this host.
-    Itself,
+    Localhost,
 }
 
 /// The registry operations that the admin service depends on.
@@ -129,7 +129,7 @@ pub trait Registry: Send + Sync + 'static {
     fn current_view(&self) -> BoxFuture<'_, Result<Arc<View>, String>>;
     /// Returns the ids of the peers that are in a different pool generation since a `registry
     /// recover`, and must be probed again.
-    fn apart(&self) -> BTreeSet<u64>;
+    fn peers_in_other_generation(&self) -> BTreeSet<u64>;
     /// Returns this host's peer record, or the record it would have if it is not in a pool yet.
     fn local(&self) -> Peer;
     /// Proposes one registry change and waits for the result. If the state machine rejects the
@@ -137,11 +137,11 @@ pub trait Registry: Send + Sync + 'static {
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>>;
     /// Tests name resolution and connectivity from this peer to every other peer, for `mortar
     /// doctor`.
-    fn examine(&self) -> BoxFuture<'_, Examined>;
+    fn test_connectivity(&self) -> BoxFuture<'_, Examined>;
     /// Returns the Raft status of the registry: the leader, the followers and their lag.
     fn status(&self) -> BoxFuture<'_, RegistryStatusReply>;
     /// Adds the brickd at `host` (HOST or HOST:PORT) to the pool.
-    fn invite(&self, host: String) -> BoxFuture<'_, Result<Invited, Refusal>>;
+    fn invite(&self, host: String) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>>;
     /// Removes a peer from the pool. With `force`, also removes an unreachable peer.
     fn remove(&self, peer: PeerId, force: bool) -> BoxFuture<'_, Result<(), Refusal>>;
     /// Starts a new pool generation from this peer's registry state only (`registry recover`).
@@ -197,22 +197,22 @@ impl AdminService {
             .ok_or_else(|| Refusal(format!("Volume {name} does not exist")))
     }
 
-    /// Proposes one registry change with a timeout. Returns `NotMade` if the state machine rejects
+    /// Proposes one registry change with a timeout. Returns `NotApplied` if the state machine rejects
     /// the change, and `Unknown` on timeout.
     async fn propose(
         &self,
         what: mortar_proto::registry::command::What,
     ) -> Result<(), ProposeError> {
         let command = Command { what: Some(what) };
-        match tokio::time::timeout(REGISTRY_ANSWER_MAX, self.registry.propose(command)).await {
+        match tokio::time::timeout(REGISTRY_TIMEOUT, self.registry.propose(command)).await {
             Err(_) => Err(ProposeError::Unknown(format!(
                 "the registry did not reply within {} s, so the change may or may not have been \
                  applied: check 'mortar registry status' and 'mortar volume info'",
-                REGISTRY_ANSWER_MAX.as_secs()
+                REGISTRY_TIMEOUT.as_secs()
             ))),
             Ok(Err(error)) => Err(error),
             Ok(Ok(outcome)) if outcome.refusal.is_empty() => Ok(()),
-            Ok(Ok(outcome)) => Err(ProposeError::NotMade(outcome.refusal)),
+            Ok(Ok(outcome)) => Err(ProposeError::NotApplied(outcome.refusal)),
         }
     }
 }

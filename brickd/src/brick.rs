@@ -9,33 +9,33 @@
 
 mod applied;
 mod apply;
+mod ballast;
 mod check;
+mod checksums;
 mod definition;
+mod dirty_spans;
+mod disk_format;
 mod durable;
-mod emptied;
-mod freeing;
+mod external_deletion;
 mod handle;
-mod hot;
 mod inner;
-mod layout;
-mod lost;
-mod missing;
-mod newest;
+mod inode_cache;
+mod lost_ranges;
+mod negative_cache;
+mod newest_gfid;
+mod preallocation;
 mod prepare;
 mod read;
 mod readdir;
+mod rebuild_handles;
+mod reclaim;
 mod records;
 mod recover;
-mod renew;
 mod reserve;
-mod reserved;
-mod slot_bytes;
-mod spare;
-mod state;
+mod slot_usage;
 pub mod store;
-mod streamed;
-mod sums;
-mod touched;
+mod volume_file;
+mod write_behind;
 mod xattr;
 
 #[cfg(test)]
@@ -59,19 +59,19 @@ use mortar_proto::registry::Limits;
 use rustix::io::Errno;
 use std::os::fd::AsFd;
 
-use freeing::Freeing;
-use hot::{HotTable, lock};
+use ballast::{Ballast, BallastUse};
+use dirty_spans::DirtySpanFile;
 pub use inner::SharedDisk;
 use inner::{Inner, ObjectLocks, Wake, disk_clock_ms};
-use missing::MissingHandles;
+use inode_cache::{InodeCache, lock};
+use negative_cache::MissingHandles;
+use reclaim::ReclaimQueue;
 use records::Records;
-pub use reserve::{Reserve, RoomFor, room_on};
-use slot_bytes::SlotBytes;
-use spare::{Spare, SpareFor};
-use state::StateFile;
-pub use store::{BrickError, HealSource, Look, Store, StoredState, Tried};
-use streamed::Streamed;
-use touched::TouchedFile;
+pub use reserve::{Reserve, SpaceClass, free_space_of};
+use slot_usage::SlotUsage;
+pub use store::{BrickError, DeletionCheck, ErrorContext, HealSource, Store, StoredState};
+use volume_file::StateFile;
+use write_behind::WriteBehindQueue;
 pub use xattr::is_brick_xattr;
 
 /// Identifies the volume, replica set and brick that a brick directory belongs to.
@@ -93,7 +93,7 @@ pub struct Brick {
     inner: Arc<Inner>,
     threads: Vec<JoinHandle<()>>,
     /// Dropped last, once the brick directory has been released.
-    hold: Arc<()>,
+    open_token: Arc<()>,
 }
 
 impl Brick {
@@ -107,36 +107,40 @@ impl Brick {
 
     /// Verifies that the directory `path`, once created, would be on the same file system as the
     /// brick `beside`.
-    pub fn check_beside(path: &Path, beside: &Path) -> Result<(), BrickError> {
-        prepare::check_beside(path, beside)
+    pub fn check_same_file_system(path: &Path, beside: &Path) -> Result<(), BrickError> {
+        prepare::check_same_file_system(path, beside)
     }
 
     /// Returns the free bytes and inodes, minus `reserve`, available to a brick at `path`, which
     /// need not exist yet. Returns `None` if statvfs fails on both `path` and its parent.
-    pub fn room(path: &Path, reserve: Reserve) -> Option<DiskSpace> {
+    pub fn free_space_at(path: &Path, reserve: Reserve) -> Option<DiskSpace> {
         let home = [Some(path), path.parent()].into_iter().flatten();
         let disk = home.map(rustix::fs::statvfs).find_map(Result::ok)?;
-        Some(reserve.room(&disk, RoomFor::Users))
+        Some(reserve.free_space(&disk, SpaceClass::Users))
     }
 
     /// Returns the newest gfid creation timestamp on the brick at `path`, which need not be open.
     /// Only objects whose placement depends on the timestamp count; `None` if there are none.
     pub fn newest_clock_us(path: &Path) -> Result<Option<u64>, BrickError> {
-        newest::clock_us(path).map_err(|error| {
+        newest_gfid::clock_us(path).map_err(|error| {
             BrickError::NotThisBrick(format!("cannot read brick {}: {error}", path.display()))
         })
     }
 
     /// Initializes `path` as a brick: creates the directory if it is missing, creates `.mortar`,
     /// and sets the root gfid.
-    pub fn make(path: &Path, identity: &BrickIdentity, force: bool) -> Result<(), BrickError> {
-        prepare::make(path, identity, force)
+    pub fn initialize(
+        path: &Path,
+        identity: &BrickIdentity,
+        force: bool,
+    ) -> Result<(), BrickError> {
+        prepare::initialize(path, identity, force)
     }
 
     /// Returns the identity of the brick at `path` if it was created at least `age` ago and has
     /// never had an epoch or applied a change.
-    pub fn unused(path: &Path, age: Duration) -> Option<BrickIdentity> {
-        prepare::unused(path, age)
+    pub fn identity_if_unused(path: &Path, age: Duration) -> Option<BrickIdentity> {
+        prepare::identity_if_unused(path, age)
     }
 
     /// Removes the brick metadata from `path` and keeps user files.
@@ -144,8 +148,12 @@ impl Brick {
     /// Does nothing if `path` is not a brick, and fails while the brick is open. The directory
     /// itself is removed if it was created with the brick and no change was ever applied. With
     /// `force`, `path` may hold another brick of the same volume.
-    pub fn unmake(path: &Path, identity: &BrickIdentity, force: bool) -> Result<(), BrickError> {
-        prepare::unmake(path, identity, force)
+    pub fn deinitialize(
+        path: &Path,
+        identity: &BrickIdentity,
+        force: bool,
+    ) -> Result<(), BrickError> {
+        prepare::deinitialize(path, identity, force)
     }
 
     /// Opens the brick at `path`, runs crash recovery and starts the background threads.
@@ -158,7 +166,7 @@ impl Brick {
         let crashed = opened.file.running;
         let synced_ms = opened.file.synced_at_ms;
         let new_handles = opened.handles_lost.then(|| opened.root_handle.clone());
-        let inner = Arc::new(inner_of(opened, reserve).map_err(|error| {
+        let inner = Arc::new(build_inner(opened, reserve).map_err(|error| {
             BrickError::NotThisBrick(format!("brick {}: {error}", path.display()))
         })?);
         let swept_from_ms = match (&new_handles, crashed) {
@@ -168,21 +176,19 @@ impl Brick {
         };
         let recovered = inner.recover(new_handles, swept_from_ms);
         recovered
-            .and_then(|()| inner.recover_names())
+            .and_then(|()| inner.recover_external_deletion())
             .map_err(|error| {
-                inner.error(error, || {
-                    format!("recovering brick {}", path.display())
-                })
+                inner.error(error, || format!("recovering brick {}", path.display()))
             })?;
         let mut brick = Brick {
             inner: Arc::clone(&inner),
             threads: Vec::new(),
-            hold: Arc::default(),
+            open_token: Arc::default(),
         };
-        brick.spawn("brick-keeper", Inner::keep_house)?;
-        brick.spawn("brick-freer", Inner::free_big_files)?;
-        brick.spawn("brick-closer", Inner::free_removed)?;
-        brick.spawn("brick-writer", Inner::write_streamed)?;
+        brick.spawn("brick-keeper", Inner::run_housekeeping)?;
+        brick.spawn("brick-freer", Inner::run_large_file_reclaim)?;
+        brick.spawn("brick-closer", Inner::run_reclaim)?;
+        brick.spawn("brick-writer", Inner::run_write_behind)?;
         tracing::info!(brick = %path.display(), volume = %identity.volume_name, crashed, "brick opened");
         Ok(brick)
     }
@@ -205,8 +211,8 @@ impl Brick {
     /// Returns a weak reference that expires once the brick is fully closed and its directory can
     /// be reopened. Closing flushes everything first, so it finishes some time after the last user
     /// has dropped the brick.
-    pub fn hold(&self) -> Weak<()> {
-        Arc::downgrade(&self.hold)
+    pub fn open_token(&self) -> Weak<()> {
+        Arc::downgrade(&self.open_token)
     }
 
     /// Returns the reason why the brick has permanently failed, or `None` if it is healthy.
@@ -216,16 +222,16 @@ impl Brick {
 
     /// Discards all dirty cached metadata, as SIGKILL would.
     #[cfg(test)]
-    fn forget_everything(&self) {
-        for hot in self.inner.hot.take_dirty() {
-            let mut state = hot.state();
-            (state.listed, state.gone) = (false, true);
+    fn discard_dirty_metadata(&self) {
+        for inode in self.inner.inode_cache.take_dirty() {
+            let mut state = inode.state();
+            (state.on_dirty_list, state.freed) = (false, true);
         }
     }
 
     /// Runs one pass of the background write-back of idle inodes.
     #[cfg(test)]
-    fn keep_house_once(&self) {
+    fn run_write_back_once(&self) {
         self.inner.write_back_idle(self.inner.now_ms());
     }
 
@@ -241,8 +247,8 @@ impl Brick {
         Ok(())
     }
 
-    fn refusal(&self, error: Errno, what: &'static str, gfid: Gfid) -> BrickError {
-        self.inner.error(error, || Tried::Object(what, gfid))
+    fn object_error(&self, error: Errno, what: &'static str, gfid: Gfid) -> BrickError {
+        self.inner.error(error, || ErrorContext::Object(what, gfid))
     }
 
     /// Converts the errno of a data read. EIO on a file that can still be opened is a bad block,
@@ -250,19 +256,26 @@ impl Brick {
     fn read_error(&self, error: Errno, gfid: Gfid) -> BrickError {
         match error == Errno::IO && self.inner.file(gfid).is_ok() {
             true => BrickError::Unreadable(gfid),
-            false => self.refusal(error, "read", gfid),
+            false => self.object_error(error, "read", gfid),
         }
     }
 
-    fn in_private<T>(&self, what: &str, done: Result<T, Errno>) -> Result<T, BrickError> {
+    fn map_errno<T>(&self, what: &str, done: Result<T, Errno>) -> Result<T, BrickError> {
         done.map_err(|error| self.inner.error(error, || what.to_owned()))
     }
 
     /// Runs `write`, an update of the brick's own metadata, releasing ballast files if the disk is
     /// full. `what` describes the update in errors.
-    fn note(&self, what: &str, write: impl FnMut() -> Result<(), Errno>) -> Result<(), BrickError> {
+    fn write_metadata(
+        &self,
+        what: &str,
+        write: impl FnMut() -> Result<(), Errno>,
+    ) -> Result<(), BrickError> {
         self.inner.check_failed()?;
-        self.in_private(what, self.inner.with_spare(SpareFor::Notes, write))
+        self.map_errno(
+            what,
+            self.inner.retry_with_ballast(BallastUse::Metadata, write),
+        )
     }
 }
 
@@ -273,8 +286,8 @@ impl Drop for Brick {
             let _guard = lock(&self.inner.wake_lock);
             self.inner.wake.notify_all();
         }
-        self.inner.streamed.wake();
-        self.inner.freeing.wake();
+        self.inner.write_behind.wake();
+        self.inner.reclaim.wake();
         for thread in self.threads.drain(..) {
             // A panicked thread has already printed its message; its pending work is flushed below.
             let _ = thread.join();
@@ -282,18 +295,18 @@ impl Drop for Brick {
         if self.inner.sync_all().is_err() {
             return;
         }
-        self.inner.write_slot_bytes();
+        self.inner.persist_slot_usage();
         let last_applied = self.inner.last_applied.load(Ordering::Relaxed);
         let private = self.inner.private.as_fd();
         let close = || lock(&self.inner.state).close(private, last_applied);
-        let closed = self.inner.with_spare(SpareFor::Notes, close);
+        let closed = self.inner.retry_with_ballast(BallastUse::Metadata, close);
         if let Err(error) = closed {
             self.inner.fail("closing .mortar/volume", error);
         }
     }
 }
 
-fn inner_of(opened: prepare::Opened, reserve: Reserve) -> Result<Inner, Errno> {
+fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, Errno> {
     let ordered_journal = prepare::has_ordered_journal(&opened.root)?;
     let disk = SharedDisk {
         device: rustix::fs::fstat(&opened.root)?.st_dev,
@@ -302,11 +315,11 @@ fn inner_of(opened: prepare::Opened, reserve: Reserve) -> Result<Inner, Errno> {
     let private_handle = handle::KernelHandle::of(opened.private.as_fd())?.to_text();
     let mut file = opened.file;
     file.recover(disk_clock_ms());
-    let [handle, heal, txn, orphan, stray] = opened.folders;
+    let [handle, heal, txn, orphan, stray] = opened.subdirs;
     Ok(Inner {
-        applied: applied::Applied::open(opened.private.as_fd()),
-        sums: sums::Sums::default(),
-        slot_bytes: SlotBytes::read(opened.private.as_fd()),
+        applied: applied::AppliedFile::open(opened.private.as_fd()),
+        sums: checksums::ChecksumStore::default(),
+        slot_bytes: SlotUsage::read(opened.private.as_fd()),
         path: opened.path,
         root: opened.root,
         private: opened.private,
@@ -314,26 +327,26 @@ fn inner_of(opened: prepare::Opened, reserve: Reserve) -> Result<Inner, Errno> {
         txn,
         orphan,
         stray,
-        hot: HotTable::new(),
-        listings: readdir::Listings::new(),
+        inode_cache: InodeCache::new(),
+        listings: readdir::ListingCache::new(),
         records: Records::new(heal),
-        touched: Mutex::new(TouchedFile::default()),
+        dirty_spans: Mutex::new(DirtySpanFile::default()),
         reserve,
         ordered_journal,
-        spare: Spare::default(),
+        ballast: Ballast::default(),
         disk: Arc::new(disk),
         crashes: file.crashes.clone(),
         number_at_open: file.last_number,
         number_ceiling: AtomicU64::new(0),
         last_applied: AtomicU64::new(0),
         state: Mutex::new(StateFile::new(file, private_handle)),
-        last_names: ObjectLocks::default(),
+        link_locks: ObjectLocks::default(),
         creating: Default::default(),
         new_symlinks: ObjectLocks::default(),
-        streamed: Streamed::default(),
-        freeing: Freeing::default(),
-        listed: Mutex::default(),
-        watched: Mutex::default(),
+        write_behind: WriteBehindQueue::default(),
+        reclaim: ReclaimQueue::default(),
+        check_cache: Mutex::default(),
+        file_sample: Mutex::default(),
         writing_back: RwLock::default(),
         writing_back_all: Mutex::default(),
         walks: Mutex::new(0),
@@ -354,25 +367,25 @@ impl Store for Brick {
     fn object(&self, gfid: Gfid) -> Result<Object, BrickError> {
         self.inner
             .object(gfid)
-            .map_err(|error| self.refusal(error, "object", gfid))
+            .map_err(|error| self.object_error(error, "object", gfid))
     }
 
     fn lookup(&self, parent: Gfid, name: &[u8]) -> Result<Object, BrickError> {
         let found = self.inner.lookup(parent, name);
         found.map_err(|error| {
             self.inner
-                .error(error, || Tried::Lookup(parent, name.into()))
+                .error(error, || ErrorContext::Lookup(parent, name.into()))
         })
     }
 
     fn read_link(&self, gfid: Gfid) -> Result<Bytes, BrickError> {
         self.inner
             .read_link(gfid)
-            .map_err(|error| self.refusal(error, "readlink", gfid))
+            .map_err(|error| self.object_error(error, "readlink", gfid))
     }
 
-    fn read_soon(&self, gfid: Gfid, bytes: u64) {
-        self.inner.read_soon(gfid, bytes);
+    fn prefetch(&self, gfid: Gfid, bytes: u64) {
+        self.inner.prefetch(gfid, bytes);
     }
 
     fn read(
@@ -390,31 +403,31 @@ impl Store for Brick {
         let gfid = page.gfid.unwrap_or_default();
         self.inner
             .read_dir(page)
-            .map_err(|error| self.refusal(error, "readdir", gfid))
+            .map_err(|error| self.object_error(error, "readdir", gfid))
     }
 
     fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, BrickError> {
         self.inner
             .is_empty_dir(gfid)
-            .map_err(|error| self.refusal(error, "readdir", gfid))
+            .map_err(|error| self.object_error(error, "readdir", gfid))
     }
 
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError> {
         self.inner
             .parent_of_dir(gfid)
-            .map_err(|error| self.refusal(error, "looking up the parent of", gfid))
+            .map_err(|error| self.object_error(error, "looking up the parent of", gfid))
     }
 
     fn get_xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Bytes, BrickError> {
         self.inner
             .get_xattr(gfid, name)
-            .map_err(|error| self.refusal(error, "getxattr", gfid))
+            .map_err(|error| self.object_error(error, "getxattr", gfid))
     }
 
     fn list_xattr(&self, gfid: Gfid) -> Result<Bytes, BrickError> {
         self.inner
             .list_xattr(gfid)
-            .map_err(|error| self.refusal(error, "listxattr", gfid))
+            .map_err(|error| self.object_error(error, "listxattr", gfid))
     }
 
     fn supports_acls(&self) -> bool {
@@ -427,20 +440,20 @@ impl Store for Brick {
             .map_err(|error| match error {
                 // Here ENXIO means that nothing follows `offset`, not that the device is gone.
                 Errno::NXIO => BrickError::Refused {
-                    what: Tried::Object("seek in", gfid),
+                    what: ErrorContext::Object("seek in", gfid),
                     error: mortar_common::FsError::NoDevice,
                 },
-                other => self.refusal(other, "seek", gfid),
+                other => self.object_error(other, "seek", gfid),
             })
     }
 
     fn stat_fs(&self) -> Result<StatFs, BrickError> {
-        self.in_private("statfs", self.inner.sizes(RoomFor::Users))
+        self.map_errno("statfs", self.inner.stat_fs_for(SpaceClass::Users))
     }
 
-    fn room(&self, for_whom: RoomFor) -> Result<DiskSpace, BrickError> {
-        let sizes = self.in_private("statfs", self.inner.sizes(for_whom))?;
-        Ok(room_on(&sizes))
+    fn free_space(&self, purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
+        let sizes = self.map_errno("statfs", self.inner.stat_fs_for(purpose))?;
+        Ok(free_space_of(&sizes))
     }
 
     fn slot_bytes(&self, slot: Slot) -> u64 {
@@ -453,12 +466,12 @@ impl Store for Brick {
 
     fn check(&self) -> Result<(), BrickError> {
         self.inner.check_failed()?;
-        self.inner.check_place()?;
+        self.inner.check_root_path()?;
         self.inner.check_writable()
     }
 
-    fn check_names(&self, look: Look) -> Result<(), BrickError> {
-        self.inner.check_names(look)
+    fn check_external_deletion(&self, look: DeletionCheck) -> Result<(), BrickError> {
+        self.inner.check_external_deletion(look)
     }
 
     fn stored_state(&self) -> StoredState {
@@ -470,45 +483,45 @@ impl Store for Brick {
 
     fn store_state(&self, state: &StoredState) -> Result<(), BrickError> {
         let private = self.inner.private.as_fd();
-        self.note("writing .mortar/volume", || {
+        self.write_metadata("writing .mortar/volume", || {
             lock(&self.inner.state).store(private, state)
         })
     }
 
     fn append_record(&self, name: &str, record: &[u8], durable: bool) -> Result<(), BrickError> {
         let append = || self.inner.records.append(name, record, durable);
-        self.note(&format!("appending to .mortar/heal/{name}"), append)
+        self.write_metadata(&format!("appending to .mortar/heal/{name}"), append)
     }
 
     fn read_records(&self, name: &str) -> Result<Vec<Vec<u8>>, BrickError> {
         let done = self.inner.records.read(name);
-        self.in_private(&format!("reading .mortar/heal/{name}"), done)
+        self.map_errno(&format!("reading .mortar/heal/{name}"), done)
     }
 
     fn replace_records(&self, name: &str, records: &[Vec<u8>]) -> Result<(), BrickError> {
         let replace = || self.inner.records.replace(name, records);
-        self.note(&format!("replacing .mortar/heal/{name}"), replace)
+        self.write_metadata(&format!("replacing .mortar/heal/{name}"), replace)
     }
 
     fn record_files(&self) -> Result<Vec<String>, BrickError> {
-        self.in_private("listing .mortar/heal", self.inner.records.files())
+        self.map_errno("listing .mortar/heal", self.inner.records.files())
     }
 
-    fn read_touched(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError> {
-        let done = lock(&self.inner.touched).read(self.inner.private.as_fd());
-        self.in_private("reading .mortar/touched", done)
+    fn read_dirty_spans(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError> {
+        let done = lock(&self.inner.dirty_spans).read(self.inner.private.as_fd());
+        self.map_errno("reading .mortar/touched", done)
     }
 
-    fn write_touched(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError> {
+    fn write_dirty_span(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError> {
         self.inner.check_failed()?;
-        let done = lock(&self.inner.touched).write(self.inner.private.as_fd(), slot, code);
-        self.in_private("writing .mortar/touched", done)
+        let done = lock(&self.inner.dirty_spans).write(self.inner.private.as_fd(), slot, code);
+        self.map_errno("writing .mortar/touched", done)
     }
 
-    fn replace_touched(&self, codes: &[u32]) -> Result<(), BrickError> {
+    fn replace_dirty_spans(&self, codes: &[u32]) -> Result<(), BrickError> {
         let private = self.inner.private.as_fd();
-        self.note("replacing .mortar/touched", || {
-            lock(&self.inner.touched).replace(private, codes)
+        self.write_metadata("replacing .mortar/touched", || {
+            lock(&self.inner.dirty_spans).replace(private, codes)
         })
     }
 }
@@ -517,31 +530,31 @@ impl HealSource for Brick {
     fn heal_object(&self, gfid: Gfid) -> Result<HealObjectStep, BrickError> {
         self.inner
             .heal_source(gfid)
-            .map_err(|error| self.refusal(error, "reading", gfid))
+            .map_err(|error| self.object_error(error, "reading", gfid))
     }
 
     fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError> {
         let labels = self.inner.host_labels(gfid);
-        labels.map_err(|error| self.refusal(error, "reading the security labels of", gfid))
+        labels.map_err(|error| self.object_error(error, "reading the security labels of", gfid))
     }
 
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError> {
         let found = self.inner.next_extent(gfid, offset);
-        found.map_err(|error| self.refusal(error, "reading the extents of", gfid))
+        found.map_err(|error| self.object_error(error, "reading the extents of", gfid))
     }
 
-    fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError> {
+    fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError> {
         self.inner
-            .sum(gfid, offset, len)
+            .checksum(gfid, offset, len)
             .map_err(|error| self.read_error(error, gfid))
     }
 
-    fn reserved(&self, gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
+    fn preallocated_ranges(&self, gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
         let ranges = match self.inner.file(gfid) {
             Err(Errno::ISDIR | Errno::INVAL) => Ok(Vec::new()),
-            file => file.and_then(|(_, fd)| reserved::ranges(&fd)),
+            file => file.and_then(|(_, fd)| preallocation::ranges(&fd)),
         };
-        ranges.map_err(|error| self.refusal(error, "reading the extents of", gfid))
+        ranges.map_err(|error| self.object_error(error, "reading the extents of", gfid))
     }
 
     fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {
@@ -549,32 +562,34 @@ impl HealSource for Brick {
         block.map_err(|error| self.read_error(error, gfid))
     }
 
-    fn has_lost(&self, gfid: Gfid, range: std::ops::Range<u64>) -> bool {
+    fn has_lost_range(&self, gfid: Gfid, range: std::ops::Range<u64>) -> bool {
         let file = self.inner.file(gfid);
-        let ranges = file.and_then(|(hot, fd)| lost::Losses::of(&hot, &fd).ranges());
+        let ranges = file.and_then(|(inode, fd)| lost_ranges::FileLosses::of(&inode, &fd).ranges());
         ranges.is_ok_and(|ranges| ranges.first_in(&range).is_some())
     }
 
-    fn sum_buckets(&self) -> Vec<u32> {
+    fn checksum_buckets(&self) -> Vec<u32> {
         let buckets = self.inner.sums.buckets(self.inner.private.as_fd());
         buckets.unwrap_or_default()
     }
 
-    fn load_sums(&self, bucket: u32) -> Vec<FileSums> {
+    fn load_checksums(&self, bucket: u32) -> Vec<FileSums> {
         let sums = self.inner.sums.load(self.inner.private.as_fd(), bucket);
         sums.unwrap_or_default()
     }
 
-    fn store_sums(&self, sums: &StoreSums) {
-        if self.room(RoomFor::Users).is_ok_and(|room| room.bytes > 0)
+    fn store_checksums(&self, sums: &StoreSums) {
+        if self
+            .free_space(SpaceClass::Users)
+            .is_ok_and(|free_space| free_space.bytes > 0)
             && let Err(error) = self.inner.sums.store(self.inner.private.as_fd(), sums)
         {
             tracing::warn!(brick = %self.path().display(), %error, "cannot store scrub checksums");
         }
     }
 
-    fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64) {
-        self.inner.forget_cached(gfid, offset, len);
+    fn drop_page_cache(&self, gfid: Gfid, offset: u64, len: u64) {
+        self.inner.drop_page_cache(gfid, offset, len);
     }
 
     fn find_paths(&self, gfids: &[Gfid], entries_max: usize) -> HashMap<Gfid, String> {
@@ -586,10 +601,13 @@ impl HealSource for Brick {
         wanted: &dyn Fn(u32) -> bool,
         each: &mut dyn FnMut(Gfid) -> bool,
     ) -> Result<(), BrickError> {
-        self.in_private("listing .mortar/handle", self.inner.each_handle(wanted, each))
+        self.map_errno(
+            "listing .mortar/handle",
+            self.inner.each_handle(wanted, each),
+        )
     }
 
     fn orphans(&self) -> Result<Vec<Gfid>, BrickError> {
-        self.in_private("listing .mortar/orphan", self.inner.orphans())
+        self.map_errno("listing .mortar/orphan", self.inner.orphans())
     }
 }

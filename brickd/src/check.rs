@@ -15,8 +15,8 @@ mod links;
 mod page;
 mod pointers;
 
-pub use compare::{Merge, Row};
-pub use cycles::{Nested, Nesting, remote_above};
-pub use links::{Counted, LinkSums};
+pub use compare::{PageMerger, Row};
+pub use cycles::{NestedPointer, NestingGraph, enclosing_remote_dir};
+pub use links::{LinkCounts, LinkSums};
 pub use page::page;
-pub use pointers::{Name, PointerSums, Unmatched};
+pub use pointers::{PointerKey, PointerMatcher, PointerSums};

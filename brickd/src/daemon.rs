@@ -1,11 +1,11 @@
 //! The brickd process: configuration, startup and graceful shutdown.
 
-mod connections;
-mod guard;
+mod access_control;
+mod admin_adapters;
+mod connection_limits;
 mod listen;
 mod lock;
 mod relay;
-mod wiring;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -26,13 +26,17 @@ use crate::{admin, link, web};
 /// Worker threads of the control plane (registry views, administration). Raft has its own.
 const CONTROL_THREADS: usize = 2;
 /// First Linux version in which syncfs(2) reports writeback errors.
-const SYNCFS_TELLS: (u32, u32) = (5, 8);
+const SYNCFS_REPORTS_ERRORS_SINCE: (u32, u32) = (5, 8);
 /// Default TCP port of a peer.
 pub const DEFAULT_PORT: u16 = admin::PORT;
 
 /// Command-line options of brickd.
 #[derive(Clone, Debug, clap::Parser)]
-#[command(name = "brickd", version, about = "Mortar storage server (run one per host)")]
+#[command(
+    name = "brickd",
+    version,
+    about = "Mortar storage server (run one per host)"
+)]
 pub struct Config {
     /// Directory that stores the registry and this peer's identity
     #[arg(long, env = "MORTAR_DATA_DIR", default_value = "/var/lib/mortar")]
@@ -131,8 +135,8 @@ pub enum DaemonError {
 pub fn run(config: &Config) -> Result<(), DaemonError> {
     rustix::process::umask(rustix::fs::Mode::empty());
     raise_descriptor_limit();
-    cpu_latency::allow(config.cpu_latency);
-    let _lock = lock::take(&config.data_dir)?;
+    cpu_latency::set_policy(config.cpu_latency);
+    let _lock = lock::acquire(&config.data_dir)?;
     let listener =
         std::net::TcpListener::bind(config.listen).map_err(|source| DaemonError::Listen {
             address: config.listen,
@@ -161,17 +165,17 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     let grpc = listen::start(listener, Arc::clone(&host), Arc::clone(&stopping))?;
     let (stop, stopped) = tokio::sync::watch::channel(false);
     serve_control(&control, config, &registry, &host, grpc, stopped);
-    announce(config, &registry, &advertise_host, port);
-    warn_of_an_old_kernel();
-    tell_systemd(NotifyState::Ready);
+    log_startup(config, &registry, &advertise_host, port);
+    warn_if_old_kernel();
+    notify_systemd(NotifyState::Ready);
     wait_for_signal()?;
     info!("stopping");
-    tell_systemd(NotifyState::Stopping);
+    notify_systemd(NotifyState::Stopping);
     stopping.store(true, Ordering::Relaxed);
     let _ = stop.send(true);
     let halted = host.halt();
     control.block_on(registry.shutdown());
-    host.leave(halted);
+    host.finish_shutdown(halted);
     control.shutdown_timeout(Duration::from_secs(1));
     info!("stopped");
     Ok(())
@@ -196,15 +200,15 @@ fn serve_control(
     config: &Config,
     registry: &Registry,
     host: &Arc<BrickHost>,
-    connections: tokio::sync::mpsc::Receiver<connections::ControlConnection>,
+    connections: tokio::sync::mpsc::Receiver<connection_limits::ControlConnection>,
     stopped: tokio::sync::watch::Receiver<bool>,
 ) {
     let local: Arc<dyn LocalBricks> = Arc::clone(host) as Arc<dyn LocalBricks>;
     let (raft, pool) = registry::services(registry, Arc::clone(&local));
-    let figures = web::figures(registry.clone(), Arc::clone(&local));
+    let metrics = web::metrics_router(registry.clone(), Arc::clone(&local));
     let service = admin::AdminService::new(
-        Arc::new(wiring::AdminRegistry(registry.clone())),
-        Arc::new(wiring::AdminPeers(registry.clone())),
+        Arc::new(admin_adapters::AdminRegistry(registry.clone())),
+        Arc::new(admin_adapters::AdminPeers(registry.clone())),
         local,
     );
     let admin = service.server();
@@ -212,14 +216,19 @@ fn serve_control(
     let local_services = Routes::new(admin.clone()).add_service(claims.clone());
     let incoming =
         tokio_stream::wrappers::ReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
-    let guard_page = axum::middleware::from_fn_with_state(Arc::clone(host), guard::guard_page);
-    let pages = web::page(service.clone()).layer(guard_page).merge(figures);
+    let guard_page = axum::middleware::from_fn_with_state(
+        Arc::clone(host),
+        access_control::authorize_status_page,
+    );
+    let pages = web::page_router(service.clone())
+        .layer(guard_page)
+        .merge(metrics);
     let guarded = Arc::clone(host);
     let mut ended = stopped.clone();
     control.spawn(async move {
         let services = Routes::new(raft).add_service(pool).add_service(admin);
         let services = services.add_service(claims).into_axum_router();
-        let guard = axum::middleware::from_fn_with_state(guarded, guard::guard);
+        let guard = axum::middleware::from_fn_with_state(guarded, access_control::authorize_grpc);
         let services = services.layer(guard);
         let services = services.layer(axum::middleware::from_fn(web::only_http2));
         let served = tonic::transport::Server::builder()
@@ -246,7 +255,7 @@ fn serve_control(
 }
 
 /// Logs the startup line: version, peer UUID, addresses, data directory, socket and local bricks.
-fn announce(config: &Config, registry: &Registry, host: &str, port: u16) {
+fn log_startup(config: &Config, registry: &Registry, host: &str, port: u16) {
     let view = registry.view();
     let me = registry.local();
     let bricks: Vec<String> = view
@@ -278,12 +287,12 @@ fn announce(config: &Config, registry: &Registry, host: &str, port: u16) {
 
 /// Logs a warning if the kernel is older than Linux 5.8, whose syncfs(2) is the first to report
 /// writeback errors.
-fn warn_of_an_old_kernel() {
+fn warn_if_old_kernel() {
     let release = rustix::system::uname()
         .release()
         .to_string_lossy()
         .into_owned();
-    if kernel_version(&release).is_some_and(|version| version < SYNCFS_TELLS) {
+    if kernel_version(&release).is_some_and(|version| version < SYNCFS_REPORTS_ERRORS_SINCE) {
         tracing::warn!(
             "Linux {release} does not report disk writeback errors to brickd through syncfs(2); \
              install Linux 5.8 or later"
@@ -299,7 +308,7 @@ fn kernel_version(release: &str) -> Option<(u32, u32)> {
 
 /// Sends `state` to systemd with sd_notify, so that dependent units start once brickd is ready.
 /// Does nothing if systemd did not start the process.
-fn tell_systemd(state: NotifyState<'_>) {
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!("cannot notify systemd: {error}");
     }
@@ -330,10 +339,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_version_is_read_from_its_release() {
+    fn kernel_version_is_parsed_from_the_release_string() {
         assert_eq!(kernel_version("5.10.0-35-amd64"), Some((5, 10)));
         assert_eq!(kernel_version("6.18-rc1"), Some((6, 18)));
         assert_eq!(kernel_version("none"), None);
-        assert!(kernel_version("4.19.0") < Some(SYNCFS_TELLS));
+        assert!(kernel_version("4.19.0") < Some(SYNCFS_REPORTS_ERRORS_SINCE));
     }
 }

@@ -2,12 +2,11 @@
 //! state.
 
 mod admission;
+mod brick_shutdown;
+mod cross_set;
 mod definitions;
-mod disks;
-mod endings;
-mod events;
-mod fence;
-mod others;
+mod layout_fence;
+mod link_events;
 mod overload;
 mod peer_addresses;
 mod ports;
@@ -17,6 +16,7 @@ mod root_names;
 mod scrub;
 mod set_view;
 mod settings;
+mod shared_disks;
 mod siblings;
 mod split;
 
@@ -36,27 +36,29 @@ use mortar_proto::data::{Goodbye, Hello, Role};
 use mortar_proto::registry::{self as reg, BrickStatus, View, Volume, VolumeStatus};
 use tracing::{error, info};
 
-use self::admission::Refused;
-use self::definitions::Definition;
-use self::disks::OpenBrick;
+use self::admission::DenialLog;
+use self::definitions::DefinitionStatus;
 use self::peer_addresses::PeerAddresses;
-use self::settings::{identity, layout_of, moves_of, rebalance_of, reserve_by};
+use self::settings::{
+    brick_identity, layout_of, rebalance_of, reserve_from_options, set_migration_of,
+};
+use self::shared_disks::OpenBrick;
 use crate::brick::{Brick, BrickIdentity, HealSource, Reserve};
-use crate::link::{Hail, Links};
+use crate::link::{ConnectTarget, Links};
 use crate::options::Options;
-use crate::registry::{LocalBricks, RefusedConnections, Registry, Standing};
+use crate::registry::{GenerationStatus, LocalBricks, RefusedConnections, Registry};
 use crate::replica::core::Timing;
-use crate::replica::{Replica, Setting};
+use crate::replica::{Replica, ReplicaSettings};
 
-pub use self::admission::{NotAdmitted, Wants};
+pub use self::admission::{Access, AccessDenied};
 pub use self::overload::Overload;
-pub use self::root_names::FOLDER as ROOT_NAMES;
+pub use self::root_names::DIRECTORY as ROOT_NAMES;
 
 /// Delay before retrying a brick that failed to start.
-const RETRY: Duration = Duration::from_secs(5);
+const START_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Polling interval while waiting for a brick's previous incarnation to finish shutting down.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs all bricks on this host.
 pub struct BrickHost {
@@ -66,52 +68,52 @@ pub struct BrickHost {
     control: tokio::runtime::Handle,
     links: OnceLock<Arc<Links>>,
     running: Mutex<HashMap<BrickId, Arc<Replica>>>,
-    problems: Mutex<HashMap<BrickId, Problem>>,
+    start_failures: Mutex<HashMap<BrickId, StartFailure>>,
     /// Liveness token of each opened brick. It expires when the brick releases its directory, some
     /// time after the brick is stopped.
-    holds: Mutex<HashMap<BrickId, Weak<()>>>,
+    liveness_tokens: Mutex<HashMap<BrickId, Weak<()>>>,
     /// Storage handles of the running bricks, for `volume check`.
     bricks: Mutex<HashMap<BrickId, OpenBrick>>,
     /// Sequence number of the next brick start in this process.
-    starts: AtomicU32,
+    next_start_number: AtomicU32,
     /// Last known process incarnation of each peer, to distinguish its goodbye from that of an
     /// older process.
     processes: Mutex<HashMap<PeerId, Incarnation>>,
     /// Recently logged access denials.
-    refused: Refused,
+    denial_log: DenialLog,
     overload: Overload,
-    fences: fence::Fences,
+    fences: layout_fence::Fences,
     scrubs: Mutex<scrub::Schedule>,
     storing_definition: Mutex<()>,
     peer_addresses: PeerAddresses,
     /// Set while a thread is disconnecting clients that are no longer allowed to mount their
     /// volume.
-    parts: AtomicBool,
+    disconnecting_clients: AtomicBool,
     /// Bricks with a split-brain merge in progress.
     merging: Mutex<HashSet<BrickId>>,
     /// Reason why each brick's last split-brain merge was aborted.
-    unmerged: Mutex<HashMap<BrickId, String>>,
+    merge_failures: Mutex<HashMap<BrickId, String>>,
     /// Client sessions for requests from local replicas to other replica sets of their volume.
-    routers: others::Routers,
+    routers: cross_set::Routers,
     /// Cached root directory listings of volumes with several replica sets.
-    roots: root_names::KnownRoots,
-    stop: crate::link::Stop,
+    roots: root_names::RootListingCache,
+    stop: crate::link::StopFlag,
     /// Wakes the registry watcher thread at shutdown.
     wake: tokio::sync::Notify,
-    follower: Mutex<Option<std::thread::JoinHandle<()>>>,
+    registry_watcher: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
 /// Result of reconciling the running bricks with the registry.
-enum Adopted {
+enum ReconcileOutcome {
     /// All bricks match the registry, except those that failed to start.
-    All,
+    Complete,
     /// A brick is waiting for its previous incarnation to shut down, or all bricks are waiting for
     /// other peers to report the pool generation.
-    SomeWait,
+    Pending,
 }
 
-struct Problem {
-    words: String,
+struct StartFailure {
+    message: String,
     since: Instant,
 }
 
@@ -123,46 +125,46 @@ impl BrickHost {
         control: tokio::runtime::Handle,
         process: Incarnation,
     ) -> Arc<Self> {
-        let roots = root_names::KnownRoots::new(registry.data_dir());
+        let roots = root_names::RootListingCache::new(registry.data_dir());
         let host = Arc::new_cyclic(|this| BrickHost {
             this: Weak::clone(this),
             registry,
             control,
             links: OnceLock::new(),
             running: Mutex::default(),
-            problems: Mutex::default(),
-            holds: Mutex::default(),
+            start_failures: Mutex::default(),
+            liveness_tokens: Mutex::default(),
             bricks: Mutex::default(),
-            starts: AtomicU32::new(1),
+            next_start_number: AtomicU32::new(1),
             processes: Mutex::default(),
-            refused: Refused::default(),
+            denial_log: DenialLog::default(),
             overload: Overload::default(),
-            fences: fence::Fences::default(),
+            fences: layout_fence::Fences::default(),
             scrubs: Mutex::default(),
             storing_definition: Mutex::default(),
             peer_addresses: PeerAddresses::default(),
-            parts: AtomicBool::new(false),
+            disconnecting_clients: AtomicBool::new(false),
             merging: Mutex::default(),
-            unmerged: Mutex::default(),
-            routers: others::Routers::default(),
+            merge_failures: Mutex::default(),
+            routers: cross_set::Routers::default(),
             roots,
-            stop: crate::link::Stop::default(),
+            stop: crate::link::StopFlag::default(),
             wake: tokio::sync::Notify::new(),
-            follower: Mutex::default(),
+            registry_watcher: Mutex::default(),
         });
-        let links = Links::new(process, events::LinkEvents::new(&host));
+        let links = Links::new(process, link_events::LinkEvents::new(&host));
         let _ = host.links.set(links);
         let follower = Arc::clone(&host);
         let spawned = std::thread::Builder::new()
             .name("host".to_owned())
-            .spawn(move || follower.follow_registry());
+            .spawn(move || follower.watch_registry());
         match spawned {
-            Ok(thread) => *lock(&host.follower) = Some(thread),
+            Ok(thread) => *lock(&host.registry_watcher) = Some(thread),
             Err(error) => error!(%error, "cannot spawn the registry watcher thread"),
         }
         let tasks = [
-            ("roots", Self::follow_roots as fn(&Self)),
-            ("definitions", Self::store_definitions),
+            ("roots", Self::run_root_listing_refresh as fn(&Self)),
+            ("definitions", Self::run_definition_writer),
         ];
         for (name, task) in tasks {
             let (host, thread) = (Arc::clone(&host), std::thread::Builder::new());
@@ -215,7 +217,7 @@ impl BrickHost {
     /// Returns the peer to relay a client's connection to, when `hello` addresses a brick on
     /// another host and a brick of the same replica set runs here. Returns `None` otherwise, or if
     /// the connection is already relayed.
-    pub fn way_around(&self, hello: &Hello) -> Option<Hail> {
+    pub fn relay_target(&self, hello: &Hello) -> Option<ConnectTarget> {
         if hello.role() != Role::Client || hello.relayed {
             return None;
         }
@@ -243,7 +245,7 @@ impl BrickHost {
             .find(|brick| brick.id == hello.to_brick)?;
         let peer = view.peers.get(&brick.peer)?;
         let me = self.me();
-        (peer.id != me.0).then(|| Hail {
+        (peer.id != me.0).then(|| ConnectTarget {
             host: peer.host.clone(),
             port: peer.port,
             from_peer: me,
@@ -253,22 +255,22 @@ impl BrickHost {
 
     /// Runs `work` on the calling thread inside the control plane's tokio context, so that it can
     /// register sockets and timers.
-    pub fn on_control<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn in_control_runtime<T>(&self, work: impl FnOnce() -> T) -> T {
         let _entered = self.control.enter();
         work()
     }
 
     /// Begins shutdown: stops watching the registry and halts all local replicas, so that they
-    /// serve no more requests. Returns the halted replicas for [`Self::leave`].
+    /// serve no more requests. Returns the halted replicas for [`Self::finish_shutdown`].
     pub fn halt(&self) -> Vec<Arc<Replica>> {
         self.stop.stop();
         self.wake.notify_one();
-        if let Some(thread) = lock(&self.follower).take()
+        if let Some(thread) = lock(&self.registry_watcher).take()
             && thread.join().is_err()
         {
             error!("the registry watcher thread panicked");
         }
-        self.routers.keep(&View::default());
+        self.routers.close_stale(&View::default());
         let running: Vec<Arc<Replica>> = self.lock_running().drain().map(|(_, r)| r).collect();
         for replica in &running {
             replica.halt();
@@ -280,8 +282,8 @@ impl BrickHost {
     /// then stops the `halted` replicas and waits for their bricks to close.
     ///
     /// The local registry must already be stopped, because the peers treat its vote as gone.
-    pub fn leave(&self, halted: Vec<Arc<Replica>>) {
-        self.links().goodbye(Goodbye {
+    pub fn finish_shutdown(&self, halted: Vec<Arc<Replica>>) {
+        self.links().broadcast_goodbye(Goodbye {
             brick: 0,
             incarnation: self.links().process().0,
         });
@@ -289,16 +291,16 @@ impl BrickHost {
             replica.finish_stop();
         }
         self.links().stop();
-        self.wait_for_ended_bricks();
+        self.wait_for_bricks_to_close();
     }
 
-    fn follow_registry(self: &Arc<Self>) {
+    fn watch_registry(self: &Arc<Self>) {
         let mut views = self.registry.subscribe();
         while !self.stop.is_stopped() {
             let view = Arc::clone(&views.borrow_and_update());
-            let pause = match self.adopt(&view) {
-                Adopted::All => RETRY,
-                Adopted::SomeWait => LOOK_AGAIN,
+            let pause = match self.reconcile_bricks(&view) {
+                ReconcileOutcome::Complete => START_RETRY_INTERVAL,
+                ReconcileOutcome::Pending => POLL_INTERVAL,
             };
             let waited = self.control.block_on(async {
                 tokio::select! {
@@ -313,24 +315,23 @@ impl BrickHost {
     }
 
     /// Starts, stops and reconfigures the local bricks to match the registry `view`.
-    fn adopt(self: &Arc<Self>, view: &View) -> Adopted {
+    fn reconcile_bricks(self: &Arc<Self>, view: &View) -> ReconcileOutcome {
         self.links()
             .set_peers(self.me(), view.peers.values().cloned());
-        self.routers.keep(view);
-        self.part_with_clients(view);
+        self.routers.close_stale(view);
+        self.disconnect_denied_clients(view);
         self.lift_abandoned_fences(view);
-        let wanted = match self.registry.standing() {
+        let wanted = match self.registry.generation_status() {
             // If the pool has a newer generation, a brick started now would serve stale data.
-            Standing::Unknown => return Adopted::SomeWait,
-            Standing::LeftBehind(_) => Vec::new(),
-            Standing::Newest => self.wanted(view),
+            GenerationStatus::Unknown => return ReconcileOutcome::Pending,
+            GenerationStatus::Superseded(_) => Vec::new(),
+            GenerationStatus::Current => self.desired_bricks(view),
         };
         let stopped: Vec<Arc<Replica>> = {
             let started = self.lock_running().clone();
             let may_run = |id: &BrickId| wanted.iter().any(|(_, brick)| brick.id == id.0);
-            let ends = |(id, replica): &(&BrickId, &Arc<Replica>)| {
-                !may_run(id) || replica.may_start_again()
-            };
+            let ends =
+                |(id, replica): &(&BrickId, &Arc<Replica>)| !may_run(id) || replica.can_restart();
             let gone: Vec<BrickId> = started.iter().filter(ends).map(|(id, _)| *id).collect();
             let mut running = self.lock_running();
             gone.iter().filter_map(|id| running.remove(id)).collect()
@@ -338,7 +339,7 @@ impl BrickHost {
         for replica in stopped {
             self.stop_brick(&replica);
         }
-        let mut adopted = Adopted::All;
+        let mut outcome = ReconcileOutcome::Complete;
         for (volume, brick) in wanted {
             let running = self.lock_running().get(&BrickId(brick.id)).cloned();
             match running {
@@ -350,25 +351,27 @@ impl BrickHost {
                     let epochs = volume.sets.iter().flat_map(|set| &set.epoch);
                     replica.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
                     replica.set_rebalance(rebalance_of(volume));
-                    replica.set_moves(moves_of(volume, replica.setting().set));
+                    replica.set_brick_move(set_migration_of(volume, replica.setting().set));
                     let setting = replica.setting();
                     if let Some(set) = self.view_of_set(view, volume, setting.set, setting.me) {
-                        replica.view(set);
+                        replica.on_registry_view(set);
                     }
                     self.record_sole_sync(volume, &replica);
-                    self.look_after_split(volume, &replica);
+                    self.spawn_split_brain_merge(volume, &replica);
                 }
-                None if self.still_ends(BrickId(brick.id)) => adopted = Adopted::SomeWait,
+                None if self.is_brick_still_open(BrickId(brick.id)) => {
+                    outcome = ReconcileOutcome::Pending
+                }
                 None => self.start_brick(view, volume, brick),
             }
         }
-        self.count_sharers();
-        adopted
+        self.update_shared_disk_counts();
+        outcome
     }
 
     /// Returns the bricks that should be running on this host according to `view`, each with its
     /// volume.
-    fn wanted<'a>(&self, view: &'a View) -> Vec<(&'a Volume, &'a reg::Brick)> {
+    fn desired_bricks<'a>(&self, view: &'a View) -> Vec<(&'a Volume, &'a reg::Brick)> {
         let started = view
             .volumes
             .values()
@@ -382,23 +385,23 @@ impl BrickHost {
 
     fn stop_brick(&self, replica: &Arc<Replica>) {
         let setting = replica.setting();
-        info!(volume = setting.volume_name, brick = %setting.folder.display(), "stopping brick");
+        info!(volume = setting.volume_name, brick = %setting.brick_dir.display(), "stopping brick");
         replica.halt();
         let goodbye = Goodbye {
             brick: setting.me.0,
             incarnation: setting.incarnation.0,
         };
-        self.links().goodbye(goodbye);
-        self.partner_said_goodbye(goodbye); // Replicas on this host are not reached by any link.
+        self.links().broadcast_goodbye(goodbye);
+        self.handle_goodbye(goodbye); // Replicas on this host are not reached by any link.
         replica.finish_stop();
     }
 
     fn start_brick(self: &Arc<Self>, view: &View, volume: &Volume, brick: &reg::Brick) {
         let id = BrickId(brick.id);
         if self
-            .lock_problems()
+            .lock_start_failures()
             .get(&id)
-            .is_some_and(|problem| problem.since.elapsed() < RETRY)
+            .is_some_and(|problem| problem.since.elapsed() < START_RETRY_INTERVAL)
         {
             return;
         }
@@ -409,29 +412,29 @@ impl BrickHost {
         else {
             return;
         };
-        match self.check_definition(volume, brick) {
-            Ok(Definition::Current) => {}
-            Ok(Definition::Replaced) => return,
-            Err(words) => return self.note_problem(volume, brick, &words),
+        match self.reconcile_definition(volume, brick) {
+            Ok(DefinitionStatus::Current) => {}
+            Ok(DefinitionStatus::Replaced) => return,
+            Err(words) => return self.record_start_failure(volume, brick, &words),
         }
         let options = Options::of(volume);
-        let identity = identity(volume, brick, set.index);
-        let reserve = reserve_by(&options);
+        let identity = brick_identity(volume, brick, set.index);
+        let reserve = reserve_from_options(&options);
         let Some(store) = self.open_brick(volume, brick, &identity, reserve) else {
             return;
         };
-        self.lock_problems().remove(&id);
+        self.lock_start_failures().remove(&id);
         info!(volume = volume.name, path = brick.path, "starting brick");
-        let setting = Setting {
+        let setting = ReplicaSettings {
             me: id,
-            incarnation: Incarnation::of_start(
+            incarnation: Incarnation::for_brick_start(
                 self.links().process(),
-                self.starts.fetch_add(1, Ordering::Relaxed),
+                self.next_start_number.fetch_add(1, Ordering::Relaxed),
             ),
             volume: identity.volume,
             volume_name: volume.name.clone(),
             set: set.index,
-            folder: std::path::PathBuf::from(&brick.path),
+            brick_dir: std::path::PathBuf::from(&brick.path),
             timing: Timing::with_timeouts(options.ping_timeout_ms, options.stall_timeout_ms),
         };
         let ports = ports::SetPorts::new(self, &setting);
@@ -473,7 +476,7 @@ impl BrickHost {
         let id = BrickId(brick.id);
         let failure = match Brick::open(Path::new(&brick.path), identity, reserve) {
             Ok(opened) => {
-                lock(&self.holds).insert(id, opened.hold());
+                lock(&self.liveness_tokens).insert(id, opened.open_token());
                 let brick = Arc::new(opened);
                 let mut bricks = lock(&self.bricks);
                 bricks.retain(|_, open| open.brick.strong_count() > 0);
@@ -482,17 +485,19 @@ impl BrickHost {
             }
             Err(failure) => failure,
         };
-        self.note_problem(volume, brick, &failure.to_string());
+        self.record_start_failure(volume, brick, &failure.to_string());
         None
     }
 
-    fn note_problem(&self, volume: &Volume, brick: &reg::Brick, words: &str) {
-        let problem = Problem {
-            words: words.to_owned(),
+    fn record_start_failure(&self, volume: &Volume, brick: &reg::Brick, words: &str) {
+        let problem = StartFailure {
+            message: words.to_owned(),
             since: Instant::now(),
         };
-        let old = self.lock_problems().insert(BrickId(brick.id), problem);
-        if old.is_none_or(|old| old.words != words) {
+        let old = self
+            .lock_start_failures()
+            .insert(BrickId(brick.id), problem);
+        if old.is_none_or(|old| old.message != words) {
             error!(
                 volume = volume.name,
                 path = brick.path,
@@ -506,8 +511,8 @@ impl BrickHost {
         lock(&self.running)
     }
 
-    fn lock_problems(&self) -> MutexGuard<'_, HashMap<BrickId, Problem>> {
-        lock(&self.problems)
+    fn lock_start_failures(&self) -> MutexGuard<'_, HashMap<BrickId, StartFailure>> {
+        lock(&self.start_failures)
     }
 }
 
@@ -521,7 +526,7 @@ impl LocalBricks for BrickHost {
     }
 
     fn prepare(&self, request: &PrepareBrickRequest) -> PrepareBrickReply {
-        self.prepare_folder(request)
+        self.prepare_brick_directory(request)
     }
 
     fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply {
@@ -529,12 +534,12 @@ impl LocalBricks for BrickHost {
     }
 
     fn root_names(&self, request: &RootNamesRequest, ends: Option<(IpAddr, IpAddr)>) -> RootNames {
-        let wants = Wants::Data(Role::Client, &request.volume);
-        if ends.is_none_or(|ends| self.admit_command(wants, ends).is_err()) {
+        let access = Access::Data(Role::Client, &request.volume);
+        if ends.is_none_or(|ends| self.admit_command(access, ends).is_err()) {
             return RootNames::default();
         }
         let volume = VolumeId::from_slice(&request.volume);
-        volume.map_or_else(RootNames::default, |id| (*self.roots.names(id)).clone())
+        volume.map_or_else(RootNames::default, |id| (*self.roots.listing(id)).clone())
     }
 
     fn check(&self, request: &CheckRequest) -> CheckPage {

@@ -22,12 +22,12 @@ use mortar_proto::frame::{self, FrameError};
 use mortar_proto::registry::Peer;
 use tracing::debug;
 
-pub use connect::{CONNECT_TIMEOUT, Hail, Stop, open, open_at};
+pub use connect::{CONNECT_TIMEOUT, ConnectTarget, StopFlag, open, open_at};
 
 /// Interval at which a watched process sends one byte.
 pub const HEARTBEAT_MS: u64 = 500;
 /// Time without data on a watch after which the peer is reported unreachable.
-pub const SILENCE_MS: u64 = 2_000;
+pub const UNREACHABLE_AFTER_MS: u64 = 2_000;
 /// Capacity of a link's send queue. Excess messages are dropped, which is safe because all messages
 /// are repeated.
 const QUEUE_MAX: usize = 1024;
@@ -50,15 +50,15 @@ pub trait Events: Send + Sync {
 pub struct Links {
     process: Incarnation,
     events: Arc<dyn Events>,
-    peers: Mutex<HashMap<PeerId, Entry>>,
+    peers: Mutex<HashMap<PeerId, PeerLink>>,
 }
 
-struct Entry {
+struct PeerLink {
     /// Local peer ID with which the connections were opened.
     me: PeerId,
     address: (String, u32),
     queue: SyncSender<LinkMessage>,
-    stop: Arc<connect::Stop>,
+    stop: Arc<connect::StopFlag>,
 }
 
 impl Links {
@@ -119,7 +119,7 @@ impl Links {
 
     /// Notifies all peers that a local brick is shutting down cleanly. Brick ID 0 means the whole
     /// process.
-    pub fn goodbye(&self, goodbye: Goodbye) {
+    pub fn broadcast_goodbye(&self, goodbye: Goodbye) {
         let ids: Vec<PeerId> = {
             let linked = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
             linked.keys().copied().collect()
@@ -156,18 +156,18 @@ impl Links {
         }
     }
 
-    fn start(&self, me: PeerId, id: PeerId, peer: &Peer) -> Entry {
+    fn start(&self, me: PeerId, id: PeerId, peer: &Peer) -> PeerLink {
         let (queue, messages) = sync_channel(QUEUE_MAX);
-        let stop = Arc::new(connect::Stop::default());
-        let hail = Hail {
+        let stop = Arc::new(connect::StopFlag::default());
+        let target = ConnectTarget {
             host: peer.host.clone(),
             port: peer.port,
             from_peer: me,
             from_process: self.process,
         };
-        outgoing::start(hail.clone(), messages, Arc::clone(&stop));
-        watch::start(id, hail, Arc::clone(&self.events), Arc::clone(&stop));
-        Entry {
+        outgoing::start(target.clone(), messages, Arc::clone(&stop));
+        watch::start(id, target, Arc::clone(&self.events), Arc::clone(&stop));
+        PeerLink {
             me,
             address: (peer.host.clone(), peer.port),
             queue,

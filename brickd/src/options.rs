@@ -2,16 +2,16 @@
 //! values that the rest of Mortar reads.
 
 mod hosts;
-mod pace;
+mod throttle;
 
 use std::time::Duration;
 
 use mortar_proto::registry::Volume;
 
-use crate::split::decide::{Favorite, Unit};
+use crate::split::decide::{FavoriteChildPolicy, SplitUnit};
 
-pub use hosts::{Clients, HostList};
-pub use pace::{Pace, Programs};
+pub use hosts::{HostList, MountAccess};
+pub use throttle::{ClientActivity, RebalanceThrottle};
 
 /// The error for an unknown option or an invalid value: a message for the administrator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum Kind {
     /// `on` or `off` (also enable, disable, yes, no, true, false, 1, 0).
     Switch,
     /// One of the listed keywords. The numeric value is its index in the list.
-    Word(&'static [&'static str]),
+    Keyword(&'static [&'static str]),
     /// A list of hosts in [`HostList`] syntax.
     Hosts,
 }
@@ -51,7 +51,7 @@ pub struct Spec {
     /// The default value, as it is printed.
     pub default: &'static str,
     /// The description that `volume set help` prints.
-    pub sentence: &'static str,
+    pub description: &'static str,
 }
 
 const PING_TIMEOUT: Spec = Spec {
@@ -60,7 +60,7 @@ const PING_TIMEOUT: Spec = Spec {
     min: 1,
     max: 60,
     default: "5",
-    sentence: "Time after which an unreachable peer or brick is evicted and the other replicas \
+    description: "Time after which an unreachable peer or brick is evicted and the other replicas \
          continue without it. Takes effect when a brick starts.",
 };
 const STALL_TIMEOUT: Spec = Spec {
@@ -69,7 +69,7 @@ const STALL_TIMEOUT: Spec = Spec {
     min: 1,
     max: 600,
     default: "20",
-    sentence: "I/O timeout: a brick whose disk stalls on one change for this long is evicted. Takes \
+    description: "I/O timeout: a brick whose disk stalls on one change for this long is evicted. Takes \
          effect when a brick starts.",
 };
 const RESERVE: Spec = Spec {
@@ -78,7 +78,7 @@ const RESERVE: Spec = Spec {
     min: 0,
     max: 50,
     default: "1",
-    sentence: "Percentage of a brick's space and inodes that is reserved, at least 256 MiB. Writes \
+    description: "Percentage of a brick's space and inodes that is reserved, at least 256 MiB. Writes \
          that would use it fail with ENOSPC. Takes effect when a brick starts.",
 };
 const SELF_HEAL: Spec = Spec {
@@ -87,7 +87,7 @@ const SELF_HEAL: Spec = Spec {
     min: 0,
     max: 1,
     default: "on",
-    sentence: "Whether out-of-sync and new replicas are healed automatically.",
+    description: "Whether out-of-sync and new replicas are healed automatically.",
 };
 const IO_TIMEOUT: Spec = Spec {
     key: "client.io-timeout",
@@ -95,7 +95,7 @@ const IO_TIMEOUT: Spec = Spec {
     min: 0,
     max: 86_400,
     default: "0",
-    sentence: "How long a client waits for unavailable bricks before it returns EIO; 0 waits \
+    description: "How long a client waits for unavailable bricks before it returns EIO; 0 waits \
          indefinitely.",
 };
 const INODE_LIMIT: Spec = Spec {
@@ -104,7 +104,7 @@ const INODE_LIMIT: Spec = Spec {
     min: 1_000,
     max: 100_000_000,
     default: "500000",
-    sentence: "Number of inodes that a client caches before it asks the kernel to evict the oldest.",
+    description: "Number of inodes that a client caches before it asks the kernel to evict the oldest.",
 };
 const READDIR_MEMORY: Spec = Spec {
     key: "brick.readdir-memory",
@@ -112,37 +112,37 @@ const READDIR_MEMORY: Spec = Spec {
     min: 1 << 20,
     max: 16 << 30,
     default: "64MiB",
-    sentence: "Memory limit per brick for sorted directory listings. Larger listings take several \
+    description: "Memory limit per brick for sorted directory listings. Larger listings take several \
          passes.",
 };
 
 const FAVORITE_CHILD: Spec = Spec {
     key: "cluster.favorite-child-policy",
-    kind: Kind::Word(&["none", "size", "ctime", "mtime", "majority"]),
+    kind: Kind::Keyword(&["none", "size", "ctime", "mtime", "majority"]),
     min: 0,
     max: 4,
     default: "none",
-    sentence: "Policy that automatically picks the winning version of a file in split-brain.",
+    description: "Policy that automatically picks the winning version of a file in split-brain.",
 };
 const SPLIT_UNIT: Spec = Spec {
     key: "cluster.split-unit",
-    kind: Kind::Word(&["file", "volume"]),
+    kind: Kind::Keyword(&["file", "volume"]),
     min: 0,
     max: 1,
     default: "file",
-    sentence: "Granularity of split-brain resolution: per file, or the whole volume without merging \
+    description: "Granularity of split-brain resolution: per file, or the whole volume without merging \
          (for databases).",
 };
 
 const SCRUB_FREQUENCY: Spec = Spec {
     key: "features.scrub-freq",
-    kind: Kind::Word(&[
+    kind: Kind::Keyword(&[
         "monthly", "biweekly", "weekly", "daily", "hourly", "minute", "never",
     ]),
     min: 0,
     max: 6,
     default: "monthly",
-    sentence: "How often the replicas of every file are compared and checksummed. New files are \
+    description: "How often the replicas of every file are compared and checksummed. New files are \
          scrubbed within a day.",
 };
 /// The scrub interval in seconds for each keyword of [`SCRUB_FREQUENCY`], except `never`.
@@ -150,11 +150,11 @@ const SCRUB_INTERVAL_SECS: [u64; 6] = [30 * 86_400, 14 * 86_400, 7 * 86_400, 86_
 
 const REBAL_THROTTLE: Spec = Spec {
     key: "cluster.rebal-throttle",
-    kind: Kind::Word(&["lazy", "normal", "aggressive"]),
+    kind: Kind::Keyword(&["lazy", "normal", "aggressive"]),
     min: 0,
     max: 2,
     default: "normal",
-    sentence: "How much of the time a rebalance or remove-brick pauses in favor of client I/O: most \
+    description: "How much of the time a rebalance or remove-brick pauses in favor of client I/O: most \
          (lazy), half (normal) or none (aggressive).",
 };
 
@@ -164,7 +164,7 @@ const REBAL_MIN_FILE_SIZE: Spec = Spec {
     min: 0,
     max: 1 << 50,
     default: "16KiB",
-    sentence: "Minimum size of a file that a rebalance migrates. The pointer that a migrated file \
+    description: "Minimum size of a file that a rebalance migrates. The pointer that a migrated file \
          leaves behind uses space too.",
 };
 
@@ -174,7 +174,7 @@ const AUTH_ALLOW: Spec = Spec {
     min: 0,
     max: 0,
     default: "*",
-    sentence: "Hosts that may mount the volume. The pool's own hosts are always allowed.",
+    description: "Hosts that may mount the volume. The pool's own hosts are always allowed.",
 };
 const AUTH_REJECT: Spec = Spec {
     key: "auth.reject",
@@ -182,7 +182,7 @@ const AUTH_REJECT: Spec = Spec {
     min: 0,
     max: 0,
     default: "none",
-    sentence: "Hosts that may not mount the volume, even if auth.allow lists them.",
+    description: "Hosts that may not mount the volume, even if auth.allow lists them.",
 };
 
 const ROOT_SQUASH: Spec = Spec {
@@ -191,7 +191,7 @@ const ROOT_SQUASH: Spec = Spec {
     min: 0,
     max: 1,
     default: "off",
-    sentence: "Map root on clients to the user nobody (65534). The pool's own hosts are exempt.",
+    description: "Map root on clients to the user nobody (65534). The pool's own hosts are exempt.",
 };
 
 /// All volume options, in the order in which `volume set help` lists them.
@@ -215,7 +215,7 @@ pub const TABLE: &[Spec] = &[
 
 /// The access-control options. Older peers would ignore them, so they can be set only when every
 /// peer supports them.
-pub const OF_ACCESS: [&str; 2] = [AUTH_ALLOW.key, AUTH_REJECT.key];
+pub const ACCESS_KEYS: [&str; 2] = [AUTH_ALLOW.key, AUTH_REJECT.key];
 
 /// The name of the root squash option, which older clients would ignore.
 pub const ROOT_SQUASH_KEY: &str = ROOT_SQUASH.key;
@@ -250,11 +250,11 @@ pub struct Options {
     /// `cluster.self-heal-daemon`.
     pub self_heal: SelfHeal,
     /// `cluster.favorite-child-policy`.
-    pub favorite_child: Favorite,
+    pub favorite_child: FavoriteChildPolicy,
     /// `cluster.split-unit`.
-    pub split_unit: Unit,
+    pub split_unit: SplitUnit,
     /// `cluster.rebal-throttle`.
-    pub rebalance_pace: Pace,
+    pub rebalance_pace: RebalanceThrottle,
     /// `cluster.rebal-min-file-size`.
     pub rebalance_file_bytes_min: u64,
     /// `client.io-timeout`; `None` waits indefinitely.
@@ -280,20 +280,20 @@ impl Options {
                 SelfHeal::Off
             },
             favorite_child: match value(&FAVORITE_CHILD) {
-                1 => Favorite::Size,
-                2 => Favorite::Ctime,
-                3 => Favorite::Mtime,
-                4 => Favorite::Majority,
-                _ => Favorite::None,
+                1 => FavoriteChildPolicy::Size,
+                2 => FavoriteChildPolicy::Ctime,
+                3 => FavoriteChildPolicy::Mtime,
+                4 => FavoriteChildPolicy::Majority,
+                _ => FavoriteChildPolicy::None,
             },
             split_unit: match value(&SPLIT_UNIT) {
-                1 => Unit::Volume,
-                _ => Unit::File,
+                1 => SplitUnit::Volume,
+                _ => SplitUnit::File,
             },
             rebalance_pace: match value(&REBAL_THROTTLE) {
-                0 => Pace::Lazy,
-                2 => Pace::Aggressive,
-                _ => Pace::Normal,
+                0 => RebalanceThrottle::Lazy,
+                2 => RebalanceThrottle::Aggressive,
+                _ => RebalanceThrottle::Normal,
             },
             rebalance_file_bytes_min: value(&REBAL_MIN_FILE_SIZE),
             io_timeout_ms: (io_timeout_secs > 0).then_some(io_timeout_secs * 1000),
@@ -314,7 +314,7 @@ pub fn scrub_interval(volume: &Volume) -> Option<Duration> {
 /// bricks and `cluster.split-unit` set to `file`. A merge can compare only two replicas; otherwise
 /// the administrator chooses one.
 pub fn merges_splits(volume: &Volume) -> bool {
-    volume.bricks.len() == 2 && Options::of(volume).split_unit == Unit::File
+    volume.bricks.len() == 2 && Options::of(volume).split_unit == SplitUnit::File
 }
 
 /// Returns the numeric value of option `spec` for `volume`, in the option's unit (1 or 0 for a
@@ -362,13 +362,13 @@ impl Spec {
             Kind::Percent => number(text, &[("%", 1)]),
             Kind::Bytes => number(text, BYTE_UNITS),
             Kind::Count => number(text, &[]),
-            Kind::Switch => mortar_common::switch::read(text).map(u64::from),
-            Kind::Word(words) => {
+            Kind::Switch => mortar_common::boolean::parse(text).map(u64::from),
+            Kind::Keyword(words) => {
                 let at = words.iter().position(|word| *word == text.trim());
                 at.map(|at| at as u64)
             }
             Kind::Hosts => {
-                HostList::typed(text)?;
+                HostList::parse_strict(text)?;
                 Some(0)
             }
         };
@@ -388,8 +388,8 @@ impl Spec {
     pub fn range(&self) -> String {
         match self.kind {
             Kind::Switch => "on or off".to_owned(),
-            Kind::Word(words) => words.join(", "),
-            Kind::Hosts => hosts::WORDS.to_owned(),
+            Kind::Keyword(words) => words.join(", "),
+            Kind::Hosts => hosts::SYNTAX.to_owned(),
             Kind::Bytes => format!("{} to {} bytes", bytes_text(self.min), bytes_text(self.max)),
             _ => format!("{} to {}{}", self.min, self.max, self.unit_suffix()),
         }
@@ -403,7 +403,7 @@ impl Spec {
             Kind::Bytes => "bytes",
             Kind::Count => "number",
             Kind::Switch => "on/off",
-            Kind::Word(_) => "word",
+            Kind::Keyword(_) => "word",
             Kind::Hosts => "hosts",
         }
     }
@@ -412,7 +412,7 @@ impl Spec {
         match self.kind {
             Kind::Seconds => " seconds",
             Kind::Percent => " percent",
-            Kind::Bytes | Kind::Count | Kind::Switch | Kind::Word(_) | Kind::Hosts => "",
+            Kind::Bytes | Kind::Count | Kind::Switch | Kind::Keyword(_) | Kind::Hosts => "",
         }
     }
 
@@ -470,13 +470,13 @@ fn nearest(key: &str) -> Option<&'static str> {
     if key.len() > GUESSED_BYTES_MAX {
         return None;
     }
-    let near = |spec: &Spec| edits(key, spec.key).min(edits(key, spec.short()) + 1);
+    let near = |spec: &Spec| edit_distance(key, spec.key).min(edit_distance(key, spec.short()) + 1);
     let best = TABLE.iter().min_by_key(|spec| near(spec))?;
     (near(best) <= 3 + key.len() / 4).then_some(best.key)
 }
 
 /// Returns the Levenshtein distance between two strings, compared byte by byte.
-fn edits(one: &str, other: &str) -> usize {
+fn edit_distance(one: &str, other: &str) -> usize {
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (at, left) in one.bytes().enumerate() {
         let mut diagonal = row[0];
@@ -498,22 +498,22 @@ mod tests {
     fn every_default_is_in_its_range() {
         for spec in TABLE {
             assert!(spec.parse(spec.default).is_ok(), "{}", spec.key);
-            assert!(spec.sentence.ends_with('.'), "{}", spec.key);
+            assert!(spec.description.ends_with('.'), "{}", spec.key);
         }
         let options = Options::of(&Volume::default());
         assert_eq!(options.ping_timeout_ms, 5_000);
         assert_eq!(options.stall_timeout_ms, 20_000);
         assert_eq!(options.reserve_percent, 1);
         assert_eq!(options.self_heal, SelfHeal::On);
-        assert_eq!(options.favorite_child, Favorite::None);
-        assert_eq!(options.split_unit, Unit::File);
+        assert_eq!(options.favorite_child, FavoriteChildPolicy::None);
+        assert_eq!(options.split_unit, SplitUnit::File);
         assert_eq!(options.io_timeout_ms, None);
         assert_eq!(options.inode_limit, 500_000);
         assert_eq!(options.readdir_memory_bytes, 64 << 20);
     }
 
     #[test]
-    fn what_is_set_is_read() {
+    fn set_values_are_parsed() {
         let mut volume = Volume::default();
         for (key, text) in [
             ("network.ping-timeout", "10s"),
@@ -531,15 +531,15 @@ mod tests {
         assert_eq!(options.ping_timeout_ms, 10_000);
         assert_eq!(options.reserve_percent, 5);
         assert_eq!(options.self_heal, SelfHeal::Off);
-        assert_eq!(options.favorite_child, Favorite::Mtime);
-        assert_eq!(options.split_unit, Unit::Volume);
+        assert_eq!(options.favorite_child, FavoriteChildPolicy::Mtime);
+        assert_eq!(options.split_unit, SplitUnit::Volume);
         assert_eq!(options.io_timeout_ms, Some(120_000));
         assert_eq!(options.readdir_memory_bytes, 128 << 20);
         assert_eq!(options.inode_limit, 500_000);
     }
 
     #[test]
-    fn values_out_of_range_are_refused_with_the_range() {
+    fn invalid_values_are_rejected_with_the_range() {
         for bad in [
             "0",
             "61",
@@ -551,8 +551,8 @@ mod tests {
             "5h",
             "1 2",
         ] {
-            let said = PING_TIMEOUT.parse(bad).unwrap_err().0;
-            assert!(said.contains("1 to 60 seconds"), "{bad}: {said}");
+            let message = PING_TIMEOUT.parse(bad).unwrap_err().0;
+            assert!(message.contains("1 to 60 seconds"), "{bad}: {message}");
         }
         assert!(
             READDIR_MEMORY
@@ -571,12 +571,12 @@ mod tests {
     }
 
     #[test]
-    fn names_are_found_and_guessed() {
+    fn names_are_looked_up_and_typos_get_suggestions() {
         assert_eq!(find("ping-timeout").unwrap().key, "network.ping-timeout");
-        let said = find("network.pingtimeout").unwrap_err().0;
+        let message = find("network.pingtimeout").unwrap_err().0;
         assert!(
-            said.ends_with("Did you mean network.ping-timeout?"),
-            "{said}"
+            message.ends_with("Did you mean network.ping-timeout?"),
+            "{message}"
         );
         assert!(
             find("self-heal-deamon")

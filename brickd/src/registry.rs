@@ -13,27 +13,27 @@
 
 mod catch_up;
 mod claims;
-mod cleared;
 mod connect;
+mod connectivity;
 mod disk;
 mod error;
-mod examine;
+mod generations;
+mod host_names;
 mod identity;
 mod levels;
 mod local_bricks;
 mod log;
-mod machine;
-mod names;
+mod membership;
 mod network;
-mod newer;
 mod node;
 mod pool;
 mod propose;
-mod recall;
+mod rollback_detection;
+mod rollback_gate;
 mod serve;
 mod state;
+mod state_machine;
 mod status;
-mod steward;
 mod transport;
 mod types;
 
@@ -42,7 +42,7 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use mortar_common::wanted::always;
+use mortar_common::cancellation::always;
 use mortar_common::{PeerId, StillWanted};
 use mortar_proto::registry::{Command, Outcome, Peer, View};
 use mortar_proto::wire;
@@ -51,22 +51,22 @@ use tokio::sync::watch;
 
 pub use claims::ClaimsService;
 pub use connect::{CONNECT_TIMEOUT_MS, Connections};
+pub use connectivity::{ANOTHER_PEER, NEW_PEER};
 pub use error::RegistryError;
-pub use examine::{ANOTHER_PEER, NEW_PEER};
+pub use generations::{GenerationStatus, NewerGeneration};
+pub use host_names::has_host_name;
 pub use local_bricks::{LocalBricks, RefusedConnections};
-pub use names::is_called;
-pub use newer::{Newer, Standing};
 pub use node::Timing;
-pub use pool::Invited;
+pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
 pub use state::{BRICKS_MAX, HISTORY_MAX, PEERS_MAX, VOLUMES_MAX, apply, definition};
 
-use cleared::{Cleared, Past};
 use disk::{Disk, Stored};
 use identity::Identity;
-use machine::Applied;
 use node::Node;
+use rollback_gate::{RollbackGate, StartupState};
 use state::State;
+use state_machine::AppliedState;
 use transport::GrpcTransport;
 use types::PoolMeta;
 
@@ -94,13 +94,13 @@ pub struct RegistryConfig {
 #[derive(Clone)]
 pub struct Registry {
     inner: Arc<Inner>,
-    threads: Arc<Threads>,
+    threads: Arc<OwnedRuntime>,
 }
 
 /// Owns the runtime and shuts it down without blocking, so the last handle can be dropped anywhere.
-struct Threads(Option<Runtime>);
+struct OwnedRuntime(Option<Runtime>);
 
-impl Drop for Threads {
+impl Drop for OwnedRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -114,7 +114,7 @@ pub(crate) struct Inner {
     identity: Mutex<Identity>,
     /// Random process id. Distinguishes hosts cloned from one image, which share the identity.
     process: u64,
-    life: RwLock<Life>,
+    instance: RwLock<RaftInstance>,
     connections: Connections,
     /// Dedicated Raft connections, so that heartbeats never queue behind other traffic.
     raft_connections: Connections,
@@ -128,9 +128,9 @@ pub(crate) struct Inner {
 
 /// Storage, applied state and Raft node for this peer's membership in one pool generation.
 #[derive(Clone)]
-struct Life {
+struct RaftInstance {
     disk: Disk,
-    applied: Applied,
+    applied: AppliedState,
     /// `None` if this peer is in no pool.
     node: Option<Arc<Node>>,
 }
@@ -146,7 +146,7 @@ impl Registry {
             .map_err(|error| RegistryError::storage(&config.data_dir, error))?;
         // A lost Raft log must never be recreated under the same peer id.
         let identity = match config.data_dir.join(FILE).exists() {
-            true => Identity::load_or_make(&config.data_dir)?,
+            true => Identity::load_or_create(&config.data_dir)?,
             false => Identity::renew(&config.data_dir)?,
         };
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -156,11 +156,11 @@ impl Registry {
             .build()
             .map_err(RegistryError::stopped)?;
         let handle = runtime.handle().clone();
-        let threads = Arc::new(Threads(Some(runtime)));
-        let inner = on(&handle, Inner::open(config, identity, handle.clone())).await??;
-        handle.spawn(steward::run(Arc::downgrade(&inner)));
+        let threads = Arc::new(OwnedRuntime(Some(runtime)));
+        let inner = run_on(&handle, Inner::open(config, identity, handle.clone())).await??;
+        handle.spawn(membership::run(Arc::downgrade(&inner)));
         handle.spawn(levels::run(Arc::downgrade(&inner)));
-        handle.spawn(newer::run(Arc::downgrade(&inner)));
+        handle.spawn(generations::run(Arc::downgrade(&inner)));
         handle.spawn(claims::run(Arc::downgrade(&inner)));
         Ok(Registry { inner, threads })
     }
@@ -173,26 +173,30 @@ impl Registry {
     /// Returns this peer's applied registry view. Needs no quorum, so it may lag behind the
     /// leader's.
     pub fn view(&self) -> Arc<View> {
-        self.inner.life().applied.view()
+        self.inner.instance().applied.view()
     }
 
     /// Subscribes to registry view updates. Consecutive updates may be coalesced.
     pub fn subscribe(&self) -> watch::Receiver<Arc<View>> {
-        self.inner.life().applied.subscribe()
+        self.inner.instance().applied.subscribe()
     }
 
     /// Returns whether `registry recover` on another peer has superseded this peer's pool
     /// generation. View subscribers are woken when the status changes.
-    pub fn standing(&self) -> Standing {
+    pub fn generation_status(&self) -> GenerationStatus {
         let node = self.inner.node();
-        node.map_or(Standing::Newest, |node| node.standing.get())
+        node.map_or(GenerationStatus::Current, |node| {
+            node.generation_tracker.get()
+        })
     }
 
     /// Returns the ids of peers that run a different generation of this pool after a `registry
     /// recover`, and so must be probed again.
-    pub fn apart(&self) -> BTreeSet<u64> {
+    pub fn peers_in_other_generations(&self) -> BTreeSet<u64> {
         let node = self.inner.node();
-        node.map_or_else(BTreeSet::new, |node| node.standing.apart())
+        node.map_or_else(BTreeSet::new, |node| {
+            node.generation_tracker.peers_in_other_generations()
+        })
     }
 
     /// Returns the number of Raft voters, or 0 during a membership change and outside a pool.
@@ -242,7 +246,7 @@ impl Registry {
     /// false, unless an earlier attempt may already have reached a leader.
     ///
     /// # Errors
-    /// As [`Registry::propose`], and [`RegistryError::NotWanted`] if cancelled.
+    /// As [`Registry::propose`], and [`RegistryError::Cancelled`] if cancelled.
     pub fn propose_while(
         &self,
         command: Command,
@@ -276,7 +280,7 @@ impl Registry {
         F: Future<Output = Result<T, RegistryError>> + Send + 'static,
         W: FnOnce(Arc<Inner>) -> F,
     {
-        on(&self.handle()?, work(Arc::clone(&self.inner))).await?
+        run_on(&self.handle()?, work(Arc::clone(&self.inner))).await?
     }
 
     fn run_blocking<T, F, W>(&self, work: W) -> Result<T, RegistryError>
@@ -285,13 +289,13 @@ impl Registry {
         F: Future<Output = Result<T, RegistryError>> + Send + 'static,
         W: FnOnce(Arc<Inner>) -> F,
     {
-        let (done, told) = std::sync::mpsc::sync_channel(1);
+        let (done, result) = std::sync::mpsc::sync_channel(1);
         let work = work(Arc::clone(&self.inner));
         self.handle()?.spawn(async move {
             // The caller is blocked in `recv` below.
             drop(done.send(work.await));
         });
-        told.recv().map_err(RegistryError::stopped)?
+        result.recv().map_err(RegistryError::stopped)?
     }
 
     fn handle(&self) -> Result<Handle, RegistryError> {
@@ -300,7 +304,7 @@ impl Registry {
     }
 }
 
-async fn on<T: Send + 'static>(
+async fn run_on<T: Send + 'static>(
     handle: &Handle,
     work: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, RegistryError> {
@@ -318,7 +322,7 @@ impl Inner {
             Disk::open(&path).map_err(|error| RegistryError::storage(&path, error))?;
         // Sync the directory: the database must survive a power failure along with its identity.
         std::fs::File::open(&config.data_dir)
-            .and_then(|folder| folder.sync_all())
+            .and_then(|dir| dir.sync_all())
             .map_err(|error| RegistryError::storage(&config.data_dir, error))?;
         let found = stored.pool.clone();
         let peer = identity.peer;
@@ -326,13 +330,13 @@ impl Inner {
             config,
             identity: Mutex::new(identity),
             process: mortar_common::ids::random_id(),
-            life: RwLock::new(Life {
+            instance: RwLock::new(RaftInstance {
                 disk,
-                applied: Applied::default(),
+                applied: AppliedState::default(),
                 node: None,
             }),
             connections: Connections::new(runtime.clone()),
-            raft_connections: Connections::for_ever(runtime),
+            raft_connections: Connections::without_expiry(runtime),
             pool_lock: tokio::sync::Mutex::new(()),
             membership_lock: tokio::sync::Mutex::new(()),
             catch_up: catch_up::CatchUp::default(),
@@ -340,36 +344,39 @@ impl Inner {
         });
         match found {
             Some(pool) if pool.peer == peer => {
-                let life = inner.life();
-                let cleared = Cleared::after(peer, Past::of(&stored));
+                let instance = inner.instance();
+                let gate = RollbackGate::for_restart(peer, StartupState::from_stored(&stored));
                 inner
-                    .take_part(pool, life.disk, life.applied, stored, cleared)
+                    .start_node(pool, instance.disk, instance.applied, stored, gate)
                     .await?;
                 if let Some(node) = inner.node() {
-                    inner.look_into_past_later(&node);
+                    inner.spawn_rollback_check(&node);
                 }
-                inner.finish_founding_later();
+                inner.spawn_finish_bootstrap();
             }
             Some(pool) => {
                 // The identity was lost, so this is a new peer and must not reuse the old peer's
                 // log.
-                tracing::info!("peer identity changed: discarding the Raft log of former peer {:016x}", pool.peer);
-                inner.begin_life(None, State::default()).await?;
+                tracing::info!(
+                    "peer identity changed: discarding the Raft log of former peer {:016x}",
+                    pool.peer
+                );
+                inner.reset_instance(None, State::default()).await?;
             }
             None => {}
         }
         Ok(inner)
     }
 
-    fn life(&self) -> Life {
-        self.life
+    fn instance(&self) -> RaftInstance {
+        self.instance
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
     fn node(&self) -> Option<Arc<Node>> {
-        self.life().node
+        self.instance().node
     }
 
     fn identity(&self) -> Identity {
@@ -390,7 +397,7 @@ impl Inner {
     fn local(&self) -> Peer {
         let identity = self.identity();
         let known = self
-            .life()
+            .instance()
             .applied
             .state()
             .view
@@ -408,15 +415,15 @@ impl Inner {
     }
 
     /// Starts a Raft node from the persisted state `stored` and installs it as the current node.
-    async fn take_part(
+    async fn start_node(
         self: &Arc<Self>,
         pool: PoolMeta,
         disk: Disk,
-        applied: Applied,
+        applied: AppliedState,
         stored: Stored,
-        cleared: Cleared,
+        gate: RollbackGate,
     ) -> Result<(), RegistryError> {
-        let transport = GrpcTransport::new(self, &pool, &cleared);
+        let transport = GrpcTransport::new(self, &pool, &gate);
         let timing = &self.config.timing;
         let node = Node::start(
             pool,
@@ -425,11 +432,11 @@ impl Inner {
             stored,
             applied.clone(),
             Arc::new(transport),
-            cleared,
+            gate,
         )
         .await
         .map_err(|error| RegistryError::storage(&self.file(), error))?;
-        self.set_life(Life {
+        self.set_instance(RaftInstance {
             disk,
             applied,
             node: Some(Arc::new(node)),
@@ -439,50 +446,53 @@ impl Inner {
 
     /// Shuts down the current Raft node, wipes the database and resets the applied state to
     /// `state`. Then starts a new node for `pool`, if given.
-    async fn begin_life(
+    async fn reset_instance(
         self: &Arc<Self>,
         pool: Option<PoolMeta>,
         state: State,
     ) -> Result<(), RegistryError> {
-        let old = self.life();
+        let old = self.instance();
         if let Some(node) = &old.node {
             node.raft.shutdown().await.map_err(RegistryError::stopped)?;
         }
-        let disk = old.disk.begin_life(pool.as_ref()).await;
+        let disk = old.disk.reset(pool.as_ref()).await;
         let disk = disk.map_err(|error| RegistryError::storage(&self.file(), error))?;
-        let applied = old.applied.next(state);
-        self.set_life(Life {
+        let applied = old.applied.successor(state);
+        self.set_instance(RaftInstance {
             disk: disk.clone(),
             applied: applied.clone(),
             node: None,
         });
         match pool {
             Some(pool) => {
-                let (stored, cleared) = (Stored::default(), Cleared::at_once());
-                self.take_part(pool, disk, applied, stored, cleared).await
+                let (stored, gate) = (Stored::default(), RollbackGate::open());
+                self.start_node(pool, disk, applied, stored, gate).await
             }
             None => Ok(()),
         }
     }
 
-    fn set_life(&self, life: Life) {
-        *self.life.write().unwrap_or_else(PoisonError::into_inner) = life;
+    fn set_instance(&self, instance: RaftInstance) {
+        *self
+            .instance
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = instance;
     }
 
     async fn stop(&self) {
         self.stopping.send_replace(true);
-        let _nobody_joins_meanwhile = self.pool_lock.lock().await;
-        let life = self.life();
-        if let Some(node) = &life.node
+        let _pool_guard = self.pool_lock.lock().await;
+        let instance = self.instance();
+        if let Some(node) = &instance.node
             && let Err(error) = node.raft.shutdown().await
         {
             tracing::info!("Raft had already stopped at registry shutdown: {error}");
         }
-        self.set_life(Life {
+        self.set_instance(RaftInstance {
             node: None,
-            ..life.clone()
+            ..instance.clone()
         });
-        if tokio::task::spawn_blocking(move || life.disk.close())
+        if tokio::task::spawn_blocking(move || instance.disk.close())
             .await
             .is_err()
         {

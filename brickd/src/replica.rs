@@ -3,19 +3,19 @@
 //!
 //! [`core`] is a state machine without clock, disk or network access; this module's threads feed it
 //! events and execute its commands. [`plan`] turns a client operation into an ordered change.
-//! [`memory`] holds the sessions, opens, locks and reply cache that every replica keeps.
+//! [`session_state`] holds the sessions, opens, locks and reply cache that every replica keeps.
 //!
 //! Lock order: order lock ([`streams`]), core, session state, heal tracker. The conflict
 //! scheduler's lock is never held together with another lock.
 
-pub mod absent;
 mod background;
 pub mod backup;
-mod beacons;
-mod brick_watch;
+mod brick_health;
 pub mod clients;
 pub mod core;
 mod epochs;
+pub mod heal_tracker;
+mod heartbeats;
 pub mod keys;
 mod ports;
 pub mod primary;
@@ -34,38 +34,38 @@ use mortar_proto::data::{self, Goodbye, link_message};
 use mortar_proto::registry::{Epoch, Limits};
 use tracing::{info, warn};
 
-use self::absent::Absent;
-use self::background::Postponed;
+use self::background::PostponedTasks;
+use self::backup::apply_pool::ApplyPool;
 use self::backup::follow::Follower;
-use self::backup::lanes::Lanes;
 use self::clients::connections::Connections;
-use self::clients::lost_names::LostNames;
-use self::clients::memory::Memory;
+use self::clients::invalidated_dentries::InvalidatedDentries;
+use self::clients::session_state::SessionTable;
 use self::clients::usage::Usage;
-use self::core::{Awaited, Command, Core, Gone, Pairing, RegistryView, Role, Timing};
+use self::core::{Awaited, Command, Core, DeathCause, Pairing, RegistryView, Role, Timing};
+use self::heal_tracker::HealTracker;
 pub use self::ports::Ports;
-use self::primary::begins::Begins;
-use self::primary::debts::Debts;
-use self::primary::gate::Gate;
-use self::primary::healing::Healing;
-pub use self::primary::healing::Moves;
+use self::primary::conflict_scheduler::ConflictScheduler;
+use self::primary::deferred_unlinks::DeferredUnlinks;
+pub use self::primary::heal_driver::BrickMove;
+use self::primary::heal_driver::HealDriver;
 use self::primary::pending::{Pending, Stage};
+use self::primary::placement_hints::PlacementHints;
+use self::primary::rebalance::Rebalancer;
 use self::primary::recover::Tail;
-use self::primary::relocations::Relocations;
-use self::primary::serve::{Holders, Turns};
-pub use self::primary::space::ClosedFor;
-use self::primary::space::Disks;
+use self::primary::serve::{CallbackChannels, KeyedMutex};
+pub use self::primary::space::SelfFenceReason;
+use self::primary::space::SpaceTracker;
 use self::primary::streams::Streams;
-use self::primary::times::SetTime;
-use self::split::{Conflicts, Returning};
+use self::primary::times::ChangeClock;
+use self::split::{Conflicts, MergeWait};
 use crate::brick::{BrickError, HealSource};
-use crate::link::Stop;
+use crate::link::StopFlag;
 
 /// How long a halting replica waits for in-flight client requests to get their replies.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Identity and configuration of a replica, fixed for as long as it runs.
-pub struct Setting {
+pub struct ReplicaSettings {
     /// The id of this replica's brick.
     pub me: BrickId,
     /// The brick's current incarnation.
@@ -77,59 +77,59 @@ pub struct Setting {
     /// The index of the replica set within the volume.
     pub set: u32,
     /// The brick's root directory.
-    pub folder: std::path::PathBuf,
+    pub brick_dir: std::path::PathBuf,
     /// The volume's heartbeat interval, lease duration and timeouts.
     pub timing: Timing,
 }
 
 /// A running replica: one brick in its role as a member of a replica set.
 pub struct Replica {
-    setting: Setting,
+    setting: ReplicaSettings,
     store: Arc<dyn HealSource>,
     ports: Arc<dyn Ports>,
     core: Mutex<Core>,
     /// Signalled after every event that may unblock a waiting request.
-    moved: Signal,
-    memory: Mutex<Memory>,
+    core_changed: Signal,
+    session_state: Mutex<SessionTable>,
     primary_since_ms: AtomicU64,
-    looked_over_ms: AtomicU64,
-    gate: Gate,
+    sessions_checked_ms: AtomicU64,
+    scheduler: ConflictScheduler,
     pending: Pending,
     streams: Streams,
     connections: Connections,
-    absent: Absent,
-    turns: Turns<(u64, u32)>,
-    moves: Turns<Gfid>,
-    lost_names: LostNames,
-    holders: Holders,
-    lanes: Lanes,
+    heal_tracker: HealTracker,
+    slot_locks: KeyedMutex<(u64, u32)>,
+    object_locks: KeyedMutex<Gfid>,
+    invalidated_dentries: InvalidatedDentries,
+    callbacks: CallbackChannels,
+    apply_pool: ApplyPool,
     tail: Tail,
     follower: Follower,
-    healing: Healing,
+    heal_driver: HealDriver,
     /// The running or most recent scrub. Never locked together with another lock.
     scrub: Mutex<Option<Arc<crate::heal::scrub::Scrub>>>,
     bad_blocks: primary::scrub::BadBlocks,
     damaged: primary::scrub::DamagedFiles,
     conflicts: Conflicts,
     /// Never locked together with another lock.
-    returning: Mutex<Returning>,
+    merge_wait: Mutex<MergeWait>,
     /// The epoch in which a merge last started reading this replica's standalone changes.
-    read_epoch: AtomicU64,
-    postponed: Postponed,
-    times: Mutex<SetTime>,
+    merge_read_epoch: AtomicU64,
+    postponed: PostponedTasks,
+    change_clock: Mutex<ChangeClock>,
     /// For each partner replica, the id of the newest state query that it has replied to.
-    answered_queries: Mutex<HashMap<BrickId, u64>>,
+    last_query_replies: Mutex<HashMap<BrickId, u64>>,
     /// The newest epoch submitted to disk. The lock serializes stores, so the stored epoch never
     /// regresses.
     stored_epoch: Mutex<u64>,
     /// The highest change number that `.mortar/volume` records as durable on this replica.
     recorded_sync: AtomicU64,
-    disks: Disks,
+    space: SpaceTracker,
     /// The volume's limits, which a replacement brick may lower. Never locked together with another
     /// lock.
     limits: Mutex<Limits>,
-    begins: Begins,
-    debts: Debts,
+    placement_hints: PlacementHints,
+    deferred_unlinks: DeferredUnlinks,
     quarantine: primary::quarantine::Quarantine,
     /// Maps slots to replica sets; `None` in a volume with one replica set. No other lock is
     /// acquired while this one is held.
@@ -138,8 +138,8 @@ pub struct Replica {
     /// Locked before `layout`.
     newest_create: primary::serve::NewestCreate,
     usage: Usage,
-    relocations: Relocations,
-    stop: Arc<Stop>,
+    relocations: Rebalancer,
+    stop: Arc<StopFlag>,
 }
 
 /// Returns `CLOCK_BOOTTIME` in milliseconds. This clock is monotonic and keeps running during
@@ -154,7 +154,7 @@ impl Replica {
     /// role from the brick's stored state, the registry `view` (if one is available yet) and its
     /// partners.
     pub fn start(
-        setting: Setting,
+        setting: ReplicaSettings,
         limits: Limits,
         store: Arc<dyn HealSource>,
         ports: Arc<dyn Ports>,
@@ -171,49 +171,49 @@ impl Replica {
             now_ms(),
         );
         let names = Arc::clone(&ports);
-        let absent = Absent::new(Arc::clone(&store), setting.me, &setting.folder)
+        let absent = HealTracker::new(Arc::clone(&store), setting.me, &setting.brick_dir)
             .with_names(move |brick| names.name_of(brick));
         let replica = Arc::new(Replica {
             core: Mutex::new(core),
-            moved: Signal::default(),
-            memory: Mutex::default(),
+            core_changed: Signal::default(),
+            session_state: Mutex::default(),
             primary_since_ms: AtomicU64::new(0),
-            looked_over_ms: AtomicU64::new(0),
-            gate: Gate::default(),
+            sessions_checked_ms: AtomicU64::new(0),
+            scheduler: ConflictScheduler::default(),
             pending: Pending::default(),
             streams: Streams::default(),
-            absent,
-            turns: Turns::default(),
-            moves: Turns::default(),
-            lost_names: LostNames::default(),
-            holders: Holders::default(),
+            heal_tracker: absent,
+            slot_locks: KeyedMutex::default(),
+            object_locks: KeyedMutex::default(),
+            invalidated_dentries: InvalidatedDentries::default(),
+            callbacks: CallbackChannels::default(),
             connections: Connections::default(),
-            lanes: Lanes::start(&setting.volume_name),
+            apply_pool: ApplyPool::start(&setting.volume_name),
             tail: Tail::default(),
             follower: Follower::default(),
-            healing: Healing::default(),
+            heal_driver: HealDriver::default(),
             scrub: Mutex::default(),
             bad_blocks: Default::default(),
             damaged: Default::default(),
             conflicts: Conflicts::default(),
-            returning: Mutex::default(),
-            read_epoch: AtomicU64::new(0),
-            postponed: Postponed::default(),
-            times: Mutex::default(),
-            answered_queries: Mutex::default(),
+            merge_wait: Mutex::default(),
+            merge_read_epoch: AtomicU64::new(0),
+            postponed: PostponedTasks::default(),
+            change_clock: Mutex::default(),
+            last_query_replies: Mutex::default(),
             stored_epoch: Mutex::new(stored.epoch.as_ref().map_or(0, |epoch| epoch.number)),
             recorded_sync: AtomicU64::new(stored.synced),
-            disks: Disks::default(),
+            space: SpaceTracker::default(),
             limits: Mutex::new(limits),
-            begins: Begins::default(),
-            debts: Debts::default(),
+            placement_hints: PlacementHints::default(),
+            deferred_unlinks: DeferredUnlinks::default(),
             quarantine: Default::default(),
             layout: Mutex::default(),
             layout_version: AtomicU64::new(0),
             newest_create: Default::default(),
             usage: Usage::default(),
-            relocations: Relocations::default(),
-            stop: Arc::new(Stop::default()),
+            relocations: Rebalancer::default(),
+            stop: Arc::new(StopFlag::default()),
             setting,
             store,
             ports,
@@ -223,13 +223,13 @@ impl Replica {
         if let Some(view) = view {
             commands.extend(replica.lock_core().view(view, now_ms()));
         }
-        replica.run(commands);
+        replica.run_commands(commands);
         timers::start(&replica);
         replica
     }
 
     /// Returns the replica's identity and fixed configuration.
-    pub fn setting(&self) -> &Setting {
+    pub fn setting(&self) -> &ReplicaSettings {
         &self.setting
     }
 
@@ -244,7 +244,7 @@ impl Replica {
     ///
     /// If the registry does not know the awaited brick, which can happen after `registry recover`,
     /// the text includes the command to continue without that brick.
-    pub fn why_it_waits(&self, awaited: Awaited) -> (CopyReason, String) {
+    pub fn describe_wait(&self, awaited: Awaited) -> (CopyReason, String) {
         let name_of = |brick| self.ports.name_of(brick);
         let known = |brick: &BrickId| self.ports.bricks().contains(brick);
         match awaited.brick() {
@@ -252,7 +252,7 @@ impl Replica {
                 let (volume, me) = (&self.setting.volume_name, name_of(self.setting.me));
                 let unknown =
                     format!("a brick that the registry does not know (any more), {brick}");
-                let waits = awaited.words(&unknown);
+                let waits = awaited.describe(&unknown);
                 let words = format!(
                     "{waits}. If that brick is permanently lost, run 'mortar volume heal \
                      {volume} split-brain source-brick {me}' to continue with this brick's data"
@@ -261,7 +261,7 @@ impl Replica {
             }
             brick => {
                 let name = brick.map(name_of).unwrap_or_default();
-                (CopyReason::ReasonOther, awaited.words(&name))
+                (CopyReason::ReasonOther, awaited.describe(&name))
             }
         }
     }
@@ -274,13 +274,13 @@ impl Replica {
     /// Returns whether any session has object `gfid` open. Always `true` while sessions are still
     /// reclaiming their opens on a new primary.
     pub fn is_open(&self, gfid: Gfid) -> bool {
-        self.lock_memory().is_open(gfid)
+        self.lock_session_state().is_open(gfid)
     }
 
     /// Returns whether this replica is primary and has orphans (unlinked files) that it expects to
     /// free soon, without any client closing them first.
     pub fn frees_soon(&self) -> bool {
-        self.role().0 == Role::Primary && self.lock_memory().frees_soon()
+        self.role().0 == Role::Primary && self.lock_session_state().frees_soon()
     }
 
     /// Returns the highest known change number, and the number up to which all in-sync replicas are
@@ -292,7 +292,7 @@ impl Replica {
 
     /// Passes an updated registry view to the core state machine and executes the resulting
     /// commands.
-    pub fn view(self: &Arc<Self>, view: RegistryView) {
+    pub fn on_registry_view(self: &Arc<Self>, view: RegistryView) {
         self.event(|core, now| core.view(view, now));
     }
 
@@ -311,7 +311,7 @@ impl Replica {
         }
         drop(known);
         if self.layout_version.swap(version, Ordering::AcqRel) != version {
-            self.moved.notify_all();
+            self.core_changed.notify_all();
         }
     }
 
@@ -329,26 +329,36 @@ impl Replica {
     ///
     /// Only that thread reports to the core that the stream is down or up. Reporting it down from
     /// here would leave the core waiting for a reconnect of a stream that never broke.
-    pub fn unreachable(&self, brick: BrickId) {
-        self.streams.shut(brick);
+    pub fn on_peer_unreachable(&self, brick: BrickId) {
+        self.streams.disconnect(brick);
     }
 
     /// Notifies the core state machine that `incarnation` of the partner replica `brick` is proven
     /// dead; `gone` is the cause.
-    pub fn gone(self: &Arc<Self>, brick: BrickId, incarnation: Incarnation, gone: Gone) {
-        self.event(|core, now| core.gone(brick, incarnation, gone, now));
+    pub fn on_replica_gone(
+        self: &Arc<Self>,
+        brick: BrickId,
+        incarnation: Incarnation,
+        gone: DeathCause,
+    ) {
+        self.event(|core, now| core.on_replica_gone(brick, incarnation, gone, now));
     }
 
     /// Notifies the core state machine that the brickd `process` that hosted the partner replica
     /// `brick` is proven dead; `gone` is the cause.
-    pub fn process_gone(self: &Arc<Self>, brick: BrickId, process: Incarnation, gone: Gone) {
-        self.event(|core, now| core.process_gone(brick, process, gone, now));
+    pub fn on_process_gone(
+        self: &Arc<Self>,
+        brick: BrickId,
+        process: Incarnation,
+        gone: DeathCause,
+    ) {
+        self.event(|core, now| core.on_process_gone(brick, process, gone, now));
     }
 
     /// Makes this replica the authoritative one on the administrator's request (`volume start V
     /// force BRICK`).
-    pub fn trust(self: &Arc<Self>) {
-        self.event(|core, now| core.operator_trusts_me(now));
+    pub fn choose_as_survivor(self: &Arc<Self>) {
+        self.event(|core, now| core.choose_as_survivor(now));
     }
 
     /// Stops serving requests and proposing epochs, and closes all streams and connections.
@@ -360,18 +370,18 @@ impl Replica {
     /// continues standalone on the goodbye, and two epochs with the same number would be a
     /// split-brain.
     pub fn halt(self: &Arc<Self>) {
-        self.connections.shut(ANSWERED_WITHIN);
+        self.connections.shut(DRAIN_TIMEOUT);
         self.stop.stop();
         self.event(|core, now| core.stop(now));
         self.streams.close_all();
-        self.follower.shut();
+        self.follower.disconnect();
         self.connections.close_all();
     }
 
     /// Completes a clean shutdown after [`Replica::halt`]: stops the apply threads, syncs the brick
     /// and persists the partners' sync progress. Failures are only logged.
     pub fn finish_stop(&self) {
-        self.lanes.stop();
+        self.apply_pool.stop();
         if let Err(error) = self.store.sync_all() {
             warn!(%error, "cannot sync the brick at shutdown");
             return;
@@ -392,26 +402,26 @@ impl Replica {
     /// time, then executes the returned commands outside the lock.
     fn event(self: &Arc<Self>, happened: impl FnOnce(&mut Core, u64) -> Vec<Command>) {
         let commands = happened(&mut self.lock_core(), now_ms());
-        self.run(commands);
+        self.run_commands(commands);
     }
 
     /// Executes the core's `commands` in order, then wakes the threads that wait for a core state
     /// change.
-    fn run(self: &Arc<Self>, commands: Vec<Command>) {
+    fn run_commands(self: &Arc<Self>, commands: Vec<Command>) {
         if commands.is_empty() {
             return;
         }
         for command in commands {
-            self.carry_out(command);
+            self.execute_command(command);
         }
-        self.moved.notify_all();
+        self.core_changed.notify_all();
     }
 
-    fn carry_out(self: &Arc<Self>, command: Command) {
+    fn execute_command(self: &Arc<Self>, command: Command) {
         match command {
             Command::Apply(number) => self.pending.advance(number, Stage::MayApply),
-            Command::Answer(number) => {
-                self.pending.advance(number, Stage::MayAnswer);
+            Command::Reply(number) => {
+                self.pending.advance(number, Stage::MayReply);
             }
             Command::Abandon(numbers) => {
                 for number in numbers {
@@ -426,47 +436,56 @@ impl Replica {
                 self.open_stream(to, incarnation, joined);
             }
             Command::CloseStream(to) => self.close_stream(to),
-            Command::Beacon { to, sent } => self.ports.send(to, self.beacon(to, sent)),
-            Command::AnswerBeacon { to, sent } => self.ports.send(to, self.beacon_answer(to, sent)),
-            Command::Query(to) => self.ports.send(to, self.query(to)),
+            Command::Heartbeat { to, sent } => self.ports.send(to, self.build_heartbeat(to, sent)),
+            Command::HeartbeatReply { to, sent } => {
+                self.ports.send(to, self.build_heartbeat_reply(to, sent))
+            }
+            Command::Query(to) => self.ports.send(to, self.build_state_query(to)),
             Command::ReadRegistry => self.in_background("registry-read", |replica| {
                 if let Some(view) = replica.ports.read_registry() {
-                    replica.view(view);
+                    replica.on_registry_view(view);
                 }
             }),
             Command::Propose { .. } if self.stop.is_stopped() => {}
-            Command::Propose { expect, next, lone } => {
+            Command::Propose {
+                expect,
+                next,
+                unregistered_ancestors: lone,
+            } => {
                 self.in_background("propose", move |replica| {
                     let outcome = replica.propose(expect, &next, &lone);
-                    replica.event(|core, now| core.proposed(expect, outcome, now));
+                    replica.event(|core, now| core.on_proposal_outcome(expect, outcome, now));
                 });
             }
             Command::Store {
                 epoch,
                 history,
-                alone,
+                standalone: alone,
             } => self.store_epoch(epoch, history, alone),
-            Command::Mark {
+            Command::MarkDirty {
                 brick,
                 incarnation,
                 epoch,
-                unanswered,
+                unacked: unanswered,
             } => {
-                let went_out = self.went_out(brick, incarnation, epoch);
-                self.mark(brick, went_out, &unanswered);
+                let went_out = self.eviction_record(brick, incarnation, epoch);
+                self.log_missed_changes(brick, went_out, &unanswered);
             }
-            Command::Doubt {
+            Command::SuspectDivergence {
                 brick,
                 epoch,
                 cleared_by,
             } => {
-                if let Err(failure) = self.absent.doubt(brick, epoch, cleared_by) {
+                if let Err(failure) = self
+                    .heal_tracker
+                    .suspect_divergence(brick, epoch, cleared_by)
+                {
                     self.disk_failed(&failure);
                 }
             }
             Command::StartHeal(brick) => self.start_heal(brick),
             Command::StopHeal(brick) => self.stop_heal(brick),
-            Command::SendTable(brick) => self.send_table(brick),
+            Command::SendSessionState(brick) => self.transfer_session_state(brick),
             Command::Recover => self.in_background("recover", |replica| replica.recover()),
             Command::RoleChanged(role) => self.role_changed(&role),
         }
@@ -485,19 +504,27 @@ impl Replica {
         match role {
             Role::Stopped(_) if self.stop.is_stopped() => info!(volume, brick, "halted"),
             Role::Split | Role::Stopped(_) => {
-                warn!(volume, brick, epoch = number, ?role, "replica is fenced and does not serve clients");
+                warn!(
+                    volume,
+                    brick,
+                    epoch = number,
+                    ?role,
+                    "replica is fenced and does not serve clients"
+                );
             }
             _ => info!(volume, brick, epoch = number, in_sync, ?role, "role"),
         }
-        let last = self.newest_number();
-        let (absent, life) = (&self.absent, self.setting.incarnation);
-        if let Err(failure) = absent.in_role(role, &epoch, life, last, &self.ports.bricks()) {
+        let last = self.newest_change_number();
+        let (absent, incarnation) = (&self.heal_tracker, self.setting.incarnation);
+        if let Err(failure) =
+            absent.on_role_change(role, &epoch, incarnation, last, &self.ports.bricks())
+        {
             return self.disk_failed(&failure);
         }
-        self.conflicts.forget();
+        self.conflicts.invalidate();
         // Notify this host's replicas of the volume's other sets, so that objects referenced from
         // this side of a partition are never served by the other side.
-        self.ports.tell_siblings();
+        self.ports.notify_siblings();
         if *role == Role::Primary {
             self.begin_as_primary();
         }
@@ -511,7 +538,7 @@ impl Replica {
 
     /// Reads the pairing state of this host's replicas of the volume's other sets and passes it to
     /// the core state machine.
-    pub fn look_at_siblings(self: &Arc<Self>) {
+    pub fn refresh_siblings(self: &Arc<Self>) {
         let siblings = self.ports.siblings();
         self.event(|core, now| core.siblings(siblings, now));
     }
@@ -525,7 +552,7 @@ impl Replica {
         );
         // The first failure determines whether the brick restarts automatically.
         if !matches!(self.role().0, Role::Stopped(_)) {
-            self.disks.closes(failure);
+            self.space.closes(failure);
         }
         self.event(|core, now| core.disk_failed(reason, now));
         // Send a goodbye so that the partners need not wait for the heartbeat timeout.
@@ -548,26 +575,28 @@ impl Replica {
         self.core.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_session_state(&self) -> MutexGuard<'_, SessionTable> {
+        self.session_state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Blocks until the core's state changes or `time` elapses.
-    fn wait_for_move(&self, time: Duration) {
+    fn wait_for_core_change(&self, time: Duration) {
         let core = self.lock_core();
-        drop(self.moved.wait_timeout(core, time));
+        drop(self.core_changed.wait_timeout(core, time));
     }
 
     fn next_time(&self) -> data::Time {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         let now_ns = since.map_or(0, |since| since.as_nanos() as i128);
-        lock(&self.times).next(now_ns)
+        lock(&self.change_clock).next(now_ns)
     }
 
     /// Records the timestamp of a replicated change, so that the next timestamp assigned by this
     /// replica is later.
-    fn saw_time(&self, time: data::Time) {
-        lock(&self.times).saw(time);
+    fn observe_change_time(&self, time: data::Time) {
+        lock(&self.change_clock).observe(time);
     }
 }
 

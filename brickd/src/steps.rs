@@ -2,7 +2,7 @@
 //!
 //! Ordering constraints, dirty records for offline replicas, replies to retransmitted requests and
 //! split-brain conflict checks are all derived from it. A new kind of change needs one entry in
-//! [`facts`], which the compiler enforces.
+//! [`step_info`], which the compiler enforces.
 
 use std::ops::Range;
 
@@ -13,17 +13,17 @@ use mortar_proto::data::{
 };
 
 /// Range end that stands for the end of the file, whatever its size.
-pub const TO_THE_END: u64 = u64::MAX;
+pub const END_OF_FILE: u64 = u64::MAX;
 /// Maximum number of effects of one step, reached by a rename.
 const EFFECTS_MAX: usize = 8;
 /// Inodes that a new object may consume: its own and occasionally a handle bucket directory.
-pub const NEW_OBJECT: u64 = 2;
+pub const INODES_PER_OBJECT: u64 = 2;
 
 /// The category of a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StepKind {
     /// Creates, removes or renames directory entries.
-    Names,
+    Namespace,
     /// Changes mode, owner, timestamps, size or xattrs.
     Attributes,
     /// Writes data carried in the change's payload.
@@ -63,7 +63,7 @@ pub enum Effect<'a> {
         after: Option<Gfid>,
     },
     /// Creates the object.
-    Makes(Gfid),
+    Creates(Gfid),
     /// Changes the object's size, owner, mode or xattrs.
     Changes(Gfid),
     /// Links or renames the object; only its ctime and link count change.
@@ -82,7 +82,7 @@ pub enum Effect<'a> {
     Syncs(Gfid),
     /// Updates the timestamps of the directory in which clients see an entry that is stored in a
     /// pointer directory.
-    Shows(Gfid),
+    TouchesVisibleParent(Gfid),
     /// Requires the object to exist.
     Needs(Gfid),
     /// Moves a directory to another parent.
@@ -90,7 +90,7 @@ pub enum Effect<'a> {
     /// Opens the object for the given session.
     Opens(SessionId, Gfid),
     /// Opens the object for the session that requested the change.
-    OpensForItself,
+    OpensForRequester,
     /// Closes the object for the given session.
     Closes(SessionId, Gfid),
     /// Acquires or releases the given session's locks on the object.
@@ -101,7 +101,7 @@ pub enum Effect<'a> {
 
 /// The result of a step, as reported to the client that requested it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Told {
+pub struct StepOutcome {
     /// The object that the step applied to.
     pub gfid: Option<Gfid>,
     /// Offset of the written data.
@@ -116,202 +116,202 @@ pub struct Told {
 
 /// The properties and effects of a step.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Facts<'a> {
+pub struct StepInfo<'a> {
     /// Name of the operation, used in messages.
     pub verb: &'static str,
     /// The category of the step.
     pub kind: StepKind,
     /// The result for the client; `None` for steps that no client requests.
-    pub told: Option<Told>,
+    pub outcome: Option<StepOutcome>,
     /// Disk space and inodes that the step may consume.
-    pub takes: DiskSpace,
+    pub space_needed: DiskSpace,
     effects: [Option<Effect<'a>>; EFFECTS_MAX],
 }
 
 /// Returns the category, effects, client-visible result and space requirement of `step`.
-pub fn facts(step: &Step) -> Facts<'_> {
-    let of = Facts::new;
+pub fn step_info(step: &Step) -> StepInfo<'_> {
+    let of = StepInfo::new;
     match step {
         Step::Create(step) => create(step),
-        Step::Link(step) => of("link", StepKind::Names)
-            .about(step.gfid)
-            .name(step.parent, &step.name, None, step.gfid)
+        Step::Link(step) => of("link", StepKind::Namespace)
+            .with_outcome(step.gfid)
+            .with_entry(step.parent, &step.name, None, step.gfid)
             .with(step.gfid, Effect::Renames)
-            .with(step.shown_in, Effect::Shows),
-        Step::Unlink(step) => of("unlink", StepKind::Names)
-            .about(step.gfid)
-            .name(step.parent, &step.name, step.gfid, None)
+            .with(step.shown_in, Effect::TouchesVisibleParent),
+        Step::Unlink(step) => of("unlink", StepKind::Namespace)
+            .with_outcome(step.gfid)
+            .with_entry(step.parent, &step.name, step.gfid, None)
             .with(step.gfid, Effect::Unlinks)
-            .with(step.shown_in, Effect::Shows),
-        Step::Rmdir(step) => of("rmdir", StepKind::Names)
-            .about(step.gfid)
-            .name(step.parent, &step.name, step.gfid, None)
+            .with(step.shown_in, Effect::TouchesVisibleParent),
+        Step::Rmdir(step) => of("rmdir", StepKind::Namespace)
+            .with_outcome(step.gfid)
+            .with_entry(step.parent, &step.name, step.gfid, None)
             .with(step.gfid, Effect::Removes),
         Step::Rename(step) => rename(step),
         Step::Setattr(step) => set_attr(step),
         Step::Write(step) => {
             let len = u64::from(step.len);
             of("write", StepKind::Write { sync: step.sync })
-                .wrote(step.gfid, step.offset, len)
-                .taking(len, 0)
+                .with_write(step.gfid, step.offset, len)
+                .with_space(len, 0)
         }
         Step::Fallocate(step) => fallocate(step),
         Step::CopyRange(step) => of("copy_file_range", StepKind::Ranges)
             .with(step.from, |from| {
                 Effect::Reads(from, span(step.from_offset, step.len))
             })
-            .wrote(step.to, step.to_offset, step.len)
-            .taking(step.len, 0),
+            .with_write(step.to, step.to_offset, step.len)
+            .with_space(step.len, 0),
         Step::Setxattr(step) => of("setxattr", StepKind::Attributes)
-            .about(step.gfid)
+            .with_outcome(step.gfid)
             .with(step.gfid, Effect::Changes),
         Step::Removexattr(step) => of("removexattr", StepKind::Attributes)
-            .about(step.gfid)
+            .with_outcome(step.gfid)
             .with(step.gfid, Effect::Changes),
         Step::Fsync(step) => of("fsync", StepKind::Fsync)
-            .about(step.gfid)
+            .with_outcome(step.gfid)
             .with(step.gfid, Effect::Syncs),
         Step::TakeOver(step) => of("adopt migrated file", StepKind::Attributes)
-            .about(step.object.and_then(|object| object.gfid))
+            .with_outcome(step.object.and_then(|object| object.gfid))
             .with(step.object.and_then(|object| object.gfid), Effect::Changes),
         Step::Free(step) => of("free", StepKind::Free).with(step.gfid, Effect::Frees),
         Step::SessionOpen(step) => of("open session", StepKind::Memory)
-            .about(None)
+            .with_outcome(None)
             .and(Effect::Session(SessionId(step.session))),
         Step::SessionEnd(step) => {
             of("end session", StepKind::Memory).and(Effect::Session(SessionId(step.session)))
         }
         Step::Open(step) => of("open", StepKind::Open)
-            .about(step.gfid)
+            .with_outcome(step.gfid)
             .with(step.gfid, |gfid| {
                 Effect::Opens(SessionId(step.session), gfid)
             }),
         Step::Release(step) => of("release", StepKind::Open)
-            .about(step.gfid)
+            .with_outcome(step.gfid)
             .with(step.gfid, |gfid| {
                 Effect::Closes(SessionId(step.session), gfid)
             }),
         Step::Lock(step) => {
             let session = SessionId(step.lock.map_or(0, |lock| lock.session));
             of("lock", StepKind::Memory)
-                .about(step.gfid)
+                .with_outcome(step.gfid)
                 .with(step.gfid, |gfid| Effect::Locks(session, gfid))
         }
         Step::Settled(step) => {
             let lost_name = step.lost_name.as_ref().and_then(|lost| lost.gfid);
-            let mut facts = of("settle", StepKind::Memory).with(lost_name, Effect::Needs);
-            facts.told = Some(Told {
+            let mut info = of("settle", StepKind::Memory).with(lost_name, Effect::Needs);
+            info.outcome = Some(StepOutcome {
                 gfid: step.gfid,
                 errno: step.errno,
-                ..Told::default()
+                ..StepOutcome::default()
             });
-            facts
+            info
         }
         Step::HealObject(step) => of("heal", StepKind::Heal)
             .with(step.object.and_then(|object| object.gfid), Effect::Changes)
-            .taking(0, NEW_OBJECT),
+            .with_space(0, INODES_PER_OBJECT),
         Step::HealData(step) => {
             let bytes = if step.hole { 0 } else { step.len };
             of("heal data of", StepKind::Heal)
                 .with(step.gfid, Effect::Changes)
-                .bytes(step.gfid, span(step.offset, step.len))
-                .taking(bytes, 0)
+                .with_written_range(step.gfid, span(step.offset, step.len))
+                .with_space(bytes, 0)
         }
         Step::HealName(step) => heal_name(step),
         Step::Sync(_) => of("sync", StepKind::Sync),
     }
 }
 
-fn create(step: &CreateStep) -> Facts<'_> {
-    let facts = Facts::new("create", StepKind::Names);
-    let facts = match step.name.is_empty() {
-        true => facts.with(step.parent, Effect::Needs),
-        false => facts.name(step.parent, &step.name, None, step.gfid),
+fn create(step: &CreateStep) -> StepInfo<'_> {
+    let info = StepInfo::new("create", StepKind::Namespace);
+    let info = match step.name.is_empty() {
+        true => info.with(step.parent, Effect::Needs),
+        false => info.with_entry(step.parent, &step.name, None, step.gfid),
     };
-    let mut facts = facts
-        .with(step.gfid, Effect::Makes)
-        .with(step.shown_in, Effect::Shows)
+    let mut info = info
+        .with(step.gfid, Effect::Creates)
+        .with(step.shown_in, Effect::TouchesVisibleParent)
         .with(step.gfid.filter(|_| step.opened_by != 0), |gfid| {
             Effect::Opens(SessionId(step.opened_by), gfid)
         })
         .opening(step.open)
-        .taking(0, NEW_OBJECT);
-    facts.told = Some(Told {
+        .with_space(0, INODES_PER_OBJECT);
+    info.outcome = Some(StepOutcome {
         gfid: step.gfid,
         created: true,
-        ..Told::default()
+        ..StepOutcome::default()
     });
-    facts
+    info
 }
 
-fn rename(step: &RenameStep) -> Facts<'_> {
+fn rename(step: &RenameStep) -> StepInfo<'_> {
     let (moved, replaced) = (step.gfid, step.replaced);
     let is_exchange = step.how() == RenameMode::RenameExchange;
     let (left, of_replaced): (_, fn(Gfid) -> Effect<'static>) = match is_exchange {
         true => (replaced, Effect::Renames),
         false => (step.whiteout, Effect::Removes),
     };
-    let facts = Facts::new("rename", StepKind::Names)
-        .about(moved)
-        .name(step.from_parent, &step.from_name, moved, left)
-        .name(step.to_parent, &step.to_name, replaced, moved)
+    let info = StepInfo::new("rename", StepKind::Namespace)
+        .with_outcome(moved)
+        .with_entry(step.from_parent, &step.from_name, moved, left)
+        .with_entry(step.to_parent, &step.to_name, replaced, moved)
         .with(moved, Effect::Renames)
         .with(replaced, of_replaced)
-        .with(step.whiteout, Effect::Makes)
-        .with(step.from_shown_in, Effect::Shows)
-        .with(step.to_shown_in, Effect::Shows);
+        .with(step.whiteout, Effect::Creates)
+        .with(step.from_shown_in, Effect::TouchesVisibleParent)
+        .with(step.to_shown_in, Effect::TouchesVisibleParent);
     match step.moves_directory {
-        true => facts.and(Effect::MovesDirectory),
-        false => facts,
+        true => info.and(Effect::MovesDirectory),
+        false => info,
     }
 }
 
-fn set_attr(step: &SetAttrStep) -> Facts<'_> {
-    let facts = Facts::new("setattr", StepKind::Attributes)
-        .about(step.gfid)
+fn set_attr(step: &SetAttrStep) -> StepInfo<'_> {
+    let info = StepInfo::new("setattr", StepKind::Attributes)
+        .with_outcome(step.gfid)
         .with(step.gfid, Effect::Changes)
         .opening(step.open);
     match step.size {
-        Some(size) => facts.bytes(step.gfid, size..TO_THE_END),
-        None => facts,
+        Some(size) => info.with_written_range(step.gfid, size..END_OF_FILE),
+        None => info,
     }
 }
 
-fn fallocate(step: &FallocateStep) -> Facts<'_> {
-    let facts = Facts::new("fallocate", StepKind::Ranges)
-        .about(step.gfid)
+fn fallocate(step: &FallocateStep) -> StepInfo<'_> {
+    let info = StepInfo::new("fallocate", StepKind::Ranges)
+        .with_outcome(step.gfid)
         .with(step.gfid, Effect::Changes);
     if step.lose {
-        return facts.bytes(step.gfid, span(step.offset, step.len));
+        return info.with_written_range(step.gfid, span(step.offset, step.len));
     }
-    let facts = match moved_by_fallocate(step.mode, step.offset, step.len) {
-        Some(range) => facts.bytes(step.gfid, range),
-        None => facts,
+    let info = match range_changed_by_fallocate(step.mode, step.offset, step.len) {
+        Some(range) => info.with_written_range(step.gfid, range),
+        None => info,
     };
     match step.mode & libc::FALLOC_FL_PUNCH_HOLE as u32 {
-        0 => facts.taking(step.len, 0),
-        _ => facts,
+        0 => info.with_space(step.len, 0),
+        _ => info,
     }
 }
 
-fn heal_name(step: &HealNameStep) -> Facts<'_> {
-    let facts = Facts::new("heal entry", StepKind::Heal)
-        .name(step.parent, &step.name, None, step.gfid)
+fn heal_name(step: &HealNameStep) -> StepInfo<'_> {
+    let info = StepInfo::new("heal entry", StepKind::Heal)
+        .with_entry(step.parent, &step.name, None, step.gfid)
         .with(step.gfid, Effect::Renames);
     match step.directory {
-        true => facts.and(Effect::MovesDirectory),
-        false => facts,
+        true => info.and(Effect::MovesDirectory),
+        false => info,
     }
 }
 
-impl<'a> Facts<'a> {
+impl<'a> StepInfo<'a> {
     /// Returns all effects of the step.
     pub fn effects(&self) -> impl Iterator<Item = &Effect<'a>> {
         self.effects.iter().flatten()
     }
 
     /// Returns whether the step creates, removes or replaces an entry in `directory`.
-    pub fn names_in(&self, directory: Gfid) -> bool {
+    pub fn changes_entry_in(&self, directory: Gfid) -> bool {
         let is_there =
             |it: &Effect<'_>| matches!(it, Effect::Name { parent, .. } if *parent == directory);
         self.effects().any(is_there)
@@ -333,19 +333,19 @@ impl<'a> Facts<'a> {
     }
 
     fn new(verb: &'static str, kind: StepKind) -> Self {
-        Facts {
+        StepInfo {
             verb,
             kind,
-            told: None,
-            takes: DiskSpace::default(),
+            outcome: None,
+            space_needed: DiskSpace::default(),
             effects: [const { None }; EFFECTS_MAX],
         }
     }
 
-    fn about(mut self, gfid: Option<Gfid>) -> Self {
-        self.told = Some(Told {
+    fn with_outcome(mut self, gfid: Option<Gfid>) -> Self {
+        self.outcome = Some(StepOutcome {
             gfid,
-            ..Told::default()
+            ..StepOutcome::default()
         });
         self
     }
@@ -366,7 +366,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    fn name(
+    fn with_entry(
         self,
         parent: Option<Gfid>,
         name: &'a [u8],
@@ -383,33 +383,33 @@ impl<'a> Facts<'a> {
 
     fn opening(self, opens: bool) -> Self {
         match opens {
-            true => self.and(Effect::OpensForItself),
+            true => self.and(Effect::OpensForRequester),
             false => self,
         }
     }
 
-    fn bytes(self, gfid: Option<Gfid>, range: Range<u64>) -> Self {
+    fn with_written_range(self, gfid: Option<Gfid>, range: Range<u64>) -> Self {
         match range.is_empty() {
             true => self,
             false => self.with(gfid, |gfid| Effect::Writes(gfid, range)),
         }
     }
 
-    fn wrote(self, gfid: Option<Gfid>, offset: u64, len: u64) -> Self {
-        let mut facts = self
+    fn with_write(self, gfid: Option<Gfid>, offset: u64, len: u64) -> Self {
+        let mut info = self
             .with(gfid, Effect::Changes)
-            .bytes(gfid, span(offset, len));
-        facts.told = Some(Told {
+            .with_written_range(gfid, span(offset, len));
+        info.outcome = Some(StepOutcome {
             gfid,
             offset,
             count: len,
-            ..Told::default()
+            ..StepOutcome::default()
         });
-        facts
+        info
     }
 
-    fn taking(mut self, bytes: u64, objects: u64) -> Self {
-        self.takes = DiskSpace { bytes, objects };
+    fn with_space(mut self, bytes: u64, objects: u64) -> Self {
+        self.space_needed = DiskSpace { bytes, objects };
         self
     }
 }
@@ -417,13 +417,13 @@ impl<'a> Facts<'a> {
 /// Returns the byte range whose content a fallocate with `mode` changes: `None` for plain
 /// preallocation, the given range for punching or zeroing, and everything from `offset` on for
 /// modes that shift data or are unknown.
-fn moved_by_fallocate(mode: u32, offset: u64, len: u64) -> Option<Range<u64>> {
+fn range_changed_by_fallocate(mode: u32, offset: u64, len: u64) -> Option<Range<u64>> {
     let in_place = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) as u32;
     let keep_size = libc::FALLOC_FL_KEEP_SIZE as u32;
     match mode & !keep_size {
         0 => None,
         changed if changed & !in_place == 0 => Some(span(offset, len)),
-        _ => Some(offset..TO_THE_END),
+        _ => Some(offset..END_OF_FILE),
     }
 }
 
@@ -433,7 +433,7 @@ fn span(offset: u64, len: u64) -> Range<u64> {
 
 /// Returns the category of `step`.
 pub fn kind_of(step: &Step) -> StepKind {
-    facts(step).kind
+    step_info(step).kind
 }
 
 /// Returns whether `step` affects only in-memory state (sessions, opens, locks, reply cache) and
@@ -441,7 +441,7 @@ pub fn kind_of(step: &Step) -> StepKind {
 pub fn is_memory_only(step: &Step) -> bool {
     match kind_of(step) {
         StepKind::Open | StepKind::Memory => true,
-        StepKind::Names
+        StepKind::Namespace
         | StepKind::Attributes
         | StepKind::Write { .. }
         | StepKind::Ranges
@@ -458,7 +458,7 @@ pub fn is_heal(change: &Change) -> bool {
     match change.step.as_ref().map(kind_of) {
         Some(StepKind::Heal | StepKind::Sync) => true,
         Some(
-            StepKind::Names
+            StepKind::Namespace
             | StepKind::Attributes
             | StepKind::Write { .. }
             | StepKind::Ranges
@@ -530,7 +530,7 @@ pub fn is_durable(change: &Change) -> bool {
         Some(StepKind::Fsync) => true,
         Some(StepKind::Write { sync }) => sync,
         Some(
-            StepKind::Names
+            StepKind::Namespace
             | StepKind::Attributes
             | StepKind::Ranges
             | StepKind::Free
@@ -548,9 +548,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fallocate_changes_its_range_or_all_behind_it_or_nothing() {
+    fn fallocate_changes_its_range_or_the_file_tail_or_nothing() {
         let here = Some(10..15);
-        let behind = Some(10..TO_THE_END);
+        let behind = Some(10..END_OF_FILE);
         for (mode, changed) in [
             (0, None),
             (libc::FALLOC_FL_KEEP_SIZE, None),
@@ -562,13 +562,17 @@ mod tests {
             (libc::FALLOC_FL_COLLAPSE_RANGE, behind.clone()),
             (libc::FALLOC_FL_INSERT_RANGE, behind),
         ] {
-            assert_eq!(moved_by_fallocate(mode as u32, 10, 5), changed, "{mode}");
+            assert_eq!(
+                range_changed_by_fallocate(mode as u32, 10, 5),
+                changed,
+                "{mode}"
+            );
         }
     }
 
     /// A rename is the step with the most effects.
     #[test]
-    fn a_rename_has_room_for_all_that_it_does() {
+    fn all_effects_of_a_rename_fit() {
         let [moved, replaced, whiteout] = [5, 6, 7].map(|lo| Some(Gfid { hi: 0, lo }));
         let step = Step::Rename(RenameStep {
             from_parent: Some(Gfid::SPLIT),
@@ -579,10 +583,10 @@ mod tests {
             moves_directory: true,
             ..Default::default()
         });
-        let facts = facts(&step);
-        assert_eq!(facts.effects().count(), 6);
-        assert!(facts.effects().any(|it| *it == Effect::MovesDirectory));
-        assert!(facts.names_in(Gfid::ROOT) && facts.names_in(Gfid::SPLIT));
-        assert!(facts.moves_out_of(Gfid::SPLIT) && !facts.moves_out_of(Gfid::ROOT));
+        let info = step_info(&step);
+        assert_eq!(info.effects().count(), 6);
+        assert!(info.effects().any(|it| *it == Effect::MovesDirectory));
+        assert!(info.changes_entry_in(Gfid::ROOT) && info.changes_entry_in(Gfid::SPLIT));
+        assert!(info.moves_out_of(Gfid::SPLIT) && !info.moves_out_of(Gfid::ROOT));
     }
 }

@@ -20,31 +20,31 @@ use tokio::sync::Mutex;
 
 use crate::admin::AdminService;
 use crate::registry::{LocalBricks, Registry};
-use metrics::{Copy, Host};
+use metrics::{BrickMetrics, HostMetrics};
 
 /// The OpenMetrics content type, which Prometheus requests and parses.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// How long `/pool.json` is cached for all viewers, because each refresh queries every peer.
-const SAME_PICTURE: Duration = Duration::from_millis(1500);
+const OVERVIEW_TTL: Duration = Duration::from_millis(1500);
 /// The Content-Security-Policy. The page shows user-chosen names, so only its own script may run.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 #[derive(Clone)]
-struct Source {
+struct MetricsSource {
     registry: Registry,
     local: Arc<dyn LocalBricks>,
 }
 
 /// Returns the router for `/metrics`, which serves this host's metrics to any client.
-pub fn figures(registry: Registry, local: Arc<dyn LocalBricks>) -> Router {
+pub fn metrics_router(registry: Registry, local: Arc<dyn LocalBricks>) -> Router {
     Router::new()
-        .route("/metrics", get(tell_metrics))
-        .with_state(Source { registry, local })
+        .route("/metrics", get(serve_metrics))
+        .with_state(MetricsSource { registry, local })
 }
 
 /// Returns the router for the status page: its static files and `/pool.json`.
-pub fn page(admin: AdminService) -> Router {
+pub fn page_router(admin: AdminService) -> Router {
     let file = |kind, text| get(move || async move { ([(header::CONTENT_TYPE, kind)], text) });
     let html = "text/html; charset=utf-8";
     let script = "text/javascript; charset=utf-8";
@@ -53,9 +53,9 @@ pub fn page(admin: AdminService) -> Router {
         .route("/", file(html, include_str!("web/page.html")))
         .route("/page.js", file(script, include_str!("web/page.js")))
         .route("/page.css", file(style, include_str!("web/page.css")))
-        .route("/pool.json", get(tell_pool))
-        .layer(axum::middleware::map_response(secure))
-        .with_state(Pictures {
+        .route("/pool.json", get(serve_pool_json))
+        .layer(axum::middleware::map_response(add_security_headers))
+        .with_state(OverviewCache {
             admin,
             last: Arc::default(),
         })
@@ -70,10 +70,10 @@ pub async fn only_http2(request: Request, next: Next) -> Response {
     }
 }
 
-async fn secure(mut response: Response) -> Response {
+async fn add_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     for (name, value) in [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CSP),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-store"),
@@ -84,18 +84,18 @@ async fn secure(mut response: Response) -> Response {
 }
 
 #[derive(Clone)]
-struct Pictures {
+struct OverviewCache {
     admin: AdminService,
     last: Arc<Mutex<Option<(Instant, String)>>>,
 }
 
-async fn tell_pool(State(pictures): State<Pictures>) -> Response {
-    let mut last = pictures.last.lock().await;
+async fn serve_pool_json(State(cache): State<OverviewCache>) -> Response {
+    let mut last = cache.last.lock().await;
     let known = last.as_ref();
-    let text = match known.filter(|(made, _)| made.elapsed() < SAME_PICTURE) {
+    let text = match known.filter(|(cached_at, _)| cached_at.elapsed() < OVERVIEW_TTL) {
         Some((_, text)) => text.clone(),
         None => {
-            let text = pool::to_json(&pictures.admin.picture().await).to_string();
+            let text = pool::to_json(&cache.admin.pool_overview().await).to_string();
             *last = Some((Instant::now(), text.clone()));
             text
         }
@@ -103,22 +103,24 @@ async fn tell_pool(State(pictures): State<Pictures>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }
 
-async fn tell_metrics(State(source): State<Source>) -> Response {
+async fn serve_metrics(State(source): State<MetricsSource>) -> Response {
     let members = source.registry.status().await.unwrap_or_default().members;
     // Querying the disks for free space may block.
-    let text = tokio::task::spawn_blocking(move || metrics::text(&source.look(&members))).await;
+    let text =
+        tokio::task::spawn_blocking(move || metrics::encode_metrics(&source.collect(&members)))
+            .await;
     match text {
         Ok(Ok(text)) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
         Ok(Err(_)) | Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
-impl Source {
+impl MetricsSource {
     /// Collects the current metric values of this host and its bricks. `members` are the registry's
     /// Raft members, used for the peer and quorum gauges.
-    fn look(&self, members: &[RegistryMember]) -> Host {
+    fn collect(&self, members: &[RegistryMember]) -> HostMetrics {
         let view = self.registry.view();
-        let mut copies = Vec::new();
+        let mut bricks = Vec::new();
         for volume in view.volumes.values() {
             let request = VolumeHealRequest {
                 volume: volume.name.clone(),
@@ -128,7 +130,7 @@ impl Source {
             let heals = self.local.heal(&request).bricks;
             for state in self.local.states(&volume.name) {
                 let heal = heals.iter().find(|heal| heal.path == state.path);
-                copies.push(Copy {
+                bricks.push(BrickMetrics {
                     volume: volume.name.clone(),
                     is_started: volume.status() == VolumeStatus::VolumeStarted,
                     set: volume.set_of(state.id),
@@ -138,13 +140,13 @@ impl Source {
             }
         }
         let voters = || members.iter().filter(|member| member.voter);
-        Host {
+        HostMetrics {
             peers_up: members.iter().filter(|member| member.reachable).count(),
             has_quorum: 2 * voters().filter(|voter| voter.reachable).count() > voters().count(),
             refused_connections: self.local.refused_connections().total,
             name: self.registry.local().host,
             peers: view.peers.len(),
-            copies,
+            bricks,
         }
     }
 }

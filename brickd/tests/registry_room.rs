@@ -2,17 +2,20 @@
 //! process, because it keeps the disk busy and measures memory.
 
 #[path = "registry/fixture.rs"]
-#[allow(dead_code, reason = "the fixture is shared with the other registry tests")]
+#[allow(
+    dead_code,
+    reason = "the fixture is shared with the other registry tests"
+)]
 mod fixture;
 
 use std::path::Path;
 
 use brickd::registry::Timing;
-use fixture::{agree, create, end, option, pool, slow, wait};
+use fixture::{create, kill_all, option, pool, slow, wait, wait_for_convergence};
 
 const CHANGES: usize = 10_000;
 /// Number of concurrent changes, as from several admin scripts.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 /// Upper bound on the database size with compaction working.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 const MEMORY_BYTES_MAX: u64 = 64 << 20;
@@ -41,9 +44,9 @@ async fn ten_thousand_changes_leave_disk_and_memory_small() {
         .await
         .unwrap();
     let before = memory_bytes();
-    for batch in 0..CHANGES.div_ceil(AT_ONCE) {
-        let asks = (0..AT_ONCE).map(|number| {
-            let value = format!("{}", batch * AT_ONCE + number);
+    for batch in 0..CHANGES.div_ceil(CONCURRENCY) {
+        let proposals = (0..CONCURRENCY).map(|number| {
+            let value = format!("{}", batch * CONCURRENCY + number);
             let registry = hosts[number % 2].registry.clone();
             async move {
                 // A busy machine may need more than one try.
@@ -53,10 +56,10 @@ async fn ten_thousand_changes_leave_disk_and_memory_small() {
                 outcome.await.refusal
             }
         });
-        let refusals = futures::future::join_all(asks).await;
+        let refusals = futures::future::join_all(proposals).await;
         assert!(refusals.iter().all(String::is_empty), "{refusals:?}");
     }
-    agree(&hosts).await;
+    wait_for_convergence(&hosts).await;
     let grown = memory_bytes().saturating_sub(before);
     let kept = slow().snapshot_every + Timing::default().log_kept;
     for host in &hosts {
@@ -71,5 +74,5 @@ async fn ten_thousand_changes_leave_disk_and_memory_small() {
         assert!(bytes < FILE_BYTES_MAX, "the file has {bytes} bytes");
     }
     assert!(grown < MEMORY_BYTES_MAX, "memory grew by {grown} bytes");
-    end(hosts).await;
+    kill_all(hosts).await;
 }

@@ -24,9 +24,9 @@ const DRIVER: &str = "/sys/devices/system/cpu/cpuidle/current_driver";
 /// Number of requests per burst. The clock is read once per burst.
 const BURST: u64 = 32;
 /// The host is busy if a burst completes within this time.
-const BURST_WITHIN: Duration = Duration::from_millis(100);
+const BUSY_WINDOW: Duration = Duration::from_millis(100);
 /// The host is no longer busy if less than a burst arrives within this time.
-const QUIET: Duration = Duration::from_millis(250);
+const IDLE_WINDOW: Duration = Duration::from_millis(250);
 
 /// The wakeup latency allowed for this host's idle CPUs while requests arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -45,68 +45,71 @@ impl FromStr for CpuLatency {
         match text {
             "low" => Ok(CpuLatency::Low),
             "any" => Ok(CpuLatency::Any),
-            _ => Err(format!("invalid CPU latency '{}': expected low or any", text.escape_debug())),
+            _ => Err(format!(
+                "invalid CPU latency '{}': expected low or any",
+                text.escape_debug()
+            )),
         }
     }
 }
 
-static OF_PROCESS: Demand = Demand::new(DEVICE);
+static PROCESS_QOS: QosRequest = QosRequest::new(DEVICE);
 
 /// Sets whether this process may limit CPU wakeup latency while it is busy. The default is
 /// [`CpuLatency::Low`], which allows it.
-pub fn allow(latency: CpuLatency) {
-    let is_forbidden = latency == CpuLatency::Any;
-    OF_PROCESS
-        .is_forbidden
-        .store(is_forbidden, Ordering::Relaxed);
+pub fn set_policy(latency: CpuLatency) {
+    let is_disabled = latency == CpuLatency::Any;
+    PROCESS_QOS
+        .is_disabled
+        .store(is_disabled, Ordering::Relaxed);
 }
 
 /// Counts a file system request, and limits CPU wakeup latency once the request rate is high.
 /// Usually costs one atomic increment.
-pub fn request_came() {
-    OF_PROCESS.request_came();
+pub fn count_request() {
+    PROCESS_QOS.count_request();
 }
 
 /// The state of a process's PM QoS request.
-struct Demand {
+struct QosRequest {
     device: &'static str,
     requests: AtomicU64,
     /// Set if the limit is disabled, or if the device could not be opened, so that it is not
     /// retried.
-    is_forbidden: AtomicBool,
+    is_disabled: AtomicBool,
     is_held: AtomicBool,
     /// When the last burst completed.
     last_burst: Mutex<Option<Instant>>,
 }
 
-impl Demand {
+impl QosRequest {
     const fn new(device: &'static str) -> Self {
-        Demand {
+        QosRequest {
             device,
             requests: AtomicU64::new(0),
-            is_forbidden: AtomicBool::new(false),
+            is_disabled: AtomicBool::new(false),
             is_held: AtomicBool::new(false),
             last_burst: Mutex::new(None),
         }
     }
 
-    fn request_came(&'static self) {
+    fn count_request(&'static self) {
         let before = self.requests.fetch_add(1, Ordering::Relaxed);
         if before % BURST == BURST - 1
             && !self.is_held.load(Ordering::Relaxed)
-            && !self.is_forbidden.load(Ordering::Relaxed)
+            && !self.is_disabled.load(Ordering::Relaxed)
         {
-            self.burst_came();
+            self.on_burst();
         }
     }
 
-    fn burst_came(&'static self) {
+    fn on_burst(&'static self) {
         let now = Instant::now();
         let mut last = self
             .last_burst
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let is_busy = last.is_some_and(|last| now - last < BURST_WITHIN);
+        let is_busy = last.is_some_and(|last| now - last < BUSY_WINDOW);
         *last = Some(now);
         if is_busy && !self.is_held.swap(true, Ordering::Relaxed) {
             let thread = std::thread::Builder::new().name("cpu-latency".to_owned());
@@ -119,13 +122,13 @@ impl Demand {
     /// Holds the PM QoS latency limit, and returns when the request rate drops or the limit is
     /// disabled.
     fn hold(&self) {
-        match ask(self.device) {
+        match open_with_limit(self.device) {
             Ok(_held) => {
                 let mut seen = self.requests.load(Ordering::Relaxed);
                 loop {
-                    std::thread::sleep(QUIET);
+                    std::thread::sleep(IDLE_WINDOW);
                     let now = self.requests.load(Ordering::Relaxed);
-                    if now - seen < BURST || self.is_forbidden.load(Ordering::Relaxed) {
+                    if now - seen < BURST || self.is_disabled.load(Ordering::Relaxed) {
                         break;
                     }
                     seen = now;
@@ -133,10 +136,13 @@ impl Demand {
             }
             Err(error) => {
                 if error.kind() != ErrorKind::NotFound {
-                    tracing::info!("cannot limit CPU wakeup latency, so deep idle states stay enabled: {}: \
-                         {error}", self.device);
+                    tracing::info!(
+                        "cannot limit CPU wakeup latency, so deep idle states stay enabled: {}: \
+                         {error}",
+                        self.device
+                    );
                 }
-                self.is_forbidden.store(true, Ordering::Relaxed);
+                self.is_disabled.store(true, Ordering::Relaxed);
             }
         }
         self.is_held.store(false, Ordering::Relaxed);
@@ -145,7 +151,7 @@ impl Demand {
 
 /// Opens the PM QoS device and writes the wakeup latency limit, which applies until the returned
 /// file is closed.
-fn ask(device: &str) -> std::io::Result<File> {
+fn open_with_limit(device: &str) -> std::io::Result<File> {
     let mut file = File::options().write(true).open(Path::new(device))?;
     file.write_all(limit_us_hex().as_bytes())?;
     Ok(file)
@@ -168,47 +174,50 @@ fn limit_us_hex() -> &'static str {
 mod tests {
     use super::*;
 
-    fn demand_on(path: &Path) -> &'static Demand {
+    fn qos_request_on(path: &Path) -> &'static QosRequest {
         let path = path.to_str().unwrap().to_owned().leak();
-        Box::leak(Box::new(Demand::new(path)))
+        Box::leak(Box::new(QosRequest::new(path)))
     }
 
     fn until(what: &str, holds: impl Fn() -> bool) {
-        let give_up = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         while !holds() {
-            assert!(Instant::now() < give_up, "{what}");
+            assert!(Instant::now() < deadline, "{what}");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
     #[test]
-    fn it_is_asked_for_while_requests_come_and_no_longer() {
+    fn limit_is_held_only_while_requests_arrive() {
         let device = std::env::temp_dir().join(format!("cpu-latency-{}", std::process::id()));
         std::fs::write(&device, "").unwrap();
-        let demand = demand_on(&device);
+        let qos = qos_request_on(&device);
         for _ in 0..BURST {
-            demand.request_came();
+            qos.count_request();
         }
-        assert!(!demand.is_held.load(Ordering::Relaxed), "held after a single burst");
+        assert!(
+            !qos.is_held.load(Ordering::Relaxed),
+            "held after a single burst"
+        );
         until("the limit is never held", || {
-            demand.request_came();
-            demand.is_held.load(Ordering::Relaxed)
+            qos.count_request();
+            qos.is_held.load(Ordering::Relaxed)
         });
         until("the limit is never written", || {
             std::fs::read_to_string(&device).unwrap() == limit_us_hex()
         });
         until("the limit is never released", || {
-            !demand.is_held.load(Ordering::Relaxed)
+            !qos.is_held.load(Ordering::Relaxed)
         });
         std::fs::remove_file(&device).unwrap();
     }
 
     #[test]
-    fn a_host_without_the_device_is_asked_once() {
-        let demand = demand_on(Path::new("/nonexistent/cpu-latency"));
+    fn missing_device_is_not_retried() {
+        let qos = qos_request_on(Path::new("/nonexistent/cpu-latency"));
         until("the missing device is retried", || {
-            demand.request_came();
-            demand.is_forbidden.load(Ordering::Relaxed)
+            qos.count_request();
+            qos.is_disabled.load(Ordering::Relaxed)
         });
     }
 }

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_errno_survives_the_wire() {
+    fn errno_round_trips() {
         for errno in 1..134 {
             let error = FsError::from_errno(errno);
             assert!(error.errno() == errno || error == FsError::Io, "{errno}");

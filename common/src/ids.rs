@@ -54,23 +54,23 @@ impl Gfid {
     /// The directory [`crate::name::SPLIT_DIR`], in volumes that have one.
     pub const SPLIT: Gfid = Gfid { hi: 0, lo: 2 };
 
-    /// A replica set's directory [`crate::name::AWAY_DIR`], which holds the objects whose directory
+    /// A replica set's directory [`crate::name::REMOTE_DIR`], which holds the objects whose directory
     /// entry is in another set.
-    pub const AWAY: Gfid = Gfid { hi: 0, lo: 3 };
+    pub const REMOTE: Gfid = Gfid { hi: 0, lo: 3 };
     /// A replica set's directory [`crate::name::POINTERS_DIR`], with one subdirectory for each
     /// directory that contains pointers.
     pub const POINTERS: Gfid = Gfid { hi: 0, lo: 4 };
 
     /// The subdirectory of [`Gfid::POINTERS`] that holds the intents of renames to another replica
     /// set.
-    pub const LEAVING: Gfid = Gfid { hi: 1, lo: 9 };
+    pub const RENAME_INTENTS: Gfid = Gfid { hi: 1, lo: 9 };
     /// The subdirectory of [`Gfid::POINTERS`] that stages pointers about to replace an existing
     /// entry.
-    pub const ARRIVING: Gfid = Gfid { hi: 1, lo: 13 };
+    pub const STAGED_POINTERS: Gfid = Gfid { hi: 1, lo: 13 };
 
     /// The subdirectory of [`Gfid::POINTERS`] that holds forwarding records, for migrated objects
     /// whose directory entry is in another replica set.
-    pub const GIVEN: Gfid = Gfid { hi: 1, lo: 17 };
+    pub const FORWARDING: Gfid = Gfid { hi: 1, lo: 17 };
 
     /// Returns whether every replica set has its own directory with this id, as for the root and
     /// the internal directories in it. Clients see the one in the first set.
@@ -94,10 +94,10 @@ impl Gfid {
     /// Derives the gfid of a pointer to this object. `request` makes it distinct from the pointers
     /// that other requests create.
     pub fn pointer(self, request: u64) -> Gfid {
-        let unlike = request.rotate_left(32) ^ self.lo;
+        let mixed = request.rotate_left(32) ^ self.lo;
         Gfid {
             hi: self.hi.max(1),
-            lo: unlike & !KIND_MASK | KIND_POINTER,
+            lo: mixed & !KIND_MASK | KIND_POINTER,
         }
     }
 
@@ -171,14 +171,14 @@ pub struct ParseIdError(String);
 
 /// Generates gfids with strictly increasing timestamps.
 #[derive(Debug, Default)]
-pub struct GfidMaker {
+pub struct GfidGenerator {
     last_clock_us: AtomicU64,
     /// Added to the wall clock so that timestamps are not earlier than the latest layout's
     /// cut-over.
     offset_us: AtomicU64,
 }
 
-impl GfidMaker {
+impl GfidGenerator {
     /// Returns the current wall-clock time as a gfid timestamp: µs since 1970, truncated to 50
     /// bits.
     pub fn clock_us() -> u64 {
@@ -188,7 +188,7 @@ impl GfidMaker {
 
     /// Generates a gfid in `slot` for a single-set volume. The gfid is flagged so that its slot
     /// does not determine its replica set.
-    pub fn make(&self, slot: Slot) -> Gfid {
+    pub fn generate(&self, slot: Slot) -> Gfid {
         let now_us = Self::clock_us() + self.offset_us.load(Ordering::Relaxed);
         let clock_us = self
             .last_clock_us
@@ -202,7 +202,7 @@ impl GfidMaker {
     /// Generates a gfid that belongs to the replica set that currently owns `slot`. If this host's
     /// clock is behind the layout's cut-over, the timestamp is advanced so that no earlier layout
     /// applies.
-    pub fn make_in(&self, layout: &Layout, slot: Slot) -> Gfid {
+    pub fn generate_in(&self, layout: &Layout, slot: Slot) -> Gfid {
         if let Some(cut_over_us) = layout.cut_over_us() {
             let now_us = Self::clock_us();
             if is_before(now_us, cut_over_us) {
@@ -210,15 +210,15 @@ impl GfidMaker {
                 self.offset_us.fetch_max(behind_us, Ordering::Relaxed);
             }
         }
-        self.make_placed(slot)
+        self.generate_placed(slot)
     }
 
     /// Generates a gfid in `slot`, flagged so that the slot determines the object's replica set.
-    pub fn make_placed(&self, slot: Slot) -> Gfid {
-        let made = self.make(slot);
+    pub fn generate_placed(&self, slot: Slot) -> Gfid {
+        let gfid = self.generate(slot);
         Gfid {
-            lo: (made.lo & !KIND_MASK).max(KIND_MASK + 1),
-            ..made
+            lo: (gfid.lo & !KIND_MASK).max(KIND_MASK + 1),
+            ..gfid
         }
     }
 }
@@ -270,13 +270,13 @@ impl Incarnation {
     ///
     /// The upper bits are those of the process. Proof of a process's death therefore covers exactly
     /// its bricks' incarnations, even if it arrives after the next process has been seen.
-    pub fn of_start(process: Incarnation, nth: u32) -> Incarnation {
+    pub fn for_brick_start(process: Incarnation, nth: u32) -> Incarnation {
         let count = u64::from(nth) & ((1 << STARTS_BITS) - 1);
         Incarnation(process.0 >> STARTS_BITS << STARTS_BITS | count)
     }
 
     /// Returns whether this brick incarnation was started by the brickd incarnation `process`.
-    pub fn is_of(self, process: Incarnation) -> bool {
+    pub fn belongs_to(self, process: Incarnation) -> bool {
         self.0 >> STARTS_BITS == process.0 >> STARTS_BITS
     }
 }
@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gfid_keeps_its_parts_and_its_text() {
+    fn gfid_round_trips_through_bytes_and_text() {
         let gfid = Gfid::new(Slot::new(16383), 1_700_000_000_000_000, 0xdead_beef);
         assert_eq!(gfid.slot().get(), 16383);
         assert_eq!(gfid.clock_us(), 1_700_000_000_000_000 & CLOCK_MASK);
@@ -354,11 +354,11 @@ mod tests {
     }
 
     #[test]
-    fn a_maker_never_repeats_its_clock() {
-        let maker = GfidMaker::default();
+    fn generator_never_repeats_a_timestamp() {
+        let generator = GfidGenerator::default();
         let mut last = 0;
         for _ in 0..1000 {
-            let clock = maker.make(Slot::new(5)).clock_us();
+            let clock = generator.generate(Slot::new(5)).clock_us();
             assert!(clock > last);
             last = clock;
         }

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_the_hosts_and_capabilities_are_not() {
+    fn security_labels_are_host_local_but_capabilities_are_not() {
         for label in ["selinux", "SMACK64", "SMACK64EXEC", "ima", "evm", "bpf.x"] {
             assert!(is_host_label(format!("security.{label}").as_bytes()));
         }

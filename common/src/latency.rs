@@ -78,7 +78,7 @@ struct Histogram {
 
 /// A snapshot of the latency histogram of one operation kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Times {
+pub struct LatencySnapshot {
     /// The operation kind.
     pub kind: OperationKind,
     /// The number of operations per bucket; see [`BOUNDS_US`].
@@ -91,7 +91,7 @@ pub struct Times {
 
 impl Latencies {
     /// Adds one operation that lasted `took` to the histogram of `kind`.
-    pub fn note(&self, kind: OperationKind, took: Duration) {
+    pub fn record(&self, kind: OperationKind, took: Duration) {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let histogram = &self.0[kind as usize];
         let bucket = BOUNDS_US.partition_point(|bound| *bound < took_us);
@@ -101,10 +101,10 @@ impl Latencies {
     }
 
     /// Returns a snapshot of the histogram of each operation kind that has occurred at least once.
-    pub fn times(&self) -> Vec<Times> {
+    pub fn snapshot(&self) -> Vec<LatencySnapshot> {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let times = OperationKind::ALL.iter().zip(&self.0);
-        let times = times.map(|(kind, histogram)| Times {
+        let times = times.map(|(kind, histogram)| LatencySnapshot {
             kind: *kind,
             buckets: histogram.buckets.iter().map(of).collect(),
             total_us: of(&histogram.total_us),
@@ -121,12 +121,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_operation_is_in_the_bucket_of_its_time() {
+    fn operations_are_counted_in_the_bucket_of_their_latency() {
         let latencies = Latencies::default();
         for took_us in [0, 100, 101, 250, 20_000_000] {
-            latencies.note(OperationKind::Read, Duration::from_micros(took_us));
+            latencies.record(OperationKind::Read, Duration::from_micros(took_us));
         }
-        let [read] = &latencies.times()[..] else {
+        let [read] = &latencies.snapshot()[..] else {
             panic!("expected exactly one operation kind")
         };
         assert_eq!(

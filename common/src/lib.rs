@@ -1,27 +1,27 @@
 //! Types and helpers shared by all of Mortar: ids, placement, names, errors, logging, and
 //! process-level host settings.
 //!
-//! This crate accesses neither the network nor bricks. It reads a clock only in [`ids::GfidMaker`]
+//! This crate accesses neither the network nor bricks. It reads a clock only in [`ids::GfidGenerator`]
 //! and [`cpu_latency`].
 
+pub mod boolean;
+pub mod cancellation;
 pub mod cpu_latency;
 pub mod errors;
 pub mod ids;
 pub mod labels;
 pub mod latency;
 pub mod logging;
-pub mod lookup;
 pub mod name;
+pub mod nss;
 pub mod placement;
 pub mod pointer;
 pub mod private;
 pub mod signal;
-pub mod switch;
-pub mod wanted;
 
+pub use cancellation::StillWanted;
 pub use cpu_latency::CpuLatency;
 pub use errors::FsError;
 pub use ids::{BrickId, Gfid, Incarnation, PeerId, PoolId, SessionId, VolumeId};
 pub use pointer::Pointer;
 pub use signal::Signal;
-pub use wanted::StillWanted;

@@ -50,10 +50,10 @@ struct LogFile {
 
 impl LogFile {
     fn open(path: &Path) -> Result<LogFile, String> {
-        let words = |error| format!("cannot write to the log file {}: {error}", path.display());
+        let describe = |error| format!("cannot write to the log file {}: {error}", path.display());
         // A daemon changes its working directory after it starts.
-        let path = std::path::absolute(path).map_err(words)?;
-        let file = RwLock::new(Arc::new(append_to(&path).map_err(words)?));
+        let path = std::path::absolute(path).map_err(describe)?;
+        let file = RwLock::new(Arc::new(append_to(&path).map_err(describe)?));
         Ok(LogFile { path, file })
     }
 
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_was_moved_away_is_begun_anew() {
+    fn rotated_log_is_recreated_on_reopen() {
         let name = format!("mortar-log-{}", std::process::id());
         let (path, moved) = (
             std::env::temp_dir().join(&name),

@@ -15,7 +15,7 @@ pub const SPLIT_DIR: &str = ".split-brain";
 /// Name prefix of the hidden directory in a brick's root that holds objects whose directory entry
 /// is in another replica set. The set's index follows, so that the contents of all bricks can be
 /// copied into one directory.
-pub const AWAY_DIR: &str = ".mortar-set-";
+pub const REMOTE_DIR: &str = ".mortar-set-";
 /// The hidden directory in a brick's root that holds pointers to objects in other replica sets.
 pub const POINTERS_DIR: &str = ".mortar-pointers";
 
@@ -26,7 +26,7 @@ pub const QUARANTINE_DIR: &str = ".mortar-quarantine-";
 /// Returns whether `name` is reserved for Mortar's internal directories in the root of a multi-set
 /// volume.
 pub fn is_reserved(name: &[u8]) -> bool {
-    let prefixes = [AWAY_DIR, POINTERS_DIR, QUARANTINE_DIR];
+    let prefixes = [REMOTE_DIR, POINTERS_DIR, QUARANTINE_DIR];
     prefixes
         .iter()
         .any(|prefix| name.starts_with(prefix.as_bytes()))
@@ -49,7 +49,7 @@ pub fn check_entry_name(name: &[u8]) -> Result<(), FsError> {
 }
 
 /// Returns an error message if `name` is not a valid volume name, or `None` if it is valid.
-pub fn volume_name_refusal(name: &str) -> Option<String> {
+pub fn volume_name_error(name: &str) -> Option<String> {
     if name.is_empty() {
         return Some("a volume name cannot be empty".to_owned());
     }
@@ -60,7 +60,9 @@ pub fn volume_name_refusal(name: &str) -> Option<String> {
         ));
     }
     if name == "all" {
-        return Some("'all' is reserved to mean every volume and cannot be used as a volume name".to_owned());
+        return Some(
+            "'all' is reserved to mean every volume and cannot be used as a volume name".to_owned(),
+        );
     }
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     if !name.chars().all(plain) || name.starts_with('-') {
@@ -89,10 +91,10 @@ mod tests {
 
     #[test]
     fn volume_names() {
-        assert!(volume_name_refusal("v01").is_none());
-        assert!(volume_name_refusal("").is_some());
-        assert!(volume_name_refusal(&"v".repeat(300)).is_some());
-        assert!(volume_name_refusal("a/b").is_some());
-        assert!(volume_name_refusal("all").is_some());
+        assert!(volume_name_error("v01").is_none());
+        assert!(volume_name_error("").is_some());
+        assert!(volume_name_error(&"v".repeat(300)).is_some());
+        assert!(volume_name_error("a/b").is_some());
+        assert!(volume_name_error("all").is_some());
     }
 }

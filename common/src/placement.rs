@@ -1,14 +1,14 @@
 //! Placement: pure functions that map names and objects to replica sets.
 //!
-//! An object is stored in the set that owns its slot, which is part of its gfid. [`begin`] chooses
+//! An object is stored in the set that owns its slot, which is part of its gfid. [`policy`] chooses
 //! the slot of a new object, and [`even_out`] chooses the slots to move when the sets are unevenly
 //! full.
 
-pub mod begin;
 pub mod even_out;
 mod layout;
+pub mod policy;
 
-pub use layout::{Former, Layout, LayoutError, MISPLACED_MAX, SetIndex, SlotRange};
+pub use layout::{Layout, LayoutError, MISPLACED_MAX, PastLayout, SetIndex, SlotRange};
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -45,13 +45,13 @@ pub fn name_hash(parent: Gfid, name: &[u8]) -> u64 {
 /// Returns the slot of a directory entry: the top 14 bits of its name hash. An rsync temporary name
 /// is hashed as its final name.
 pub fn name_slot(parent: Gfid, name: &[u8]) -> Slot {
-    Slot((name_hash(parent, placed_as(name)) >> 50) as u16)
+    Slot((name_hash(parent, placement_name(name)) >> 50) as u16)
 }
 
 /// Returns the name to hash for placement. An rsync temporary name (`.f.Xy12Ab`) maps to its final
 /// name (`f`), so that the final rename stays within one replica set. Other names are returned
 /// unchanged.
-pub fn placed_as(name: &[u8]) -> &[u8] {
+pub fn placement_name(name: &[u8]) -> &[u8] {
     const SUFFIX: usize = 7; // a dot and six characters
     if name.len() > SUFFIX + 1 && name[0] == b'.' {
         let (stem, suffix) = name.split_at(name.len() - SUFFIX);
@@ -68,9 +68,9 @@ mod tests {
 
     #[test]
     fn a_temporary_name_is_placed_as_the_final_one() {
-        assert_eq!(placed_as(b".f.Xy12Ab"), b"f");
-        assert_eq!(placed_as(b".git"), b".git");
-        assert_eq!(placed_as(b".a.b"), b".a.b");
+        assert_eq!(placement_name(b".f.Xy12Ab"), b"f");
+        assert_eq!(placement_name(b".git"), b".git");
+        assert_eq!(placement_name(b".a.b"), b".a.b");
         assert_eq!(
             name_slot(Gfid::ROOT, b".file.txt.a1B2c3"),
             name_slot(Gfid::ROOT, b"file.txt")

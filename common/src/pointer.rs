@@ -7,7 +7,7 @@ use crate::Gfid;
 use crate::name::{NAME_BYTES_MAX, check_entry_name};
 use crate::placement::SetIndex;
 
-/// The xattr of a pointer whose object has since migrated; see [`Pointer::moved_text`].
+/// The xattr of a pointer whose object has since migrated; see [`Pointer::home_xattr_value`].
 pub const HOME_XATTR: &[u8] = b"trusted.mortar-home";
 
 /// The target of a directory entry whose object is in another replica set.
@@ -18,7 +18,7 @@ pub struct Pointer {
     /// The target's file type, as `S_IFMT` bits.
     pub file_type: u32,
     /// The target's name in the directory [`Gfid::AWAY`] of its home set.
-    pub away: Vec<u8>,
+    pub remote_name: Vec<u8>,
     /// The target's home set, if it differs from the one that the layout assigns.
     pub home: Option<SetIndex>,
 }
@@ -29,26 +29,26 @@ impl Pointer {
     pub fn to_text(&self) -> Vec<u8> {
         let home = self.home.map_or(String::new(), |set| format!("@{}", set.0));
         let mut text = format!("{} {:o}{home} ", self.object, self.file_type).into_bytes();
-        text.extend_from_slice(&self.away);
+        text.extend_from_slice(&self.remote_name);
         text
     }
 
     /// Encodes the value of [`HOME_XATTR`] for a migrated object: the index of its new replica set,
     /// a space, and its name in that set.
-    pub fn moved_text(home: SetIndex, away: &[u8]) -> Vec<u8> {
-        [format!("{} ", home.0).as_bytes(), away].concat()
+    pub fn home_xattr_value(home: SetIndex, remote_name: &[u8]) -> Vec<u8> {
+        [format!("{} ", home.0).as_bytes(), remote_name].concat()
     }
 
     /// Returns the pointer redirected to the replica set and name in `text`, a value of
     /// [`HOME_XATTR`]. Returns `None` if `text` is malformed.
-    pub fn moved(self, text: &[u8]) -> Option<Self> {
+    pub fn with_home_xattr(self, text: &[u8]) -> Option<Self> {
         let at = text.iter().position(|byte| *byte == b' ')?;
         let home = std::str::from_utf8(&text[..at]).ok()?.parse().ok()?;
-        let away = text[at + 1..].to_vec();
-        check_entry_name(&away).ok()?;
+        let remote_name = text[at + 1..].to_vec();
+        check_entry_name(&remote_name).ok()?;
         Some(Pointer {
             home: Some(SetIndex(home)),
-            away,
+            remote_name,
             ..self
         })
     }
@@ -63,12 +63,12 @@ impl Pointer {
             Some((file_type, set)) => (file_type, Some(SetIndex(set.parse().ok()?))),
             None => (file_type, None),
         };
-        let away = parts.next()?;
-        check_entry_name(away).ok()?;
+        let remote_name = parts.next()?;
+        check_entry_name(remote_name).ok()?;
         Some(Pointer {
             object,
             file_type: u32::from_str_radix(file_type, 8).ok()?,
-            away: away.to_vec(),
+            remote_name: remote_name.to_vec(),
             home,
         })
     }
@@ -77,38 +77,40 @@ impl Pointer {
 /// Builds the name under which a remote object is stored in the directory [`Gfid::AWAY`] of its
 /// home set: `<name>~<pointer id>.<set>`, where `set` is the replica set that holds the pointer.
 /// `name` is truncated to fit.
-pub fn away_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
+pub fn build_remote_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
     let unique = format!("~{:016x}.{set}", pointer.lo);
-    let room = NAME_BYTES_MAX - unique.len();
-    let mut away = name[..name.len().min(room)].to_vec();
-    away.extend_from_slice(unique.as_bytes());
-    away
+    let max_len = NAME_BYTES_MAX - unique.len();
+    let mut remote_name = name[..name.len().min(max_len)].to_vec();
+    remote_name.extend_from_slice(unique.as_bytes());
+    remote_name
 }
 
 /// Builds the name that a remote object gets in its next replica set when it migrates, from its
-/// current name `away`. The name includes an incremented migration count and `attempt`, which
+/// current name `remote_name`. The name includes an incremented migration count and `attempt`, which
 /// distinguishes it from failed attempts. A late unlink of an old name therefore cannot remove an
 /// object that has migrated back.
-pub fn next_away_name(away: &[u8], attempt: u16) -> Vec<u8> {
-    let (name, last, number) = split_move(away);
-    let room = NAME_BYTES_MAX - number.len() - MOVE_BYTES;
+pub fn next_remote_name(remote_name: &[u8], attempt: u16) -> Vec<u8> {
+    let (name, last, number) = split_remote_name(remote_name);
+    let max_len = NAME_BYTES_MAX - number.len() - MIGRATION_TAG_BYTES;
     let this = format!("~{:04x}{attempt:04x}", last.wrapping_add(1));
-    [&name[..name.len().min(room)], this.as_bytes(), number].concat()
+    [&name[..name.len().min(max_len)], this.as_bytes(), number].concat()
 }
 
-/// Returns whether the remote object name `away` has a higher migration count than `than`, allowing
+/// Returns whether the remote object name `remote_name` has a higher migration count than `than`, allowing
 /// for wraparound.
-pub fn is_later_name(away: &[u8], than: &[u8]) -> bool {
-    let ahead = split_move(away).1.wrapping_sub(split_move(than).1);
+pub fn is_later_name(remote_name: &[u8], than: &[u8]) -> bool {
+    let ahead = split_remote_name(remote_name)
+        .1
+        .wrapping_sub(split_remote_name(than).1);
     (1..u16::MAX / 2).contains(&ahead)
 }
 
 /// Splits a remote object's name into the user-visible name, the migration count, and the suffix
 /// that identifies the pointer.
-fn split_move(away: &[u8]) -> (&[u8], u16, &[u8]) {
-    let at = away.iter().rposition(|byte| *byte == b'~');
-    let (name, number) = away.split_at(at.unwrap_or(away.len()));
-    let moved = name.len().checked_sub(MOVE_BYTES).and_then(|at| {
+fn split_remote_name(remote_name: &[u8]) -> (&[u8], u16, &[u8]) {
+    let at = remote_name.iter().rposition(|byte| *byte == b'~');
+    let (name, number) = remote_name.split_at(at.unwrap_or(remote_name.len()));
+    let moved = name.len().checked_sub(MIGRATION_TAG_BYTES).and_then(|at| {
         let tail = std::str::from_utf8(name[at..].strip_prefix(b"~")?).ok()?;
         let moves = u32::from_str_radix(tail, 16).ok()? >> 16;
         Some((&name[..at], moves as u16, number))
@@ -117,14 +119,16 @@ fn split_move(away: &[u8]) -> (&[u8], u16, &[u8]) {
 }
 
 /// Length of the migration tag in a name: `~`, then the count and the attempt as 4 hex digits each.
-const MOVE_BYTES: usize = 9;
+const MIGRATION_TAG_BYTES: usize = 9;
 
-/// Parses a remote object's name, as built by [`away_name`], and returns the gfid of the pointer to
+/// Parses a remote object's name, as built by [`build_remote_name`], and returns the gfid of the pointer to
 /// the object and the index of the replica set that holds the pointer. Returns `None` if the name
 /// is malformed.
-pub fn pointer_to(object: Gfid, away: &[u8]) -> Option<(Gfid, u32)> {
-    let at = away.iter().rposition(|byte| *byte == b'~')?;
-    let (number, set) = std::str::from_utf8(&away[at + 1..]).ok()?.split_once('.')?;
+pub fn pointer_to(object: Gfid, remote_name: &[u8]) -> Option<(Gfid, u32)> {
+    let at = remote_name.iter().rposition(|byte| *byte == b'~')?;
+    let (number, set) = std::str::from_utf8(&remote_name[at + 1..])
+        .ok()?
+        .split_once('.')?;
     let lo = u64::from_str_radix(number, 16).ok()?;
     let pointer = Gfid {
         hi: object.hi.max(1),
@@ -138,12 +142,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pointer_is_read_as_it_was_written() {
+    fn pointer_round_trips_through_text() {
         for home in [None, Some(SetIndex(0)), Some(SetIndex(12))] {
             let pointer = Pointer {
                 object: Gfid { hi: 7, lo: 9 },
                 file_type: 0o100_000,
-                away: b"a name\n\xff".to_vec(),
+                remote_name: b"a name\n\xff".to_vec(),
                 home,
             };
             assert_eq!(Pointer::from_text(&pointer.to_text()), Some(pointer));
@@ -154,26 +158,28 @@ mod tests {
     }
 
     #[test]
-    fn an_object_knows_by_which_pointer_it_is_called() {
-        let object = crate::ids::GfidMaker::default().make_placed(crate::placement::Slot::new(5));
+    fn remote_name_identifies_its_pointer() {
+        let object =
+            crate::ids::GfidGenerator::default().generate_placed(crate::placement::Slot::new(5));
         let pointer = object.pointer(77);
         for name in [&b"a~b"[..], &[b'x'; 255], b""] {
-            let away = away_name(name, pointer, 12);
-            assert!(away.len() <= NAME_BYTES_MAX);
-            assert_eq!(pointer_to(object, &away), Some((pointer, 12)));
+            let remote_name = build_remote_name(name, pointer, 12);
+            assert!(remote_name.len() <= NAME_BYTES_MAX);
+            assert_eq!(pointer_to(object, &remote_name), Some((pointer, 12)));
         }
         assert_eq!(pointer_to(object, b"plain"), None);
         assert_eq!(pointer_to(object, b"a~0000000000000004.1"), None);
     }
 
     #[test]
-    fn an_object_that_moves_on_has_another_name_each_time() {
-        let object = crate::ids::GfidMaker::default().make_placed(crate::placement::Slot::new(5));
+    fn each_migration_yields_a_new_remote_name() {
+        let object =
+            crate::ids::GfidGenerator::default().generate_placed(crate::placement::Slot::new(5));
         let number = object.pointer(77);
         for name in [&b"a~b"[..], &[b'x'; 255], b""] {
-            let first = away_name(name, number, 12);
-            let second = next_away_name(&first, 1);
-            let third = next_away_name(&second, u16::MAX);
+            let first = build_remote_name(name, number, 12);
+            let second = next_remote_name(&first, 1);
+            let third = next_remote_name(&second, u16::MAX);
             assert!(first != second && second != third);
             assert!(is_later_name(&second, &first) && is_later_name(&third, &first));
             assert!(!is_later_name(&second, &third) && !is_later_name(&first, &first));
@@ -183,23 +189,23 @@ mod tests {
         let pointer = Pointer {
             object,
             file_type: 0o100_000,
-            away: b"old".to_vec(),
+            remote_name: b"old".to_vec(),
             home: None,
         };
         let moved = pointer
             .clone()
-            .moved(&Pointer::moved_text(SetIndex(3), b"a b"));
+            .with_home_xattr(&Pointer::home_xattr_value(SetIndex(3), b"a b"));
         let moved = moved.unwrap();
         assert_eq!(
-            (moved.home, &moved.away[..]),
+            (moved.home, &moved.remote_name[..]),
             (Some(SetIndex(3)), &b"a b"[..])
         );
-        assert_eq!(pointer.moved(b"3"), None);
+        assert_eq!(pointer.with_home_xattr(b"3"), None);
     }
 
     #[test]
-    fn no_other_id_is_taken_for_a_pointer() {
-        let made = crate::ids::GfidMaker::default().make(crate::placement::Slot::new(5));
+    fn pointer_gfids_are_distinct_from_other_gfids() {
+        let made = crate::ids::GfidGenerator::default().generate(crate::placement::Slot::new(5));
         assert!(!made.is_pointer() && !Gfid::ROOT.is_pointer());
         let (one, other) = (made.pointer(1), made.pointer(2));
         assert!(one.is_pointer() && other.is_pointer() && one != other);

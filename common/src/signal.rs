@@ -14,20 +14,20 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub struct Signal {
     condvar: Condvar,
-    sleepers: AtomicUsize,
+    waiters: AtomicUsize,
 }
 
 impl Signal {
     /// Wakes all waiting threads.
     pub fn notify_all(&self) {
-        if self.sleepers.load(Ordering::SeqCst) > 0 {
+        if self.waiters.load(Ordering::SeqCst) > 0 {
             self.condvar.notify_all();
         }
     }
 
     /// Wakes one waiting thread, if there is any.
     pub fn notify_one(&self) {
-        if self.sleepers.load(Ordering::SeqCst) > 0 {
+        if self.waiters.load(Ordering::SeqCst) > 0 {
             self.condvar.notify_one();
         }
     }
@@ -35,9 +35,9 @@ impl Signal {
     /// Releases the mutex, blocks until notified, and reacquires it. May wake spuriously. Ignores
     /// mutex poisoning.
     pub fn wait<'a, T>(&self, guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
-        self.sleepers.fetch_add(1, Ordering::SeqCst);
+        self.waiters.fetch_add(1, Ordering::SeqCst);
         let guard = self.condvar.wait(guard);
-        self.sleepers.fetch_sub(1, Ordering::SeqCst);
+        self.waiters.fetch_sub(1, Ordering::SeqCst);
         guard.unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -47,9 +47,9 @@ impl Signal {
         guard: MutexGuard<'a, T>,
         time: Duration,
     ) -> MutexGuard<'a, T> {
-        self.sleepers.fetch_add(1, Ordering::SeqCst);
+        self.waiters.fetch_add(1, Ordering::SeqCst);
         let outcome = self.condvar.wait_timeout(guard, time);
-        self.sleepers.fetch_sub(1, Ordering::SeqCst);
+        self.waiters.fetch_sub(1, Ordering::SeqCst);
         outcome.unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -61,9 +61,9 @@ impl Signal {
         time: Duration,
         condition: impl FnMut(&mut T) -> bool,
     ) -> MutexGuard<'a, T> {
-        self.sleepers.fetch_add(1, Ordering::SeqCst);
+        self.waiters.fetch_add(1, Ordering::SeqCst);
         let outcome = self.condvar.wait_timeout_while(guard, time, condition);
-        self.sleepers.fetch_sub(1, Ordering::SeqCst);
+        self.waiters.fetch_sub(1, Ordering::SeqCst);
         outcome.unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -73,9 +73,9 @@ impl Signal {
         guard: MutexGuard<'a, T>,
         condition: impl FnMut(&mut T) -> bool,
     ) -> MutexGuard<'a, T> {
-        self.sleepers.fetch_add(1, Ordering::SeqCst);
+        self.waiters.fetch_add(1, Ordering::SeqCst);
         let guard = self.condvar.wait_while(guard, condition);
-        self.sleepers.fetch_sub(1, Ordering::SeqCst);
+        self.waiters.fetch_sub(1, Ordering::SeqCst);
         guard.unwrap_or_else(PoisonError::into_inner)
     }
 }

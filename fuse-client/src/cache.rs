@@ -5,14 +5,14 @@
 //! kernel's cache of the file is then invalidated first.
 
 mod attrs;
+mod dentries;
 mod inodes;
-mod names;
 mod xattrs;
 
 pub use attrs::{Attrs, Timestamp};
-pub use inodes::{Cached, Inodes, Left, Wrote};
-pub use names::Names;
-pub use xattrs::KnownXattrs;
+pub use dentries::DentryCache;
+pub use inodes::{ForgetOutcome, Inodes, PageCacheState, WriteOrigin};
+pub use xattrs::XattrCache;
 
 /// A FUSE node ID, by which the kernel identifies an inode.
 ///

@@ -5,76 +5,76 @@
 //! reply are entered into the inode table before the method returns, so the kernel never receives
 //! attributes older than those it has.
 
-mod attendant;
 mod attr;
-mod background;
-mod blanks;
-mod closes;
-mod dangling;
+mod callbacks;
+mod create;
+mod dangling_pointers;
+mod deferred_release;
+mod dentry_revalidation;
 mod dir;
-mod failed_write;
-mod fence;
-mod file;
-mod gone;
+mod eof_zero_ranges;
+mod estale_retries;
+mod failed_direct_write;
 mod handles;
-mod listings;
+pub mod invalidations;
+mod listing_cache;
 mod lock;
+mod lock_fence;
 mod lookup;
-mod make;
-mod moved;
-pub mod notes;
-mod old_names;
+mod migrated_files;
+mod moved_dirs;
 mod open;
+mod path_retries;
+mod pending_releases;
 mod placement;
 mod range_changes;
-mod ranges;
-mod relocated;
-mod remove;
-mod retries;
-mod root_names;
-mod space;
-mod stale;
+mod range_ops;
+mod range_set;
+mod read_write;
+mod removed_dirs;
+mod rename_lock;
+mod root_fallback;
 mod statfs;
-mod tree;
+mod unlink_rename;
 mod xattr;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mortar_common::ids::GfidMaker;
+use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, SplitWork, op};
 
-use crate::cache::{Attrs, Inodes, KnownXattrs, Names, NodeId};
+use crate::cache::{Attrs, DentryCache, Inodes, NodeId, XattrCache};
 use crate::options::{ListingAttributes, PageCache, RootSquash};
-use fence::{Fence, NeededLocks};
+use estale_retries::EstaleRetries;
 use handles::{File, Handles};
-use listings::Listings;
-use mortar_client::addressed_to;
+use invalidations::{Invalidation, InvalidationQueue};
+use listing_cache::ListingCache;
+use lock_fence::{Fence, NeededLocks};
 use mortar_client::router::Router;
-use mortar_client::session::{Answer, Asker, Call, Effect, Session};
-use moved::{Place, Places};
-use notes::{Note, Notes};
-use retries::Retries;
+use mortar_client::routing_target;
+use mortar_client::session::{Call, CallReply, Idempotency, Requester, Session};
+use moved_dirs::{DirLocation, DirLocations};
 
 pub use attr::{AttrChange, TimeChange};
-pub use closes::Closes;
-pub use dir::{Detail, DirSink, Listed, Room};
-pub use file::{READ_BYTES_MAX, WriteHow, Written};
-pub use lock::{Interrupt, LockAnswer, LockAsk, LockRange, LockWait};
-pub use make::NewNode;
-pub use open::{DropFirst, OpenHow, Opened, PageUse};
-pub use range_changes::RangeChange;
-pub use remove::RenameHow;
-pub use space::page_bytes;
-pub use stale::PathRetries;
-pub use xattr::XattrAnswer;
+pub use create::NewNode;
+pub use dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
+pub use lock::{Interrupt, LockCallback, LockRange, LockRequest, LockWait};
+pub use open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
+pub use path_retries::PathRetries;
+pub use pending_releases::PendingReleases;
+pub use range_changes::RangeChangeGuard;
+pub use range_ops::page_bytes;
+pub use read_write::{READ_BYTES_MAX, WriteFlags, WriteOutcome};
+pub use unlink_rename::RenameHow;
+pub use xattr::XattrReply;
 
 /// Maximum number of times that one request is resent to follow a file that migrates between
 /// replica sets.
-const MOVES_FOLLOWED_MAX: u32 = 8;
+const MIGRATIONS_FOLLOWED_MAX: u32 = 8;
 
 /// The result of a file system operation.
 pub type FsResult<T> = Result<T, FsError>;
@@ -88,7 +88,7 @@ pub struct Settings {
     pub entry_timeout: Duration,
     /// How long a cached directory listing may be served again without attributes. The kernel then
     /// still has them from the previous listing.
-    pub names_timeout: Duration,
+    pub listing_timeout: Duration,
     /// TTL of negative dentries.
     pub negative_timeout: Duration,
     /// Whether the kernel's page cache is used.
@@ -120,28 +120,28 @@ pub struct Fs {
     router: Arc<Router>,
     settings: Settings,
     inodes: Inodes,
-    names: Names,
-    xattrs: KnownXattrs,
+    dentries: DentryCache,
+    xattrs: XattrCache,
     handles: Handles,
-    listings: Listings,
-    gfids: GfidMaker,
-    notes: Arc<Notes>,
-    retries: Retries,
+    listings: ListingCache,
+    gfids: GfidGenerator,
+    invalidations: Arc<InvalidationQueue>,
+    retries: EstaleRetries,
     /// ESTALE retries of renames. Tracked separately, because their lookups are not followed by an
     /// open.
-    renames: Retries,
+    rename_retries: EstaleRetries,
     /// ESTALE retries of operations on or in a directory.
-    in_directories: Retries,
+    dir_retries: EstaleRetries,
     path_retries: Arc<PathRetries>,
-    old_names: old_names::OldNames,
-    places: Places,
-    dangling: dangling::Dangling,
+    kernel_dentries: dentry_revalidation::KernelDentries,
+    dir_locations: DirLocations,
+    dangling: dangling_pointers::Placeholders,
     lock_waiters: lock::Waiters,
-    closes: Arc<Closes>,
-    above: placement::FoldersAbove,
-    rooms: placement::KnownRooms,
-    sizes: statfs::KnownSizes,
-    root_names: root_names::KnownNames,
+    pending_releases: Arc<PendingReleases>,
+    mount_depth: placement::MountDepth,
+    set_space: placement::SetSpaceCache,
+    statfs_cache: statfs::StatfsCache,
+    root_fallback: root_fallback::RootFallback,
 }
 
 impl Fs {
@@ -157,11 +157,11 @@ impl Fs {
     ) -> Result<Arc<Fs>, String> {
         // The root directory's gfid is fixed, so it can be mounted before any brick is serving.
         let with_root = router.session_of(Gfid::ROOT);
-        let root_names = root_names::KnownNames::default();
+        let root_names = root_fallback::RootFallback::default();
         let found = if with_root.is_ok_and(|session| session.is_open())
-            || !subdir.is_empty() && router.root_names().is_some()
+            || !subdir.is_empty() && router.root_entries().is_some()
         {
-            Some(lookup::find_root(&router, &root_names, subdir)?)
+            Some(lookup::resolve_mount_root(&router, &root_names, subdir)?)
         } else if subdir.is_empty() {
             None
         } else {
@@ -176,58 +176,58 @@ impl Fs {
         if let Some((_, object, sent_at)) = &found
             && !object.elsewhere
         {
-            inodes.learn(object, *sent_at);
+            inodes.update_attrs(object, *sent_at);
         }
         let fs = Arc::new(Fs {
             router,
-            old_names: old_names::OldNames::new(settings.entry_timeout),
+            kernel_dentries: dentry_revalidation::KernelDentries::new(settings.entry_timeout),
             settings,
             inodes,
-            names: Names::default(),
-            xattrs: KnownXattrs::default(),
+            dentries: DentryCache::default(),
+            xattrs: XattrCache::default(),
             handles: Handles::default(),
-            listings: Listings::default(),
-            gfids: GfidMaker::default(),
-            notes: Arc::default(),
-            retries: Retries::default(),
-            renames: Retries::default(),
-            in_directories: Retries::default(),
+            listings: ListingCache::default(),
+            gfids: GfidGenerator::default(),
+            invalidations: Arc::default(),
+            retries: EstaleRetries::default(),
+            rename_retries: EstaleRetries::default(),
+            dir_retries: EstaleRetries::default(),
             path_retries: Arc::default(),
-            places: Places::default(),
-            dangling: dangling::Dangling::default(),
+            dir_locations: DirLocations::default(),
+            dangling: dangling_pointers::Placeholders::default(),
             lock_waiters: lock::Waiters::default(),
-            closes: Arc::default(),
-            above: placement::FoldersAbove(subdir.len()),
-            rooms: placement::KnownRooms::default(),
-            sizes: statfs::KnownSizes::default(),
-            root_names,
+            pending_releases: Arc::default(),
+            mount_depth: placement::MountDepth(subdir.len()),
+            set_space: placement::SetSpaceCache::default(),
+            statfs_cache: statfs::StatfsCache::default(),
+            root_fallback: root_names,
         });
-        let (weak, closes) = (Arc::downgrade(&fs), fs.closes.clone());
-        let begun = fs.router.with_each_session(move |session| {
+        let (weak, closes) = (Arc::downgrade(&fs), fs.pending_releases.clone());
+        let started = fs.router.on_each_session(move |session| {
             let of_locks = weak.clone();
-            session.when_locks_are_lost(move |files| {
+            session.set_lost_locks_callback(move |files| {
                 if let Some(fs) = of_locks.upgrade() {
                     // Called for every lost session, even one that held no locks.
                     fs.path_retries.session_lost();
-                    fs.locks_lost(files);
+                    fs.invalidate_after_lock_loss(files);
                 }
             });
             let closes = closes.clone();
-            session.attend(attendant::Attends::new(closes, weak.clone()))?;
-            background::start(&weak, session)
+            session.spawn_callback_channel(callbacks::MountCallbacks::new(closes, weak.clone()))?;
+            deferred_release::spawn_release_thread(&weak, session)
         });
-        begun.map_err(|error| format!("cannot start a thread: {error}"))?;
+        started.map_err(|error| format!("cannot start a thread: {error}"))?;
         Ok(fs)
     }
 
     /// Returns the queue of cache invalidations, which a dedicated thread sends to the kernel.
-    pub fn notes(&self) -> &Arc<Notes> {
-        &self.notes
+    pub fn invalidations(&self) -> &Arc<InvalidationQueue> {
+        &self.invalidations
     }
 
     /// Returns the tracker of in-flight FUSE RELEASE requests.
-    pub fn closes(&self) -> &Arc<Closes> {
-        &self.closes
+    pub fn pending_releases(&self) -> &Arc<PendingReleases> {
+        &self.pending_releases
     }
 
     /// Returns the table of threads that may be retrying a path operation after ESTALE.
@@ -239,7 +239,7 @@ impl Fs {
     pub fn squashes_root(&self) -> bool {
         match self.settings.root_squash {
             RootSquash::Always => true,
-            RootSquash::AsVolumeSays => self.router.squashes_root(),
+            RootSquash::VolumeDefault => self.router.squashes_root(),
         }
     }
 
@@ -250,7 +250,7 @@ impl Fs {
 
     /// Stops the invalidation queue and closes all sessions. Call after the kernel has unmounted.
     pub fn stop(&self) {
-        self.notes.stop();
+        self.invalidations.stop();
         self.router.close();
     }
 
@@ -262,60 +262,60 @@ impl Fs {
     /// Returns the replica set that stores `gfid`. Prefers a location from a recent reply, then the
     /// one in the inode table, and falls back to the volume's layout.
     fn home_of(&self, gfid: Gfid) -> SetIndex {
-        let told = self.router.held().home(gfid);
-        let told = told.or_else(|| self.router.relocated_to(gfid));
-        let told = told.or_else(|| SetIndex::of_home(self.inodes.home(gfid)));
-        told.unwrap_or_else(|| self.router.home_of(gfid))
+        let home = self.router.open_table().home(gfid);
+        let home = home.or_else(|| self.router.migrated_to(gfid));
+        let home = home.or_else(|| SetIndex::from_home(self.inodes.home(gfid)));
+        home.unwrap_or_else(|| self.router.home_of(gfid))
     }
 
     /// Sends `ops` in one request to the replica set that stores the first operation's target, and
     /// updates the inode table from the reply. All operations must belong to that set.
-    fn ask(
+    fn send_ops(
         &self,
         caller: Caller,
         ops: Vec<op::Op>,
         payload: &[u8],
-        effect: Effect,
-    ) -> FsResult<Answer> {
-        self.ask_through(&[], caller, ops, payload, effect)
+        effect: Idempotency,
+    ) -> FsResult<CallReply> {
+        self.send_ops_for_files(&[], caller, ops, payload, effect)
     }
 
     /// Sends `ops` on behalf of the open `files` and updates the inode table from the reply. Fails
     /// with EIO if a lock taken through one of `files` was lost or, for a modification, any lock of
     /// the calling process.
-    fn ask_through(
+    fn send_ops_for_files(
         &self,
         files: &[&File],
         caller: Caller,
         ops: Vec<op::Op>,
         payload: &[u8],
-        effect: Effect,
-    ) -> FsResult<Answer> {
+        effect: Idempotency,
+    ) -> FsResult<CallReply> {
         let needs = NeededLocks::of(files, effect);
-        self.ask_fenced(needs, caller, ops, payload, effect)
+        self.send_ops_fenced(needs, caller, ops, payload, effect)
     }
 
     /// Sends `ops` to their replica set, following file migrations, and updates the inode table
     /// from the reply. Fails with EIO if a lock in `needs` was lost.
-    fn ask_fenced(
+    fn send_ops_fenced(
         &self,
         needs: NeededLocks<'_>,
         caller: Caller,
         ops: Vec<op::Op>,
         payload: &[u8],
-        effect: Effect,
-    ) -> FsResult<Answer> {
+        effect: Idempotency,
+    ) -> FsResult<CallReply> {
         needs.check_handles()?;
-        if let Some(file) = ops.first().and_then(mortar_client::reached_by_name) {
-            self.verify_old_names(caller, file)?;
+        if let Some(file) = ops.first().and_then(mortar_client::cached_dentry_target) {
+            self.revalidate_dentries(caller, file)?;
         }
-        let home = ops.first().and_then(addressed_to).unwrap_or(Gfid::ROOT);
-        let takes_room = matches!(
+        let home = ops.first().and_then(routing_target).unwrap_or(Gfid::ROOT);
+        let allocates_space = matches!(
             ops.first(),
             Some(op::Op::Write(_) | op::Op::Fallocate(_) | op::Op::CopyRange(_))
         );
         let ops: Vec<Op> = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
-        let is_stat = dangling::is_stat(&ops);
+        let is_stat = dangling_pointers::is_stat(&ops);
         let fence = Fence {
             fs: self,
             caller,
@@ -325,43 +325,43 @@ impl Fs {
             caller,
             ops,
             payload,
-            effect,
-            split: SplitWork::SplitNone,
-            asker: Asker::Client,
+            idempotency: effect,
+            split_work: SplitWork::SplitNone,
+            requester: Requester::Client,
             precondition: Some(&fence),
         };
         let session = self.session_of(home)?;
-        let mut answer = self.root_names.call(&self.router, &session, call(ops))?;
-        for _ in 0..MOVES_FOLLOWED_MAX {
-            if !self.is_to_be_asked_again(caller, &mut answer)? {
+        let mut reply = self.root_fallback.call(&self.router, &session, call(ops))?;
+        for _ in 0..MIGRATIONS_FOLLOWED_MAX {
+            if !self.needs_resend_after_migration(caller, &mut reply)? {
                 break;
             }
-            let ops = std::mem::take(&mut answer.asked);
-            answer = self.session_of(home)?.call(call(ops))?;
+            let ops = std::mem::take(&mut reply.ops);
+            reply = self.session_of(home)?.call(call(ops))?;
         }
-        self.answer_for_dangling(home, is_stat, &mut answer);
-        if takes_room && answer.results.iter().any(|it| it.errno == libc::ENOSPC) {
-            self.found_full(home);
+        self.rewrite_placeholder_reply(home, is_stat, &mut reply);
+        if allocates_space && reply.results.iter().any(|it| it.errno == libc::ENOSPC) {
+            self.mark_set_full(home);
         }
-        for object in answer.results.iter().flat_map(|result| &result.objects) {
-            if self.is_other_root(object) {
+        for object in reply.results.iter().flat_map(|result| &result.objects) {
+            if self.is_root_stand_in(object) {
                 continue;
             }
             if let Some(gfid) = object.gfid.filter(|_| object.mode != 0) {
-                self.router.learn_home(gfid, object.home);
+                self.router.cache_home(gfid, object.home);
             }
             if !object.elsewhere {
-                self.inodes.learn(object, answer.sent_at);
+                self.inodes.update_attrs(object, reply.sent_at);
             }
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Returns whether `object` is another replica set's local stand-in for the volume's root
     /// directory. Older releases include these in replies.
-    fn is_other_root(&self, object: &Object) -> bool {
+    fn is_root_stand_in(&self, object: &Object) -> bool {
         let root = object.gfid.filter(|gfid| gfid.is_in_every_set());
-        let home = SetIndex::of_home(object.home);
+        let home = SetIndex::from_home(object.home);
         root.zip(home)
             .is_some_and(|(root, home)| self.router.home_of(root) != home)
     }
@@ -369,7 +369,7 @@ impl Fs {
     /// Returns `object` with full attributes, and the time at which they were requested. If the
     /// object is remote (stored in another replica set than its directory entry), fetches them from
     /// that set.
-    fn whole(
+    fn with_full_attrs(
         &self,
         caller: Caller,
         object: &Object,
@@ -383,14 +383,14 @@ impl Fs {
             ..Default::default()
         };
         let (result, _, sent_at) = self.read_op(caller, op::Op::Getattr(get))?;
-        Ok((*own_object(&result)?, sent_at))
+        Ok((*target_object(&result)?, sent_at))
     }
 
     /// Sends one read-only operation. Returns its result, the reply payload and the send time.
     fn read_op(&self, caller: Caller, op: op::Op) -> FsResult<(OpResult, Bytes, Instant)> {
-        let ask = || self.ask(caller, vec![op], &[], Effect::Read);
-        let mut answer = self.retries.while_blocked(caller.pid, ask)?;
-        Ok((answer.take(0)?, answer.payload, answer.sent_at))
+        let ask = || self.send_ops(caller, vec![op], &[], Idempotency::Read);
+        let mut reply = self.retries.while_blocked(caller.pid, ask)?;
+        Ok((reply.take(0)?, reply.payload, reply.sent_at))
     }
 
     /// Sends one modifying operation. Returns its result and the send time.
@@ -398,22 +398,23 @@ impl Fs {
         &self,
         caller: Caller,
         op: op::Op,
-        effect: Effect,
+        effect: Idempotency,
     ) -> FsResult<(OpResult, Instant)> {
-        let mut answer = self.ask(caller, vec![op], &[], effect)?;
-        Ok((answer.take(0)?, answer.sent_at))
+        let mut reply = self.send_ops(caller, vec![op], &[], effect)?;
+        Ok((reply.take(0)?, reply.sent_at))
     }
 
     /// Sends one modifying operation on behalf of the open `files`. Returns its result and the send
     /// time. Fails with EIO if a lock of those handles or of the calling process was lost.
-    fn change_through(
+    fn change_op_for_files(
         &self,
         files: &[&File],
         caller: Caller,
         op: op::Op,
     ) -> FsResult<(OpResult, Instant)> {
-        let mut answer = self.ask_through(files, caller, vec![op], &[], Effect::Overwrites)?;
-        Ok((answer.take(0)?, answer.sent_at))
+        let mut reply =
+            self.send_ops_for_files(files, caller, vec![op], &[], Idempotency::Overwrites)?;
+        Ok((reply.take(0)?, reply.sent_at))
     }
 
     /// Invalidates the cached data and attributes of `files` after a session lost its locks on
@@ -421,36 +422,37 @@ impl Fs {
     ///
     /// Does not wait for the invalidation: the kernel drops a page with a read in flight only after
     /// that read completes, which needs a new session.
-    fn locks_lost(&self, files: &[Gfid]) {
+    fn invalidate_after_lock_loss(&self, files: &[Gfid]) {
         for gfid in files {
             self.handles
-                .of(*gfid)
+                .files_of(*gfid)
                 .iter()
-                .for_each(|file| file.drop_head());
+                .for_each(|file| file.discard_prefetched());
             let node = self.inodes.node(*gfid);
             self.inodes.expire(node);
             // The empty callback keeps a full queue from discarding this. Locked files are few.
-            let then = Some(Box::new(|| ()) as notes::Then);
-            self.notes.push(Note::DropPages { node, then });
+            let then = Some(Box::new(|| ()) as invalidations::Completion);
+            self.invalidations.push(Invalidation::Pages { node, then });
         }
     }
 
     /// Builds the directory entry to return to the kernel for `object`, increments the inode's
     /// lookup count, and records its attributes as reported.
     fn entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
-        let entry = self.entry_to_offer(object, sent_at)?;
-        self.inodes.tell(entry.node, entry.attrs.data_counter);
+        let entry = self.tentative_entry(object, sent_at)?;
+        self.inodes
+            .record_reported(entry.node, entry.attrs.data_counter);
         Ok(entry)
     }
 
     /// Builds the directory entry for `object` and increments the inode's lookup count, but does
     /// not record its attributes as reported: the entry may not fit into the READDIRPLUS buffer.
-    fn entry_to_offer(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
-        let (node, attrs) = self.inodes.look_up(object, sent_at)?;
-        let attr_timeout = match self.inodes.has_old_acls(node, &attrs) {
+    fn tentative_entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
+        let (node, attrs) = self.inodes.add_lookup(object, sent_at)?;
+        let attr_timeout = match self.inodes.has_stale_acls(node, &attrs) {
             // A zero TTL forces a GETATTR, before which the kernel drops its cached ACLs.
             true => Duration::ZERO,
-            false => self.inodes.time_left(sent_at),
+            false => self.inodes.remaining_ttl(sent_at),
         };
         Ok(Entry {
             node,
@@ -465,25 +467,25 @@ impl Fs {
     ///
     /// If the entry is a directory that another mount has moved, returns the old location under
     /// which the kernel still caches it.
-    fn saw_name(
+    fn record_dentry(
         &self,
         parent: NodeId,
         parent_gfid: Gfid,
         name: &[u8],
         entry: &Entry,
         gfid: Gfid,
-    ) -> Option<Place> {
-        self.names.put(parent_gfid, name, gfid);
-        let file = (entry.attrs.kind() != libc::S_IFDIR).then_some(entry.node);
-        self.old_names.set(parent_gfid, name, file);
+    ) -> Option<DirLocation> {
+        self.dentries.put(parent_gfid, name, gfid);
+        let file = (entry.attrs.file_type() != libc::S_IFDIR).then_some(entry.node);
+        self.kernel_dentries.set(parent_gfid, name, file);
         if file.is_some() {
-            self.notes
-                .saw_file(entry.node, self.inodes.len() > self.settings.inode_limit);
+            self.invalidations
+                .add_eviction_candidate(entry.node, self.inodes.len() > self.settings.inode_limit);
             return None;
         }
-        let old = self.places.seen(entry.node, parent, name)?;
+        let old = self.dir_locations.record_lookup(entry.node, parent, name)?;
         let old_parent = self.inodes.gfid(old.parent).ok()?;
-        let there = self.names.get(old_parent, &old.name);
+        let there = self.dentries.get(old_parent, &old.name);
         // Do not invalidate the old dentry if it now refers to another object.
         there.is_none_or(|there| there == gfid).then_some(old)
     }
@@ -498,22 +500,22 @@ pub enum KillSetId {
     No,
     /// The kernel does not specify it, so the caller's privileges decide.
     #[default]
-    NotTold,
+    Unspecified,
 }
 
 impl KillSetId {
-    fn judged(self, guess: impl FnOnce() -> bool) -> bool {
+    fn resolve(self, guess: impl FnOnce() -> bool) -> bool {
         match self {
             KillSetId::Yes => true,
             KillSetId::No => false,
-            KillSetId::NotTold => guess(),
+            KillSetId::Unspecified => guess(),
         }
     }
 }
 
 /// Returns the target object of an operation from its result. Fails with ESTALE if the object was
 /// deleted before the reply was sent, in which case it has no mode.
-fn own_object(result: &OpResult) -> FsResult<&Object> {
+fn target_object(result: &OpResult) -> FsResult<&Object> {
     match result.objects.first() {
         Some(object) if object.mode == 0 => Err(FsError::Stale),
         Some(object) => Ok(object),
@@ -530,17 +532,17 @@ fn object_of(result: &OpResult, gfid: Gfid) -> Option<&Object> {
 }
 
 /// Returns whether a change that failed with `error` may nevertheless have been applied.
-fn is_uncertain(error: FsError) -> bool {
+fn may_have_been_applied(error: FsError) -> bool {
     matches!(error, FsError::Interrupted | FsError::TimedOut)
 }
 
 /// Returns `caller` without its PID, so that the request completes even if the process is killed.
 /// Closing must not be interrupted.
-fn to_the_end(caller: Caller) -> Caller {
+fn uninterruptible(caller: Caller) -> Caller {
     Caller { pid: 0, ..caller }
 }
 
 /// Returns whether the caller is not root, as an approximation of lacking CAP_FSETID.
-fn is_ordinary(caller: &Caller) -> bool {
+fn is_unprivileged(caller: &Caller) -> bool {
     caller.uid != 0
 }

@@ -18,16 +18,16 @@
 //! fuser does not expose the order in which the chunks of an asynchronous append arrived, which is
 //! why it must serialize asynchronous direct I/O.
 
+mod buffered_writes;
 mod convert;
 mod fuser;
 mod handler;
 mod mounting;
 mod own;
-mod page_writes;
 mod prune;
 mod reply;
 mod request;
-mod squash;
+mod root_squash;
 mod stale;
 
 use std::io;
@@ -35,7 +35,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use crate::fs::Fs;
-use crate::fs::notes::Kernel;
+use crate::fs::invalidations::KernelCache;
 use crate::options::{FuseLoop, MountOptions};
 use fuser::FuserLoop;
 use handler::Handler;
@@ -70,19 +70,19 @@ enum Engine {
 ///
 /// # Errors
 /// Fails if the loop cannot be initialized. The volume is then unmounted.
-pub fn serve(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Result<Loop, LoopError> {
+pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Result<Loop, LoopError> {
     let Mounted { device, unmounter } = mounted;
     let handler = Handler::new(fs.clone());
-    let started = device.try_clone().and_then(|again| {
+    let started = device.try_clone().and_then(|duplicate| {
         let engine = match options.fuse_loop {
             FuseLoop::Own => Engine::Own(OwnLoop::start(device, handler, options.listing)?),
             FuseLoop::Fuser => Engine::Fuser(FuserLoop::start(device, handler, options.listing)?),
         };
-        Ok((engine, again))
+        Ok((engine, duplicate))
     });
     match started {
         Ok((engine, device)) => {
-            unmounter.read_ahead();
+            unmounter.raise_read_ahead();
             Ok(Loop {
                 engine,
                 device,
@@ -119,29 +119,31 @@ impl Loop {
         let pruner = Pruner::new(device.try_clone()?);
         // Stop the file system on unmount. Otherwise a request blocked on an unavailable brick
         // would keep its thread, and so the process, alive although nobody waits for the reply.
-        let of_watch = fs.clone();
+        let watched_fs = fs.clone();
         std::thread::Builder::new()
             .name("watch".to_owned())
             .spawn(move || {
-                mounting::wait_until_let_go(&device);
-                of_watch.stop();
+                mounting::wait_for_unmount(&device);
+                watched_fs.stop();
             })?;
         match engine {
-            Engine::Own(own) => run_with_notes(&fs, own.notifier(), pruner, || own.run()),
-            Engine::Fuser(fuser) => run_with_notes(&fs, fuser.notifier(), pruner, || fuser.run()),
+            Engine::Own(own) => run_with_invalidator(&fs, own.notifier(), pruner, || own.run()),
+            Engine::Fuser(fuser) => {
+                run_with_invalidator(&fs, fuser.notifier(), pruner, || fuser.run())
+            }
         }
     }
 }
 
 /// Calls `run` (the request loop) while a background thread sends cache invalidations to the
 /// kernel, then stops `fs` and joins that thread.
-fn run_with_notes(
+fn run_with_invalidator(
     fs: &Fs,
-    kernel: impl Kernel + Send + 'static,
+    kernel: impl KernelCache + Send + 'static,
     mut pruner: Pruner,
     run: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
-    let notes = fs.notes().clone();
+    let notes = fs.invalidations().clone();
     let thread = std::thread::Builder::new()
         .name("notes".to_owned())
         .spawn(move || notes.serve(&kernel, |node| pruner.evict(node)))?;

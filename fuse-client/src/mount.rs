@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use mortar_common::{cpu_latency, lookup};
+use mortar_common::{cpu_latency, nss};
 use mortar_proto::registry::VolumeStatus;
 
 use crate::fs::{Fs, Settings};
@@ -19,7 +19,7 @@ use crate::mounts;
 use crate::namespace::Namespace;
 use crate::options::{Action, CommandLine, FuseLoop, INODE_LIMIT, MountOptions};
 use mortar_client::router::Router;
-use mortar_client::session::Mounted;
+use mortar_client::session::MountInfo;
 use mortar_client::view::{Host, ViewWatch, Volume, VolumeView};
 
 /// Exit status for an invalid command line, as in mount(8).
@@ -29,7 +29,7 @@ const EXIT_FAILED: u8 = 32;
 /// Grace period for open files between SIGTERM or SIGINT and process exit.
 const SIGNAL_GRACE: Duration = Duration::from_secs(3);
 /// Default log directory of a daemonized mount.
-const LOG_FOLDER: &str = "/var/log/mortar";
+const LOG_DIR: &str = "/var/log/mortar";
 
 /// Runs `mount.mortar` with this process's command-line arguments and returns its exit status.
 pub fn main() -> ExitCode {
@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
 /// Runs `mount.mortar` with `arguments`, the first of which is the program name, and returns its
 /// exit status. May fork, so it must be called before any thread is spawned.
 pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    lookup::without_modules();
+    nss::disable_modules_if_static();
     let line = match CommandLine::try_parse_from(arguments) {
         Ok(line) => line,
         Err(error) => {
@@ -52,7 +52,7 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             };
         }
     };
-    let options = MountOptions::read(&line).map_err(|error| error.to_string());
+    let options = MountOptions::from_command_line(&line).map_err(|error| error.to_string());
     let cleared = |options: MountOptions| match options.action {
         _ if line.fake => Ok(options),
         Action::Remount => Ok(options),
@@ -60,13 +60,13 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     };
     let options = options.and_then(|options| {
         Namespace::open(options.namespace.as_deref())?
-            .within(|| cleared(options).and_then(at_real_path))
+            .within(|| cleared(options).and_then(canonicalize_mount_point))
             .flatten()
     });
     let options = match options {
         Ok(options) => options,
-        Err(sentence) => {
-            eprintln!("mount.mortar: {sentence}");
+        Err(message) => {
+            eprintln!("mount.mortar: {message}");
             return EXIT_USAGE.into();
         }
     };
@@ -82,8 +82,8 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(sentence) => {
-            eprintln!("mount.mortar: {sentence}");
+        Err(message) => {
+            eprintln!("mount.mortar: {message}");
             EXIT_FAILED.into()
         }
     }
@@ -93,7 +93,7 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 /// the mount is ready.
 fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     start_log(options)?;
-    cpu_latency::allow(options.cpu_latency);
+    cpu_latency::set_policy(options.cpu_latency);
     let (router, volume) = open_volume(options)?;
     let names_timeout = match options.fuse_loop {
         FuseLoop::Own => options.entry_timeout.min(options.attribute_timeout),
@@ -103,7 +103,7 @@ fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> 
     let settings = Settings {
         attribute_timeout: options.attribute_timeout,
         entry_timeout: options.entry_timeout,
-        names_timeout,
+        listing_timeout: names_timeout,
         negative_timeout: options.negative_timeout,
         page_cache: options.page_cache,
         listing: options.listing,
@@ -115,24 +115,24 @@ fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> 
     };
     let served = Fs::new(router.clone(), settings, &options.subdir).and_then(|fs| {
         let mount = kernel::mount(options).map_err(|error| error.to_string())?;
-        let serving = kernel::serve(mount, fs.clone(), options);
+        let serving = kernel::init_loop(mount, fs.clone(), options);
         Ok((serving.map_err(|error| error.to_string())?, fs))
     });
     let (serving, fs) = match served {
         Ok(served) => served,
-        Err(sentence) => {
+        Err(message) => {
             router.close();
-            return Err(sentence);
+            return Err(message);
         }
     };
     let unmounter = serving.unmounter();
-    let started = end_on_signal(unmounter.clone(), fs).and_then(|()| mounted());
-    if let Err(sentence) = started {
+    let started = unmount_on_signal(unmounter.clone(), fs).and_then(|()| mounted());
+    if let Err(message) = started {
         unmounter.unmount();
         router.close();
-        return Err(sentence);
+        return Err(message);
     }
-    warn_of_request_timeouts();
+    warn_about_request_timeouts();
     tracing::info!(
         "mount.mortar {}: {} is mounted on {}",
         env!("CARGO_PKG_VERSION"),
@@ -156,9 +156,10 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
             port: options.port,
         })
         .collect();
-    let view =
-        ViewWatch::start(name, hosts).map_err(|error| format!("cannot spawn the thread that watches the registry view: {error}"))?;
-    let volume = match view.first()? {
+    let view = ViewWatch::start(name, hosts).map_err(|error| {
+        format!("cannot spawn the thread that watches the registry view: {error}")
+    })?;
+    let volume = match view.wait_first()? {
         Volume::Absent => {
             return Err(format!(
                 "Volume {name} does not exist in the pool of {}; list the volumes with 'mortar \
@@ -173,14 +174,14 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
         }
         Volume::Present(volume) => volume,
     };
-    let mounted = Mounted {
+    let mounted = MountInfo {
         host: rustix::system::uname()
             .nodename()
             .to_string_lossy()
             .into_owned(),
         mount_point: options.mount_point.to_string_lossy().into_owned(),
         io_timeout: options.io_timeout,
-        held: Arc::default(),
+        open_table: Arc::default(),
         latencies: Arc::default(),
     };
     let router = Router::open(Arc::new(view), mounted)
@@ -190,10 +191,11 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
 
 /// Spawns a thread that unmounts the volume on SIGTERM or SIGINT and exits the process after a
 /// grace period, even if files are still open.
-fn end_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
+fn unmount_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
     use signal_hook::consts::{SIGINT, SIGTERM};
-    let words = |error: std::io::Error| format!("cannot install the SIGTERM and SIGINT handler: {error}");
-    let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM]).map_err(words)?;
+    let describe =
+        |error: std::io::Error| format!("cannot install the SIGTERM and SIGINT handler: {error}");
+    let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM]).map_err(describe)?;
     let fs = Arc::downgrade(&fs);
     let thread = std::thread::Builder::new().name("signals".to_owned());
     let spawned = thread.spawn(move || {
@@ -202,16 +204,18 @@ fn end_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
             unmounter.unmount();
             std::thread::sleep(SIGNAL_GRACE);
             if let Some(fs) = fs.upgrade() {
-                tracing::info!("files are still open after the unmount grace period; exiting anyway");
+                tracing::info!(
+                    "files are still open after the unmount grace period; exiting anyway"
+                );
                 fs.stop();
             }
             std::process::exit(0);
         }
     });
-    spawned.map(|_| ()).map_err(words)
+    spawned.map(|_| ()).map_err(describe)
 }
 
-fn at_real_path(options: MountOptions) -> Result<MountOptions, String> {
+fn canonicalize_mount_point(options: MountOptions) -> Result<MountOptions, String> {
     let at = options.mount_point.display();
     let real = std::fs::canonicalize(&options.mount_point).map_err(|error| {
         match error.raw_os_error() {
@@ -242,18 +246,20 @@ fn start_log(options: &MountOptions) -> Result<(), String> {
 /// Returns the default log path for `mount_point`, such as `/var/log/mortar/mnt-data.log` for
 /// `/mnt/data`, and creates the log directory if needed.
 fn default_log_file(mount_point: &Path) -> Result<PathBuf, String> {
-    std::fs::create_dir_all(LOG_FOLDER).map_err(|error| {
-        format!("cannot create the log directory {LOG_FOLDER}: {error}; choose another log file with \
-             -o log-file=…")
+    std::fs::create_dir_all(LOG_DIR).map_err(|error| {
+        format!(
+            "cannot create the log directory {LOG_DIR}: {error}; choose another log file with \
+             -o log-file=…"
+        )
     })?;
     let path = mount_point.to_string_lossy();
     let name = path.trim_matches('/').replace('/', "-");
-    Ok(Path::new(LOG_FOLDER).join(format!("{name}.log")))
+    Ok(Path::new(LOG_DIR).join(format!("{name}.log")))
 }
 
 /// Logs a warning if a FUSE request timeout sysctl is set, because the kernel would then abort the
 /// mount during a failover that exceeds it.
-fn warn_of_request_timeouts() {
+fn warn_about_request_timeouts() {
     for name in ["default_request_timeout", "max_request_timeout"] {
         let value = std::fs::read_to_string(format!("/proc/sys/fs/fuse/{name}"));
         if let Ok(value) = value

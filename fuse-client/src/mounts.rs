@@ -10,7 +10,7 @@ use rustix::mount::{UnmountFlags, unmount};
 /// File system type of a Mortar mount in `/proc/mounts`.
 pub const FS_TYPE: &str = "fuse.mortar";
 /// Maximum number of stacked dead mounts to remove from one mount point.
-const DEAD_MAX: usize = 16;
+const DEAD_MOUNTS_MAX: usize = 16;
 
 /// An entry of the mount table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -32,7 +32,7 @@ pub struct Mount {
 pub fn all() -> io::Result<Vec<Mount>> {
     let table = std::fs::read("/proc/thread-self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
-    Ok(table.lines().filter_map(read).collect())
+    Ok(table.lines().filter_map(parse_mountinfo_line).collect())
 }
 
 /// Returns the mount that contains the canonical `path`, or an empty `Mount` if the mount table has
@@ -60,12 +60,12 @@ pub fn at(point: &Path) -> io::Result<Option<Mount>> {
 /// # Errors
 /// Fails if a dead mount remains at `point`.
 pub fn clear_dead(point: &Path) -> Result<(), String> {
-    for _ in 0..DEAD_MAX {
+    for _ in 0..DEAD_MOUNTS_MAX {
         if !is_dead(point) {
             return Ok(());
         }
         let shown = point.display();
-        let real = real_place(point).unwrap_or_else(|| point.to_owned());
+        let real = canonical_mount_point(point).unwrap_or_else(|| point.to_owned());
         let is_ours = at(&real).is_ok_and(|found| found.is_some_and(|it| it.fs_type == FS_TYPE));
         if !is_ours {
             break;
@@ -92,7 +92,7 @@ fn is_dead(point: &Path) -> bool {
 
 /// Canonicalizes a mount point without accessing it, by resolving only its parent directory.
 /// Returns `None` if that fails.
-fn real_place(point: &Path) -> Option<PathBuf> {
+fn canonical_mount_point(point: &Path) -> Option<PathBuf> {
     let parent = match point.parent()? {
         parent if parent.as_os_str().is_empty() => Path::new("."),
         parent => parent,
@@ -100,7 +100,7 @@ fn real_place(point: &Path) -> Option<PathBuf> {
     Some(parent.canonicalize().ok()?.join(point.file_name()?))
 }
 
-fn read(line: &str) -> Option<Mount> {
+fn parse_mountinfo_line(line: &str) -> Option<Mount> {
     let (mount, file_system) = line.split_once(" - ")?;
     let mut fields = mount.split(' ');
     let device = fields.nth(2)?.to_owned();
@@ -142,10 +142,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mountinfo_is_read_as_it_is_written() {
+    fn parses_mountinfo_with_escapes() {
         let line =
             "610 29 0:61 / /mnt/a\\040b\\134 rw,relatime shared:3 - fuse.mortar gfs01:/v01 rw";
-        let mount = read(line).unwrap();
+        let mount = parse_mountinfo_line(line).unwrap();
         assert_eq!(mount.device, "0:61");
         assert_eq!(mount.point, Path::new("/mnt/a b\\"));
         assert_eq!(mount.fs_type, FS_TYPE);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lives_is_left_alone() {
+    fn clear_dead_ignores_live_mounts_and_missing_paths() {
         assert_eq!(clear_dead(Path::new("/proc")), Ok(()));
         assert_eq!(clear_dead(Path::new("/no/such/place")), Ok(()));
     }

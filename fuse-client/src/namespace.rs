@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_own_namespace_needs_no_thread_and_a_wrong_one_is_refused() {
+    fn own_namespace_needs_no_thread_and_an_invalid_one_is_rejected() {
         let here = std::thread::current().id();
         let own = Namespace::open(None).unwrap();
         assert_eq!(own.within(|| std::thread::current().id()), Ok(here));

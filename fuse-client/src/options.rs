@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use mortar_common::CpuLatency;
-use mortar_common::name::volume_name_refusal;
+use mortar_common::name::volume_name_error;
 use rustix::mount::MountFlags;
 
 /// Default TCP port of brickd.
@@ -134,7 +134,7 @@ pub enum KernelFlag {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RootSquash {
     /// Follow the volume's `server.root-squash` option.
-    AsVolumeSays,
+    VolumeDefault,
     /// Always squash root (`root-squash`).
     Always,
 }
@@ -211,8 +211,8 @@ impl MountOptions {
     /// # Errors
     /// Fails on an invalid specification or option value, or on an unknown option unless `-s` is
     /// set.
-    pub fn read(line: &CommandLine) -> Result<MountOptions, OptionError> {
-        let (hosts, volume, subdir) = read_spec(&line.spec)?;
+    pub fn from_command_line(line: &CommandLine) -> Result<MountOptions, OptionError> {
+        let (hosts, volume, subdir) = parse_spec(&line.spec)?;
         let mut options = MountOptions {
             hosts,
             port: DEFAULT_PORT,
@@ -235,88 +235,94 @@ impl MountOptions {
             listing: ListingAttributes::Auto,
             fuse_loop: FuseLoop::Own,
             cpu_latency: CpuLatency::Low,
-            root_squash: RootSquash::AsVolumeSays,
+            root_squash: RootSquash::VolumeDefault,
         };
         for option in line.options.iter().flat_map(|list| list.split(',')) {
             match options.apply(option) {
                 Ok(()) => {}
-                Err(Refused::Unknown) if line.sloppy => {}
-                Err(Refused::Unknown) => {
+                Err(ParseError::Unknown) if line.sloppy => {}
+                Err(ParseError::Unknown) => {
                     return Err(OptionError(format!(
                         "the mount option '{option}' is not known; remove it, or see \
                          mount.mortar --help"
                     )));
                 }
-                Err(Refused::Value(words)) => return Err(OptionError(words)),
+                Err(ParseError::Value(message)) => return Err(OptionError(message)),
             }
         }
         Ok(options)
     }
 
-    fn apply(&mut self, option: &str) -> Result<(), Refused> {
+    fn apply(&mut self, option: &str) -> Result<(), ParseError> {
         let (key, value) = match option.split_once('=') {
             Some((key, value)) => (key, Some(value)),
             None => (option, None),
         };
-        if self.apply_flag(key) || is_silent(key) {
+        if self.apply_flag(key) || is_ignored(key) {
             return Ok(());
         }
-        let needed = || {
+        let required_value = || {
             value.filter(|value| !value.is_empty()).ok_or_else(|| {
-                Refused::Value(format!("the mount option '{key}' needs a value: {key}=…"))
+                ParseError::Value(format!("the mount option '{key}' needs a value: {key}=…"))
             })
         };
         match key {
             "backup-volfile-servers" | "backupvolfile-server" | "backup-volfile-server" => {
-                let more = needed()?.split([':', ' ']).filter(|host| !host.is_empty());
+                let more = required_value()?
+                    .split([':', ' '])
+                    .filter(|host| !host.is_empty());
                 self.hosts.extend(more.map(str::to_owned));
             }
-            "port" | "server-port" => self.port = read_number(key, needed()?)?,
-            "transport" | "transport-type" => read_transport(needed()?)?,
-            "attribute-timeout" => self.attribute_timeout = read_seconds(key, needed()?)?,
-            "entry-timeout" => self.entry_timeout = read_seconds(key, needed()?)?,
-            "negative-timeout" => self.negative_timeout = read_seconds(key, needed()?)?,
+            "port" | "server-port" => self.port = parse_number(key, required_value()?)?,
+            "transport" | "transport-type" => check_transport(required_value()?)?,
+            "attribute-timeout" => self.attribute_timeout = parse_seconds(key, required_value()?)?,
+            "entry-timeout" => self.entry_timeout = parse_seconds(key, required_value()?)?,
+            "negative-timeout" => self.negative_timeout = parse_seconds(key, required_value()?)?,
             "io-timeout" => {
-                let timeout = read_seconds(key, needed()?)?;
+                let timeout = parse_seconds(key, required_value()?)?;
                 self.io_timeout = (!timeout.is_zero()).then_some(timeout);
             }
-            "log-level" => self.log_level = read_log_level(needed()?)?,
-            "log-file" => self.log_file = Some(PathBuf::from(needed()?)),
+            "log-level" => self.log_level = parse_log_level(required_value()?)?,
+            "log-file" => self.log_file = Some(PathBuf::from(required_value()?)),
             "inode-limit" | "lru-limit" => {
-                let limit: usize = read_number(key, needed()?)?;
+                let limit: usize = parse_number(key, required_value()?)?;
                 self.inode_limit = Some(if limit == 0 { usize::MAX } else { limit });
             }
-            "subdir-mount" => self.subdir = read_subdir(needed()?)?,
+            "subdir-mount" => self.subdir = parse_subdir(required_value()?)?,
             "direct-io-mode" => {
-                self.page_cache = match needed()? {
+                self.page_cache = match required_value()? {
                     "enable" | "on" | "yes" | "true" => PageCache::Bypassed,
                     _ => PageCache::Used,
                 };
             }
             "use-readdirp" => {
-                self.listing = match needed()? {
+                self.listing = match required_value()? {
                     "no" | "off" | "false" | "disable" | "0" => ListingAttributes::Never,
                     _ => ListingAttributes::Auto,
                 };
             }
-            "fuse-loop" => self.fuse_loop = read_fuse_loop(needed()?)?,
+            "fuse-loop" => self.fuse_loop = parse_fuse_loop(required_value()?)?,
             "cpu-latency" => {
-                let words = |what| Refused::Value(format!("invalid value for the mount option '{key}': {what}"));
-                self.cpu_latency = needed()?.parse().map_err(words)?;
+                let message = |what| {
+                    ParseError::Value(format!(
+                        "invalid value for the mount option '{key}': {what}"
+                    ))
+                };
+                self.cpu_latency = required_value()?.parse().map_err(message)?;
             }
             "root-squash" => {
-                self.root_squash = match value.map(mortar_common::switch::read) {
+                self.root_squash = match value.map(mortar_common::boolean::parse) {
                     None | Some(Some(true)) => RootSquash::Always,
-                    Some(Some(false)) => RootSquash::AsVolumeSays,
+                    Some(Some(false)) => RootSquash::VolumeDefault,
                     Some(None) => {
-                        let words = format!("the mount option '{key}' must be on or off");
-                        return Err(Refused::Value(words));
+                        let message = format!("the mount option '{key}' must be on or off");
+                        return Err(ParseError::Value(message));
                     }
                 };
             }
             "foreground" => self.foreground = true,
             "remount" => self.action = Action::Remount,
-            _ => return Err(Refused::Unknown),
+            _ => return Err(ParseError::Unknown),
         }
         Ok(())
     }
@@ -352,14 +358,14 @@ impl MountOptions {
 
 /// Returns the mount namespace file for a `-N` argument: `/proc/PID/ns/mnt` if the argument is a
 /// process ID, otherwise the argument itself as a path.
-fn namespace_file(named: &str) -> PathBuf {
-    match named.parse::<u32>() {
+fn namespace_file(argument: &str) -> PathBuf {
+    match argument.parse::<u32>() {
         Ok(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
-        Err(_) => PathBuf::from(named),
+        Err(_) => PathBuf::from(argument),
     }
 }
 
-enum Refused {
+enum ParseError {
     Unknown,
     Value(String),
 }
@@ -367,8 +373,8 @@ enum Refused {
 /// Returns whether the mount option `key` is accepted but ignored. Such options are meant for
 /// mount(8), systemd or GlusterFS, or are always in effect: the kernel always checks permissions
 /// for every user, and ACLs are always enabled.
-fn is_silent(key: &str) -> bool {
-    const SILENT: &str = "defaults auto noauto user nouser users owner group _netdev nofail \
+fn is_ignored(key: &str) -> bool {
+    const IGNORED: &str = "defaults auto noauto user nouser users owner group _netdev nofail \
         comment relatime norelatime strictatime nostrictatime lazytime nolazytime silent loud \
         mand nomand iversion noiversion allow_other default_permissions user_id group_id max_read acl noacl \
         fetch-attempts fopen-keep-cache gid-timeout background-qlen congestion-threshold \
@@ -378,7 +384,7 @@ fn is_silent(key: &str) -> bool {
         enable-ino32 mem-accounting fuse-mountopts xlator-option no-root-squash dump-fuse \
         volume-id worm aux-gfid-mount";
     key.is_empty()
-        || SILENT.split_whitespace().any(|silent| silent == key)
+        || IGNORED.split_whitespace().any(|ignored| ignored == key)
         || ["x-", "X-", "halo-"]
             .iter()
             .any(|prefix| key.starts_with(prefix))
@@ -386,8 +392,12 @@ fn is_silent(key: &str) -> bool {
 
 type Spec = (Vec<String>, String, Vec<Vec<u8>>);
 
-fn read_spec(spec: &str) -> Result<Spec, OptionError> {
-    let wrong = || OptionError(format!("invalid volume specification '{spec}': expected HOST[,HOST]:/VOLUME[/SUBDIR]"));
+fn parse_spec(spec: &str) -> Result<Spec, OptionError> {
+    let wrong = || {
+        OptionError(format!(
+            "invalid volume specification '{spec}': expected HOST[,HOST]:/VOLUME[/SUBDIR]"
+        ))
+    };
     let (hosts, path) = match spec.split_once(":/") {
         Some(parts) => parts,
         None => spec.rsplit_once(':').ok_or_else(wrong)?,
@@ -403,24 +413,24 @@ fn read_spec(spec: &str) -> Result<Spec, OptionError> {
         return Err(wrong());
     }
     let (volume, subdir) = path.split_once('/').unwrap_or((path, ""));
-    if let Some(refusal) = volume_name_refusal(volume) {
+    if let Some(refusal) = volume_name_error(volume) {
         return Err(OptionError(format!("{refusal} (in '{spec}')")));
     }
-    let subdir = read_subdir(subdir).map_err(|refused| match refused {
-        Refused::Value(words) => OptionError(words),
-        Refused::Unknown => wrong(),
+    let subdir = parse_subdir(subdir).map_err(|refused| match refused {
+        ParseError::Value(message) => OptionError(message),
+        ParseError::Unknown => wrong(),
     })?;
     Ok((hosts, volume.to_owned(), subdir))
 }
 
-fn read_subdir(text: &str) -> Result<Vec<Vec<u8>>, Refused> {
+fn parse_subdir(text: &str) -> Result<Vec<Vec<u8>>, ParseError> {
     let mut components = Vec::new();
     for component in text
         .split('/')
         .filter(|part| !part.is_empty() && *part != ".")
     {
         mortar_common::name::check_entry_name(component.as_bytes()).map_err(|_| {
-            Refused::Value(format!(
+            ParseError::Value(format!(
                 "invalid subdirectory '{text}': every path component must be a valid file name \
                  other than '..'"
             ))
@@ -430,42 +440,44 @@ fn read_subdir(text: &str) -> Result<Vec<Vec<u8>>, Refused> {
     Ok(components)
 }
 
-fn read_number<T: std::str::FromStr>(key: &str, value: &str) -> Result<T, Refused> {
-    value
-        .parse()
-        .map_err(|_| Refused::Value(format!("'{value}' is not a number in the valid range of the mount option {key}")))
+fn parse_number<T: std::str::FromStr>(key: &str, value: &str) -> Result<T, ParseError> {
+    value.parse().map_err(|_| {
+        ParseError::Value(format!(
+            "'{value}' is not a number in the valid range of the mount option {key}"
+        ))
+    })
 }
 
-fn read_seconds(key: &str, value: &str) -> Result<Duration, Refused> {
-    let seconds: f64 = read_number(key, value)?;
+fn parse_seconds(key: &str, value: &str) -> Result<Duration, ParseError> {
+    let seconds: f64 = parse_number(key, value)?;
     if !(0.0..=TIMEOUT_SECS_MAX).contains(&seconds) {
-        return Err(Refused::Value(format!(
+        return Err(ParseError::Value(format!(
             "the mount option {key} is {value} s; it must be between 0 and {TIMEOUT_SECS_MAX} s"
         )));
     }
     Ok(Duration::from_secs_f64(seconds))
 }
 
-fn read_transport(value: &str) -> Result<(), Refused> {
+fn check_transport(value: &str) -> Result<(), ParseError> {
     match value {
         "tcp" | "socket" => Ok(()),
-        _ => Err(Refused::Value(format!(
+        _ => Err(ParseError::Value(format!(
             "the transport '{value}' is not supported; use tcp"
         ))),
     }
 }
 
-fn read_fuse_loop(value: &str) -> Result<FuseLoop, Refused> {
+fn parse_fuse_loop(value: &str) -> Result<FuseLoop, ParseError> {
     match value {
         "own" => Ok(FuseLoop::Own),
         "fuser" => Ok(FuseLoop::Fuser),
-        _ => Err(Refused::Value(format!(
+        _ => Err(ParseError::Value(format!(
             "invalid value '{value}' for the mount option fuse-loop; use own or fuser"
         ))),
     }
 }
 
-fn read_log_level(value: &str) -> Result<String, Refused> {
+fn parse_log_level(value: &str) -> Result<String, ParseError> {
     let level = value.to_ascii_lowercase();
     Ok(match level.as_str() {
         "error" | "warn" | "info" | "debug" | "trace" | "off" => level,
@@ -473,7 +485,7 @@ fn read_log_level(value: &str) -> Result<String, Refused> {
         "critical" => "error".to_owned(),
         "none" => "off".to_owned(),
         _ => {
-            return Err(Refused::Value(format!(
+            return Err(ParseError::Value(format!(
                 "'{value}' is not a log level; use error, warn, info, debug or trace"
             )));
         }
@@ -486,11 +498,11 @@ mod tests {
 
     fn read(arguments: &[&str]) -> Result<MountOptions, OptionError> {
         let line = CommandLine::try_parse_from([&["mount.mortar"], arguments].concat()).unwrap();
-        MountOptions::read(&line)
+        MountOptions::from_command_line(&line)
     }
 
     #[test]
-    fn the_spec_names_hosts_volume_and_folder() {
+    fn spec_yields_hosts_volume_and_subdirectory() {
         let options = read(&["gfs01,gfs02:/v01/a/b", "/mnt", "-o", "rw"]).unwrap();
         assert_eq!(options.hosts, ["gfs01", "gfs02"]);
         assert_eq!(options.volume, "v01");
@@ -507,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn options_as_fstab_has_them() {
+    fn parses_typical_fstab_options() {
         let options = read(&[
             "h:/v",
             "/mnt",
@@ -530,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn a_remount_is_read_as_mount_8_asks_for_it() {
+    fn parses_the_remount_options_that_mount_8_passes() {
         let list = "ro,relatime,remount,user_id=0,group_id=0,default_permissions,allow_other,\
                     max_read=1048576";
         let options = read(&["h:/v", "/mnt", "-o", list]).unwrap();
@@ -539,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_followed_is_one_sentence() {
+    fn invalid_options_are_rejected_with_a_message() {
         let refusal = |option: &str| {
             read(&["h:/v", "/mnt", "-o", option])
                 .unwrap_err()

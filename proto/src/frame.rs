@@ -22,7 +22,7 @@ use bytes::Bytes;
 /// `PRI `.
 pub const MAGIC: [u8; 4] = *b"MRTR";
 /// The frame format version.
-const FORM: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// Size of the preamble that precedes the header.
 pub const PREAMBLE_BYTES: usize = 20;
 /// Maximum header size. A readdir page, or a chunk of the reply cache sent to a joining replica,
@@ -137,7 +137,7 @@ pub fn send<M: prost::Message>(
     check_lengths(header_bytes, payload_bytes)?;
     let mut head = Vec::with_capacity(PREAMBLE_BYTES + header_bytes);
     head.extend_from_slice(&MAGIC);
-    head.extend_from_slice(&[FORM, kind as u8, 0, 0]);
+    head.extend_from_slice(&[FORMAT_VERSION, kind as u8, 0, 0]);
     head.extend_from_slice(&(header_bytes as u32).to_le_bytes());
     head.extend_from_slice(&(payload_bytes as u32).to_le_bytes());
     head.extend_from_slice(&[0; 4]);
@@ -169,7 +169,7 @@ pub fn receive(from: &mut impl Read) -> Result<Frame, FrameError> {
             preamble[3],
         ]));
     }
-    if preamble[4] != FORM {
+    if preamble[4] != FORMAT_VERSION {
         return Err(FrameError::Form(preamble[4]));
     }
     let kind = Kind::from_byte(preamble[5]).ok_or(FrameError::Kind(preamble[5]))?;
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_comes_back_as_it_went() {
+    fn frame_round_trips() {
         let bytes = framed(b"payload");
         let frame = receive(&mut &bytes[..]).unwrap();
         assert_eq!(frame.kind, Kind::Hello);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_input_is_named() {
+    fn malformed_input_yields_a_specific_error() {
         let good = framed(b"");
         let with = |at: usize, byte: u8| {
             let mut bytes = good.clone();

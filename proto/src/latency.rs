@@ -1,11 +1,11 @@
 //! Conversions and statistics for the wire form of latency histograms.
 
-use mortar_common::latency::{BOUNDS_US, Latencies, Times};
+use mortar_common::latency::{BOUNDS_US, Latencies, LatencySnapshot};
 
 use crate::data::OperationTimes;
 
-impl From<Times> for OperationTimes {
-    fn from(times: Times) -> Self {
+impl From<LatencySnapshot> for OperationTimes {
+    fn from(times: LatencySnapshot) -> Self {
         OperationTimes {
             operation: times.kind.name().to_owned(),
             buckets: times.buckets,
@@ -18,7 +18,7 @@ impl From<Times> for OperationTimes {
 impl OperationTimes {
     /// Converts `latencies` to wire histograms, one for each operation kind that has occurred.
     pub fn of(latencies: &Latencies) -> Vec<Self> {
-        latencies.times().into_iter().map(Self::from).collect()
+        latencies.snapshot().into_iter().map(Self::from).collect()
     }
 
     /// Returns the number of operations in the histogram.
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_bounds_of_buckets_and_never_beyond_the_longest() {
+    fn percentiles_are_bucket_bounds_capped_at_the_maximum() {
         let read = times(&[98, 0, 1, 1], 20_000, 700);
         assert_eq!((read.count(), read.mean_us()), (100, 200));
         assert_eq!(read.percentile_us(50), 100);
@@ -105,13 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn counters_that_began_anew_count_from_nothing() {
+    fn since_handles_a_counter_reset() {
         let before = times(&[5, 1], 900, 200);
         assert_eq!(
             times(&[7, 1], 1000, 200).since(&before),
             times(&[2, 0], 100, 100)
         );
-        let anew = times(&[1], 40, 40);
-        assert_eq!(anew.since(&before), anew);
+        let after_reset = times(&[1], 40, 40);
+        assert_eq!(after_reset.since(&before), after_reset);
     }
 }

@@ -1,6 +1,6 @@
 //! Helpers for a volume's layout and replica sets as stored in the registry.
 
-use mortar_common::placement::{Former, Layout, LayoutError, SetIndex, SlotRange};
+use mortar_common::placement::{Layout, LayoutError, PastLayout, SetIndex, SlotRange};
 
 use crate::registry::{self, Epoch, Limits, ReplicaSet, Volume};
 
@@ -17,7 +17,7 @@ impl Volume {
 
     /// Splits the brick ids of `set` into its original bricks and the new bricks that it is
     /// migrating to. The second slice is empty if the set is not migrating.
-    pub fn old_and_new<'a>(&self, set: &'a ReplicaSet) -> (&'a [u64], &'a [u64]) {
+    pub fn old_and_new_bricks<'a>(&self, set: &'a ReplicaSet) -> (&'a [u64], &'a [u64]) {
         let replica = self.replica.max(1) as usize;
         set.bricks.split_at(replica.min(set.bricks.len()))
     }
@@ -28,22 +28,22 @@ impl Volume {
     /// # Errors
     /// Fails unless each layout covers every slot exactly once.
     pub fn layout(&self) -> Result<Layout, LayoutError> {
-        let former = self.former_layouts.iter().map(|former| Former {
+        let former = self.former_layouts.iter().map(|former| PastLayout {
             until_us: former.until_us,
             ranges: former.ranges.iter().map(read_range).collect(),
         });
         let layout = Layout::new(self.layout.iter().map(read_range))?;
-        let layout = layout.with_relocated(self.rebalance.is_some());
+        let layout = layout.with_migrated(self.rebalance.is_some());
         let layout = layout.with_fence(self.layout_fenced);
-        let given_up = self.sets.iter().filter(|set| set.given_up);
-        let layout = layout.with_given_up(given_up.map(|set| SetIndex(set.index)).collect());
+        let lost_sets = self.sets.iter().filter(|set| set.given_up);
+        let layout = layout.with_lost_sets(lost_sets.map(|set| SetIndex(set.index)).collect());
         let misplaced = self.misplaced.iter().map(|object| {
             let (hi, lo) = (object.gfid_hi, object.gfid_lo);
             (mortar_common::Gfid { hi, lo }, SetIndex(object.set))
         });
         layout
             .with_misplaced(misplaced.collect())
-            .after(former.collect())
+            .with_history(former.collect())
     }
 }
 
@@ -66,7 +66,7 @@ impl ReplicaSet {
 impl Epoch {
     /// Returns whether this epoch lists `brick` as in sync.
     pub fn lists(&self, brick: u64) -> bool {
-        self.in_sync.iter().any(|copy| copy.brick == brick)
+        self.in_sync.iter().any(|entry| entry.brick == brick)
     }
 }
 
@@ -74,7 +74,7 @@ impl Limits {
     /// Returns the smaller of each pair of file system limits. A limit of 0 means unknown and is
     /// ignored.
     #[must_use]
-    pub fn of_both(self, other: Limits) -> Limits {
+    pub fn intersect(self, other: Limits) -> Limits {
         fn smaller<T: Ord + Default>(one: T, other: T) -> T {
             match one == T::default() || (other != T::default() && other < one) {
                 true => other,

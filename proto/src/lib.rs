@@ -9,11 +9,11 @@ pub mod layout;
 mod results;
 pub mod wire;
 
-pub use greeting::Program;
+pub use handshake::Program;
 
 /// Handshake messages shared by both planes.
 #[allow(missing_docs)] // Documented in proto/ids.proto.
-mod greeting {
+mod handshake {
     tonic::include_proto!("mortar");
 }
 
@@ -37,7 +37,7 @@ pub mod control {
 }
 
 /// The mount point reported by sessions that one replica set opens with another.
-pub const OF_REPLICA_SETS: &str = "replica sets";
+pub const INTER_SET_MOUNT_POINT: &str = "replica sets";
 
 /// The number of slots per session, which limits its changes in flight. Bricks cache the last reply
 /// of each slot. A change in a higher slot is rejected, because its duplicates could not be

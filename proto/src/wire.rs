@@ -2,14 +2,14 @@
 //!
 //! Servers and clients are upgraded one at a time, so different releases must interoperate. Each
 //! side announces the oldest and the newest wire version that it supports, and both use the newest
-//! common one ([`agree`]). Version 1 is that of release 0.1.0, which accepts only peers that
+//! common one ([`negotiate`]). Version 1 is that of release 0.1.0, which accepts only peers that
 //! announce exactly 1.
 //!
 //! Rules for changing the protocol:
 //!
 //! - A new field that an old release can safely ignore needs no new version.
 //! - A message, operation or value that an old release would misinterpret needs a new version.
-//!   Increment [`NEWEST`], and send it only on connections for which [`agree`] returned that
+//!   Increment [`NEWEST`], and send it only on connections for which [`negotiate`] returned that
 //!   version.
 //! - A feature that *all* peers of a pool must understand, such as a registry command, needs a new
 //!   [`LEVEL`]. It is used only once every peer supports that level.
@@ -59,7 +59,7 @@ const FIRST_RELEASE: &str = "0.1.0";
 
 /// The wire versions and the pool level that one side of a handshake supports.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Speaks {
+pub struct VersionSupport {
     /// The oldest supported wire version.
     pub oldest: u32,
     /// The newest supported wire version.
@@ -70,15 +70,15 @@ pub struct Speaks {
     pub level: u32,
 }
 
-impl Speaks {
+impl VersionSupport {
     /// Returns the wire versions and the pool level that this release supports.
     pub fn ours() -> Self {
-        Self::said(OLDEST, Some(&ours()))
+        Self::from_handshake(OLDEST, Some(&ours()))
     }
 
-    fn said(wire_version: u32, program: Option<&Program>) -> Self {
+    fn from_handshake(wire_version: u32, program: Option<&Program>) -> Self {
         let newest = program.map_or(wire_version, |program| program.newest_wire);
-        Speaks {
+        VersionSupport {
             oldest: wire_version,
             newest: newest.max(wire_version),
             release: program.map_or_else(|| FIRST_RELEASE.to_owned(), |it| it.release.clone()),
@@ -100,11 +100,14 @@ impl Speaks {
 /// # Errors
 /// If there is no common version, returns a message that names both releases and the host to
 /// upgrade.
-pub fn agree(one: (&str, &Speaks), other: (&str, &Speaks)) -> Result<u32, String> {
+pub fn negotiate(
+    one: (&str, &VersionSupport),
+    other: (&str, &VersionSupport),
+) -> Result<u32, String> {
     let newest = one.1.newest.min(other.1.newest);
     // Version 0 means that the sender announced no version.
-    let both_say = one.1.oldest > 0 && other.1.oldest > 0;
-    if both_say && newest >= one.1.oldest.max(other.1.oldest) {
+    let both_announced = one.1.oldest > 0 && other.1.oldest > 0;
+    if both_announced && newest >= one.1.oldest.max(other.1.oldest) {
         return Ok(newest);
     }
     let (older, newer) = match one.1.newest <= other.1.newest {
@@ -147,22 +150,22 @@ impl Hello {
     }
 
     /// Returns the wire versions and the pool level that the sender of this handshake supports.
-    pub fn speaks(&self) -> Speaks {
-        Speaks::said(self.wire_version, self.program.as_ref())
+    pub fn version_support(&self) -> VersionSupport {
+        VersionSupport::from_handshake(self.wire_version, self.program.as_ref())
     }
 }
 
 impl Identity {
     /// Returns the wire versions and the pool level that the identified peer supports.
-    pub fn speaks(&self) -> Speaks {
-        Speaks::said(self.wire_version, self.program.as_ref())
+    pub fn version_support(&self) -> VersionSupport {
+        VersionSupport::from_handshake(self.wire_version, self.program.as_ref())
     }
 }
 
 impl JoinRequest {
     /// Returns the wire versions and the pool level that the inviting peer supports.
-    pub fn speaks(&self) -> Speaks {
-        Speaks::said(self.wire_version, self.program.as_ref())
+    pub fn version_support(&self) -> VersionSupport {
+        VersionSupport::from_handshake(self.wire_version, self.program.as_ref())
     }
 }
 
@@ -170,31 +173,31 @@ impl JoinRequest {
 mod tests {
     use super::*;
 
-    fn speaks(oldest: u32, newest: u32, release: &str) -> Speaks {
+    fn speaks(oldest: u32, newest: u32, release: &str) -> VersionSupport {
         let program = Program {
             release: release.to_owned(),
             newest_wire: newest,
             level: 0,
         };
-        Speaks::said(oldest, Some(&program))
+        VersionSupport::from_handshake(oldest, Some(&program))
     }
 
-    fn agreed(one: &Speaks, other: &Speaks) -> Option<u32> {
-        let there = agree(("gfs01", one), ("gfs02", other)).ok();
-        let back = agree(("gfs02", other), ("gfs01", one)).ok();
+    fn agreed(one: &VersionSupport, other: &VersionSupport) -> Option<u32> {
+        let there = negotiate(("gfs01", one), ("gfs02", other)).ok();
+        let back = negotiate(("gfs02", other), ("gfs01", one)).ok();
         assert_eq!(there, back, "both sides negotiate the same version");
         there
     }
 
     #[test]
-    fn both_use_the_newest_that_both_speak() {
+    fn newest_common_version_is_negotiated() {
         let first = Hello {
             wire_version: 1,
             ..Hello::default()
         };
-        let first = first.speaks();
+        let first = first.version_support();
         assert_eq!((first.oldest, first.newest, first.level), (1, 1, 0));
-        assert_eq!(agreed(&first, &Speaks::ours()), Some(1));
+        assert_eq!(agreed(&first, &VersionSupport::ours()), Some(1));
         assert_eq!(agreed(&first, &speaks(1, 4, "0.5.0")), Some(1));
         assert_eq!(
             agreed(&speaks(1, 3, "0.4.0"), &speaks(2, 4, "0.5.0")),
@@ -209,28 +212,31 @@ mod tests {
     }
 
     #[test]
-    fn who_has_nothing_in_common_is_told_whom_to_upgrade() {
+    fn version_mismatch_names_the_host_to_upgrade() {
         let old = speaks(1, 1, "0.1.0");
         let new = speaks(3, 4, "0.5.0");
-        let told = agree(("gfs02", &new), ("this client", &old)).unwrap_err();
+        let message = negotiate(("gfs02", &new), ("this client", &old)).unwrap_err();
         assert_eq!(
-            told,
+            message,
             "this client runs Mortar 0.1.0 (wire version 1) and gfs02 runs Mortar 0.5.0 (wire \
              versions 3 to 4), which are incompatible: upgrade Mortar on this client"
         );
     }
 
     #[test]
-    fn a_greeting_that_makes_no_sense_agrees_with_nobody() {
-        let nothing = Hello::default().speaks();
-        assert_eq!(agreed(&nothing, &Speaks::ours()), None);
+    fn invalid_handshake_fails_negotiation() {
+        let nothing = Hello::default().version_support();
+        assert_eq!(agreed(&nothing, &VersionSupport::ours()), None);
         assert_eq!(agreed(&nothing, &nothing), None);
-        assert_eq!(agreed(&speaks(u32::MAX, 0, ""), &Speaks::ours()), None);
+        assert_eq!(
+            agreed(&speaks(u32::MAX, 0, ""), &VersionSupport::ours()),
+            None
+        );
     }
 
     /// Release 0.1.0 compares `wire_version` for equality.
     #[test]
-    fn the_first_release_is_greeted_with_its_own_version() {
+    fn handshake_announces_version_1_for_the_first_release() {
         assert_eq!(Hello::new(Role::Link).wire_version, 1);
     }
 }

@@ -14,16 +14,16 @@ use tests::cluster::{Cluster, VOLUME, run};
 
 /// Iterations per operation.
 const ROUNDS: usize = 3_000;
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const BLOCK: [u8; 4096] = [7; 4096];
 /// First argument of the child process that runs the workload under `perf`.
-const WORK: &str = "work";
+const WORKLOAD_ARG: &str = "work";
 
 /// Runs one iteration of an operation, given the directory and the iteration number.
-type Act = fn(&Path, usize) -> std::io::Result<()>;
+type OperationFn = fn(&Path, usize) -> std::io::Result<()>;
 
 /// The operations in run order: each uses the files left by the previous ones.
-const OPERATIONS: [(&str, Act); 9] = [
+const OPERATIONS: [(&str, OperationFn); 9] = [
     (
         "look up a missing name",
         |folder, round| match fs::symlink_metadata(folder.join(format!("missing{round}"))) {
@@ -61,8 +61,8 @@ const OPERATIONS: [(&str, Act); 9] = [
     }),
 ];
 
-fn file(folder: &Path, round: usize) -> std::path::PathBuf {
-    folder.join(format!("new{round}"))
+fn file(dir: &Path, round: usize) -> std::path::PathBuf {
+    dir.join(format!("new{round}"))
 }
 
 /// One process's average cost per operation.
@@ -104,21 +104,23 @@ impl Cost {
 }
 
 /// Runs the operation with index `operation` [`ROUNDS`] times and prints the mean latency in µs.
-fn work(operation: &str, folder: &str) {
-    let (_, act) = OPERATIONS[operation.parse::<usize>().expect("parse the operation index")];
+fn run_workload(operation: &str, dir: &str) {
+    let (_, act) = OPERATIONS[operation
+        .parse::<usize>()
+        .expect("parse the operation index")];
     let began = Instant::now();
     for round in 0..ROUNDS {
-        act(Path::new(folder), round).expect("run the operation");
+        act(Path::new(dir), round).expect("run the operation");
     }
     println!("{}", began.elapsed().as_secs_f64() * 1e6 / ROUNDS as f64);
 }
 
 fn main() {
-    let words: Vec<String> = std::env::args().collect();
-    if let [_, first, operation, folder] = &words[..]
-        && first == WORK
+    let args: Vec<String> = std::env::args().collect();
+    if let [_, first, operation, dir] = &args[..]
+        && first == WORKLOAD_ARG
     {
-        return work(operation, folder);
+        return run_workload(operation, dir);
     }
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01:/v01", "");
@@ -128,7 +130,7 @@ fn main() {
         brickd(cluster.primary(VOLUME)),
         brickd(cluster.backup(VOLUME)),
     ];
-    let counts = cluster.folder("counts");
+    let counts = cluster.scratch_dir("counts");
     println!(
         "{:<26}{:>8}   {:^25} {:^25} {:^25}",
         "", "µs", "client", "primary", "backup"
@@ -137,7 +139,7 @@ fn main() {
     for (at, (name, _)) in OPERATIONS.iter().enumerate() {
         // Nest the `perf` commands: each counts while the next runs, and the innermost runs the
         // workload.
-        let mut words: Vec<String> = Vec::new();
+        let mut args: Vec<String> = Vec::new();
         for (process, pid) in processes.iter().enumerate() {
             let to = counts.join(process.to_string());
             let to = to.to_str().expect("path is not UTF-8");
@@ -145,17 +147,17 @@ fn main() {
             let perf = [
                 "perf", "stat", "-x,", "-e", EVENTS, "-o", to, "-p", &pid, "--",
             ];
-            words.extend(perf.map(str::to_owned));
+            args.extend(perf.map(str::to_owned));
         }
         let own = std::env::current_exe().expect("locate this executable");
-        let mut command = Command::new(&words[0]);
+        let mut command = Command::new(&args[0]);
         command
-            .args(&words[1..])
+            .args(&args[1..])
             .arg(own)
-            .args([WORK, &at.to_string()])
+            .args([WORKLOAD_ARG, &at.to_string()])
             .arg(mount.path());
         command.stdin(Stdio::null());
-        let took = run(command, WITHIN).ok();
+        let took = run(command, TIMEOUT).ok();
         let took: f64 = took.trim().parse().expect("parse the latency");
         let costs = [0, 1, 2].map(|process: usize| Cost::read(&counts.join(process.to_string())));
         let columns =

@@ -22,15 +22,15 @@ use tests::cluster::Cluster;
 const ROUNDS: usize = 5_000;
 const SYNCED_ROUNDS: usize = 500;
 const BLOCK: usize = 4096;
-const PIECE: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 const STREAM_BYTES: u64 = 1 << 30;
 const PING_PORT: u16 = 7777;
 const FILE: u64 = 2;
 
 /// A no-op file system, which isolates the cost of the FUSE round trip.
-struct Bare;
+struct NoopFs;
 
-impl Filesystem for Bare {
+impl Filesystem for NoopFs {
     fn lookup(&self, _req: &Request, _parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         if name == "file" {
             reply.entry(&Duration::ZERO, &attributes(FILE), Generation(0));
@@ -84,8 +84,8 @@ fn attributes(ino: u64) -> FileAttr {
     }
 }
 
-fn mount_bare(at: &Path) -> BackgroundSession {
-    fuser::spawn_mount(Bare, at, &Config::default()).expect("mount the no-op FUSE file system")
+fn mount_noop_fs(at: &Path) -> BackgroundSession {
+    fuser::spawn_mount(NoopFs, at, &Config::default()).expect("mount the no-op FUSE file system")
 }
 
 /// Returns the median latency of `call` over `rounds` iterations, in µs.
@@ -133,11 +133,11 @@ enum Sync {
 /// through a fresh mount with a cold cache.
 fn stream(cluster: &Cluster) -> (f64, f64) {
     let mount = cluster.mount("client", "gfs01:/v01", "");
-    let piece = vec![7u8; PIECE];
+    let chunk = vec![7u8; CHUNK_BYTES];
     let start = Instant::now();
     let mut file = File::create(mount.join("stream")).expect("create the file");
-    for _ in 0..STREAM_BYTES / PIECE as u64 {
-        file.write_all(&piece).expect("write");
+    for _ in 0..STREAM_BYTES / CHUNK_BYTES as u64 {
+        file.write_all(&chunk).expect("write");
     }
     file.sync_all().expect("fsync");
     let written = rate(STREAM_BYTES, start);
@@ -152,10 +152,10 @@ fn stream(cluster: &Cluster) -> (f64, f64) {
 }
 
 fn read_all(from: &mut impl Read) -> u64 {
-    let mut piece = vec![0u8; PIECE];
+    let mut chunk = vec![0u8; CHUNK_BYTES];
     let mut bytes = 0;
     loop {
-        match from.read(&mut piece).expect("read") {
+        match from.read(&mut chunk).expect("read") {
             0 => return bytes,
             read => bytes += read as u64,
         }
@@ -179,9 +179,9 @@ fn bare_tcp(cluster: &Cluster) -> (f64, f64, f64) {
             for size in [64, BLOCK] {
                 let (mut stream, _) = listener.accept().expect("accept the ping connection");
                 stream.set_nodelay(true).expect("set TCP_NODELAY");
-                let mut question = vec![0; size];
-                while stream.read_exact(&mut question).is_ok() {
-                    stream.write_all(&question[..64]).expect("send the reply");
+                let mut request = vec![0; size];
+                while stream.read_exact(&mut request).is_ok() {
+                    stream.write_all(&request[..64]).expect("send the reply");
                 }
             }
             let (mut stream, _) = listener.accept().expect("accept the stream connection");
@@ -195,18 +195,18 @@ fn bare_tcp(cluster: &Cluster) -> (f64, f64, f64) {
             stream
         };
         let ping = |size: usize| {
-            let (mut stream, question) = (connect(), vec![7; size]);
-            let mut answer = [0; 64];
+            let (mut stream, request) = (connect(), vec![7; size]);
+            let mut response = [0; 64];
             median_us(ROUNDS, |_| {
-                stream.write_all(&question).expect("send the request");
-                stream.read_exact(&mut answer).expect("receive the reply");
+                stream.write_all(&request).expect("send the request");
+                stream.read_exact(&mut response).expect("receive the reply");
             })
         };
         let (small, block) = (ping(64), ping(BLOCK));
-        let (mut stream, piece) = (connect(), vec![7u8; PIECE]);
+        let (mut stream, chunk) = (connect(), vec![7u8; CHUNK_BYTES]);
         let start = Instant::now();
-        for _ in 0..STREAM_BYTES / PIECE as u64 {
-            stream.write_all(&piece).expect("write");
+        for _ in 0..STREAM_BYTES / CHUNK_BYTES as u64 {
+            stream.write_all(&chunk).expect("write");
         }
         (small, block, rate(STREAM_BYTES, start))
     })
@@ -215,13 +215,14 @@ fn bare_tcp(cluster: &Cluster) -> (f64, f64, f64) {
 fn main() {
     let cluster = Cluster::two_hosts();
     let (ping, ping_block, tcp_rate) = bare_tcp(&cluster);
-    let at = cluster.folder("bare");
-    let bare = mount_bare(&at);
+    let at = cluster.scratch_dir("bare");
+    let bare = mount_noop_fs(&at);
     let (bare_lookup, bare_write) = (
         lookup_us(&at),
         write_us(&at.join("file"), ROUNDS, Sync::Never),
     );
-    bare.umount_and_join().expect("unmount the no-op FUSE file system");
+    bare.umount_and_join()
+        .expect("unmount the no-op FUSE file system");
 
     let mount = cluster.mount("client", "gfs01:/v01", "");
     File::create(mount.join("file")).expect("create the file");
@@ -229,7 +230,7 @@ fn main() {
     let write = write_us(&mount.join("file"), ROUNDS, Sync::Never);
     let synced = write_us(&mount.join("file"), SYNCED_ROUNDS, Sync::Each);
     mount.unmount();
-    let local = cluster.folder("local").join("file");
+    let local = cluster.scratch_dir("local").join("file");
     File::create(&local).expect("create the file");
     let disk_synced = write_us(&local, SYNCED_ROUNDS, Sync::Each);
     let (written, read) = stream(&cluster);

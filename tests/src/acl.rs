@@ -1,7 +1,7 @@
 //! POSIX ACLs in the kernel's xattr format (`linux/posix_acl_xattr.h`).
 
 /// The id of an ACL entry that names no specific user or group.
-pub const NOBODY: u32 = u32::MAX;
+pub const ACL_UNDEFINED_ID: u32 = u32::MAX;
 
 /// Encodes `(tag, permissions, id)` entries as an ACL xattr value.
 pub fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {

@@ -6,10 +6,11 @@
 //!
 //! Needs root, util-linux, iproute2 and e2fsprogs.
 
-mod bad_disk;
 mod check;
 mod churn;
+mod cleanup;
 mod disk;
+mod disk_faults;
 mod docker;
 mod host;
 mod mount;
@@ -17,7 +18,6 @@ mod net;
 mod pool;
 mod power;
 mod process;
-mod remains;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,23 +28,25 @@ use std::time::Duration;
 
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 
-pub use check::{Allowed, assert_bricks_equal, brick_differences};
-pub use disk::DiskTrouble;
+pub use check::{AllowedLogLine, assert_bricks_equal, brick_differences};
+pub use disk::DiskFault;
 pub use docker::{Container, Docker, RunOptions};
-pub use host::{CLI_WITHIN, FAKETIME, Host, PORT};
+pub use host::{CLI_TIMEOUT, FAKETIME, Host, PORT};
 pub use mount::Mount;
-pub use net::{Cable, Place};
+pub use net::{Cable, NetNamespace};
 pub use pool::VOLUME;
-pub use power::{FileSystem, Signs, cut_power};
-pub use process::{Process, Ran, Running, program, run, signal_process, wait_until};
+pub use power::{FileSystem, PowerCutSymptom, cut_power};
+pub use process::{
+    CommandOutput, Process, RunningCommand, program, run, signal_process, wait_until,
+};
 
 use churn::Churn;
 use net::{Switch, processes_in};
 
 /// A cluster that exceeds this lifetime is considered hung. Its processes are killed, so that a
 /// test blocked in the kernel on an unresponsive file system fails instead of hanging.
-const LIFE_MAX: Duration = Duration::from_secs(10 * 60);
-const LIFE_MAX_FULL: Duration = Duration::from_secs(60 * 60);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const WATCHDOG_TIMEOUT_FULL: Duration = Duration::from_secs(60 * 60);
 
 /// A set of hosts connected by a private virtual switch.
 pub struct Cluster {
@@ -56,7 +58,7 @@ pub struct Cluster {
     /// Sending a message resets the watchdog; dropping the sender stops it.
     watchdog: Sender<()>,
     /// Must be the last field: removes whatever is left after the other fields are dropped.
-    _remains: Remains,
+    _cleanup: CleanupGuard,
 }
 
 impl Cluster {
@@ -67,16 +69,16 @@ impl Cluster {
     pub fn new(names: &[&str]) -> Self {
         static CLUSTERS: AtomicU32 = AtomicU32::new(0);
         let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
-        let id = remains::id_of(std::process::id(), number);
+        let id = cleanup::id_of(std::process::id(), number);
         // Serialized: `ip netns` sets up its directory without locking, and a sweep must not see a
         // partially created cluster.
-        let _only_one = remains::lock();
-        remains::sweep();
-        let base = remains::base_of(&id);
+        let _only_one = cleanup::lock();
+        cleanup::sweep();
+        let base = cleanup::base_of(&id);
         fs::create_dir(&base).unwrap_or_else(|error| panic!("{}: {error}", base.display()));
         // The guard cleans up from here on, even if a later step panics.
-        let _remains = Remains(id.clone());
-        share(&base);
+        let _cleanup = CleanupGuard(id.clone());
+        make_shared_mount(&base);
         let switch = Switch::new(&id);
         let hosts: Vec<Host> = names
             .iter()
@@ -94,7 +96,7 @@ impl Cluster {
             switch,
             base,
             watchdog,
-            _remains,
+            _cleanup,
         }
     }
 
@@ -114,26 +116,26 @@ impl Cluster {
     }
 
     /// Resets the hang watchdog to its full timeout, to signal that the test is making progress.
-    pub fn lives_on(&self) {
+    pub fn reset_watchdog(&self) {
         // If the watchdog has exited, it has already killed all processes.
         let _ = self.watchdog.send(());
     }
 
     /// Creates and returns a scratch directory, which is removed with the cluster.
-    pub fn folder(&self, name: &str) -> PathBuf {
-        let folder = self.base.join("test").join(name);
-        fs::create_dir_all(&folder).expect("create the scratch directory");
-        folder
+    pub fn scratch_dir(&self, name: &str) -> PathBuf {
+        let dir = self.base.join("test").join(name);
+        fs::create_dir_all(&dir).expect("create the scratch directory");
+        dir
     }
 
     /// Connects another network namespace, such as a container's, to the cluster's switch.
-    pub fn plug(&self, place: &Place) -> Cable {
+    pub fn plug(&self, place: &NetNamespace) -> Cable {
         self.switch.plug(place)
     }
 
     /// Runs `mortar` in script mode on `host`, with `words` split at whitespace as its arguments.
     #[track_caller]
-    pub fn mortar(&self, host: &str, words: &str) -> Ran {
+    pub fn mortar(&self, host: &str, words: &str) -> CommandOutput {
         self.host(host).mortar(words)
     }
 
@@ -147,7 +149,7 @@ impl Cluster {
     /// Asserts that the logs contain no WARN or ERROR line and no panic, except for lines matching
     /// `allowed`.
     #[track_caller]
-    pub fn assert_logs_clean(&self, allowed: &[Allowed<'_>]) {
+    pub fn assert_logs_clean(&self, allowed: &[AllowedLogLine<'_>]) {
         check::assert_logs_clean(&self.hosts, allowed);
     }
 
@@ -160,7 +162,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.say_what_moved();
+        self.print_rebalance_status();
         if std::thread::panicking() {
             self.print_logs();
         }
@@ -168,34 +170,41 @@ impl Drop for Cluster {
 }
 
 /// Removes a fully or partially created cluster when dropped.
-struct Remains(String);
+struct CleanupGuard(String);
 
-impl Drop for Remains {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        remains::remove(&self.0);
+        cleanup::remove(&self.0);
     }
 }
 
 /// Turns `base` into a mount point whose submounts propagate to and from the hosts' mount
 /// namespaces, and nowhere else.
-fn share(base: &Path) {
+fn make_shared_mount(base: &Path) {
     let bound = mount_bind(base, base)
         .and_then(|()| mount_change(base, MountPropagationFlags::PRIVATE))
         .and_then(|()| mount_change(base, MountPropagationFlags::SHARED));
-    bound.unwrap_or_else(|error| panic!("cannot make {} a shared mount (are you root?): {error}", base.display()));
+    bound.unwrap_or_else(|error| {
+        panic!(
+            "cannot make {} a shared mount (are you root?): {error}",
+            base.display()
+        )
+    });
 }
 
 fn start_watchdog(id: &str, hosts: &[&str]) -> Sender<()> {
     let (alive, ended) = channel();
     let namespaces: Vec<String> = hosts.iter().map(|host| format!("{id}-{host}")).collect();
     std::thread::spawn(move || {
-        let life_max = crate::scale::pick(LIFE_MAX, LIFE_MAX_FULL);
-        let mut heard = Ok(());
-        while heard.is_ok() {
-            heard = ended.recv_timeout(life_max);
+        let timeout = crate::scale::pick(WATCHDOG_TIMEOUT, WATCHDOG_TIMEOUT_FULL);
+        let mut received = Ok(());
+        while received.is_ok() {
+            received = ended.recv_timeout(timeout);
         }
-        if heard == Err(RecvTimeoutError::Timeout) {
-            eprintln!("cluster watchdog expired after {life_max:?}: killing the cluster's processes");
+        if received == Err(RecvTimeoutError::Timeout) {
+            eprintln!(
+                "cluster watchdog expired after {timeout:?}: killing the cluster's processes"
+            );
             for pid in processes_in(&namespaces) {
                 signal_process(pid, rustix::process::Signal::KILL);
             }

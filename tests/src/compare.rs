@@ -10,93 +10,106 @@ use crate::cluster::{Cluster, Mount, VOLUME};
 
 /// A mounted volume, paired with a reference directory on the local file system that holds its
 /// bricks.
-pub struct Both {
+pub struct DiskComparison {
     /// The cluster: gfs01 and gfs02 with one brick each.
     pub cluster: Cluster,
     /// The volume, mounted on the host `client`.
     pub mount: Mount,
     disk: PathBuf,
     cases: u32,
-    looks: Vec<Look>,
+    observations: Vec<Observation>,
     differences: Vec<String>,
 }
 
 /// An observation that can be repeated in the directory of its test case.
-struct Look {
+struct Observation {
     what: String,
     case: String,
-    look: Box<dyn Fn(&Path) -> String>,
+    observe: Box<dyn Fn(&Path) -> String>,
 }
 
-impl Default for Both {
+impl Default for DiskComparison {
     fn default() -> Self {
-        Both::new()
+        DiskComparison::new()
     }
 }
 
-impl Both {
+impl DiskComparison {
     /// Creates and mounts a replica-2 volume.
     #[track_caller]
     pub fn new() -> Self {
         let cluster = Cluster::two_hosts();
         let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-        let disk = cluster.folder("disk");
-        Both {
+        let disk = cluster.scratch_dir("disk");
+        DiskComparison {
             cluster,
             mount,
             disk,
             cases: 0,
-            looks: Vec::new(),
+            observations: Vec::new(),
             differences: Vec::new(),
         }
     }
 
-    /// Runs `act` in a new world-writable directory, once on the local file system and once on the
+    /// Runs `action` in a new world-writable directory, once on the local file system and once on the
     /// mount, and records any difference between the results under the label `what`.
-    pub fn case<T: PartialEq + Debug>(&mut self, what: &str, act: impl Fn(&Path) -> T) {
-        self.case_seen(what, act);
+    pub fn case<T: PartialEq + Debug>(&mut self, what: &str, action: impl Fn(&Path) -> T) {
+        self.case_with_result(what, action);
     }
 
-    /// Like [`Both::case`], but also returns the result from the mount.
-    pub fn case_seen<T: PartialEq + Debug>(&mut self, what: &str, act: impl Fn(&Path) -> T) -> T {
+    /// Like [`DiskComparison::case`], but also returns the result from the mount.
+    pub fn case_with_result<T: PartialEq + Debug>(
+        &mut self,
+        what: &str,
+        action: impl Fn(&Path) -> T,
+    ) -> T {
         self.cases += 1;
         let name = self.case_name();
-        let [on_disk, on_mount] = [&self.disk, self.mount.path()].map(|place| {
-            let folder = place.join(&name);
-            fs::create_dir(&folder).unwrap();
-            fs::set_permissions(&folder, Permissions::from_mode(0o777)).unwrap();
-            act(&folder)
+        let [on_disk, on_mount] = [&self.disk, self.mount.path()].map(|root| {
+            let dir = root.join(&name);
+            fs::create_dir(&dir).unwrap();
+            fs::set_permissions(&dir, Permissions::from_mode(0o777)).unwrap();
+            action(&dir)
         });
         self.compare(what, &on_disk, &on_mount);
         on_mount
     }
 
-    /// Runs `make` and then `look` on both file systems, and compares the results of `look`.
-    /// [`Both::look_again`] repeats that comparison later.
-    pub fn kept<T: PartialEq + Debug>(
+    /// Runs `setup` and then `observe` on both file systems, and compares the results of `observe`.
+    /// [`DiskComparison::recheck`] repeats that comparison later.
+    pub fn persistent_case<T: PartialEq + Debug>(
         &mut self,
         what: &str,
-        make: impl Fn(&Path),
-        look: impl Fn(&Path) -> T + 'static,
+        setup: impl Fn(&Path),
+        observe: impl Fn(&Path) -> T + 'static,
     ) {
-        self.case(what, |folder| {
-            make(folder);
-            look(folder)
+        self.case(what, |dir| {
+            setup(dir);
+            observe(dir)
         });
-        self.looks.push(Look {
+        self.observations.push(Observation {
             what: what.to_owned(),
             case: self.case_name(),
-            look: Box::new(move |folder| format!("{:?}", look(folder))),
+            observe: Box::new(move |dir| format!("{:?}", observe(dir))),
         });
     }
 
-    /// Repeats the comparison of every [`Both::kept`] case. `when` labels any difference.
-    pub fn look_again(&mut self, when: &str) {
-        for Look { what, case, look } in std::mem::take(&mut self.looks) {
+    /// Repeats the comparison of every [`DiskComparison::persistent_case`] case. `when` labels any difference.
+    pub fn recheck(&mut self, when: &str) {
+        for Observation {
+            what,
+            case,
+            observe,
+        } in std::mem::take(&mut self.observations)
+        {
             let [on_disk, on_mount] =
-                [&self.disk, self.mount.path()].map(|place| look(&place.join(&case)));
+                [&self.disk, self.mount.path()].map(|root| observe(&root.join(&case)));
             self.compare(&format!("{what}, {when}"), &on_disk, &on_mount);
-            self.looks.push(Look { what, case, look });
+            self.observations.push(Observation {
+                what,
+                case,
+                observe,
+            });
         }
     }
 
@@ -104,22 +117,22 @@ impl Both {
     /// the persistent cases against the healed replica alone.
     #[track_caller]
     pub fn through_a_heal(&mut self, cases: impl FnOnce(&mut Self)) {
-        let away = self.cluster.backup(VOLUME).name.clone();
-        let there = self.cluster.primary(VOLUME).name.clone();
-        self.cluster.host(&away).kill_brickd();
+        let backup = self.cluster.backup(VOLUME).name.clone();
+        let primary = self.cluster.primary(VOLUME).name.clone();
+        self.cluster.host(&backup).kill_brickd();
         cases(self);
-        self.cluster.host(&away).start_brickd();
+        self.cluster.host(&backup).start_brickd();
         self.cluster.wait_healed(VOLUME);
-        self.cluster.host(&there).kill_brickd();
-        self.look_again("after the heal, read from the healed replica");
-        self.cluster.host(&there).start_brickd();
+        self.cluster.host(&primary).kill_brickd();
+        self.recheck("after the heal, read from the healed replica");
+        self.cluster.host(&primary).start_brickd();
         self.cluster.wait_healed(VOLUME);
     }
 
     /// Asserts that no case differed, that the bricks are identical and that the logs are clean.
     /// Unmounts the volume.
     #[track_caller]
-    pub fn end(self) {
+    pub fn finish(self) {
         let count = self.differences.len();
         assert!(
             count == 0,

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 use mortar_proto::control::{CheckAsk, CheckRequest};
 
 use crate::cluster::{Cluster, Host, Mount, Process, VOLUME, program, wait_until};
-use crate::requests::{Counter, PORT_BEHIND};
+use crate::counting_proxy::{BACKEND_PORT, CountingProxy};
 
 /// Cache TTLs long enough that no dentry or attribute expires during a test, so that only the
 /// operation's own cost is counted.
 const OPTIONS: &str = "attribute-timeout=600,entry-timeout=600";
 /// Idle period within which closed files are released.
-const REST: Duration = Duration::from_millis(1_500);
-const REST_WITHIN: Duration = Duration::from_secs(30);
-const CREATE_WITHIN: Duration = Duration::from_secs(30);
+const IDLE_PERIOD: Duration = Duration::from_millis(1_500);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The requests and ordered changes caused by a workload.
 ///
@@ -52,19 +52,19 @@ impl Tally {
 }
 
 /// A mounted single-host volume behind a counting proxy. The field order is the drop order.
-pub struct Counted {
+pub struct CountedVolume {
     /// The volume, mounted on the host `client`.
     pub mount: Mount,
     /// The proxy that records requests to brickd.
-    pub counter: Counter,
+    pub counter: CountingProxy,
     /// Number of ordered changes when the volume was last idle.
-    last_rest: Cell<u64>,
+    last_idle_count: Cell<u64>,
     sets: usize,
     _brickd: Process,
     cluster: Cluster,
 }
 
-impl Counted {
+impl CountedVolume {
     /// Creates and mounts a volume of `sets` single-brick replica sets on one host.
     ///
     /// # Panics
@@ -72,13 +72,13 @@ impl Counted {
     pub fn new(sets: usize) -> Self {
         let cluster = Cluster::new(&["gfs01", "client"]);
         let host = cluster.host("gfs01");
-        let counter = Counter::start(host);
+        let counter = CountingProxy::start(host);
         let mut command = host.command(program("brickd"));
         command
-            .args(["--listen", &format!("{}:{PORT_BEHIND}", host.address)])
+            .args(["--listen", &format!("{}:{BACKEND_PORT}", host.address)])
             .args(["--advertise", "gfs01:24017"]);
         let brickd = Process::start(command, &host.log());
-        wait_until(CREATE_WITHIN, "brickd listens on its admin socket", || {
+        wait_until(START_TIMEOUT, "brickd listens on its admin socket", || {
             std::os::unix::net::UnixStream::connect(host.socket()).is_ok()
         });
         let bricks = (0..sets).map(|set| host.brick_spec(&brick(set)));
@@ -87,10 +87,10 @@ impl Counted {
             .ok();
         host.mortar(&format!("volume start {VOLUME}")).ok();
         let mount = cluster.mount("client", "gfs01:/v01", OPTIONS);
-        Counted {
+        CountedVolume {
             mount,
             counter,
-            last_rest: Cell::default(),
+            last_idle_count: Cell::default(),
             sets,
             _brickd: brickd,
             cluster,
@@ -99,51 +99,51 @@ impl Counted {
 
     /// Remounts the volume, so that the kernel's caches are cold.
     #[must_use]
-    pub fn again(self) -> Self {
+    pub fn remount(self) -> Self {
         self.mount.unmount();
         let mount = self.cluster.mount("client", "gfs01:/v01", OPTIONS);
-        Counted { mount, ..self }
+        CountedVolume { mount, ..self }
     }
 
     /// Asserts that `work` causes exactly the requests `expected`. `what` labels a failure.
     #[track_caller]
-    pub fn costs(&self, what: &str, expected: &[&str], work: impl FnOnce()) {
-        let asked = self.counter.during(work);
-        assert_eq!(asked, expected, "requests for: {what}");
+    pub fn assert_requests(&self, what: &str, expected: &[&str], work: impl FnOnce()) {
+        let requests = self.counter.during(work);
+        assert_eq!(requests, expected, "requests for: {what}");
     }
 
     /// Returns the requests and the number of ordered changes that `work` causes. The changes
     /// include the release of its files.
     pub fn cost(&self, work: impl FnOnce()) -> (Vec<String>, u64) {
-        let last = self.last_rest.get();
+        let last = self.last_idle_count.get();
         let before = match last == self.ordered() {
             true => last,
-            false => self.ordered_at_rest(),
+            false => self.ordered_when_idle(),
         };
-        let asked = self.counter.during(work);
-        (asked, self.ordered_at_rest() - before)
+        let requests = self.counter.during(work);
+        (requests, self.ordered_when_idle() - before)
     }
 
     /// Returns aggregate request and change counts for `work`. Use this for applications, whose
     /// request order is not deterministic.
     pub fn tally(&self, work: impl FnOnce()) -> Tally {
-        let before = self.ordered_at_rest();
+        let before = self.ordered_when_idle();
         self.counter.take();
         work();
-        let changes = self.ordered_at_rest() - before;
-        let mut asked = self.counter.take();
-        let all = asked.iter().flat_map(|ops| ops.split('+'));
+        let changes = self.ordered_when_idle() - before;
+        let mut requests = self.counter.take();
+        let all = requests.iter().flat_map(|ops| ops.split('+'));
         let registrations = all.filter(|op| matches!(*op, "Open" | "Release")).count() as u64;
-        asked.retain(|ops| ops.split('+').any(|op| op != "Release"));
-        let all = asked.len();
-        asked.retain(|ops| ops != "Getattr+Readdir");
+        requests.retain(|ops| ops.split('+').any(|op| op != "Release"));
+        let all = requests.len();
+        requests.retain(|ops| ops != "Getattr+Readdir");
         let mut tally = Tally {
-            requests: asked.len() as u64,
-            first_pages: (all - asked.len()) as u64,
+            requests: requests.len() as u64,
+            first_pages: (all - requests.len()) as u64,
             changes: changes - registrations,
             ..Tally::default()
         };
-        for request in asked {
+        for request in requests {
             let (by, ops) = match request.strip_prefix("set:") {
                 Some(ops) => ("set:", ops),
                 None => ("", &request[..]),
@@ -171,28 +171,30 @@ impl Counted {
     ///
     /// # Panics
     /// If the directory cannot be created.
-    pub fn folder(&self) -> PathBuf {
-        let with_root = self.cluster.host("gfs01").brick(&brick(0));
-        let is_apart = |name: &String| {
+    pub fn create_top_level_dir(&self) -> PathBuf {
+        let root_brick = self.cluster.host("gfs01").brick(&brick(0));
+        let is_in_other_set = |name: &String| {
             std::fs::create_dir(self.mount.join(name)).expect("create the directory");
-            self.sets == 1 || !with_root.join(name).exists()
+            self.sets == 1 || !root_brick.join(name).exists()
         };
         let mut names = (0..).map(|number| format!("folder{number}"));
-        let name = names.find(is_apart).expect("the name sequence is infinite");
+        let name = names
+            .find(is_in_other_set)
+            .expect("the name sequence is infinite");
         self.mount.join(name)
     }
 
     /// Waits until the volume is idle, and returns the total number of ordered changes.
-    fn ordered_at_rest(&self) -> u64 {
+    fn ordered_when_idle(&self) -> u64 {
         let (mut ordered, mut since) = (self.ordered(), Instant::now());
-        wait_until(REST_WITHIN, "the volume is idle", || {
+        wait_until(IDLE_TIMEOUT, "the volume is idle", || {
             let now = self.ordered();
             if now != ordered {
                 (ordered, since) = (now, Instant::now());
             }
-            since.elapsed() > REST
+            since.elapsed() > IDLE_PERIOD
         });
-        self.last_rest.set(ordered);
+        self.last_idle_count.set(ordered);
         ordered
     }
 
@@ -201,13 +203,15 @@ impl Counted {
         let host = self.cluster.host("gfs01");
         let view = host.view().expect("read the registry view");
         let bricks = &view.volumes[VOLUME].bricks;
-        let ask = |brick| CheckRequest {
+        let progress_request = |brick| CheckRequest {
             volume: VOLUME.to_owned(),
             brick,
             ask: CheckAsk::CheckProgress.into(),
             ..CheckRequest::default()
         };
-        let pages = bricks.iter().map(|brick| host.check(ask(brick.id)));
+        let pages = bricks
+            .iter()
+            .map(|brick| host.check(progress_request(brick.id)));
         pages.map(|page| page.ordered).sum()
     }
 }

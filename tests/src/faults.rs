@@ -6,20 +6,20 @@
 //!   with invalid histories.
 //! - [`plan`] derives the fault schedule from the seed.
 //! - `nemesis` injects the faults, `work` runs the workloads, and [`Rig::round`] drives one round.
-//! - [`apart`] covers two hosts without a witness, where each may continue standalone.
+//! - [`split_brain`] covers two hosts without a witness, where each may continue standalone.
 //! - [`sets`] covers faults between replica sets, and disasters that hit a whole set.
 
-pub mod apart;
 pub mod check;
 pub mod history;
 pub mod plan;
 pub mod sets;
+pub mod split_brain;
 
+mod clients;
 mod nemesis;
 mod round;
-mod seats;
 mod summary;
-mod work;
+mod workload;
 
 pub use round::{Rig, RoundFailed};
 pub use summary::Summary;

@@ -55,27 +55,27 @@ impl Mapping {
         Ok(Mapping { base, len, access })
     }
 
-    /// Reads `len` bytes at offset `at` of the mapping.
+    /// Reads `len` bytes at offset `offset` of the mapping.
     ///
     /// # Panics
     /// If the range is out of bounds.
-    pub fn load(&self, at: usize, len: usize) -> Vec<u8> {
-        assert!(at + len <= self.len);
+    pub fn load(&self, offset: usize, len: usize) -> Vec<u8> {
+        assert!(offset + len <= self.len);
         let mut bytes = vec![0u8; len];
         // SAFETY: the range is within the mapping. With concurrent stores each byte is either the
         // old or the new value, and nothing here depends on which.
-        unsafe { std::ptr::copy(self.base.as_ptr().add(at), bytes.as_mut_ptr(), len) };
+        unsafe { std::ptr::copy(self.base.as_ptr().add(offset), bytes.as_mut_ptr(), len) };
         bytes
     }
 
-    /// Writes `bytes` at offset `at` of the mapping.
+    /// Writes `bytes` at offset `offset` of the mapping.
     ///
     /// # Panics
     /// If the range is out of bounds or the mapping is read-only.
-    pub fn store(&self, at: usize, bytes: &[u8]) {
-        assert!(at + bytes.len() <= self.len && self.access == Access::Write);
+    pub fn store(&self, offset: usize, bytes: &[u8]) {
+        assert!(offset + bytes.len() <= self.len && self.access == Access::Write);
         // SAFETY: the range is within the mapping, which is writable.
-        unsafe { std::ptr::copy(bytes.as_ptr(), self.base.as_ptr().add(at), bytes.len()) };
+        unsafe { std::ptr::copy(bytes.as_ptr(), self.base.as_ptr().add(offset), bytes.len()) };
     }
 
     /// Flushes modified pages to the file with msync(2) and `MS_SYNC`.

@@ -3,11 +3,11 @@
 //! after each step, and a failing sequence is shrunk. The bricks are compared before a cluster is
 //! torn down.
 
-pub mod draw;
-pub mod look;
-mod memory;
+pub mod executor;
+pub mod generate;
 pub mod op;
-pub mod side;
+mod reference;
+pub mod snapshot;
 
 use std::fmt::{self, Write};
 use std::path::Path;
@@ -16,16 +16,16 @@ use std::time::{Duration, Instant};
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
 
 use crate::cluster::{Cluster, Mount, VOLUME};
-pub use draw::Bricks;
-use look::Look;
-use memory::Memory;
-use op::{Act, Op, Outage};
-use side::Side;
+use executor::Executor;
+pub use generate::BrickOutages;
+use op::{Action, Op, Outage};
+use reference::ReferenceModel;
+use snapshot::Snapshot;
 
 /// Number of sequences run on one cluster before it is replaced.
 const CLUSTER_CASES: u32 = 200;
 /// Maximum age of a cluster, because the harness kills clusters that appear to hang.
-const CLUSTER_LIFE_MAX: Duration = Duration::from_secs(6 * 60);
+const CLUSTER_AGE_MAX: Duration = Duration::from_secs(6 * 60);
 /// Maximum number of shrink attempts after a failure.
 const SHRINKS_MAX: u32 = 400;
 const SHRINKING_MAX: Duration = Duration::from_secs(120);
@@ -40,7 +40,7 @@ pub struct Run {
     /// Seed of the first sequence. It is incremented for each further one.
     pub seed: u64,
     /// Whether the sequences kill bricks.
-    pub bricks: Bricks,
+    pub bricks: BrickOutages,
 }
 
 /// Statistics of a model test run.
@@ -78,53 +78,53 @@ impl fmt::Display for Summary {
 pub fn run(run: Run) -> Result<Summary, String> {
     let mut summary = Summary::default();
     while summary.cases < run.cases {
-        let mut place = Place::new();
+        let mut fixture = Fixture::new();
         let began = Instant::now();
         for _ in 0..CLUSTER_CASES {
-            if summary.cases == run.cases || began.elapsed() > CLUSTER_LIFE_MAX {
+            if summary.cases == run.cases || began.elapsed() > CLUSTER_AGE_MAX {
                 break;
             }
             let seed = run.seed.wrapping_add(u64::from(summary.cases));
-            place.case(seed, run.bricks)?;
+            fixture.run_case(seed, run.bricks)?;
             summary.cases += 1;
         }
-        summary.steps = [0, 1].map(|at| summary.steps[at] + place.steps[at]);
-        summary.killed += place.killed;
-        place.end();
+        summary.steps = [0, 1].map(|at| summary.steps[at] + fixture.steps[at]);
+        summary.killed += fixture.killed;
+        fixture.finish();
     }
     Ok(summary)
 }
 
 /// A cluster, its mount, and the local file system used for comparison.
-struct Place {
+struct Fixture {
     cluster: Cluster,
     mount: Mount,
     /// The host whose brickd is currently killed.
-    away: Option<String>,
+    killed_host: Option<String>,
     sequences: u32,
     steps: [u64; 2],
     killed: u32,
     /// Whether the disk's timestamps are fine enough to distinguish back-to-back changes.
-    fine_times: bool,
+    fine_timestamps: bool,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let cluster = Cluster::two_hosts();
         let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-        let fine_times = tells_changes_apart(&cluster.folder("probe"));
-        Place {
+        let fine_timestamps = has_fine_timestamps(&cluster.scratch_dir("probe"));
+        Fixture {
             cluster,
             mount,
-            away: None,
+            killed_host: None,
             sequences: 0,
             steps: [0; 2],
             killed: 0,
-            fine_times,
+            fine_timestamps,
         }
     }
 
-    fn case(&mut self, seed: u64, bricks: Bricks) -> Result<(), String> {
+    fn run_case(&mut self, seed: u64, bricks: BrickOutages) -> Result<(), String> {
         let config = Config {
             cases: 1,
             failure_persistence: None,
@@ -136,63 +136,69 @@ impl Place {
         bytes[..8].copy_from_slice(&seed.to_le_bytes());
         let random = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
         let mut runner = TestRunner::new_with_rng(config, random);
-        let place = std::cell::RefCell::new(self);
-        let outcome = runner.run(&draw::sequences(bricks), |ops| {
-            let ended = place.borrow_mut().sequence(&ops);
+        let fixture = std::cell::RefCell::new(self);
+        let outcome = runner.run(&generate::sequences(bricks), |ops| {
+            let ended = fixture.borrow_mut().run_sequence(&ops);
             ended.map_err(TestCaseError::fail)
         });
         outcome.map_err(|failure| match failure {
-            TestError::Fail(why, ops) => told(seed, bricks, &ops, &why.to_string()),
+            TestError::Fail(why, ops) => failure_report(seed, bricks, &ops, &why.to_string()),
             TestError::Abort(why) => format!("cannot generate a sequence: {why}"),
         })
     }
 
     /// Runs `ops` in new directories on the disk and the mount, comparing results and state after
     /// each step. Returns the first mismatch as an error.
-    fn sequence(&mut self, ops: &[Op]) -> Result<(), String> {
+    fn run_sequence(&mut self, ops: &[Op]) -> Result<(), String> {
         self.sequences += 1;
         let name = format!("sequence-{}", self.sequences);
-        let mut disk = Side::new(self.cluster.folder("disk").join(&name));
-        let mut mount = Side::new(self.mount.join(&name));
-        let mut memory = Memory::default();
-        for op in draw::founding() {
-            let told = [disk.perform(&op), mount.perform(&op)];
-            let [Ok(_), Ok(told)] = told else {
-                return Err(format!("{op:?}, before the first step: {told:?}"));
+        let mut disk = Executor::new(self.cluster.scratch_dir("disk").join(&name));
+        let mut mount = Executor::new(self.mount.join(&name));
+        let mut reference = ReferenceModel::default();
+        for op in generate::setup_ops() {
+            let value = [disk.perform(&op), mount.perform(&op)];
+            let [Ok(_), Ok(value)] = value else {
+                return Err(format!("{op:?}, before the first step: {value:?}"));
             };
-            memory.apply(&op.act, &told)?;
+            reference.apply(&op.action, &value)?;
         }
-        let mut before = [Look::at(disk.root())?, Look::at(mount.root())?];
+        let mut before = [
+            Snapshot::capture(disk.root())?,
+            Snapshot::capture(mount.root())?,
+        ];
         for (number, op) in ops.iter().enumerate() {
-            if let Act::Outage(outage) = &op.act {
-                self.meet(*outage);
+            if let Action::Outage(outage) = &op.action {
+                self.apply_outage(*outage);
             }
             let step = |why: String| format!("step {number}, {op:?}: {why}");
             let outcomes = [disk.perform(op), mount.perform(op)];
             // After a failover, the new primary has different pages cached than the old one.
-            let mut right = |outcome| memory.may_be_found(&op.act, outcome);
+            let mut right = |outcome| reference.is_valid_seek_result(&op.action, outcome);
             let either_is_right = self.killed > 0 && outcomes.iter().all(&mut right);
             if outcomes[0] != outcomes[1] && !either_is_right {
                 let [on_disk, in_mount] = outcomes;
                 return Err(step(format!(
                     "on the disk {}, in the mount {}",
-                    short(&on_disk),
-                    short(&in_mount)
+                    abbreviate(&on_disk),
+                    abbreviate(&in_mount)
                 )));
             }
-            if let Ok(told) = &outcomes[1] {
-                memory.apply(&op.act, told).map_err(step)?;
+            if let Ok(value) = &outcomes[1] {
+                reference.apply(&op.action, value).map_err(step)?;
             }
             self.steps[usize::from(outcomes[1].is_err())] += 1;
-            let now = [Look::at(disk.root()), Look::at(mount.root())];
+            let now = [
+                Snapshot::capture(disk.root()),
+                Snapshot::capture(mount.root()),
+            ];
             let [now_disk, now_mount] = now;
             let now = [now_disk.map_err(step)?, now_mount.map_err(step)?];
-            let mut lines = look::differences(&now[0], &now[1]);
-            lines.extend(memory.differences(&now[1]));
+            let mut lines = snapshot::differences(&now[0], &now[1]);
+            lines.extend(reference.differences(&now[1]));
             // A failed operation changed nothing, but ext4 updates a directory's timestamps when it
             // has to roll back a whiteout.
-            if self.fine_times && outcomes[1].is_ok() {
-                lines.extend(look::times_kept(
+            if self.fine_timestamps && outcomes[1].is_ok() {
+                lines.extend(snapshot::missed_time_updates(
                     [&before[0], &now[0]],
                     [&before[1], &now[1]],
                 ));
@@ -206,45 +212,45 @@ impl Place {
         Ok(())
     }
 
-    fn meet(&mut self, outage: Outage) {
+    fn apply_outage(&mut self, outage: Outage) {
         match outage {
-            Outage::Return => self.bring_back(),
+            Outage::Restart => self.restart_killed_host(),
             Outage::KillPrimary | Outage::KillBackup => {
-                self.bring_back();
+                self.restart_killed_host();
                 self.cluster.wait_in_sync(VOLUME);
                 let host = match outage {
                     Outage::KillPrimary => self.cluster.primary(VOLUME),
                     _ => self.cluster.backup(VOLUME),
                 };
                 host.kill_brickd();
-                self.away = Some(host.name.clone());
+                self.killed_host = Some(host.name.clone());
                 self.killed += 1;
             }
         }
     }
 
-    fn bring_back(&mut self) {
-        if let Some(host) = self.away.take() {
+    fn restart_killed_host(&mut self) {
+        if let Some(host) = self.killed_host.take() {
             self.cluster.host(&host).start_brickd();
         }
     }
 
-    fn end(mut self) {
-        self.bring_back();
+    fn finish(mut self) {
+        self.restart_killed_host();
         self.cluster.assert_healed_and_equal();
         self.mount.unmount();
         self.cluster.assert_logs_clean(&[]);
     }
 }
 
-fn told(seed: u64, bricks: Bricks, ops: &[Op], why: &str) -> String {
+fn failure_report(seed: u64, bricks: BrickOutages, ops: &[Op], why: &str) -> String {
     let mut text = format!("seed {seed} fails at {why}\nshortest failing sequence:\n");
     for (number, op) in ops.iter().enumerate() {
         writeln!(text, "{number:4} {op:?}").expect("writing to a String cannot fail");
     }
     let outages = match bricks {
-        Bricks::Stay => "",
-        Bricks::AreLost => " --outages",
+        BrickOutages::Disabled => "",
+        BrickOutages::Enabled => " --outages",
     };
     writeln!(
         text,
@@ -255,7 +261,7 @@ fn told(seed: u64, bricks: Bricks, ops: &[Op], why: &str) -> String {
 }
 
 /// Formats `outcome` for a failure message, truncated to 200 characters.
-fn short(outcome: &side::Outcome) -> String {
+fn abbreviate(outcome: &executor::Outcome) -> String {
     const SHOWN_MAX: usize = 200;
     let mut text = format!("{outcome:?}");
     if let Some((at, _)) = text.char_indices().nth(SHOWN_MAX) {
@@ -265,14 +271,14 @@ fn short(outcome: &side::Outcome) -> String {
     text
 }
 
-fn tells_changes_apart(folder: &Path) -> bool {
+fn has_fine_timestamps(directory: &Path) -> bool {
     const CHANGES: u32 = 20;
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
     let mut times = Vec::new();
     for change in 0..CHANGES {
         let mode = std::fs::Permissions::from_mode(0o700 + change % 2);
-        std::fs::set_permissions(folder, mode).expect("chmod the probe directory");
-        let meta = std::fs::metadata(folder).expect("stat the probe directory");
+        std::fs::set_permissions(directory, mode).expect("chmod the probe directory");
+        let meta = std::fs::metadata(directory).expect("stat the probe directory");
         times.push((meta.ctime(), meta.ctime_nsec()));
     }
     times.dedup();

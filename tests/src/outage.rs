@@ -7,18 +7,18 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Mount, Ran, Running, wait_until};
+use crate::cluster::{Cluster, CommandOutput, Mount, RunningCommand, wait_until};
 use crate::scale;
 
 /// How long the brick stays offline.
-const AWAY: Duration = Duration::from_secs(2);
-const MIDDLE_WITHIN: Duration = Duration::from_secs(300);
-const WITHIN: Duration = Duration::from_secs(240);
-const WITHIN_FULL: Duration = Duration::from_secs(40 * 60);
+const DOWNTIME: Duration = Duration::from_secs(2);
+const MIDPOINT_TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(240);
+const TIMEOUT_FULL: Duration = Duration::from_secs(40 * 60);
 
 /// Returns the timeout for one workload at the current test scale.
-pub fn within() -> Duration {
-    scale::pick(WITHIN, WITHIN_FULL)
+pub fn workload_timeout() -> Duration {
+    scale::pick(TIMEOUT, TIMEOUT_FULL)
 }
 
 /// Creates a cluster with a started replica-2 volume, and mounts the volume.
@@ -32,51 +32,51 @@ pub fn mounted() -> (Cluster, Mount) {
 /// Waits for the heal, asserts that the bricks are identical, unmounts, and asserts that the logs
 /// are clean.
 #[track_caller]
-pub fn end(cluster: &Cluster, mount: Mount) {
+pub fn verify_and_unmount(cluster: &Cluster, mount: Mount) {
     cluster.assert_healed_and_equal();
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
-/// Runs `command`. Once `middle` returns true, kills brickd on the host `victim` and restarts it
+/// Runs `command`. Once `is_midway` returns true, kills brickd on the host `victim` and restarts it
 /// two seconds later. Returns the command's output.
 ///
 /// # Panics
 /// If the command fails, times out, or exits before the outage, in which case nothing was tested.
 #[track_caller]
-pub fn through_an_outage(
+pub fn run_with_outage(
     cluster: &Cluster,
     victim: &str,
     command: Command,
-    within: Duration,
-    mut middle: impl FnMut() -> bool,
-) -> Ran {
-    let mut work = Running::start(command);
-    wait_until(MIDDLE_WITHIN, "the workload is half done", || {
-        middle() || !work.is_running()
+    timeout: Duration,
+    mut is_midway: impl FnMut() -> bool,
+) -> CommandOutput {
+    let mut work = RunningCommand::start(command);
+    wait_until(MIDPOINT_TIMEOUT, "the workload is half done", || {
+        is_midway() || !work.is_running()
     });
     if !work.is_running() {
         panic!(
             "the workload finished before the brick was killed: {}",
-            work.finish(within)
+            work.finish(timeout)
         );
     }
     let host = cluster.host(victim);
     host.kill_brickd();
-    std::thread::sleep(AWAY);
+    std::thread::sleep(DOWNTIME);
     host.start_brickd();
-    let ran = work.finish(within);
+    let output = work.finish(timeout);
     assert!(
-        ran.status.success(),
-        "workload failed with {victim} offline for {AWAY:?}: {ran}"
+        output.status.success(),
+        "workload failed with {victim} offline for {DOWNTIME:?}: {output}"
     );
-    ran
+    output
 }
 
-/// Counts the non-directory entries under the brick directory `folder` recursively, excluding
+/// Counts the non-directory entries under the brick directory `dir` recursively, excluding
 /// `.mortar`. Returns 0 if the directory does not exist.
-pub fn files_below(folder: &Path) -> usize {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+pub fn files_below(dir: &Path) -> usize {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_name() != ".mortar")
         .map(|entry| match entry.file_type() {

@@ -4,8 +4,8 @@
 mod blocks;
 mod database;
 mod log;
-mod loose;
 mod names;
+mod unsynced;
 
 use std::io;
 use std::path::Path;
@@ -18,25 +18,25 @@ use crate::cluster::wait_until;
 use crate::runner::Variant;
 use crate::simulator::Random;
 
-pub use loose::files_left;
+pub use unsynced::surviving_unsynced_files;
 
 /// Pause between steps after a slow-down.
-const SLOW: Duration = Duration::from_millis(50);
+const SLOW_STEP_PAUSE: Duration = Duration::from_millis(50);
 /// A workload that makes no progress within this time means that the file system is hung.
-const STEP_WITHIN: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A workload that runs in its own directory. A step counts as acknowledged once it returns. Every
-/// workload except [`loose`] fsyncs within each step.
-trait Work: Send {
+/// workload except [`unsynced`] fsyncs within each step.
+trait Workload: Send {
     /// Returns the workload's name, which is also the name of its directory.
     fn name(&self) -> &'static str;
-    /// Creates the workload's initial state in `folder`, durably.
-    fn begin(&mut self, folder: &Path) -> io::Result<()>;
+    /// Creates the workload's initial state in `dir`, durably.
+    fn setup(&mut self, dir: &Path) -> io::Result<()>;
     /// Runs one step. The step is recorded as attempted before its first system call.
     fn step(&mut self) -> io::Result<()>;
-    /// Verifies the workload's directory, now at `folder`, against the acknowledged and attempted
+    /// Verifies the workload's directory, now at `dir`, against the acknowledged and attempted
     /// steps.
-    fn check(&mut self, folder: &Path, expect: Expect) -> Result<(), String>;
+    fn check(&mut self, dir: &Path, expect: Expect) -> Result<(), String>;
 }
 
 /// Which data must have survived a power cut.
@@ -49,7 +49,7 @@ pub enum Expect {
 }
 
 /// All workloads running concurrently, one thread each, under one directory.
-pub struct Works {
+pub struct Workloads {
     workers: Vec<Worker>,
     stop: Arc<AtomicBool>,
     slow: Arc<AtomicBool>,
@@ -58,52 +58,52 @@ pub struct Works {
 struct Worker {
     name: &'static str,
     steps: Arc<AtomicU64>,
-    thread: JoinHandle<(Box<dyn Work>, io::Result<()>)>,
+    thread: JoinHandle<(Box<dyn Workload>, io::Result<()>)>,
 }
 
 /// Stopped workloads, ready for verification.
-pub struct Done {
-    works: Vec<Box<dyn Work>>,
+pub struct StoppedWorkloads {
+    workloads: Vec<Box<dyn Workload>>,
     /// The name and the number of completed steps of each workload.
     pub steps: Vec<(&'static str, u64)>,
     /// The I/O errors that the workloads encountered.
     pub errors: Vec<String>,
 }
 
-impl Works {
-    /// Creates the directory `folder` and starts all workloads under it.
+impl Workloads {
+    /// Creates the directory `dir` and starts all workloads under it.
     ///
     /// # Panics
     /// If the directory cannot be created.
     #[track_caller]
-    pub fn start(folder: &Path, random: &mut Random) -> Self {
-        std::fs::create_dir(folder).expect("create the workload directory");
+    pub fn start(dir: &Path, random: &mut Random) -> Self {
+        std::fs::create_dir(dir).expect("create the workload directory");
         let stop = Arc::new(AtomicBool::new(false));
         let slow = Arc::new(AtomicBool::new(false));
-        let mut works: Vec<Box<dyn Work>> = vec![
+        let mut workloads: Vec<Box<dyn Workload>> = vec![
             Box::new(log::Log::default()),
             Box::new(names::Names::new(random.id())),
             Box::new(blocks::Blocks::new(random.id())),
-            Box::new(loose::Loose::default()),
+            Box::new(unsynced::Unsynced::default()),
         ];
         if Variant::Sqlite.is_active() {
-            works.push(Box::new(database::Database::default()));
+            workloads.push(Box::new(database::Database::default()));
         }
-        let start = |mut work: Box<dyn Work>| {
+        let start = |mut workload: Box<dyn Workload>| {
             let (steps, stop) = (Arc::new(AtomicU64::new(0)), Arc::clone(&stop));
             let slow = Arc::clone(&slow);
-            let (name, folder) = (work.name(), folder.join(work.name()));
+            let (name, dir) = (workload.name(), dir.join(workload.name()));
             let done = Arc::clone(&steps);
             let thread = std::thread::spawn(move || {
-                let mut result = std::fs::create_dir(&folder).and_then(|()| work.begin(&folder));
+                let mut result = std::fs::create_dir(&dir).and_then(|()| workload.setup(&dir));
                 while result.is_ok() && !stop.load(Ordering::Relaxed) {
-                    result = work.step();
+                    result = workload.step();
                     done.fetch_add(u64::from(result.is_ok()), Ordering::Relaxed);
                     if slow.load(Ordering::Relaxed) {
-                        std::thread::sleep(SLOW);
+                        std::thread::sleep(SLOW_STEP_PAUSE);
                     }
                 }
-                (work, result)
+                (workload, result)
             });
             Worker {
                 name,
@@ -111,8 +111,8 @@ impl Works {
                 thread,
             }
         };
-        Works {
-            workers: works.into_iter().map(start).collect(),
+        Workloads {
+            workers: workloads.into_iter().map(start).collect(),
             stop,
             slow,
         }
@@ -132,9 +132,11 @@ impl Works {
     pub fn wait_for_steps(&self, count: u64) {
         let before: Vec<u64> = self.workers.iter().map(Worker::steps).collect();
         for (worker, before) in self.workers.iter().zip(before) {
-            wait_until(STEP_WITHIN, &format!("workload {} makes progress", worker.name), || {
-                worker.steps() >= before + count || worker.thread.is_finished()
-            });
+            wait_until(
+                STEP_TIMEOUT,
+                &format!("workload {} makes progress", worker.name),
+                || worker.steps() >= before + count || worker.thread.is_finished(),
+            );
         }
     }
 
@@ -143,21 +145,21 @@ impl Works {
     ///
     /// # Panics
     /// If a workload thread panicked.
-    pub fn stop(self) -> Done {
+    pub fn stop(self) -> StoppedWorkloads {
         self.stop.store(true, Ordering::Relaxed);
-        let mut done = Done {
-            works: Vec::new(),
+        let mut done = StoppedWorkloads {
+            workloads: Vec::new(),
             steps: Vec::new(),
             errors: Vec::new(),
         };
         for worker in self.workers {
             let steps = worker.steps();
-            let (work, result) = worker.thread.join().expect("a workload panicked");
+            let (workload, result) = worker.thread.join().expect("a workload panicked");
             done.steps.push((worker.name, steps));
             if let Err(error) = result {
                 done.errors.push(format!("{}: {error}", worker.name));
             }
-            done.works.push(work);
+            done.workloads.push(workload);
         }
         done
     }
@@ -169,13 +171,13 @@ impl Worker {
     }
 }
 
-impl Done {
-    /// Verifies every workload's data under `folder`, and returns one message per workload that
+impl StoppedWorkloads {
+    /// Verifies every workload's data under `dir`, and returns one message per workload that
     /// fails.
-    pub fn check(&mut self, folder: &Path, expect: Expect) -> Vec<String> {
-        let checked = self.works.iter_mut().map(|work| {
-            let name = work.name();
-            let found = work.check(&folder.join(name), expect);
+    pub fn check(&mut self, dir: &Path, expect: Expect) -> Vec<String> {
+        let checked = self.workloads.iter_mut().map(|workload| {
+            let name = workload.name();
+            let found = workload.check(&dir.join(name), expect);
             found.map_err(|what| format!("{name}: {what}"))
         });
         checked.filter_map(Result::err).collect()

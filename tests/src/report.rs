@@ -7,7 +7,7 @@ pub(crate) const PREFIX: &str = "measured: ";
 
 /// Writes a measurement directly to stderr, bypassing the test harness's output capture, which
 /// would show it only on failure.
-pub fn say(line: &str) {
+pub fn measurement(line: &str) {
     // Failing to print a measurement must not fail the test.
     let _ = writeln!(std::io::stderr().lock(), "{PREFIX}{line}");
 }

@@ -34,8 +34,8 @@ const SLOWEST_LISTED: usize = 10;
 /// Runs the registered tests selected by the command line.
 pub fn main() -> ExitCode {
     let mut cases = test::cases();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    if let [flag, name] = words.as_slice()
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    if let [flag, name] = args.as_slice()
         && flag == RUN_ONE
     {
         let case = cases.iter().find(|case| case.name == *name);

@@ -41,7 +41,7 @@ pub fn seed(variable: &str) -> u64 {
 
 /// Scales a throughput-bound time limit, given for a release build, by three in a debug build. Do
 /// not use this for stall limits, which depend on timeouts rather than speed.
-pub fn build_time(limit: Duration) -> Duration {
+pub fn adjust_for_debug_build(limit: Duration) -> Duration {
     if cfg!(debug_assertions) {
         limit * 3
     } else {

@@ -23,12 +23,12 @@
 
 mod check;
 mod client;
-mod copy;
+mod driver;
 mod faults;
 mod heal;
-mod index;
+mod heal_store;
 mod message;
-mod moving;
+mod migration;
 mod network;
 mod primary;
 mod random;
@@ -44,10 +44,10 @@ use world::World;
 
 /// Seeds from this value on simulate two replicas with two voters. About one in six lower seeds
 /// does too.
-pub const TWO_VOTERS: u64 = 1 << 40;
+pub const TWO_VOTER_SEEDS: u64 = 1 << 40;
 
 /// Seeds from this value on simulate a replica set that migrates to other disks.
-pub const MOVES: u64 = 1 << 41;
+pub const MIGRATION_SEEDS: u64 = 1 << 41;
 
 /// A bug planted in the simulator's driver, to prove that the checks detect it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -68,9 +68,9 @@ pub enum Bug {
     /// A replica that is being healed serves reads.
     ServeSyncing,
     /// A restarted brick keeps its previous incarnation.
-    Resume,
+    ReuseIncarnation,
     /// A joining replica does not import the reply cache.
-    ForgetTable,
+    ForgetReplyCache,
     /// A joining replica does not import the sequence numbers of slots without a cached reply.
     ForgetSlots,
     /// The outcome of a rejected request is not recorded.
@@ -78,17 +78,17 @@ pub enum Bug {
     /// A new primary assigns timestamps from its own clock only.
     ForgetTimes,
     /// Only the primary keeps dirty records for offline replicas.
-    MarkOnOne,
+    DirtyOnPrimaryOnly,
     /// A refused connection is treated as proof of death.
     RefusedIsDead,
     /// A replica joins the epoch before it is healed.
     JoinUnhealed,
     /// A replica that restarted standalone does not track its standalone changes until a merge
     /// requests them.
-    ForgetAlone,
+    ForgetStandalone,
     /// Two replicas that reconnect do not check whether the other lost changes in an earlier
     /// incarnation.
-    ForgetLives,
+    ForgetIncarnations,
 }
 
 impl Bug {
@@ -100,16 +100,16 @@ impl Bug {
         Bug::NoLease,
         Bug::ClearEarly,
         Bug::ServeSyncing,
-        Bug::Resume,
-        Bug::ForgetTable,
+        Bug::ReuseIncarnation,
+        Bug::ForgetReplyCache,
         Bug::ForgetSlots,
         Bug::ForgetRefusals,
         Bug::ForgetTimes,
-        Bug::MarkOnOne,
+        Bug::DirtyOnPrimaryOnly,
         Bug::RefusedIsDead,
         Bug::JoinUnhealed,
-        Bug::ForgetAlone,
-        Bug::ForgetLives,
+        Bug::ForgetStandalone,
+        Bug::ForgetIncarnations,
     ];
 }
 
@@ -129,19 +129,19 @@ pub struct Summary {
     /// Number of heals started.
     pub heals: usize,
     /// Number of those heals that were full heals.
-    pub whole: usize,
+    pub full_heals: usize,
     /// Number of replicas that rejoined after a heal.
     pub joins: usize,
     /// Number of fenced replicas that were merged.
     pub merges: usize,
     /// Number of replica sets that migrated to other disks.
-    pub moves: usize,
+    pub migrations: usize,
     /// Number of sessions that clients found fenced.
     pub fenced: usize,
     /// Number of retried requests that changed nothing and had their outcome recorded.
     pub settled: usize,
     /// Whether a two-voter pool had a split-brain.
-    pub split: bool,
+    pub split_brain: bool,
     /// Whether a two-voter replica set stayed fenced until the operator chose a replica.
     pub operator: bool,
     /// Whether a replica that had lost unsynced changes took over, because no other survived.
@@ -157,13 +157,13 @@ impl Summary {
         self.faults += other.faults;
         self.kinds |= other.kinds;
         self.heals += other.heals;
-        self.whole += other.whole;
+        self.full_heals += other.full_heals;
         self.joins += other.joins;
         self.merges += other.merges;
-        self.moves += other.moves;
+        self.migrations += other.migrations;
         self.fenced += other.fenced;
         self.settled += other.settled;
-        self.split |= other.split;
+        self.split_brain |= other.split_brain;
         self.operator |= other.operator;
         self.rolled_back |= other.rolled_back;
     }
@@ -187,7 +187,7 @@ impl std::fmt::Display for Summary {
             self.faults,
             self.epochs,
             self.heals,
-            self.whole,
+            self.full_heals,
             self.joins,
             self.merges,
             self.fenced,
@@ -202,7 +202,7 @@ pub struct Failure {
     /// The seed that reproduces the violation.
     pub seed: u64,
     /// Description and simulated time of the violation.
-    pub what: String,
+    pub message: String,
     /// The last events before the violation.
     pub trace: Vec<String>,
 }
@@ -212,7 +212,7 @@ impl std::fmt::Display for Failure {
         for line in &self.trace {
             writeln!(f, "{line}")?;
         }
-        writeln!(f, "seed {}: {}", self.seed, self.what)?;
+        writeln!(f, "seed {}: {}", self.seed, self.message)?;
         write!(
             f,
             "to reproduce: cargo run --release -p tests --bin simulate -- --seed {}",

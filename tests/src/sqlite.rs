@@ -20,7 +20,7 @@ pub struct Sqlite {
     output: BufReader<ChildStdout>,
     errors: File,
     /// Length of the stderr file before the last query.
-    said_before: u64,
+    stderr_offset: u64,
     database: PathBuf,
 }
 
@@ -47,7 +47,7 @@ impl Sqlite {
                 input,
                 output: BufReader::new(output),
                 errors,
-                said_before: 0,
+                stderr_offset: 0,
                 database: database.to_owned(),
             }),
             _ => Err("sqlite3 has no pipes".to_owned()),
@@ -59,8 +59,8 @@ impl Sqlite {
     ///
     /// # Errors
     /// The error output of `sqlite3`.
-    pub fn ask(&mut self, sql: &str) -> Result<String, String> {
-        let [line] = self.ask_for(sql)?;
+    pub fn query(&mut self, sql: &str) -> Result<String, String> {
+        let [line] = self.query_lines(sql)?;
         Ok(line)
     }
 
@@ -69,11 +69,14 @@ impl Sqlite {
     ///
     /// # Errors
     /// The error output of `sqlite3`.
-    pub fn ask_for<const LINES: usize>(&mut self, sql: &str) -> Result<[String; LINES], String> {
-        self.said_before = self.errors.metadata().map_or(0, |errors| errors.len());
+    pub fn query_lines<const LINES: usize>(
+        &mut self,
+        sql: &str,
+    ) -> Result<[String; LINES], String> {
+        self.stderr_offset = self.errors.metadata().map_or(0, |errors| errors.len());
         match writeln!(self.input, "{sql}\n.print {END}").and_then(|()| self.lines()) {
-            Ok(lines) => lines.try_into().map_err(|_| self.last_words()),
-            Err(error) => Err(format!("{} ({error})", self.last_words())),
+            Ok(lines) => lines.try_into().map_err(|_| self.error_message()),
+            Err(error) => Err(format!("{} ({error})", self.error_message())),
         }
     }
 
@@ -89,39 +92,39 @@ impl Sqlite {
         }
     }
 
-    fn last_words(&mut self) -> String {
-        let mut said = String::new();
+    fn error_message(&mut self) -> String {
+        let mut stderr = String::new();
         let read = self
             .errors
-            .seek(SeekFrom::Start(self.said_before))
-            .and_then(|_| self.errors.read_to_string(&mut said));
-        let said = match read {
-            Ok(_) if !said.trim().is_empty() => said.trim(),
+            .seek(SeekFrom::Start(self.stderr_offset))
+            .and_then(|_| self.errors.read_to_string(&mut stderr));
+        let stderr = match read {
+            Ok(_) if !stderr.trim().is_empty() => stderr.trim(),
             _ => "ended without a word",
         };
-        match self.trouble_of_its_file() {
-            Some(error) if said.contains(MALFORMED) => {
-                format!("sqlite3: {said}; its descriptor of the database answers {error}")
+        match self.database_fd_error() {
+            Some(error) if stderr.contains(MALFORMED) => {
+                format!("sqlite3: {stderr}; its descriptor of the database answers {error}")
             }
-            _ => format!("sqlite3: {said}"),
+            _ => format!("sqlite3: {stderr}"),
         }
     }
 
     /// Calls fsync on a duplicate of the child's database descriptor, and returns the error if
     /// there is one. An error shows that the descriptor is no longer usable.
-    fn trouble_of_its_file(&self) -> Option<io::Error> {
-        let own = format!("/proc/{}/fd", self.child.id());
-        let entries = fs::read_dir(own).ok()?.flatten();
+    fn database_fd_error(&self) -> Option<io::Error> {
+        let fd_dir = format!("/proc/{}/fd", self.child.id());
+        let entries = fs::read_dir(fd_dir).ok()?.flatten();
         let mut of_database = entries.filter_map(|entry| {
-            let leads_to = fs::read_link(entry.path()).ok()?;
+            let target = fs::read_link(entry.path()).ok()?;
             let number = entry.file_name().to_str()?.parse().ok()?;
-            (leads_to == self.database).then_some(number)
+            (target == self.database).then_some(number)
         });
         let pid = Pid::from_child(&self.child);
         let process = pidfd_open(pid, PidfdFlags::empty()).ok()?;
         of_database.find_map(|number| {
-            let theirs = pidfd_getfd(&process, number, PidfdGetfdFlags::empty()).ok()?;
-            File::from(theirs).sync_all().err()
+            let child_fd = pidfd_getfd(&process, number, PidfdGetfdFlags::empty()).ok()?;
+            File::from(child_fd).sync_all().err()
         })
     }
 }

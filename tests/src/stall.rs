@@ -32,7 +32,7 @@ pub struct Stalls {
     /// The highest latency of any operation.
     pub longest: Duration,
     /// The name of the slowest operation.
-    pub longest_what: &'static str,
+    pub longest_op: &'static str,
     /// Number of completed operations.
     pub operations: u64,
     /// Errors returned to the application, and reads that returned wrong data.
@@ -47,19 +47,19 @@ impl StallMeter {
     /// If the directory cannot be created.
     #[track_caller]
     pub fn start(mount: &Path) -> Self {
-        let folder = mount.join("stall-meter");
-        fs::create_dir(&folder).expect("create the stall meter's directory");
+        let dir = mount.join("stall-meter");
+        fs::create_dir(&dir).expect("create the stall meter's directory");
         let (stop, done) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
-        let work = Work {
-            folder,
+        let work = IoLoop {
+            dir,
             stop: Arc::clone(&stop),
             done: Arc::clone(&done),
-            seen: Stalls {
+            stalls: Stalls {
                 longest: Duration::ZERO,
-                longest_what: "nothing",
+                longest_op: "nothing",
                 operations: 0,
                 errors: Vec::new(),
             },
@@ -100,10 +100,10 @@ impl Stalls {
     /// that the longest stall was below `limit`.
     #[track_caller]
     pub fn assert_below(&self, limit: Duration, what: &str) {
-        report::say(&format!(
+        report::measurement(&format!(
             "{what}: longest pause {} ms ({}), limit {} ms, {} operations",
             self.longest.as_millis(),
-            self.longest_what,
+            self.longest_op,
             limit.as_millis(),
             self.operations
         ));
@@ -120,27 +120,27 @@ impl Stalls {
     }
 }
 
-struct Work {
-    folder: PathBuf,
+struct IoLoop {
+    dir: PathBuf,
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
-    seen: Stalls,
+    stalls: Stalls,
 }
 
-impl Work {
+impl IoLoop {
     fn until_stopped(mut self) -> Stalls {
         for round in 0u64.. {
-            if self.stop.load(Ordering::Relaxed) || self.seen.errors.len() >= ERRORS_MAX {
+            if self.stop.load(Ordering::Relaxed) || self.stalls.errors.len() >= ERRORS_MAX {
                 break;
             }
             self.round(round);
         }
-        self.seen
+        self.stalls
     }
 
     fn round(&mut self, round: u64) {
-        let file = self.folder.join(format!("f{}", round % FILES));
-        let moved = self.folder.join(format!("m{}", round % FILES));
+        let file = self.dir.join(format!("f{}", round % FILES));
+        let moved = self.dir.join(format!("m{}", round % FILES));
         let text = format!("{round:>4096}");
         self.timed("create and write", || {
             let mut to = fs::File::create(&file)?;
@@ -149,14 +149,14 @@ impl Work {
         self.timed("stat", || fs::metadata(&file).map(|_| ()));
         let read = self.timed("read", || fs::read_to_string(&file));
         if read.is_some_and(|read| read != text) {
-            self.seen.errors.push(format!(
+            self.stalls.errors.push(format!(
                 "round {round}: the data read differs from the data written"
             ));
         }
         self.timed("fsync", || fs::File::open(&file)?.sync_all());
         self.timed("rename", || fs::rename(&file, &moved));
-        let folder = self.folder.clone();
-        self.timed("list", || fs::read_dir(folder).map(Iterator::count));
+        let dir = self.dir.clone();
+        self.timed("list", || fs::read_dir(dir).map(Iterator::count));
         self.timed("unlink", || fs::remove_file(&moved));
     }
 
@@ -168,14 +168,14 @@ impl Work {
         let start = Instant::now();
         let done = work();
         let took = start.elapsed();
-        if took > self.seen.longest {
-            self.seen.longest = took;
-            self.seen.longest_what = what;
+        if took > self.stalls.longest {
+            self.stalls.longest = took;
+            self.stalls.longest_op = what;
         }
-        self.seen.operations += 1;
+        self.stalls.operations += 1;
         self.done.fetch_add(1, Ordering::Relaxed);
         done.map_err(|error| {
-            self.seen
+            self.stalls
                 .errors
                 .push(format!("{what} after {took:?}: {error}"))
         })
@@ -188,18 +188,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_works_has_no_errors_and_one_that_goes_has() {
-        let folder = tempfile::tempdir().unwrap();
-        let meter = StallMeter::start(folder.path());
+    fn meter_reports_errors_only_when_its_directory_vanishes() {
+        let dir = tempfile::tempdir().unwrap();
+        let meter = StallMeter::start(dir.path());
         meter.wait_for_progress();
         meter.stop().assert_below(WAIT_MAX, "a local directory");
 
-        let folder = tempfile::tempdir().unwrap();
-        let (here, gone) = (folder.path().join("here"), folder.path().join("gone"));
+        let dir = tempfile::tempdir().unwrap();
+        let (here, gone) = (dir.path().join("here"), dir.path().join("gone"));
         fs::create_dir(&here).unwrap();
         let meter = StallMeter::start(&here);
         fs::rename(here, gone).unwrap();
         meter.wait_for_progress();
-        assert!(!meter.stop().errors.is_empty(), "the meter recorded no errors");
+        assert!(
+            !meter.stop().errors.is_empty(),
+            "the meter recorded no errors"
+        );
     }
 }

@@ -19,20 +19,20 @@ use std::time::{Duration, SystemTime};
 
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, XattrFlags, makedev, mknodat, setxattr};
 
-use crate::acl::{NOBODY, acl};
-use crate::cluster::{CLI_WITHIN, Cluster, run};
-use crate::model::look::{Look, Object};
+use crate::acl::{ACL_UNDEFINED_ID, acl};
+use crate::cluster::{CLI_TIMEOUT, Cluster, run};
+use crate::model::snapshot::{Object, Snapshot};
 use crate::trees::repository;
 
 /// The registry stores absolute brick paths, so an archived volume can be opened only at this path.
-const PLACE: &str = "/var/tmp/mortar-tests-stored";
+const RESTORE_DIR: &str = "/var/tmp/mortar-tests-stored";
 /// The peers of an archived volume.
 pub const PEERS: [&str; 2] = ["gfs01", "gfs02"];
 /// Limit on the total size of the files in `tests/stored`.
 pub const STORED_BYTES_MAX: u64 = 300 << 10;
 
 /// A volume archived in the repository.
-pub struct Stored {
+pub struct StoredVolume {
     /// The release that wrote the volume.
     pub release: String,
     /// The listing of the mounted volume when it was archived.
@@ -45,89 +45,89 @@ pub struct Stored {
 /// # Panics
 /// If an archive has no manifest.
 #[track_caller]
-pub fn all() -> Vec<Stored> {
-    let entries = fs::read_dir(folder()).expect("list tests/stored");
+pub fn all() -> Vec<StoredVolume> {
+    let entries = fs::read_dir(archive_dir()).expect("list tests/stored");
     let files = entries.map(|entry| entry.expect("directory entry").path());
-    let mut volumes: Vec<Stored> = files.filter_map(stored_at).collect();
+    let mut volumes: Vec<StoredVolume> = files.filter_map(stored_at).collect();
     volumes.sort_by(|a, b| a.release.cmp(&b.release));
     volumes
 }
 
-fn stored_at(archive: PathBuf) -> Option<Stored> {
+fn stored_at(archive: PathBuf) -> Option<StoredVolume> {
     let release = archive.file_name()?.to_str()?.strip_suffix(".tar.gz")?;
-    let manifest = fs::read_to_string(folder().join(format!("{release}.manifest")));
-    Some(Stored {
+    let manifest = fs::read_to_string(archive_dir().join(format!("{release}.manifest")));
+    Some(StoredVolume {
         release: release.to_owned(),
         manifest: manifest.expect("read the manifest"),
         archive,
     })
 }
 
-fn folder() -> PathBuf {
+fn archive_dir() -> PathBuf {
     repository().join("tests/stored")
 }
 
 /// A cluster whose bricks and data directories are at the fixed path that archived volumes require.
-pub struct Opened {
+pub struct RestoredCluster {
     /// The hosts gfs01, gfs02 and `client`.
     pub cluster: Cluster,
-    _place: Place,
+    _restore_dir: RestoreDirLock,
 }
 
-impl Opened {
+impl RestoredCluster {
     /// Creates the hosts with empty data directories.
     #[track_caller]
     fn empty() -> Self {
-        let place = Place::take();
+        let restore_dir = RestoreDirLock::take();
         let cluster = Cluster::new(&[PEERS[0], PEERS[1], "client"]);
         for peer in PEERS {
-            let data = Path::new(PLACE).join(peer).join("data");
+            let data = Path::new(RESTORE_DIR).join(peer).join("data");
             fs::create_dir_all(&data).expect("create the data directory");
             symlink(data, cluster.host(peer).data_dir()).expect("symlink the data directory");
         }
-        Opened {
+        RestoredCluster {
             cluster,
-            _place: place,
+            _restore_dir: restore_dir,
         }
     }
 
     /// Creates the hosts and extracts `stored` into their directories. Does not start brickd.
     #[track_caller]
-    pub fn with(stored: &Stored) -> Self {
-        let opened = Opened::empty();
+    pub fn from_archive(stored: &StoredVolume) -> Self {
+        let opened = RestoredCluster::empty();
         tar(&["--extract", "--gzip", "--file"], &stored.archive, &[]);
         opened
     }
 
     /// Returns the path of `peer`'s brick.
     pub fn brick(&self, peer: &str) -> PathBuf {
-        Path::new(PLACE).join(peer).join("brick")
+        Path::new(RESTORE_DIR).join(peer).join("brick")
     }
 }
 
 /// A machine-wide lock on the restore directory, which is emptied when the lock is taken.
-struct Place(#[allow(dead_code)] File);
+struct RestoreDirLock(#[allow(dead_code)] File);
 
-impl Place {
+impl RestoreDirLock {
     #[track_caller]
     fn take() -> Self {
-        let lock = File::create(format!("{PLACE}.lock")).expect("create the lock file");
+        let lock = File::create(format!("{RESTORE_DIR}.lock")).expect("create the lock file");
         rustix::fs::flock(&lock, FlockOperation::LockExclusive).expect("take the lock");
         // Clear the leftovers of a killed test.
-        let place = Place(lock);
-        place.clear();
-        fs::create_dir(PLACE).expect("create the restore directory");
-        place
+        let restore_dir = RestoreDirLock(lock);
+        restore_dir.clear();
+        fs::create_dir(RESTORE_DIR).expect("create the restore directory");
+        restore_dir
     }
 
     fn clear(&self) {
-        if let Err(error) = fs::remove_dir_all(PLACE) {
-            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{PLACE}");
+        if let Err(error) = fs::remove_dir_all(RESTORE_DIR) {
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{RESTORE_DIR}");
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for RestoreDirLock {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             self.clear();
@@ -136,18 +136,18 @@ impl Drop for Place {
 }
 
 #[track_caller]
-fn tar(how: &[&str], archive: &Path, what: &[&str]) {
+fn tar(flags: &[&str], archive: &Path, members: &[&str]) {
     let mut command = Command::new("tar");
     command.args([
         "--directory",
-        PLACE,
+        RESTORE_DIR,
         "--numeric-owner",
         "--acls",
         "--xattrs",
     ]);
     command.args(["--xattrs-include=*", "--sparse"]);
-    command.args(how).arg(archive).args(what);
-    run(command, CLI_WITHIN).ok();
+    command.args(flags).arg(archive).args(members);
+    run(command, CLI_TIMEOUT).ok();
 }
 
 /// Creates a volume with the current binaries and archives it under the name `release`. Returns the
@@ -157,10 +157,10 @@ fn tar(how: &[&str], archive: &Path, what: &[&str]) {
 /// If any step fails.
 #[track_caller]
 pub fn store(release: &str) -> PathBuf {
-    let opened = Opened::empty();
+    let opened = RestoredCluster::empty();
     let cluster = &opened.cluster;
     let specs = PEERS.map(|peer| format!("{peer}:{}", opened.brick(peer).display()));
-    cluster.found_on(&PEERS, &specs);
+    cluster.bootstrap_single_set(&PEERS, &specs);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     fill(mount.path());
     cluster.host(PEERS[1]).stop_brickd();
@@ -168,10 +168,11 @@ pub fn store(release: &str) -> PathBuf {
     let manifest = manifest_of(mount.path());
     mount.unmount();
     cluster.host(PEERS[0]).stop_brickd();
-    fs::create_dir_all(folder()).expect("create tests/stored");
-    let archive = folder().join(format!("{release}.tar.gz"));
+    fs::create_dir_all(archive_dir()).expect("create tests/stored");
+    let archive = archive_dir().join(format!("{release}.tar.gz"));
     tar(&["--create", "--gzip", "--file"], &archive, &PEERS);
-    fs::write(folder().join(format!("{release}.manifest")), manifest).expect("write the manifest");
+    fs::write(archive_dir().join(format!("{release}.manifest")), manifest)
+        .expect("write the manifest");
     archive
 }
 
@@ -202,11 +203,11 @@ fn fill(root: &Path) {
     }
     // Owner, user 1000, group, mask, others.
     let entries = [
-        (1, 6, NOBODY),
+        (1, 6, ACL_UNDEFINED_ID),
         (2, 4, 1000),
-        (4, 4, NOBODY),
-        (16, 6, NOBODY),
-        (32, 0, NOBODY),
+        (4, 4, ACL_UNDEFINED_ID),
+        (16, 6, ACL_UNDEFINED_ID),
+        (32, 0, ACL_UNDEFINED_ID),
     ];
     for (name, xattr, value) in [
         ("folder/one", "user.note", b"text".to_vec()),
@@ -248,7 +249,7 @@ fn change(root: &Path) {
 /// If an object cannot be read.
 #[track_caller]
 pub fn manifest_of(root: &Path) -> String {
-    let look = Look::at(root).unwrap_or_else(|problem| panic!("{problem}"));
+    let look = Snapshot::capture(root).unwrap_or_else(|problem| panic!("{problem}"));
     let lines = look.objects.iter().map(|(path, object)| {
         let meta = fs::symlink_metadata(root.join(path)).expect("stat a listed object");
         line_of(path, object, (meta.mtime(), meta.mtime_nsec()))
@@ -273,8 +274,12 @@ fn line_of(path: &Path, object: &Object, mtime: (i64, i64)) -> String {
         mtime.0,
         mtime.1
     );
-    let _ = write!(line, " first {:?} target {:?}", object.first, object.target);
-    let _ = write!(line, " xxh3 {:016x}", object.content);
+    let _ = write!(
+        line,
+        " first {:?} target {:?}",
+        object.first_path, object.target
+    );
+    let _ = write!(line, " xxh3 {:016x}", object.content_hash);
     for (name, value) in &object.xattrs {
         let _ = write!(line, " {name} {value:02x?}");
     }

@@ -14,11 +14,11 @@ use crate::cluster::wait_until;
 
 /// Pause after a client has taken a ticket.
 const PACE: Duration = Duration::from_millis(50);
-const GOES_ON_WITHIN: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of one run of the ticket workload, which has its own directory.
 pub struct Tickets {
-    folder: PathBuf,
+    dir: PathBuf,
     /// The issued tickets by number.
     taken: Mutex<BTreeMap<u64, Ticket>>,
     violations: Mutex<Vec<String>>,
@@ -38,7 +38,7 @@ impl Tickets {
     /// Prepares a run for `clients` clients in the existing top-level directory `name` of a volume.
     pub fn new(name: &str, clients: usize) -> Self {
         Tickets {
-            folder: name.into(),
+            dir: name.into(),
             taken: Mutex::default(),
             violations: Mutex::default(),
             stop: AtomicBool::new(false),
@@ -47,39 +47,39 @@ impl Tickets {
     }
 
     /// Takes tickets through `mount` as client number `client`, until the workload is stopped.
-    pub fn work(&self, client: usize, mount: &Path) {
+    pub fn run_client(&self, client: usize, mount: &Path) {
         for number in 0.. {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
-            let path = mount.join(&self.folder).join(number.to_string());
+            let path = mount.join(&self.dir).join(number.to_string());
             match File::create_new(&path) {
                 Ok(file) => {
-                    self.took(number, client);
-                    self.fill(number, client, file);
+                    self.record_ticket(number, client);
+                    self.write_content(number, client, file);
                     std::thread::sleep(PACE);
                 }
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                Err(error) => self.violated(format!("client {client}, {number}: {error}")),
+                Err(error) => self.record_violation(format!("client {client}, {number}: {error}")),
             }
             self.done[client].fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn took(&self, number: u64, client: usize) {
+    fn record_ticket(&self, number: u64, client: usize) {
         let ticket = Ticket {
             client,
             synced: false,
         };
         if let Some(other) = lock(&self.taken).insert(number, ticket) {
-            self.violated(format!(
+            self.record_violation(format!(
                 "ticket {number} was issued to both client {} and client {client}",
                 other.client
             ));
         }
     }
 
-    fn fill(&self, number: u64, client: usize, mut file: File) {
+    fn write_content(&self, number: u64, client: usize, mut file: File) {
         let written = file
             .write_all(text(number, client).as_bytes())
             .and_then(|()| file.sync_all());
@@ -89,12 +89,14 @@ impl Tickets {
                     ticket.synced = true;
                 }
             }
-            Err(error) => self.violated(format!("client {client}, writing ticket {number}: {error}")),
+            Err(error) => {
+                self.record_violation(format!("client {client}, writing ticket {number}: {error}"))
+            }
         }
     }
 
     /// Returns the number of tickets issued so far.
-    pub fn given(&self) -> u64 {
+    pub fn issued(&self) -> u64 {
         lock(&self.taken).len() as u64
     }
 
@@ -104,15 +106,15 @@ impl Tickets {
     /// If a client has not done so within a minute.
     #[track_caller]
     pub fn wait_for_all(&self) {
-        let answered = || -> Vec<u64> {
+        let attempts = || -> Vec<u64> {
             self.done
                 .iter()
                 .map(|one| one.load(Ordering::Relaxed))
                 .collect()
         };
-        let before = answered();
-        wait_until(GOES_ON_WITHIN, "every client makes progress", || {
-            answered()
+        let before = attempts();
+        wait_until(PROGRESS_TIMEOUT, "every client makes progress", || {
+            attempts()
                 .iter()
                 .zip(&before)
                 .all(|(now, before)| *now > before + 2)
@@ -129,7 +131,7 @@ impl Tickets {
     pub fn violations(&self, mount: &Path) -> Vec<String> {
         let mut found = lock(&self.violations).clone();
         for (number, ticket) in lock(&self.taken).iter() {
-            let path = mount.join(&self.folder).join(number.to_string());
+            let path = mount.join(&self.dir).join(number.to_string());
             let wanted = text(*number, ticket.client);
             // This must hold immediately, even on a mount other than the writer's.
             match fs::read_to_string(&path) {
@@ -140,7 +142,7 @@ impl Tickets {
         found
     }
 
-    fn violated(&self, what: String) {
+    fn record_violation(&self, what: String) {
         lock(&self.violations).push(what);
     }
 }
@@ -157,15 +159,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use super::*;
 
-    fn run(folders: [&Path; 2]) -> Tickets {
+    fn run(dirs: [&Path; 2]) -> Tickets {
         let tickets = Tickets::new("round", 2);
-        for folder in folders {
-            fs::create_dir_all(folder.join("round")).unwrap();
+        for dir in dirs {
+            fs::create_dir_all(dir.join("round")).unwrap();
         }
         std::thread::scope(|scope| {
-            for (client, folder) in folders.into_iter().enumerate() {
+            for (client, dir) in dirs.into_iter().enumerate() {
                 let tickets = &tickets;
-                scope.spawn(move || tickets.work(client, folder));
+                scope.spawn(move || tickets.run_client(client, dir));
             }
             tickets.wait_for_all();
             tickets.stop();
@@ -174,10 +176,10 @@ mod tests {
     }
 
     #[test]
-    fn one_folder_gives_each_ticket_once_and_two_are_found_out() {
+    fn shared_directory_issues_unique_tickets_and_split_is_detected() {
         let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let tickets = run([one.path(), one.path()]);
-        assert!(tickets.given() > 0);
+        assert!(tickets.issued() > 0);
         assert_eq!(tickets.violations(one.path()), Vec::<String>::new());
         fs::write(one.path().join("round/0"), "lost").unwrap();
         assert_eq!(tickets.violations(one.path()).len(), 1);

@@ -43,10 +43,10 @@ impl User {
     ///
     /// # Panics
     /// If this process may not switch users.
-    pub fn does<T: Send>(self, work: impl FnOnce() -> T + Send) -> T {
+    pub fn run<T: Send>(self, work: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let thread = scope.spawn(move || {
-                self.become_it()
+                self.apply_to_thread()
                     .unwrap_or_else(|error| panic!("cannot switch to {self:?}: {error}"));
                 work()
             });
@@ -56,7 +56,7 @@ impl User {
         })
     }
 
-    fn become_it(self) -> rustix::io::Result<()> {
+    fn apply_to_thread(self) -> rustix::io::Result<()> {
         // SAFETY: this unshares only the umask and the working directory from other threads, not
         // the descriptor table.
         unsafe { unshare_unsafe(UnshareFlags::FS) }?;

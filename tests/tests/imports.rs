@@ -73,8 +73,8 @@ const RULES: &[Rule] = &[
     },
     Rule {
         of: &[
-            "brickd/src/replica/clients/memory.rs",
-            "brickd/src/replica/clients/memory",
+            "brickd/src/replica/clients/session_state.rs",
+            "brickd/src/replica/clients/session_state",
         ],
         may_not_name: &["std::fs", "std::net", "crate::brick"],
     },
@@ -153,41 +153,47 @@ const RULES: &[Rule] = &[
 ];
 
 #[test]
-fn a_module_names_nothing_that_it_may_not_know() {
+fn modules_have_no_forbidden_dependencies() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for rule in RULES {
-        for of in rule.of {
-            let files = files_of(&root.join(of));
+        for rule_path in rule.of {
+            let files = files_of(&root.join(rule_path));
             assert!(
                 !files.is_empty(),
-                "{of} no longer exists: update its rule"
+                "{rule_path} no longer exists: update its rule"
             );
             for file in files {
                 let text = fs::read_to_string(&file).expect("read the source file");
                 let code = code_of(&text);
                 for (at, line) in code.iter().enumerate() {
                     for name in rule.may_not_name.iter().filter(|name| line.contains(*name)) {
-                        let file = file.strip_prefix(&root).expect("path is under the root").display();
-                        wrong.push(format!("{file}:{}: {of} must not depend on {name}", at + 1));
+                        let file = file
+                            .strip_prefix(&root)
+                            .expect("path is under the root")
+                            .display();
+                        violations.push(format!(
+                            "{file}:{}: {rule_path} must not depend on {name}",
+                            at + 1
+                        ));
                     }
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 /// Returns the source files at or below `path`, excluding test code.
 fn files_of(path: &Path) -> Vec<PathBuf> {
-    const OF_TESTS: [&str; 5] = [
+    const TEST_PATHS: [&str; 5] = [
         "tests",
         "tests.rs",
         "testing.rs",
         "scenarios",
         "scenarios.rs",
     ];
-    if OF_TESTS.iter().any(|name| path.ends_with(name)) {
+    if TEST_PATHS.iter().any(|name| path.ends_with(name)) {
         return Vec::new();
     }
     if path.is_dir() {

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Instant;
 
 use tests::scale::pick;
-use tests::simulator::{Bug, MOVES, Summary, TWO_VOTERS, run};
+use tests::simulator::{Bug, MIGRATION_SEEDS, Summary, TWO_VOTER_SEEDS, run};
 
 /// Number of seeds at CI scale.
 const SEEDS: u64 = 600;
@@ -18,7 +18,7 @@ const MOVES_SHARE: u64 = 4;
 const BUG_SEEDS: u64 = 6_000;
 
 #[test]
-fn every_promise_is_kept_under_faults() {
+fn invariants_hold_under_faults() {
     let seeds = pick(SEEDS, SEEDS_FULL);
     let threads = thread::available_parallelism()
         .map_or(2, |count| count.get())
@@ -27,7 +27,7 @@ fn every_promise_is_kept_under_faults() {
     let workers: Vec<_> = (0..threads)
         .map(|worker| {
             thread::spawn(move || -> Result<Vec<Summary>, String> {
-                let two_voters = TWO_VOTERS..TWO_VOTERS + seeds / TWO_VOTERS_SHARE;
+                let two_voters = TWO_VOTER_SEEDS..TWO_VOTER_SEEDS + seeds / TWO_VOTERS_SHARE;
                 let seeds = (1..=seeds).chain(two_voters);
                 seeds
                     .filter(|seed| seed % threads == worker)
@@ -52,7 +52,7 @@ fn every_promise_is_kept_under_faults() {
          s, {:.0} clusters and {:.0} steps per second",
         summaries.len(),
         count(|run| run.rolled_back),
-        count(|run| run.split),
+        count(|run| run.split_brain),
         summaries.len() as f64 / seconds,
         total.steps as f64 / seconds
     );
@@ -60,45 +60,48 @@ fn every_promise_is_kept_under_faults() {
     assert_eq!(total.missed_kinds(), Vec::<&str>::new());
     // Fenced although only one side continued standalone. This takes a late registry decision, and
     // must be rare.
-    let closed = count(|run| run.operator && !run.split);
+    let fenced = count(|run| run.operator && !run.split_brain);
     assert!(
-        closed * 500 <= summaries.len(),
-        "{closed} replica sets were fenced without a split-brain"
+        fenced * 500 <= summaries.len(),
+        "{fenced} replica sets were fenced without a split-brain"
     );
     assert!(total.operations > 100 * summaries.len());
     assert!(count(|run| run.joins > 0) > summaries.len() / 2);
     assert!(count(|run| run.epochs > 4) > summaries.len() / 4);
-    assert!(count(|run| run.split) > 0 && count(|run| run.rolled_back) > 0);
+    assert!(count(|run| run.split_brain) > 0 && count(|run| run.rolled_back) > 0);
     let merged = count(|run| run.merges > 0);
-    assert!(merged * 100 > summaries.len(), "only {merged} replica sets merged");
+    assert!(
+        merged * 100 > summaries.len(),
+        "only {merged} replica sets merged"
+    );
     // Even under this many faults, most heals must be able to use the heal log.
-    assert!(total.whole * 3 < total.heals, "too many full heals");
+    assert!(total.full_heals * 3 < total.heals, "too many full heals");
 }
 
 /// A replica set migrates to other disks under host faults. The migration completes without data
 /// loss.
 #[test]
-fn a_set_moves_under_faults() {
+fn replica_set_migration_completes_under_faults() {
     let seeds = pick(SEEDS, SEEDS_FULL) / MOVES_SHARE;
     let mut total = Summary::default();
-    for seed in MOVES..MOVES + seeds {
+    for seed in MIGRATION_SEEDS..MIGRATION_SEEDS + seeds {
         let summary = run(seed, Bug::None).unwrap_or_else(|failure| panic!("{failure}"));
         total.add(&summary);
     }
     println!("{seeds} replica sets migrated, {total}");
-    assert_eq!(total.moves as u64, seeds);
+    assert_eq!(total.migrations as u64, seeds);
 }
 
 /// The checks that apply to the real code detect every injected bug.
 #[test]
-fn every_planted_fault_is_found() {
+fn every_injected_bug_is_detected() {
     for bug in Bug::ALL {
         let began = Instant::now();
         let first = match bug {
             // These bugs need a rare event order, which occurs in a seed shortly after these
             // starting points.
-            Bug::ForgetAlone => TWO_VOTERS + 800,
-            Bug::ForgetLives => TWO_VOTERS + 3_400,
+            Bug::ForgetStandalone => TWO_VOTER_SEEDS + 800,
+            Bug::ForgetIncarnations => TWO_VOTER_SEEDS + 3_400,
             Bug::ApplyEarly => 500,
             _ => 1,
         };
@@ -109,24 +112,27 @@ fn every_planted_fault_is_found() {
             "{bug:?}: {:.2} s, seed {}: {}",
             began.elapsed().as_secs_f64(),
             failure.seed,
-            failure.what.lines().next().unwrap_or("")
+            failure.message.lines().next().unwrap_or("")
         );
     }
 }
 
 /// A failure report is sufficient to reproduce the failure.
 #[test]
-fn a_failure_names_its_seed_and_shows_it_again() {
+fn failure_reports_its_seed_and_is_reproducible() {
     let failure = (1..1_000)
         .find_map(|seed| run(seed, Bug::NoLease).err())
         .expect("no seed failed");
     let again = run(failure.seed, Bug::NoLease).expect_err("the failure should reproduce");
-    assert_eq!((&again.what, &again.trace), (&failure.what, &failure.trace));
+    assert_eq!(
+        (&again.message, &again.trace),
+        (&failure.message, &failure.trace)
+    );
     assert!(!failure.trace.is_empty());
-    let words = failure.to_string();
+    let report = failure.to_string();
     let command = format!(
         "cargo run --release -p tests --bin simulate -- --seed {}",
         failure.seed
     );
-    assert!(words.contains(&command), "{words}");
+    assert!(report.contains(&command), "{report}");
 }

@@ -1,7 +1,7 @@
 //! `mortar bench`: runs the same workloads on a mounted volume and on other directories, and
 //! compares the rates.
 
-mod work;
+mod workload;
 
 use std::fmt::Write;
 use std::os::unix::fs::MetadataExt;
@@ -13,15 +13,15 @@ use mortar_proto::control::Empty;
 use serde_json::{Value, json};
 
 use super::connect::Session;
-use super::{Failure, Report, tell};
-use work::{Bench, KINDS, Kind};
+use super::{Failure, Report, print_status};
+use workload::{Bench, WORKLOADS, Workload};
 
 /// Width of the workload name column.
 const NAME_WIDTH: usize = 26;
 
-/// The rates measured in one directory, in the order of `KINDS`.
-struct Measured {
-    folder: PathBuf,
+/// The rates measured in one directory, in the order of `WORKLOADS`.
+struct Measurement {
+    dir: PathBuf,
     rates: Vec<f64>,
 }
 
@@ -29,34 +29,34 @@ struct Measured {
 /// `each` as the time budget per workload. `others` defaults to a directory on the local brick's
 /// disk.
 pub async fn run(
-    folder: &Path,
+    dir: &Path,
     mut others: Vec<PathBuf>,
     each: Duration,
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
     if others.is_empty() {
-        others.extend(disk_of_brick(folder, session).await);
+        others.extend(local_brick_parent(dir, session).await);
     }
     if others.is_empty() {
-        tell(
+        print_status(
             "No brick of this volume was found on this host: specify a directory on a local disk \
              to compare with.",
         );
     }
-    let folders = std::iter::once(folder.to_owned()).chain(others);
-    let benches = { folders }
+    let dirs = std::iter::once(dir.to_owned()).chain(others);
+    let benches = { dirs }
         .enumerate()
-        .map(|(at, folder)| Bench::begin(&folder, at));
+        .map(|(at, dir)| Bench::create(&dir, at));
     let benches: Vec<Bench> = benches.collect::<Result<_, _>>().map_err(failed)?;
-    let mut measured: Vec<Measured> = benches
+    let mut measured: Vec<Measurement> = benches
         .iter()
-        .map(|bench| Measured {
-            folder: bench.place().to_owned(),
+        .map(|bench| Measurement {
+            dir: bench.parent_dir().to_owned(),
             rates: Vec::new(),
         })
         .collect();
-    for kind in KINDS {
-        tell(&format!("{} ...", kind.name()));
+    for kind in WORKLOADS {
+        print_status(&format!("{} ...", kind.name()));
         for (bench, measured) in benches.iter().zip(&mut measured) {
             measured
                 .rates
@@ -72,8 +72,8 @@ fn failed(why: String) -> Failure {
 
 /// Returns the parent directory of this host's brick of the volume that contains the given path.
 /// Returns `None` if no local brick is found or its parent is on another device.
-async fn disk_of_brick(folder: &Path, session: &Session<'_>) -> Option<PathBuf> {
-    let volume = volume_of(folder)?;
+async fn local_brick_parent(dir: &Path, session: &Session<'_>) -> Option<PathBuf> {
+    let volume = volume_of(dir)?;
     let mut client = session.client().await.ok()?;
     let peers = session.call(client.peer_status(Empty {})).await.ok()?;
     let me = peers
@@ -91,37 +91,37 @@ async fn disk_of_brick(folder: &Path, session: &Session<'_>) -> Option<PathBuf> 
         .iter()
         .find(|it| it.peer == me)?;
     let brick = Path::new(&brick.path);
-    let beside = brick.parent()?;
+    let parent = brick.parent()?;
     let device = |path: &Path| std::fs::metadata(path).map(|it| it.dev()).ok();
-    (device(brick)? == device(beside)?).then(|| beside.to_owned())
+    (device(brick)? == device(parent)?).then(|| parent.to_owned())
 }
 
 /// Returns the name of the Mortar volume that contains the given path, according to the mount
 /// table. Returns `None` if the path is not on a Mortar mount.
-pub fn volume_of(folder: &Path) -> Option<String> {
-    let mount = mounts::containing(&folder.canonicalize().ok()?).ok()?;
+pub fn volume_of(dir: &Path) -> Option<String> {
+    let mount = mounts::containing(&dir.canonicalize().ok()?).ok()?;
     let source = mount.source.split_once(":/");
     let (_, volume) = source.filter(|_| mount.fs_type == mounts::FS_TYPE)?;
     volume.split('/').next().map(str::to_owned)
 }
 
-fn text(measured: &[Measured]) -> String {
+fn text(measured: &[Measurement]) -> String {
     let mut text = String::new();
     for (at, one) in measured.iter().enumerate() {
-        let _ = writeln!(text, "{}: {}", letter(at), one.folder.display());
+        let _ = writeln!(text, "{}: {}", column_letter(at), one.dir.display());
     }
     let _ = write!(text, "\n{:<NAME_WIDTH$}", "");
     for at in 0..measured.len() {
-        let _ = write!(text, " {:>12}", letter(at));
+        let _ = write!(text, " {:>12}", column_letter(at));
     }
     for at in 1..measured.len() {
-        let _ = write!(text, " {:>8}", format!("A / {}", letter(at)));
+        let _ = write!(text, " {:>8}", format!("A / {}", column_letter(at)));
     }
     text.push('\n');
-    for (row, kind) in KINDS.iter().enumerate() {
+    for (row, kind) in WORKLOADS.iter().enumerate() {
         let _ = write!(text, "{:<NAME_WIDTH$}", kind.name());
         for one in measured {
-            let _ = write!(text, " {:>12}", figure(*kind, one.rates[row]));
+            let _ = write!(text, " {:>12}", format_rate(*kind, one.rates[row]));
         }
         for other in &measured[1..] {
             let ratio = measured[0].rates[row] / other.rates[row].max(f64::MIN_POSITIVE);
@@ -132,11 +132,11 @@ fn text(measured: &[Measured]) -> String {
     text
 }
 
-fn letter(at: usize) -> char {
+fn column_letter(at: usize) -> char {
     char::from(b'A' + (at % 26) as u8)
 }
 
-fn figure(kind: Kind, rate: f64) -> String {
+fn format_rate(kind: Workload, rate: f64) -> String {
     match kind.is_stream() {
         true => format!("{:.0} MiB/s", rate / f64::from(1 << 20)),
         false => format!("{rate:.0}/s"),
@@ -144,9 +144,9 @@ fn figure(kind: Kind, rate: f64) -> String {
 }
 
 /// Formats the benchmark results as `{"folders": [...], "work": [{name, unit, rates: [...]}]}`.
-fn to_json(measured: &[Measured]) -> Value {
-    let folders = measured.iter().map(|one| one.folder.to_string_lossy());
-    let work = KINDS.iter().enumerate().map(|(row, kind)| {
+fn to_json(measured: &[Measurement]) -> Value {
+    let dirs = measured.iter().map(|one| one.dir.to_string_lossy());
+    let work = WORKLOADS.iter().enumerate().map(|(row, kind)| {
         let rates: Vec<f64> = measured.iter().map(|one| one.rates[row]).collect();
         let unit = if kind.is_stream() {
             "bytes_per_s"
@@ -155,5 +155,5 @@ fn to_json(measured: &[Measured]) -> Value {
         };
         json!({ "name": kind.name(), "unit": unit, "rates": rates })
     });
-    json!({ "folders": folders.collect::<Vec<_>>(), "work": work.collect::<Vec<Value>>() })
+    json!({ "folders": dirs.collect::<Vec<_>>(), "work": work.collect::<Vec<Value>>() })
 }

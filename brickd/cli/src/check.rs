@@ -11,10 +11,10 @@ use mortar_proto::control::{
 use serde_json::{Value, json};
 
 use super::connect::Session;
-use super::sets::Headings;
+use super::set_headings::SetHeadings;
 use super::volume::{brick_name, check_name};
-use super::volume_status::{ask, human, in_hours};
-use super::{Failure, Next, Report, Verdict, tell_progress};
+use super::volume_status::{format_bytes, format_hms, query_status};
+use super::{Failure, Next, Report, Verdict, print_progress};
 
 /// Runs `mortar volume check`: shows progress while the bricks are compared, then reports the
 /// findings, including damaged and split-brain files.
@@ -26,20 +26,20 @@ pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure>
     };
     let used = used_bytes(&name, session).await;
     let began = Instant::now();
-    let mut told = session.call(client.volume_check(request)).await?;
+    let mut stream = session.call(client.volume_check(request)).await?;
     loop {
         // The timeout applies to each message, not to the whole check, which may take hours.
-        let message = async { told.message().await.map(tonic::Response::new) };
+        let message = async { stream.message().await.map(tonic::Response::new) };
         let Some(reply) = session.call(message).await? else {
             let why = "brickd ended the reply stream before the check finished";
             return Err(Failure(format!("volume check: {name}: failed: {why}")));
         };
         if reply.end {
-            tell_progress("");
+            print_progress("");
             let conflicts = conflicts(&name, session).await?;
             return report(&name, &with_conflicts(&name, reply, conflicts));
         }
-        tell_progress(&progress(&reply, used, began.elapsed()));
+        print_progress(&progress(&reply, used, began.elapsed()));
     }
 }
 
@@ -97,25 +97,27 @@ fn with_conflicts(
 /// Returns the used space summed over the file systems of the volume's bricks, an upper bound on
 /// the bytes that the check reads. Returns 0 if the status query fails.
 async fn used_bytes(name: &str, session: &Session<'_>) -> u64 {
-    let bricks = ask(Some(name), session).await.map(|(replies, _)| replies);
+    let bricks = query_status(Some(name), session)
+        .await
+        .map(|(replies, _)| replies);
     let bricks = bricks.into_iter().flatten().flat_map(|it| it.bricks);
     bricks
         .map(|it| it.bytes_total.saturating_sub(it.bytes_free))
         .sum()
 }
 
-fn progress(reply: &VolumeCheckReply, used: u64, took: Duration) -> String {
+fn progress(reply: &VolumeCheckReply, used: u64, elapsed: Duration) -> String {
     let sum = |of: fn(&CheckedBrick) -> u64| reply.bricks.iter().map(of).sum::<u64>();
     let (objects, bytes) = (sum(|it| it.objects), sum(|it| it.bytes));
-    let per_s = bytes / took.as_secs().max(1);
+    let per_s = bytes / elapsed.as_secs().max(1);
     let left = used.saturating_sub(bytes).checked_div(per_s);
     let left = left.map_or_else(String::new, |secs| {
-        format!(", at most {} left", in_hours(secs))
+        format!(", at most {} left", format_hms(secs))
     });
     format!(
         "{objects} objects, {}, {}/s{left}",
-        human(bytes),
-        human(per_s)
+        format_bytes(bytes),
+        format_bytes(per_s)
     )
 }
 
@@ -139,9 +141,9 @@ fn report(name: &str, reply: &VolumeCheckReply) -> Result<Report, Failure> {
 
 fn text(name: &str, reply: &VolumeCheckReply) -> String {
     let mut text = String::new();
-    let mut sets = Headings::of(reply.bricks.iter().map(|brick| brick.set));
+    let mut sets = SetHeadings::new(reply.bricks.iter().map(|brick| brick.set));
     for brick in &reply.bricks {
-        sets.before(&mut text, brick.set);
+        sets.write_if_new_set(&mut text, brick.set);
         let _ = write!(
             text,
             "Brick {}\nNumber of objects: {}\nNumber of bytes: {}\n\n",
@@ -151,7 +153,12 @@ fn text(name: &str, reply: &VolumeCheckReply) -> String {
         );
     }
     for finding in &reply.findings {
-        let _ = writeln!(text, "{} - {}", place(finding), shown(&finding.what));
+        let _ = writeln!(
+            text,
+            "{} - {}",
+            finding_location(finding),
+            escape_control_chars(&finding.what)
+        );
     }
     let more = reply.total.saturating_sub(reply.findings.len() as u64);
     if more > 0 {
@@ -174,11 +181,11 @@ fn text(name: &str, reply: &VolumeCheckReply) -> String {
 
 /// Formats the location of a finding: its path, or its gfid if there is no path, plus the brick if
 /// only one is affected.
-fn place(finding: &CheckFinding) -> String {
+fn finding_location(finding: &CheckFinding) -> String {
     let object = match (finding.path.as_str(), finding.gfid.as_str()) {
         ("", "") => String::new(),
         ("", gfid) => format!("<gfid:{gfid}>"),
-        (path, _) => shown(path),
+        (path, _) => escape_control_chars(path),
     };
     match (object.is_empty(), finding.brick.as_str()) {
         (_, "") => object,
@@ -188,7 +195,7 @@ fn place(finding: &CheckFinding) -> String {
 }
 
 /// Escapes control characters so that each finding prints on one line.
-fn shown(text: &str) -> String {
+fn escape_control_chars(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for c in text.chars() {
         match c.is_control() {
@@ -234,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_left_is_told_once_there_is_a_rate() {
+    fn time_left_is_shown_once_a_rate_is_known() {
         let reply = VolumeCheckReply {
             bricks: vec![CheckedBrick {
                 objects: 7,
@@ -256,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_conflict_is_a_finding_once() {
+    fn split_brain_file_is_reported_once() {
         let entry = HealEntry {
             path: "/a".to_owned(),
             gfid: "1".to_owned(),

@@ -1,9 +1,9 @@
 //! `mortar lock` and `mortar member`, built on claims: leased names in the registry that expire
 //! unless their holder renews them.
 
+mod child;
 mod descendants;
-mod keeper;
-mod program;
+mod renewal;
 mod service;
 mod supervisor;
 
@@ -16,34 +16,34 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use super::grammar::{Cli, Command, Global, Holder, Lock, MemberCommand};
-use super::{Failure, Report, tell};
-use keeper::{Keeper, Pool, Taken};
-pub use program::dies_with_this_process;
-use program::{Program, Signals};
-use service::{Ended, Service};
+use super::{Failure, Report, print_status};
+pub use child::kill_on_parent_exit;
+use child::{ChildCommand, Signals};
+use renewal::{ClaimRenewer, GrantedClaim, PoolClient};
+use service::{Service, ServiceExit};
 
 /// Interval between polls of a held lock.
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before rejoining a group, or before retrying a lock while the pool is unreachable.
-const JOIN_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the commands that hold a claim for their lifetime: `mortar lock -- COMMAND`, `mortar member
 /// join` and the lock's internal supervisor. Returns the exit status, or `None` if `cli` is any
 /// other command.
-pub fn hold(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
+pub fn run_holding_claim(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
     // A trailing `--` usually means that a shell variable holding the command was empty.
-    let names_none = std::env::args_os()
+    let lacks_command = std::env::args_os()
         .next_back()
         .is_some_and(|last| last == "--");
     match &cli.command {
-        Command::Lock(_) | Command::Member(MemberCommand::Join { .. }) if names_none => Some(Err(
-            Failure("missing command after '--'".to_owned()),
-        )),
+        Command::Lock(_) | Command::Member(MemberCommand::Join { .. }) if lacks_command => {
+            Some(Err(Failure("missing command after '--'".to_owned())))
+        }
         Command::Lock(lock) if !lock.holder.command.is_empty() => {
-            Some(run_here(run_with_lock(lock, &cli.global)))
+            Some(block_on_current_thread(run_with_lock(lock, &cli.global)))
         }
         Command::Member(MemberCommand::Join { group, holder }) => {
-            Some(run_here(join(group, holder, &cli.global)))
+            Some(block_on_current_thread(join(group, holder, &cli.global)))
         }
         Command::Supervise {
             pipe,
@@ -59,7 +59,9 @@ pub fn hold(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
 
 /// Runs `work` on a single-threaded runtime on the calling thread, because a child's parent-death
 /// signal fires when the thread that spawned it exits.
-fn run_here(work: impl Future<Output = Result<ExitCode, Failure>>) -> Result<ExitCode, Failure> {
+fn block_on_current_thread(
+    work: impl Future<Output = Result<ExitCode, Failure>>,
+) -> Result<ExitCode, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -69,14 +71,14 @@ fn run_here(work: impl Future<Output = Result<ExitCode, Failure>>) -> Result<Exi
 
 async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure> {
     let mut signals = Signals::listen()?;
-    let mut pool = Pool::new(global);
+    let mut pool = PoolClient::new(global);
     // After the lock has been held once, errors are retried until the pool is reachable again.
     let mut has_run = false;
     loop {
         let taken = tokio::select! {
-            taken = take_lock(&mut pool, lock) => match taken {
+            taken = acquire_lock(&mut pool, lock) => match taken {
                 Err(_) if has_run => {
-                    tokio::time::sleep(JOIN_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
                 taken => Ok(taken?),
@@ -86,27 +88,29 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
         let taken = match taken {
             Ok(taken) => taken,
             Err(signal) => {
-                pool.take_nothing().await;
-                return Ok(program::status_of(signal));
+                pool.release_pending().await;
+                return Ok(child::signal_exit_code(signal));
             }
         };
         let service = match Service::start(&lock.holder.command, lock.holder.ttl) {
             Ok(service) => service,
             Err(error) => {
                 pool.release(taken.id).await;
-                return Err(Failure(format!("cannot start the supervisor process for the command: {error}")));
+                return Err(Failure(format!(
+                    "cannot start the supervisor process for the command: {error}"
+                )));
             }
         };
         has_run = true;
-        let mut keeper = Keeper::start(pool.clone(), taken, lock.holder.ttl);
-        match service.run(&mut signals, &mut keeper).await {
-            Ended::ByItself(status) => {
-                keeper.release().await;
+        let mut renewer = ClaimRenewer::start(pool.clone(), taken, lock.holder.ttl);
+        match service.run(&mut signals, &mut renewer).await {
+            ServiceExit::Exited(status) => {
+                renewer.release().await;
                 return Ok(status);
             }
-            Ended::WithoutLock(why) => {
-                tell(&format!("{}: the command was stopped: {why}", lock.name));
-                keeper.release().await;
+            ServiceExit::LockLost(why) => {
+                print_status(&format!("{}: the command was stopped: {why}", lock.name));
+                renewer.release().await;
             }
         }
     }
@@ -114,25 +118,25 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
 
 /// Acquires the named lock, polling while another holder has it. Fails if the `--wait` timeout
 /// expires.
-async fn take_lock(pool: &mut Pool, lock: &Lock) -> Result<Taken, Failure> {
-    let give_up = lock.wait.map(|wait| Instant::now() + wait);
-    let mut told = String::new();
+async fn acquire_lock(pool: &mut PoolClient, lock: &Lock) -> Result<GrantedClaim, Failure> {
+    let deadline = lock.wait.map(|wait| Instant::now() + wait);
+    let mut last_reported = String::new();
     loop {
         let claim = claim(ClaimKind::ClaimLock, &lock.name, &lock.holder);
-        let why = match pool.take(claim).await? {
+        let why = match pool.acquire(claim).await? {
             Ok(taken) => return Ok(taken),
             Err(why) => why,
         };
-        if give_up.is_some_and(|give_up| Instant::now() >= give_up) {
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Err(Failure(format!("lock: failed: {why}")));
         }
-        if told != why {
-            tell(&format!("{}: waiting: {why}", lock.name));
-            told = why;
+        if last_reported != why {
+            print_status(&format!("{}: waiting: {why}", lock.name));
+            last_reported = why;
         }
         loop {
-            tokio::time::sleep(LOOK_PAUSE).await;
-            let is_late = give_up.is_some_and(|give_up| Instant::now() >= give_up);
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             // If the query fails, assume that the lock is held and poll again.
             let is_held = match pool.list().await {
                 Ok(list) => find(&list.claims, ClaimKind::ClaimLock, &lock.name)
@@ -149,50 +153,50 @@ async fn take_lock(pool: &mut Pool, lock: &Lock) -> Result<Taken, Failure> {
 
 async fn join(group: &str, holder: &Holder, global: &Global) -> Result<ExitCode, Failure> {
     let mut signals = Signals::listen()?;
-    let mut pool = Pool::new(global);
+    let mut pool = PoolClient::new(global);
     let claim = || claim(ClaimKind::ClaimMember, group, holder);
     let refused = |why| Failure(format!("member join: failed: {why}"));
-    let taken = pool.take(claim()).await?.map_err(refused)?;
-    let mut keeper = Keeper::start(pool.clone(), taken, holder.ttl);
+    let taken = pool.acquire(claim()).await?.map_err(refused)?;
+    let mut renewer = ClaimRenewer::start(pool.clone(), taken, holder.ttl);
     let mut program = match holder.command.is_empty() {
         true => None,
-        false => match Program::start(&holder.command) {
+        false => match ChildCommand::start(&holder.command) {
             Ok(program) => Some(program),
             Err((failure, status)) => {
-                keeper.release().await;
-                tell(&failure.0);
+                renewer.release().await;
+                print_status(&failure.0);
                 return Ok(status);
             }
         },
     };
     loop {
         let ended = tokio::select! {
-            status = program::end_of(&mut program, &mut signals) => Some(status),
-            _why = keeper.lost() => None,
+            status = child::wait_for_exit(&mut program, &mut signals) => Some(status),
+            _why = renewer.lost() => None,
         };
         if let Some(status) = ended {
-            keeper.release().await;
+            renewer.release().await;
             return Ok(status);
         }
         // The membership was lost, normally because renewals did not reach the pool in time.
         // Rejoin.
-        tokio::time::sleep(JOIN_PAUSE).await;
-        if let Ok(Ok(taken)) = pool.take(claim()).await {
-            keeper = Keeper::start(pool.clone(), taken, holder.ttl);
+        tokio::time::sleep(RETRY_DELAY).await;
+        if let Ok(Ok(taken)) = pool.acquire(claim()).await {
+            renewer = ClaimRenewer::start(pool.clone(), taken, holder.ttl);
         }
     }
 }
 
 /// Runs `mortar lock NAME --free`, which breaks the lock. A live holder finds out at its next
 /// renewal and kills its command.
-pub async fn free(name: &str, global: &Global) -> Result<Report, Failure> {
-    let mut pool = Pool::new(global);
+pub async fn break_lock(name: &str, global: &Global) -> Result<Report, Failure> {
+    let mut pool = PoolClient::new(global);
     let list = pool.list().await?;
     let Some(claim) = find(&list.claims, ClaimKind::ClaimLock, name).next() else {
         return Err(Failure(format!("lock: failed: nobody holds {name}")));
     };
     pool.release(claim.id).await;
-    Ok(Report::words(format!(
+    Ok(Report::message(format!(
         "lock: success: {name} was revoked from {}",
         claim.holder
     )))
@@ -200,9 +204,9 @@ pub async fn free(name: &str, global: &Global) -> Result<Report, Failure> {
 
 /// Runs `mortar lock NAME`, which reports the lock's holder. The JSON is `{"lock", "holder",
 /// "since_secs", "note"}`; `holder` and `since_secs` are null if the lock is free.
-pub async fn who_holds(name: &str, global: &Global) -> Result<Report, Failure> {
-    let list = Pool::new(global).list().await?;
-    tell(&list.note);
+pub async fn show_lock_holder(name: &str, global: &Global) -> Result<Report, Failure> {
+    let list = PoolClient::new(global).list().await?;
+    print_status(&list.note);
     let claim = find(&list.claims, ClaimKind::ClaimLock, name).next();
     let text = match claim {
         Some(claim) => format!("{} holds {name}", claim.holder),
@@ -220,8 +224,8 @@ pub async fn who_holds(name: &str, global: &Global) -> Result<Report, Failure> {
 /// Runs `mortar member list`, which lists the members of `group`, oldest first. A restarted member
 /// is listed once. The JSON is `{"group", "members": [{"name", "since_secs"}], "note"}`.
 pub async fn list(group: &str, global: &Global) -> Result<Report, Failure> {
-    let list = Pool::new(global).list().await?;
-    tell(&list.note);
+    let list = PoolClient::new(global).list().await?;
+    print_status(&list.note);
     let mut members: Vec<&Claim> = Vec::new();
     for claim in find(&list.claims, ClaimKind::ClaimMember, group) {
         if !members.iter().any(|known| known.holder == claim.holder) {
@@ -241,8 +245,8 @@ pub async fn list(group: &str, global: &Global) -> Result<Report, Failure> {
 }
 
 fn find<'a>(claims: &'a [Claim], kind: ClaimKind, name: &str) -> impl Iterator<Item = &'a Claim> {
-    let is_it = move |claim: &&Claim| claim.kind() == kind && claim.name == name;
-    claims.iter().filter(is_it)
+    let is_match = move |claim: &&Claim| claim.kind() == kind && claim.name == name;
+    claims.iter().filter(is_match)
 }
 
 fn claim(kind: ClaimKind, name: &str, holder: &Holder) -> Claim {

@@ -10,29 +10,29 @@ use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use super::Failure;
-use super::ask::Asker;
 use super::grammar::{Global, host_and_port};
+use super::prompt::Prompter;
 use brickd::admin::MESSAGE_BYTES_MAX;
 
 /// Timeout for connecting to a brickd.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The address of a brickd.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum BrickdAddress {
     /// Path of the local admin socket.
     Socket(PathBuf),
     /// TCP address, as `HOST[:PORT]`.
     Host(String),
 }
 
-impl Place {
+impl BrickdAddress {
     /// Returns the brickd address selected by the global flags: `--host` if given, otherwise the
     /// admin socket.
-    pub fn of(global: &Global) -> Self {
+    pub fn from_flags(global: &Global) -> Self {
         match &global.host {
-            Some(host) => Place::Host(host.clone()),
-            None => Place::Socket(global.socket.clone()),
+            Some(host) => BrickdAddress::Host(host.clone()),
+            None => BrickdAddress::Socket(global.socket.clone()),
         }
     }
 
@@ -42,27 +42,27 @@ impl Place {
     /// Returns the cause as a message.
     pub async fn connect(&self, limit: Duration) -> Result<Channel, String> {
         let connected = match self {
-            Place::Host(host) => tokio::time::timeout(limit, over_tcp(host)).await,
-            Place::Socket(path) => tokio::time::timeout(limit, over_socket(path)).await,
+            BrickdAddress::Host(host) => tokio::time::timeout(limit, connect_tcp(host)).await,
+            BrickdAddress::Socket(path) => tokio::time::timeout(limit, connect_unix(path)).await,
         };
         connected.unwrap_or_else(|_| Err("connection timed out".to_owned()))
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for BrickdAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Host(host) => f.write_str(&host_and_port(host)),
-            Place::Socket(path) => path.display().fmt(f),
+            BrickdAddress::Host(host) => f.write_str(&host_and_port(host)),
+            BrickdAddress::Socket(path) => path.display().fmt(f),
         }
     }
 }
 
 /// Builds the "Connection failed" error for an unreachable brickd, with its address and the cause
 /// `why`.
-pub fn unreachable(place: &Place, why: &str) -> Failure {
+pub fn unreachable(address: &BrickdAddress, why: &str) -> Failure {
     Failure(format!(
-        "Connection failed. Please check if brickd is operational. ({place}: {why})"
+        "Connection failed. Please check if brickd is operational. ({address}: {why})"
     ))
 }
 
@@ -82,14 +82,14 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the handler for confirmation prompts, as selected by `--mode`.
-    pub fn asker(&self) -> Asker {
-        Asker::new(self.global.mode)
+    pub fn prompter(&self) -> Prompter {
+        Prompter::new(self.global.mode)
     }
 
     /// Connects to brickd and returns a client for its admin service.
     pub async fn client(&self) -> Result<AdminClient<Channel>, Failure> {
-        let place = Place::of(self.global);
-        let connected = place.connect(CONNECT_MAX.min(self.timeout)).await;
+        let address = BrickdAddress::from_flags(self.global);
+        let connected = address.connect(CONNECT_TIMEOUT.min(self.timeout)).await;
         let channel = connected.map_err(|why| self.unreachable(&why))?;
         Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
@@ -118,11 +118,11 @@ impl<'a> Session<'a> {
     }
 
     fn unreachable(&self, why: &str) -> Failure {
-        unreachable(&Place::of(self.global), why)
+        unreachable(&BrickdAddress::from_flags(self.global), why)
     }
 }
 
-async fn over_socket(path: &Path) -> Result<Channel, String> {
+async fn connect_unix(path: &Path) -> Result<Channel, String> {
     let path = path.to_owned();
     let connector = service_fn(move |_| {
         let path = path.clone();
@@ -139,7 +139,7 @@ async fn over_socket(path: &Path) -> Result<Channel, String> {
         .map_err(|error| root_cause(&error))
 }
 
-async fn over_tcp(host: &str) -> Result<Channel, String> {
+async fn connect_tcp(host: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{}", host_and_port(host)))
         .map_err(|_| "invalid address, expected HOST[:PORT]".to_owned())?;
     endpoint

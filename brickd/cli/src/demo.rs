@@ -7,7 +7,7 @@
 mod compare;
 mod interruption;
 mod pool;
-mod work;
+mod workload;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use compare::Comparison;
 use pool::Pool;
-use work::{Amount, Meter, copy_tree, read_tree, source_tree};
+use workload::{LatencyProbe, TreeSize, copy_tree, read_tree, source_tree};
 
 /// Options of `mortar demo`.
 #[derive(Clone, Debug, clap::Args)]
@@ -32,12 +32,12 @@ pub struct DemoArgs {
 }
 
 /// Timeout for healing the restarted brick.
-const HEAL_DEADLINE: Duration = Duration::from_secs(60);
+const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the killed brick stays offline after the writes.
-const AWAY: Duration = Duration::from_secs(3);
+const OFFLINE_TIME: Duration = Duration::from_secs(3);
 
 /// Maximum time after the last change for both bricks to become identical.
-const REST: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the demo, printing each step with its duration.
 ///
@@ -53,9 +53,10 @@ pub fn run(args: &DemoArgs) -> Result<(), String> {
     let args = args.clone();
     // A thread blocked on a FUSE mount handles no signals, so the main thread must never access the
     // mount.
-    let story = std::thread::Builder::new().spawn(move || run_through(&args));
-    let story = story.map_err(|error| format!("cannot spawn the demo thread: {error}"))?;
-    story
+    let demo_thread = std::thread::Builder::new().spawn(move || run_and_clean_up(&args));
+    let demo_thread =
+        demo_thread.map_err(|error| format!("cannot spawn the demo thread: {error}"))?;
+    demo_thread
         .join()
         .unwrap_or_else(|_| Err("the demo thread panicked".to_owned()))
 }
@@ -82,15 +83,15 @@ fn shell_quote(word: &str) -> String {
     }
 }
 
-fn run_through(args: &DemoArgs) -> Result<(), String> {
-    let mut steps = Steps::begin();
+fn run_and_clean_up(args: &DemoArgs) -> Result<(), String> {
+    let mut steps = StepLog::begin();
     let mut pool = Pool::new(args.dir.as_deref(), usize::from(args.sets))?;
     println!(
         "A pool of three peers on loopback: {} bricks and a witness.\n",
         2 * args.sets
     );
-    let told = tell(&mut pool, &mut steps);
-    if let Err(reason) = told {
+    let outcome = run_scenario(&mut pool, &mut steps);
+    if let Err(reason) = outcome {
         pool.show_logs();
         return Err(reason);
     }
@@ -98,16 +99,16 @@ fn run_through(args: &DemoArgs) -> Result<(), String> {
         pool.keep()?;
     } else {
         drop(pool);
-        steps.say("stopped all processes and removed all files");
+        steps.report("stopped all processes and removed all files");
     }
     Ok(())
 }
 
-fn tell(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
-    found(pool, steps)?;
+fn run_scenario(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
+    set_up_pool(pool, steps)?;
     let source = source_tree();
     let copied = copy_in(pool, &source, "tree")?;
-    steps.say(&format!(
+    steps.report(&format!(
         "copied {} to the volume: {} files, {:.1} MiB",
         source.display(),
         copied.files,
@@ -117,30 +118,30 @@ fn tell(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
         let bricks = (0..pool.sets()).map(|set| pool.brick_path(0, set));
         let held = bricks.map(|brick| Ok(compare::entries(&brick)?.len().to_string()));
         let held: Vec<String> = held.collect::<Result<_, String>>()?;
-        steps.say(&format!(
+        steps.report(&format!(
             "directories in the root are distributed: the replica sets hold {} entries",
             held.join(" and ")
         ));
     }
 
-    let victim = lose_the_primary(pool, &source, steps)?;
+    let victim = kill_primary_under_load(pool, &source, steps)?;
     heal(pool, victim, steps)?;
     compare_bricks(pool, steps)
 }
 
 /// Starts three peers, joins them into a pool, then creates, starts and mounts the demo volume.
-fn found(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
+fn set_up_pool(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
     for peer in 0..3 {
         pool.start_peer(peer)?;
     }
-    steps.say(&format!(
+    steps.report(&format!(
         "three brickd started: {}",
         pool.hosts().join(", ")
     ));
     let hosts = pool.hosts();
     pool.mortar(&["peer", "probe", &hosts[1]])?;
     pool.mortar(&["peer", "probe", &hosts[2]])?;
-    steps.say("the three peers form a trusted pool");
+    steps.report("the three peers form a trusted pool");
     let of_set = |set| [pool.brick_spec(0, set), pool.brick_spec(1, set)];
     let bricks: Vec<String> = (0..pool.sets()).flat_map(of_set).collect();
     let mut create = vec!["volume", "create", "v01", "replica", "2"];
@@ -148,57 +149,61 @@ fn found(pool: &mut Pool, steps: &mut Steps) -> Result<(), String> {
     create.push("force");
     pool.mortar(&create)?;
     pool.mortar(&["volume", "start", "v01"])?;
-    steps.say("volume v01 is started, with two replicas of every file");
+    steps.report("volume v01 is started, with two replicas of every file");
     pool.mount()?;
-    steps.say(&format!("mounted on {}", pool.mount_point().display()));
+    steps.report(&format!("mounted on {}", pool.mount_point().display()));
     Ok(())
 }
 
 /// Copies the tree `source` into the demo volume as `name`, and returns the file and byte counts.
 /// With several replica sets, each subdirectory is instead copied to the volume root as
 /// `name-SUBDIR`, so that the sets share them.
-fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<Amount, String> {
+fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<TreeSize, String> {
     let root = pool.mount_point();
     if pool.sets() == 1 {
         return copy_tree(source, &root.join(name), pool.interruption());
     }
-    let mut copied = Amount::default();
-    for folder in work::folders(source)? {
-        let inner = folder.file_name().unwrap_or_default().to_string_lossy();
+    let mut copied = TreeSize::default();
+    for dir in workload::subdirectories(source)? {
+        let inner = dir.file_name().unwrap_or_default().to_string_lossy();
         let copy = root.join(format!("{name}-{inner}"));
-        copied += copy_tree(&folder, &copy, pool.interruption())?;
+        copied += copy_tree(&dir, &copy, pool.interruption())?;
     }
     Ok(copied)
 }
 
 /// Kills the primary's brickd under write load, and verifies that reads and writes continue without
 /// errors. Returns the index of the killed peer, which is left offline.
-fn lose_the_primary(pool: &mut Pool, source: &Path, steps: &mut Steps) -> Result<usize, String> {
+fn kill_primary_under_load(
+    pool: &mut Pool,
+    source: &Path,
+    steps: &mut StepLog,
+) -> Result<usize, String> {
     let hosts = pool.hosts();
-    let meter = Meter::start(&pool.mount_point().join("log"))?;
+    let meter = LatencyProbe::start(&pool.mount_point().join("log"))?;
     let victim = pool.primary()?;
     pool.interruption().wait(Duration::from_millis(500))?;
     pool.kill_peer(victim)?;
-    steps.say(&format!(
+    steps.report(&format!(
         "killed brickd on {} (the primary) with SIGKILL",
         hosts[victim]
     ));
-    let mut read = Amount::default();
-    for folder in work::folders(&pool.mount_point())? {
-        read += read_tree(&folder, pool.interruption())?;
+    let mut read = TreeSize::default();
+    for dir in workload::subdirectories(&pool.mount_point())? {
+        read += read_tree(&dir, pool.interruption())?;
     }
-    steps.say(&format!("read all {} files again", read.files));
+    steps.report(&format!("read all {} files again", read.files));
     let again = copy_in(pool, source, "while-away")?;
-    steps.say(&format!(
+    steps.report(&format!(
         "wrote {} more files with one brick offline",
         again.files
     ));
-    pool.interruption().wait(AWAY)?;
+    pool.interruption().wait(OFFLINE_TIME)?;
     let stall = meter.stop()?;
-    steps.say(&format!(
+    steps.report(&format!(
         "a writer that syncs every record saw a maximum latency of {} ms and {} errors in {} \
          records",
-        stall.longest.as_millis(),
+        stall.max_latency.as_millis(),
         stall.errors,
         stall.records
     ));
@@ -208,28 +213,34 @@ fn lose_the_primary(pool: &mut Pool, source: &Path, steps: &mut Steps) -> Result
     Ok(victim)
 }
 
-fn heal(pool: &mut Pool, victim: usize, steps: &mut Steps) -> Result<(), String> {
+fn heal(pool: &mut Pool, victim: usize, steps: &mut StepLog) -> Result<(), String> {
     pool.start_peer(victim)?;
-    steps.say(&format!("brickd on {} is back online", pool.hosts()[victim]));
+    steps.report(&format!(
+        "brickd on {} is back online",
+        pool.hosts()[victim]
+    ));
     let began = Instant::now();
-    while pool.pending_heals()? > 0 {
-        if began.elapsed() > HEAL_DEADLINE {
-            return Err(format!("the restarted brick was not healed within {} s", HEAL_DEADLINE.as_secs()));
+    while pool.out_of_sync_bricks()? > 0 {
+        if began.elapsed() > HEAL_TIMEOUT {
+            return Err(format!(
+                "the restarted brick was not healed within {} s",
+                HEAL_TIMEOUT.as_secs()
+            ));
         }
         pool.interruption().wait(Duration::from_millis(200))?;
     }
-    steps.say("healed: all replicas are in sync");
+    steps.report("healed: all replicas are in sync");
     Ok(())
 }
 
-fn compare_bricks(pool: &Pool, steps: &mut Steps) -> Result<(), String> {
+fn compare_bricks(pool: &Pool, steps: &mut StepLog) -> Result<(), String> {
     let (mut files, mut bytes) = (0, 0);
     for set in 0..pool.sets() {
-        let compare = || compare::folders(&pool.brick_path(0, set), &pool.brick_path(1, set));
+        let compare = || compare::directories(&pool.brick_path(0, set), &pool.brick_path(1, set));
         // A brick writes back the latest timestamps only after a short idle period.
         let began = Instant::now();
         let mut compared = compare()?;
-        while matches!(compared, Comparison::Different(_)) && began.elapsed() < REST {
+        while matches!(compared, Comparison::Different(_)) && began.elapsed() < SETTLE_TIMEOUT {
             pool.interruption().wait(Duration::from_millis(200))?;
             compared = compare()?;
         }
@@ -245,7 +256,7 @@ fn compare_bricks(pool: &Pool, steps: &mut Steps) -> Result<(), String> {
         1 => "",
         _ => " of each set",
     };
-    steps.say(&format!(
+    steps.report(&format!(
         "both bricks{of_set} are equal, byte for byte: {files} files, {:.1} MiB",
         bytes as f64 / 1_048_576.0
     ));
@@ -253,18 +264,18 @@ fn compare_bricks(pool: &Pool, steps: &mut Steps) -> Result<(), String> {
 }
 
 /// Prints each demo step with its duration.
-struct Steps {
+struct StepLog {
     last: Instant,
 }
 
-impl Steps {
+impl StepLog {
     fn begin() -> Self {
-        Steps {
+        StepLog {
             last: Instant::now(),
         }
     }
 
-    fn say(&mut self, what: &str) {
+    fn report(&mut self, what: &str) {
         println!("{:>8.2} s  {what}", self.last.elapsed().as_secs_f64());
         self.last = Instant::now();
     }

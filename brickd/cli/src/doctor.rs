@@ -11,13 +11,13 @@ use super::{Failure, Report};
 /// Runs `mortar doctor`: requests a diagnosis from brickd, which queries all other peers. The exit
 /// status is nonzero if any finding is a fault.
 pub async fn run(session: &Session<'_>) -> Result<Report, Failure> {
-    let cure = "Start it with 'systemctl start brickd'; 'journalctl -u brickd' shows why it exited";
+    let hint = "Start it with 'systemctl start brickd'; 'journalctl -u brickd' shows why it exited";
     let client = session.client().await;
-    let mut client = client.map_err(|Failure(why)| Failure(format!("{why}\n{cure}")))?;
+    let mut client = client.map_err(|Failure(why)| Failure(format!("{why}\n{hint}")))?;
     let reply = session.call(client.doctor(Empty {})).await?;
     let report = Report::new(text(&reply), to_json(&reply));
     Ok(match reply.findings.iter().any(|it| it.is_fault) {
-        true => report.of_trouble(),
+        true => report.unhealthy(),
         false => report,
     })
 }

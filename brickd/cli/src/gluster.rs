@@ -8,31 +8,31 @@ use super::Failure;
 /// Flags that take the next argument as their value.
 const FLAGS_WITH_VALUE: [&str; 5] = ["--mode", "--host", "--remote-host", "--socket", "--timeout"];
 /// Minimum length of an abbreviation of a command in [`COMMANDS`].
-const BEGINNING_MIN: usize = 3;
+const PREFIX_LEN_MIN: usize = 3;
 
-struct Missing {
+struct UnsupportedCommand {
     group: Option<&'static str>,
     command: &'static str,
-    instead: &'static str,
+    alternative: &'static str,
 }
 
-const fn volume(command: &'static str, instead: &'static str) -> Missing {
-    Missing {
+const fn volume(command: &'static str, alternative: &'static str) -> UnsupportedCommand {
+    UnsupportedCommand {
         group: Some("volume"),
         command,
-        instead,
+        alternative,
     }
 }
 
-const fn top(command: &'static str, instead: &'static str) -> Missing {
-    Missing {
+const fn top_level(command: &'static str, alternative: &'static str) -> UnsupportedCommand {
+    UnsupportedCommand {
         group: None,
         command,
-        instead,
+        alternative,
     }
 }
 
-const COMMANDS: [Missing; 15] = [
+const COMMANDS: [UnsupportedCommand; 15] = [
     volume("top", "'mortar top NAME' shows the activity of each client"),
     volume(
         "quota",
@@ -75,62 +75,62 @@ const COMMANDS: [Missing; 15] = [
         "geo-replication",
         "to copy a volume to another site, run rsync on a mount",
     ),
-    top(
+    top_level(
         "snapshot",
         "to preserve the current state of a volume, copy its files from a mount",
     ),
-    top(
+    top_level(
         "get-state",
         "'mortar --json volume info', 'mortar --json volume status' and 'mortar --json peer \
          status' print the state in machine-readable form",
     ),
-    top(
+    top_level(
         "nfs-ganesha",
         "export a mounted volume with the host's NFS server or Samba",
     ),
-    top(
+    top_level(
         "global",
         "options are set per volume; 'mortar volume set help' lists them",
     ),
-    top("system::", "'mortar help' lists the commands"),
+    top_level("system::", "'mortar help' lists the commands"),
 ];
 
 /// Returns an error that suggests an alternative if `arguments` use a GlusterFS command or flag
 /// that Mortar does not support, otherwise `None`.
-pub fn missing(arguments: &[String]) -> Option<Failure> {
+pub fn explain_unsupported(arguments: &[String]) -> Option<Failure> {
     if arguments.iter().any(|word| word == "--xml") {
         return Some(Failure(
             "Mortar has no '--xml' flag: use '--json', which prints one JSON object".to_owned(),
         ));
     }
-    let words = commands_of(arguments);
+    let words = positional_arguments(arguments);
     let (group, command) = match words[..] {
-        [group, command, ..] if is_beginning(group, "volume", 1) => (Some("volume"), command),
+        [group, command, ..] if is_abbreviation(group, "volume", 1) => (Some("volume"), command),
         [command, ..] => (None, command),
         [] => return None,
     };
-    let mut fitting = COMMANDS.iter().filter(|missing| {
-        missing.group == group && is_beginning(command, missing.command, BEGINNING_MIN)
+    let mut candidates = COMMANDS.iter().filter(|missing| {
+        missing.group == group && is_abbreviation(command, missing.command, PREFIX_LEN_MIN)
     });
-    let missing = fitting.next()?;
+    let missing = candidates.next()?;
     let name = match missing.group {
         Some(group) => format!("{group} {}", missing.command),
         None => missing.command.to_owned(),
     };
-    fitting.next().is_none().then(|| {
+    candidates.next().is_none().then(|| {
         Failure(format!(
             "Mortar has no command '{name}': {}",
-            missing.instead
+            missing.alternative
         ))
     })
 }
 
-fn is_beginning(word: &str, of: &str, length_min: usize) -> bool {
+fn is_abbreviation(word: &str, of: &str, length_min: usize) -> bool {
     word == of || word.len() >= length_min && of.starts_with(word)
 }
 
 /// Returns the positional arguments, skipping long flags and their values.
-fn commands_of(arguments: &[String]) -> Vec<&str> {
+fn positional_arguments(arguments: &[String]) -> Vec<&str> {
     let mut words = Vec::new();
     let mut rest = arguments.iter();
     while let Some(word) = rest.next() {

@@ -5,9 +5,9 @@ use std::fmt::Write;
 use mortar_proto::control::{BrickHeal, HealAction, HealEntry, VolumeHealReply, VolumeHealRequest};
 use serde_json::{Value, json};
 
-use super::ask::Asker;
 use super::connect::Session;
-use super::sets::Headings;
+use super::prompt::Prompter;
+use super::set_headings::SetHeadings;
 use super::volume::{brick_name, check_name};
 use super::{Failure, Report, keywords};
 
@@ -18,36 +18,37 @@ const CONNECTED: &str = "Connected";
 /// enable or disable healing, report on it, or resolve split-brain.
 pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     check_name("volume heal", &name)?;
-    let asked = keywords::heal(words)?;
-    let action = asked.action();
-    let is_for_all = action == HealAction::HealSplitSourceBrick && asked.argument.is_empty();
+    let parsed = keywords::heal(words)?;
+    let action = parsed.action();
+    let resolves_all_files =
+        action == HealAction::HealSplitSourceBrick && parsed.argument.is_empty();
     // For compatibility with existing scripts, proceed without confirmation if there is no
     // terminal.
-    if is_for_all && !matches!(session.asker(), Asker::Nobody) {
+    if resolves_all_files && !matches!(session.prompter(), Prompter::Unavailable) {
         let question = format!(
             "This discards the other bricks' version of every file that 'mortar volume heal \
              {name} info split-brain' lists, including changes made since the hosts reconnected. \
              Do you want to continue?"
         );
-        session.asker().confirm("volume heal", &question)?;
+        session.prompter().confirm("volume heal", &question)?;
     }
     let mut client = session.client().await?;
     let request = VolumeHealRequest {
         volume: name.clone(),
-        ..asked
+        ..parsed
     };
     let reply = session.call(client.volume_heal(request)).await?;
     let done = reply.done.clone().unwrap_or_default();
     match action {
-        HealAction::HealLaunch => launched(&name, "index self heal", done),
-        HealAction::HealFull => launched(&name, "full self heal", done),
-        HealAction::HealEnable => switched("Enable", &name, done),
-        HealAction::HealDisable => switched("Disable", &name, done),
+        HealAction::HealLaunch => launch_report(&name, "index self heal", done),
+        HealAction::HealFull => launch_report(&name, "full self heal", done),
+        HealAction::HealEnable => toggle_report("Enable", &name, done),
+        HealAction::HealDisable => toggle_report("Disable", &name, done),
         HealAction::HealSplitLatestMtime
         | HealAction::HealSplitBiggerFile
         | HealAction::HealSplitSourceBrick => match done.failed {
             true => Err(Failure(done.message)),
-            false => Ok(Report::words(format!("{}\n", done.message))),
+            false => Ok(Report::message(format!("{}\n", done.message))),
         },
         _ if done.failed => Err(Failure(format!(
             "volume heal: {name}: failed: {}",
@@ -57,7 +58,11 @@ pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Resul
     }
 }
 
-fn launched(name: &str, kind: &str, done: mortar_proto::control::Done) -> Result<Report, Failure> {
+fn launch_report(
+    name: &str,
+    kind: &str,
+    done: mortar_proto::control::Done,
+) -> Result<Report, Failure> {
     let what = format!("Launching heal operation to perform {kind} on volume {name} has been");
     if done.failed {
         return Err(Failure(format!("{what} unsuccessful:\n{}", done.message)));
@@ -66,17 +71,21 @@ fn launched(name: &str, kind: &str, done: mortar_proto::control::Done) -> Result
     if !done.message.is_empty() {
         let _ = writeln!(text, "Note: {}", done.message);
     }
-    Ok(Report::words(text))
+    Ok(Report::message(text))
 }
 
-fn switched(verb: &str, name: &str, done: mortar_proto::control::Done) -> Result<Report, Failure> {
+fn toggle_report(
+    verb: &str,
+    name: &str,
+    done: mortar_proto::control::Done,
+) -> Result<Report, Failure> {
     if done.failed {
         let why = done.message;
         return Err(Failure(format!(
             "{verb} heal on volume {name} has been unsuccessful:\n{why}"
         )));
     }
-    Ok(Report::words(format!(
+    Ok(Report::message(format!(
         "{verb} heal on volume {name} has been successful \n"
     )))
 }
@@ -92,15 +101,19 @@ fn report(name: &str, action: HealAction, reply: &VolumeHealReply) -> String {
     if let Some(note) = note(reply) {
         let _ = writeln!(text, "Note: {note}\n");
     }
-    let mut sets = Headings::of(reply.bricks.iter().map(|brick| brick.set));
+    let mut sets = SetHeadings::new(reply.bricks.iter().map(|brick| brick.set));
     for brick in &reply.bricks {
-        sets.before(&mut text, brick.set);
+        sets.write_if_new_set(&mut text, brick.set);
         let _ = writeln!(text, "Brick {}", brick_name(&brick.host, &brick.path));
         match action {
             HealAction::HealInfoSummary => summary(&mut text, brick),
             HealAction::HealInfoSplitBrain => split_brain(&mut text, brick),
             HealAction::HealCount => {
-                let _ = writeln!(text, "Number of entries: {}", number(brick, brick.total));
+                let _ = writeln!(
+                    text,
+                    "Number of entries: {}",
+                    format_count(brick, brick.total)
+                );
             }
             _ => info(&mut text, brick),
         }
@@ -117,7 +130,7 @@ fn note(reply: &VolumeHealReply) -> Option<&str> {
 
 fn info(text: &mut String, brick: &BrickHeal) {
     for entry in &brick.entries {
-        let _ = writeln!(text, "{} {}", shown(entry), remark(entry));
+        let _ = writeln!(text, "{} {}", entry_label(entry), entry_suffix(entry));
     }
     if brick.total > brick.entries.len() as u64 && is_connected(brick) {
         let _ = writeln!(
@@ -127,7 +140,11 @@ fn info(text: &mut String, brick: &BrickHeal) {
         );
     }
     let _ = writeln!(text, "Status: {}", brick.status);
-    let _ = writeln!(text, "Number of entries: {}", number(brick, brick.total));
+    let _ = writeln!(
+        text,
+        "Number of entries: {}",
+        format_count(brick, brick.total)
+    );
     progress(text, brick);
 }
 
@@ -138,20 +155,20 @@ fn summary(text: &mut String, brick: &BrickHeal) {
         "Status: {}\nTotal Number of entries: {}\nNumber of entries in heal pending: {}\n\
          Number of entries in split-brain: {}\nNumber of entries possibly healing: {}\n",
         brick.status,
-        number(brick, brick.total),
-        number(brick, brick.total.saturating_sub(special)),
-        number(brick, brick.split_brain),
-        number(brick, brick.healing),
+        format_count(brick, brick.total),
+        format_count(brick, brick.total.saturating_sub(special)),
+        format_count(brick, brick.split_brain),
+        format_count(brick, brick.healing),
     );
     progress(text, brick);
 }
 
 fn split_brain(text: &mut String, brick: &BrickHeal) {
     for entry in brick.entries.iter().filter(|entry| entry.split_brain) {
-        let _ = writeln!(text, "{} {}", shown(entry), origin(entry));
+        let _ = writeln!(text, "{} {}", entry_label(entry), split_brain_suffix(entry));
     }
     let _ = writeln!(text, "Status: {}", brick.status);
-    let count = number(brick, brick.split_brain);
+    let count = format_count(brick, brick.split_brain);
     let _ = writeln!(text, "Number of entries in split-brain: {count}");
 }
 
@@ -178,7 +195,7 @@ fn progress(text: &mut String, brick: &BrickHeal) {
 
 /// Formats a heal entry as its path, or as `<gfid:…>` if the path is unknown. Control characters
 /// are escaped to keep the entry on one line.
-fn shown(entry: &HealEntry) -> String {
+fn entry_label(entry: &HealEntry) -> String {
     if entry.path.is_empty() {
         return format!("<gfid:{}>", entry.gfid);
     }
@@ -192,7 +209,7 @@ fn shown(entry: &HealEntry) -> String {
     path
 }
 
-fn remark(entry: &HealEntry) -> String {
+fn entry_suffix(entry: &HealEntry) -> String {
     if entry.split_brain {
         return "- Is in split-brain".to_owned();
     }
@@ -205,7 +222,7 @@ fn remark(entry: &HealEntry) -> String {
 
 /// Formats the suffix of a split-brain entry that says where the file's other version is. Returns
 /// an empty string if the brick gave no details.
-fn origin(entry: &HealEntry) -> String {
+fn split_brain_suffix(entry: &HealEntry) -> String {
     match entry.why.as_str() {
         "" => String::new(),
         why => format!("- {why}"),
@@ -217,7 +234,7 @@ fn is_connected(brick: &BrickHeal) -> bool {
 }
 
 /// Formats an entry `count` for a heal report, or `-` if the brick is disconnected.
-fn number(brick: &BrickHeal, count: u64) -> String {
+fn format_count(brick: &BrickHeal, count: u64) -> String {
     if is_connected(brick) {
         count.to_string()
     } else {

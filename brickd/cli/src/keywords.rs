@@ -1,6 +1,6 @@
 //! Parsers for gluster's keyword arguments, which follow the volume name.
 
-use mortar_common::name::volume_name_refusal;
+use mortar_common::name::volume_name_error;
 use mortar_proto::control::{
     HealAction, RemoveBrickStep, ResetBrickStep, VolumeAddBrickRequest, VolumeCreateRequest,
     VolumeHealRequest, VolumeRemoveBrickRequest, VolumeResetBrickRequest,
@@ -33,7 +33,7 @@ pub enum StatusView {
 /// Parses the arguments of `volume create NAME [replica N] [transport T] BRICK... [force]`, and
 /// validates everything that can be checked without contacting the pool.
 pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failure> {
-    if let Some(refusal) = volume_name_refusal(name) {
+    if let Some(refusal) = volume_name_error(name) {
         return Err(Failure(refusal));
     }
     let (words, force) = match words.split_last() {
@@ -107,13 +107,13 @@ pub fn start(words: &[String]) -> Result<(Force, Option<BrickSpec>), Failure> {
 /// (`None` for all volumes) and the output format.
 pub fn status(words: &[String]) -> Result<(Option<&str>, StatusView), Failure> {
     let (volume, rest) = match words.split_first() {
-        Some((first, rest)) if view_of(first).is_none() => (Some(first.as_str()), rest),
+        Some((first, rest)) if parse_status_view(first).is_none() => (Some(first.as_str()), rest),
         _ => (None, words),
     };
     let volume = volume.filter(|name| *name != "all");
     match rest {
         [] => Ok((volume, StatusView::Table)),
-        [word] => match view_of(word) {
+        [word] => match parse_status_view(word) {
             Some(view) => Ok((volume, view)),
             None => Err(unrecognized(words, &["detail", "clients"])),
         },
@@ -193,7 +193,7 @@ pub fn reset(words: &[String]) -> Result<Vec<String>, Failure> {
 /// and the new brick.
 pub fn replace_brick(words: &[String]) -> Result<(BrickSpec, BrickSpec), Failure> {
     match strs(words)[..] {
-        [brick, with, "commit", "force"] => Ok((brick.parse()?, with.parse()?)),
+        [brick, new_brick, "commit", "force"] => Ok((brick.parse()?, new_brick.parse()?)),
         _ => Err(Failure(
             "expected the old brick, the new brick and 'commit force': volume replace-brick \
              <NAME> <HOST:/PATH> <NEW-HOST:/PATH> commit force"
@@ -205,10 +205,10 @@ pub fn replace_brick(words: &[String]) -> Result<(BrickSpec, BrickSpec), Failure
 /// Parses the `BRICK {start | BRICK commit [force]}` arguments of `volume reset-brick` into a
 /// request. The caller fills in the volume name.
 pub fn reset_brick(words: &[String]) -> Result<VolumeResetBrickRequest, Failure> {
-    let commit = |brick: &str, with: &str, force: bool| {
+    let commit = |brick: &str, new_brick: &str, force: bool| {
         Ok(VolumeResetBrickRequest {
             brick: brick.parse::<BrickSpec>()?.to_string(),
-            with: with.parse::<BrickSpec>()?.to_string(),
+            with: new_brick.parse::<BrickSpec>()?.to_string(),
             step: ResetBrickStep::ResetBrickCommit.into(),
             force,
             ..Default::default()
@@ -220,8 +220,8 @@ pub fn reset_brick(words: &[String]) -> Result<VolumeResetBrickRequest, Failure>
             step: ResetBrickStep::ResetBrickStart.into(),
             ..Default::default()
         }),
-        [brick, with, "commit"] => commit(brick, with, false),
-        [brick, with, "commit", "force"] => commit(brick, with, true),
+        [brick, new_brick, "commit"] => commit(brick, new_brick, false),
+        [brick, new_brick, "commit", "force"] => commit(brick, new_brick, true),
         _ => Err(Failure(
             "expected the brick and 'start', or the brick twice and 'commit': volume reset-brick \
              <NAME> <HOST:/PATH> {start | <HOST:/PATH> commit [force]}"
@@ -238,7 +238,7 @@ pub fn add_brick(words: &[String]) -> Result<VolumeAddBrickRequest, Failure> {
         Some((last, rest)) if last == "force" => (rest, true),
         _ => (words, false),
     };
-    let (replica, bricks) = copies(words)?;
+    let (replica, bricks) = replica_and_bricks(words)?;
     Ok(VolumeAddBrickRequest {
         replica: replica.unwrap_or(0),
         bricks,
@@ -269,7 +269,7 @@ pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
         "stop" => RemoveBrickStep::RemoveStop,
         "commit" => RemoveBrickStep::RemoveCommit,
         "status" => {
-            let (_, bricks) = copies(words)?;
+            let (_, bricks) = replica_and_bricks(words)?;
             return Ok(RemoveBrick::Status(parse(&bricks)?));
         }
         _ => {
@@ -281,7 +281,7 @@ pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
             ));
         }
     };
-    let (replica, bricks) = copies(words)?;
+    let (replica, bricks) = replica_and_bricks(words)?;
     Ok(RemoveBrick::Change(VolumeRemoveBrickRequest {
         replica: replica.unwrap_or(0),
         bricks,
@@ -291,15 +291,15 @@ pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
 }
 
 /// Parses `[replica N] BRICK...` into the replica count, if given, and the normalized brick names.
-fn copies(words: &[String]) -> Result<(Option<u32>, Vec<String>), Failure> {
+fn replica_and_bricks(words: &[String]) -> Result<(Option<u32>, Vec<String>), Failure> {
     let (replica, bricks) = match words {
         [word, count, bricks @ ..] if word == "replica" => {
             let wrong = |_| Failure(format!("replica count must be a number, not '{count}'"));
-            let copies = count.parse().map_err(wrong)?;
-            if copies == 0 {
+            let replica_count = count.parse().map_err(wrong)?;
+            if replica_count == 0 {
                 return Err(Failure("replica count must be at least 1".to_owned()));
             }
-            (Some(copies), bricks)
+            (Some(replica_count), bricks)
         }
         bricks => (None, bricks),
     };
@@ -307,7 +307,7 @@ fn copies(words: &[String]) -> Result<(Option<u32>, Vec<String>), Failure> {
     Ok((replica, bricks.iter().map(BrickSpec::to_string).collect()))
 }
 
-fn view_of(word: &str) -> Option<StatusView> {
+fn parse_status_view(word: &str) -> Option<StatusView> {
     match word {
         "detail" => Some(StatusView::Detail),
         "clients" => Some(StatusView::Clients),

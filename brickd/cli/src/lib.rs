@@ -8,7 +8,6 @@
 //! With `--json`, each command prints one object. It has `ok`, and also `message` if `ok` is false
 //! or the command reports nothing else. The other fields are documented with each command's code.
 
-mod ask;
 mod bench;
 mod check;
 mod claims;
@@ -19,14 +18,15 @@ mod gluster;
 mod grammar;
 mod heal;
 mod keywords;
+mod local_commands;
 mod migrate;
 mod peer;
 mod profile;
+mod prompt;
 mod rebalance;
 mod registry;
 mod remove_brick;
-mod sets;
-mod tools;
+mod set_headings;
 mod top;
 mod volume;
 mod volume_status;
@@ -36,7 +36,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use mortar_common::lookup;
+use mortar_common::nss;
 use mortar_proto::control::Done;
 use serde_json::{Value, json};
 
@@ -62,7 +62,7 @@ pub enum Next {
 }
 
 /// Interval between the reports of `--watch`.
-const WATCH_PAUSE: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether a report describes a healthy state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,7 +80,7 @@ pub struct Failure(pub String);
 
 impl Report {
     /// Creates a successful report from a plain message, whose JSON form is `{"message": text}`.
-    fn words(text: impl Into<String>) -> Self {
+    fn message(text: impl Into<String>) -> Self {
         let text = text.into();
         Report {
             json: json!({ "message": text.trim_end() }),
@@ -102,7 +102,7 @@ impl Report {
 
     /// Marks the report as having found a problem, so that the command exits nonzero and the JSON
     /// `ok` is false.
-    fn of_trouble(self) -> Self {
+    fn unhealthy(self) -> Self {
         Report {
             verdict: Verdict::Bad,
             ..self
@@ -110,7 +110,7 @@ impl Report {
     }
 
     /// Sets whether the command ends after this report or runs again, as for `--watch`.
-    fn and(self, next: Next) -> Self {
+    fn with_next(self, next: Next) -> Self {
         Report { next, ..self }
     }
 }
@@ -124,19 +124,19 @@ impl From<brickd::admin::Refusal> for Failure {
 /// Parses this process's arguments, runs the command, prints its output, and returns the exit
 /// status.
 pub fn main() -> ExitCode {
-    lookup::without_modules();
-    if tools::is_mount_helper() {
+    nss::disable_modules_if_static();
+    if local_commands::is_mount_helper() {
         return fuse_client::mount::main();
     }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return refuse_line(&error),
+        Err(error) => return report_usage_error(&error),
     };
     if let Command::Mount(mount) = &cli.command {
-        return tools::mount(mount); // Forks, so it must run before any thread starts.
+        return local_commands::mount(mount); // Forks, so it must run before any thread starts.
     }
     let json = cli.global.json;
-    match claims::hold(&cli) {
+    match claims::run_holding_claim(&cli) {
         Some(Ok(status)) => return status,
         Some(Err(failure)) => return fail(&failure, json),
         None => {}
@@ -148,7 +148,7 @@ pub fn main() -> ExitCode {
         };
         let is_good = report.verdict == Verdict::Good;
         let text = if json {
-            object(report.json, is_good)
+            render_json(report.json, is_good)
         } else {
             report.text
         };
@@ -160,30 +160,30 @@ pub fn main() -> ExitCode {
                 ExitCode::FAILURE
             };
         }
-        std::thread::sleep(WATCH_PAUSE);
+        std::thread::sleep(WATCH_INTERVAL);
     }
 }
 
 /// Prints a status message to standard error while a command is running.
-fn tell(words: &str) {
+fn print_status(message: &str) {
     // A write error must not abort the command.
-    let _ = print(&mut std::io::stderr(), words);
+    let _ = print(&mut std::io::stderr(), message);
 }
 
 /// Overwrites the progress line on standard error, if that is a terminal. An empty string clears
 /// the line.
-fn tell_progress(words: &str) {
+fn print_progress(message: &str) {
     let mut to = std::io::stderr();
     if to.is_terminal() {
         // A write error must not abort the command.
-        let _ = write!(to, "\r{words}\x1b[K").and_then(|()| to.flush());
+        let _ = write!(to, "\r{message}\x1b[K").and_then(|()| to.flush());
     }
 }
 
 fn fail(failure: &Failure, json: bool) -> ExitCode {
     // Write errors are ignored: the command fails anyway.
     if json {
-        let object = object(json!({ "message": failure.0 }), false);
+        let object = render_json(json!({ "message": failure.0 }), false);
         let _ = print(&mut std::io::stdout(), &object);
     }
     let _ = print(&mut std::io::stderr(), &failure.0);
@@ -192,12 +192,12 @@ fn fail(failure: &Failure, json: bool) -> ExitCode {
 
 /// Reports a command line that clap rejected. For an unsupported GlusterFS command, prints the
 /// Mortar alternative; otherwise prints clap's message and exits the process.
-fn refuse_line(error: &clap::Error) -> ExitCode {
+fn report_usage_error(error: &clap::Error) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os()
         .skip(1)
         .map(|word| word.to_string_lossy().into_owned())
         .collect();
-    match gluster::missing(&arguments) {
+    match gluster::explain_unsupported(&arguments) {
         Some(failure) if error.use_stderr() => {
             fail(&failure, arguments.iter().any(|word| word == "--json"))
         }
@@ -209,23 +209,23 @@ fn run(cli: Cli) -> Result<Report, Failure> {
     let global = &cli.global;
     match cli.command {
         Command::Demo(args) => demo::run(&args)
-            .map(|()| Report::words(""))
+            .map(|()| Report::message(""))
             .map_err(Failure),
-        Command::Daemon { options } => tools::daemon(options),
-        Command::Completions { shell } => Ok(tools::completions(shell)),
-        Command::Man { dir } => tools::man(&dir),
+        Command::Daemon { options } => local_commands::daemon(options),
+        Command::Completions { shell } => Ok(local_commands::completions(shell)),
+        Command::Man { dir } => local_commands::man(&dir),
         Command::Migrate { from, to, last } => migrate::run(&from, &to, last, global.json),
         command => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .map_err(|error| Failure(format!("cannot start the async runtime: {error}")))?;
-            runtime.block_on(administer(command, global))
+            runtime.block_on(run_admin_command(command, global))
         }
     }
 }
 
-async fn administer(command: Command, global: &Global) -> Result<Report, Failure> {
+async fn run_admin_command(command: Command, global: &Global) -> Result<Report, Failure> {
     let session = Session::new(global);
     match command {
         Command::Peer(command) => peer::run(command, &session).await,
@@ -240,8 +240,8 @@ async fn administer(command: Command, global: &Global) -> Result<Report, Failure
             each,
         } => bench::run(&folder, others, each, &session).await,
         Command::Top { name, once } => top::run(name.as_deref(), once, &session).await,
-        Command::Lock(lock) if lock.free => claims::free(&lock.name, global).await,
-        Command::Lock(lock) => claims::who_holds(&lock.name, global).await,
+        Command::Lock(lock) if lock.free => claims::break_lock(&lock.name, global).await,
+        Command::Lock(lock) => claims::show_lock_holder(&lock.name, global).await,
         Command::Member(MemberCommand::List { group }) => claims::list(&group, global).await,
         // These need no admin connection and were handled earlier.
         Command::Mount(_)
@@ -251,7 +251,7 @@ async fn administer(command: Command, global: &Global) -> Result<Report, Failure
         | Command::Supervise { .. }
         | Command::Daemon { .. }
         | Command::Completions { .. }
-        | Command::Man { .. } => Ok(Report::words("")),
+        | Command::Man { .. } => Ok(Report::message("")),
     }
 }
 
@@ -269,20 +269,20 @@ async fn brick(command: BrickCommand, session: &Session<'_>) -> Result<Report, F
         BrickCommand::Stop { .. } => session.call(client.brick_stop(request)).await?,
         BrickCommand::Start { .. } => session.call(client.brick_start(request)).await?,
     };
-    finish(&format!("brick {verb}: {spec}"), done)
+    report_outcome(&format!("brick {verb}: {spec}"), done)
 }
 
 /// Converts brickd's reply to the command named `what` into gluster-style output: `WHAT: success`,
 /// `WHAT: success: MESSAGE`, or the error `WHAT: failed: CAUSE`.
-fn finish(what: &str, done: Done) -> Result<Report, Failure> {
+fn report_outcome(what: &str, done: Done) -> Result<Report, Failure> {
     match (done.failed, done.message.as_str()) {
         (true, why) => Err(Failure(format!("{what}: failed: {why}"))),
-        (false, "") => Ok(Report::words(format!("{what}: success"))),
-        (false, words) => Ok(Report::words(format!("{what}: success: {words}"))),
+        (false, "") => Ok(Report::message(format!("{what}: success"))),
+        (false, message) => Ok(Report::message(format!("{what}: success: {message}"))),
     }
 }
 
-fn object(mut json: Value, ok: bool) -> String {
+fn render_json(mut json: Value, ok: bool) -> String {
     if let Value::Object(map) = &mut json {
         map.insert("ok".to_owned(), Value::Bool(ok));
     }

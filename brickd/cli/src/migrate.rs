@@ -15,23 +15,23 @@ use rustix::io::Errno;
 use serde_json::json;
 
 use super::bench::volume_of;
-use super::claims::dies_with_this_process;
-use super::{Failure, Report, tell};
-use source::{INTERNAL, Source, check_in_place, xattr};
+use super::claims::kill_on_parent_exit;
+use super::{Failure, Report, print_status};
+use source::{GLUSTER_INTERNAL_DIRS, Source, check_same_directory, xattr};
 
 /// A pass that finishes within this time is the last one before the applications are stopped.
-const SHORT: Duration = Duration::from_secs(30);
+const SHORT_PASS: Duration = Duration::from_secs(30);
 /// Maximum number of passes. If applications write faster than rsync copies, no pass is ever short.
 const PASSES_MAX: u32 = 10;
 /// Xattr on the destination that records the source path. Files are deleted only in a destination
 /// marked as a copy of that source.
-const MARK: &str = "user.mortar.migrated-from";
+const SOURCE_PATH_XATTR: &str = "user.mortar.migrated-from";
 /// Xattr on the destination that identifies the source's file system.
-const FILE_SYSTEM_MARK: &str = "user.mortar.migrated-from-fs";
+const SOURCE_FS_XATTR: &str = "user.mortar.migrated-from-fs";
 /// rsync flags that preserve everything: links, ACLs, xattrs, holes and numeric owners.
-const RSYNC: [&str; 4] = ["-aHAXS", "--numeric-ids", "--delete", "--one-file-system"];
+const RSYNC_FLAGS: [&str; 4] = ["-aHAXS", "--numeric-ids", "--delete", "--one-file-system"];
 /// Xattrs that are not copied: the migration markers, raw ACLs, and GlusterFS brick metadata.
-const NOT_COPIED: [&str; 7] = [
+const EXCLUDED_XATTRS: [&str; 7] = [
     "user.mortar.*",
     "system.*",
     "trusted.gfid",
@@ -41,17 +41,19 @@ const NOT_COPIED: [&str; 7] = [
     "trusted.glusterfs.*",
 ];
 /// rsync exit status: some files could not be transferred.
-const PARTLY: i32 = 23;
+const RSYNC_PARTIAL: i32 = 23;
 /// rsync exit status: some source files vanished during the transfer.
-const VANISHED: i32 = 24;
+const RSYNC_VANISHED: i32 = 24;
 
 /// Runs `mortar migrate`: copies the directory `from` into `to` on a Mortar volume with rsync.
 /// `last` selects the final pass, which also verifies the copy; `quiet` hides rsync's progress.
 pub fn run(from: &Path, to: &Path, last: bool, quiet: bool) -> Result<Report, Failure> {
-    let from = folder(from)?;
-    let to = folder(to)?;
+    let from = canonical_dir(from)?;
+    let to = canonical_dir(to)?;
     if from.starts_with(&to) || to.starts_with(&from) {
-        return Err(failed("the source and the destination overlap: one directory contains the other"));
+        return Err(failed(
+            "the source and the destination overlap: one directory contains the other",
+        ));
     }
     if volume_of(&to).is_none() {
         return Err(failed(format!(
@@ -61,11 +63,13 @@ pub fn run(from: &Path, to: &Path, last: bool, quiet: bool) -> Result<Report, Fa
     }
     let directory = fs::File::open(&to).map_err(failed)?;
     if directory.try_lock().is_err() {
-        return Err(failed("another 'mortar migrate' is already copying into this directory"));
+        return Err(failed(
+            "another 'mortar migrate' is already copying into this directory",
+        ));
     }
     let source = Source::open(from)?;
     let submounts = source.submounts()?;
-    mark(&source, &to)?;
+    mark_destination(&source, &to)?;
     let migration = Migration {
         source,
         to,
@@ -103,7 +107,7 @@ fn failed(why: impl std::fmt::Display) -> Failure {
     Failure(format!("migrate: failed: {why}"))
 }
 
-fn folder(path: &Path) -> Result<PathBuf, Failure> {
+fn canonical_dir(path: &Path) -> Result<PathBuf, Failure> {
     let found = path.canonicalize();
     let found = found.map_err(|error| failed(format!("{}: {error}", path.display())))?;
     match found.is_dir() {
@@ -114,7 +118,7 @@ fn folder(path: &Path) -> Result<PathBuf, Failure> {
 
 /// Verifies that the destination `to` is empty or an earlier copy of the same `source`, then
 /// records the source's path and file system in xattrs on it.
-fn mark(source: &Source, to: &Path) -> Result<(), Failure> {
+fn mark_destination(source: &Source, to: &Path) -> Result<(), Failure> {
     let wrong = |error: io::Error| failed(format!("{}: {error}", to.display()));
     let read = |name| match xattr(to, name) {
         Err(Errno::NODATA) => Ok(None),
@@ -122,7 +126,7 @@ fn mark(source: &Source, to: &Path) -> Result<(), Failure> {
     };
     let (path, file_system) = (source.path.as_os_str().as_bytes(), source.file_system());
     if fs::read_dir(to).map_err(wrong)?.next().is_some() {
-        let refusal = match (read(MARK)?, read(FILE_SYSTEM_MARK)?) {
+        let refusal = match (read(SOURCE_PATH_XATTR)?, read(SOURCE_FS_XATTR)?) {
             (None, _) => Some("is not empty, and its files would be deleted: specify".to_owned()),
             (Some(other), _) if other != path => Some(format!(
                 "is a copy of {}: specify",
@@ -139,7 +143,10 @@ fn mark(source: &Source, to: &Path) -> Result<(), Failure> {
             return Err(failed(format!("{} {why} an empty directory", to.display())));
         }
     }
-    for (name, value) in [(FILE_SYSTEM_MARK, file_system.as_bytes()), (MARK, path)] {
+    for (name, value) in [
+        (SOURCE_FS_XATTR, file_system.as_bytes()),
+        (SOURCE_PATH_XATTR, path),
+    ] {
         if read(name)?.as_deref() != Some(value) {
             rustix::fs::setxattr(to, name, value, rustix::fs::XattrFlags::empty())
                 .map_err(|error| wrong(error.into()))?;
@@ -148,7 +155,7 @@ fn mark(source: &Source, to: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn start_failed(error: &io::Error) -> Failure {
+fn rsync_spawn_error(error: &io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::NotFound => failed("rsync is not installed: run 'apt install rsync'"),
         _ => failed(format!("cannot run rsync: {error}")),
@@ -157,7 +164,7 @@ fn start_failed(error: &io::Error) -> Failure {
 
 /// How rsync detects changed files.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum How {
+enum ChangeDetection {
     BySizeAndTime,
     ByContent,
 }
@@ -169,11 +176,11 @@ impl Migration {
         let mut passes = 0;
         let (why, took) = loop {
             passes += 1;
-            tell(&format!("pass {passes}: copying new and changed files"));
+            print_status(&format!("pass {passes}: copying new and changed files"));
             let began = Instant::now();
-            self.pass(How::BySizeAndTime)?;
+            self.pass(ChangeDetection::BySizeAndTime)?;
             let took = began.elapsed();
-            if passes > 1 && took <= SHORT || took <= SHORT / 10 {
+            if passes > 1 && took <= SHORT_PASS || took <= SHORT_PASS / 10 {
                 break ("the last pass was short", took);
             } else if passes == PASSES_MAX {
                 break ("the source keeps changing; last pass", took);
@@ -190,10 +197,10 @@ impl Migration {
     /// Runs the final rsync pass, verifies by checksum that source and destination are identical,
     /// and removes the migration markers. Returns the success message.
     fn finish(&self) -> Result<String, Failure> {
-        self.pass(How::BySizeAndTime)?;
+        self.pass(ChangeDetection::BySizeAndTime)?;
         if !self.differences()?.is_empty() {
             // Some files differ despite equal size and mtime, or were changed a moment ago.
-            self.pass(How::ByContent)?;
+            self.pass(ChangeDetection::ByContent)?;
         }
         let differ = self.differences()?;
         if let Some(first) = differ.first() {
@@ -206,9 +213,11 @@ impl Migration {
         self.check_mounted()?;
         // Applications use the destination from now on. Remove the markers, because a later pass
         // would delete their changes.
-        for name in [MARK, FILE_SYSTEM_MARK] {
+        for name in [SOURCE_PATH_XATTR, SOURCE_FS_XATTR] {
             if let Err(error) = rustix::fs::removexattr(&self.to, name) {
-                tell(&format!("cannot remove the xattr {name} from the destination: {error}"));
+                print_status(&format!(
+                    "cannot remove the xattr {name} from the destination: {error}"
+                ));
             }
         }
         Ok(format!(
@@ -220,27 +229,27 @@ impl Migration {
 
     fn check_mounted(&self) -> Result<(), Failure> {
         self.source.check_present()?;
-        check_in_place(&self.directory, &self.to)
+        check_same_directory(&self.directory, &self.to)
     }
 
     fn rsync(&self) -> Result<Command, Failure> {
         self.check_mounted()?;
         let mut rsync = Command::new("rsync");
-        rsync.args(RSYNC);
-        rsync.args(INTERNAL.map(|name| format!("--exclude=/{name}")));
-        let xattrs = NOT_COPIED.iter().chain(&HOST_LABELS);
+        rsync.args(RSYNC_FLAGS);
+        rsync.args(GLUSTER_INTERNAL_DIRS.map(|name| format!("--exclude=/{name}")));
+        let xattrs = EXCLUDED_XATTRS.iter().chain(&HOST_LABELS);
         rsync.args(xattrs.map(|name| format!("--filter=-x {name}")));
         // A trailing slash makes rsync copy the directory's contents.
         rsync.arg(self.source.path.join("")).arg(self.to.join(""));
         // Otherwise rsync would keep running, and deleting files, after this process was killed.
-        dies_with_this_process(&mut rsync);
+        kill_on_parent_exit(&mut rsync);
         Ok(rsync)
     }
 
-    fn pass(&self, how: How) -> Result<(), Failure> {
+    fn pass(&self, detection: ChangeDetection) -> Result<(), Failure> {
         let run = || {
             let mut rsync = self.rsync()?;
-            if how == How::ByContent {
+            if detection == ChangeDetection::ByContent {
                 rsync.arg("--checksum");
             }
             if self.quiet || !io::stdout().is_terminal() {
@@ -248,15 +257,17 @@ impl Migration {
             } else {
                 rsync.args(["--info=progress2", "--no-inc-recursive", "--human-readable"]);
             }
-            rsync.status().map_err(|error| start_failed(&error))
+            rsync.status().map_err(|error| rsync_spawn_error(&error))
         };
         let mut status = run()?;
-        if status.code() == Some(PARTLY) {
-            tell("some files could not be copied, possibly because they changed: retrying once");
+        if status.code() == Some(RSYNC_PARTIAL) {
+            print_status(
+                "some files could not be copied, possibly because they changed: retrying once",
+            );
             status = run()?;
         }
         match status.code() {
-            Some(0 | VANISHED) => Ok(()),
+            Some(0 | RSYNC_VANISHED) => Ok(()),
             _ => Err(failed(format!(
                 "rsync failed with {status}: see its output above; copied files are kept, and \
                  repeating the command resumes the migration"
@@ -267,10 +278,10 @@ impl Migration {
     /// Compares source and destination by checksum in an rsync dry run, and returns one itemized
     /// line per differing entry.
     fn differences(&self) -> Result<Vec<String>, Failure> {
-        tell("comparing the content of all files");
+        print_status("comparing the content of all files");
         let mut rsync = self.rsync()?;
         rsync.args(["--dry-run", "--checksum", "--itemize-changes"]);
-        let output = rsync.output().map_err(|error| start_failed(&error))?;
+        let output = rsync.output().map_err(|error| rsync_spawn_error(&error))?;
         if !output.status.success() {
             let words = String::from_utf8_lossy(&output.stderr);
             return Err(failed(format!(

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::connect::Session;
 use super::grammar::{PeerCommand, PoolCommand};
 use super::keywords::{self, Force};
-use super::{Failure, Report, finish};
+use super::{Failure, Report, report_outcome};
 
 /// Minimum width of the hostname column in `pool list`.
 const HOST_WIDTH_MIN: usize = 8;
@@ -25,15 +25,15 @@ pub async fn run(command: PeerCommand, session: &Session<'_>) -> Result<Report, 
                 .call(client.peer_probe(PeerName { host: peer }))
                 .await?;
             if !done.failed && !done.message.is_empty() {
-                return Ok(Report::words(format!("peer probe: {}", done.message)));
+                return Ok(Report::message(format!("peer probe: {}", done.message)));
             }
-            finish("peer probe", done)
+            report_outcome("peer probe", done)
         }
         PeerCommand::Detach { peer, words } => {
             let force = keywords::force(&words)? == Force::Yes;
             let mut client = session.client().await?;
             let request = PeerDetachRequest { host: peer, force };
-            finish(
+            report_outcome(
                 "peer detach",
                 session.call(client.peer_detach(request)).await?,
             )
@@ -67,7 +67,7 @@ pub async fn pool(command: PoolCommand, session: &Session<'_>) -> Result<Report,
         PoolCommand::AdminAllow { hosts } => {
             let mut client = session.client().await?;
             let request = PoolAdminAllowRequest { hosts };
-            finish(
+            report_outcome(
                 "pool admin-allow",
                 session.call(client.pool_admin_allow(request)).await?,
             )

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::connect::Session;
 use super::volume::{brick_name, check_name};
-use super::volume_status::{ask, operations_json};
+use super::volume_status::{operations_json, query_status};
 use super::{Failure, Report};
 
 /// Sampling period of `info incremental`.
@@ -24,8 +24,8 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         ["info"] | ["info", "cumulative"] => None,
         ["info", "incremental"] => Some(INTERVAL),
         ["start" | "stop"] => {
-            ask(Some(name), session).await?;
-            return Ok(Report::words(format!(
+            query_status(Some(name), session).await?;
+            return Ok(Report::message(format!(
                 "volume profile: {name}: success: profiling is always on; 'mortar volume profile \
                  {name} info' shows the results"
             )));
@@ -44,15 +44,15 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
     }
     let now = bricks(name, session).await?;
     let since = now.into_iter().map(|brick| {
-        let then = before.iter().find(|it| it.incarnation == brick.incarnation);
-        then.map_or_else(|| brick.clone(), |then| difference(&brick, then))
+        let earlier = before.iter().find(|it| it.incarnation == brick.incarnation);
+        earlier.map_or_else(|| brick.clone(), |earlier| brick_delta(&brick, earlier))
     });
     let bricks: Vec<BrickState> = since.collect();
-    let of = match interval {
+    let heading = match interval {
         None => "Cumulative Stats:".to_owned(),
         Some(interval) => format!("Stats of {} seconds:", interval.as_secs()),
     };
-    let text = bricks.iter().map(|brick| text(brick, &of)).collect();
+    let text = bricks.iter().map(|brick| text(brick, &heading)).collect();
     let json: Vec<Value> = bricks.iter().map(to_json).collect();
     let seconds = interval.map(|it| it.as_secs());
     Ok(Report::new(
@@ -62,35 +62,40 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
 }
 
 async fn bricks(name: &str, session: &Session<'_>) -> Result<Vec<BrickState>, Failure> {
-    let (replies, _) = ask(Some(name), session).await?;
+    let (replies, _) = query_status(Some(name), session).await?;
     Ok(replies.into_iter().flat_map(|reply| reply.bricks).collect())
 }
 
 /// Returns the brick state `now` with its byte and operation counters reduced to the increase since
 /// the earlier sample.
-pub(super) fn difference(now: &BrickState, then: &BrickState) -> BrickState {
+pub(super) fn brick_delta(now: &BrickState, earlier: &BrickState) -> BrickState {
     BrickState {
-        bytes_read: now.bytes_read.saturating_sub(then.bytes_read),
-        bytes_written: now.bytes_written.saturating_sub(then.bytes_written),
-        operations: times_since(&now.operations, &then.operations),
+        bytes_read: now.bytes_read.saturating_sub(earlier.bytes_read),
+        bytes_written: now.bytes_written.saturating_sub(earlier.bytes_written),
+        operations: latencies_since(&now.operations, &earlier.operations),
         ..now.clone()
     }
 }
 
 /// Returns the per-operation latency statistics accumulated between an earlier sample and `now`,
 /// omitting operations with no new calls.
-pub(super) fn times_since(now: &[OperationTimes], then: &[OperationTimes]) -> Vec<OperationTimes> {
+pub(super) fn latencies_since(
+    now: &[OperationTimes],
+    earlier: &[OperationTimes],
+) -> Vec<OperationTimes> {
     let since = now.iter().map(|it| {
-        let before = then.iter().find(|then| then.operation == it.operation);
+        let before = earlier
+            .iter()
+            .find(|earlier| earlier.operation == it.operation);
         before.map_or_else(|| it.clone(), |before| it.since(before))
     });
     since.filter(|it| it.count() > 0).collect()
 }
 
-fn text(brick: &BrickState, of: &str) -> String {
+fn text(brick: &BrickState, heading: &str) -> String {
     let title = format!("Brick: {}", brick_name(&brick.host, &brick.path));
-    let mut text = format!("{title}\n{}\n{of}\n", "-".repeat(title.len()));
-    text.push_str(&table(&brick.operations));
+    let mut text = format!("{title}\n{}\n{heading}\n", "-".repeat(title.len()));
+    text.push_str(&latency_table(&brick.operations));
     let _ = writeln!(
         text,
         "\n   Data Read: {} bytes\nData Written: {} bytes\n",
@@ -100,7 +105,7 @@ fn text(brick: &BrickState, of: &str) -> String {
 }
 
 /// Formats a latency table with one row per operation type, sorted by total time, descending.
-pub(super) fn table(operations: &[OperationTimes]) -> String {
+pub(super) fn latency_table(operations: &[OperationTimes]) -> String {
     let row = |columns: [&str; 7]| {
         let [share, mean, median, most, longest, calls, name] = columns;
         format!(
@@ -123,10 +128,10 @@ pub(super) fn table(operations: &[OperationTimes]) -> String {
         let share = it.total_us as f64 * 100.0 / total.max(1) as f64;
         text.push_str(&row([
             &format!("{share:.2}"),
-            &time(it.mean_us()),
-            &time(it.percentile_us(50)),
-            &time(it.percentile_us(99)),
-            &time(it.longest_us),
+            &format_micros(it.mean_us()),
+            &format_micros(it.percentile_us(50)),
+            &format_micros(it.percentile_us(99)),
+            &format_micros(it.longest_us),
             &it.count().to_string(),
             &it.operation.to_uppercase(),
         ]));
@@ -135,7 +140,7 @@ pub(super) fn table(operations: &[OperationTimes]) -> String {
 }
 
 /// Formats a duration in microseconds with a readable unit: us, ms or s.
-fn time(us: u64) -> String {
+fn format_micros(us: u64) -> String {
     match us {
         0..=9_999 => format!("{us} us"),
         10_000..=9_999_999 => format!("{} ms", us / 1000),

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::connect::Session;
 use super::volume::{brick_name, check_name};
-use super::volume_status::{human, in_hours};
-use super::{Failure, Next, Report, finish};
+use super::volume_status::{format_bytes, format_hms};
+use super::{Failure, Next, Report, report_outcome};
 
 const IN_PROGRESS: &str = "in progress";
 
@@ -27,7 +27,7 @@ pub async fn run(
     let what = format!("volume rebalance: {name}");
     check_name("volume rebalance", &name)?;
     let status = match words {
-        [word] if word == "status" => return show(name, watch, session).await,
+        [word] if word == "status" => return show_status(name, watch, session).await,
         _ if watch => {
             return Err(Failure(format!(
                 "{what}: failed: '--watch' is only valid with 'status'"
@@ -48,10 +48,10 @@ pub async fn run(
         status: status.into(),
     };
     let mut client = session.client().await?;
-    finish(&what, session.call(client.volume_rebalance(request)).await?)
+    report_outcome(&what, session.call(client.volume_rebalance(request)).await?)
 }
 
-async fn show(name: String, watch: bool, session: &Session<'_>) -> Result<Report, Failure> {
+async fn show_status(name: String, watch: bool, session: &Session<'_>) -> Result<Report, Failure> {
     let mut client = session.client().await?;
     let request = VolumeName {
         volume: name.clone(),
@@ -75,12 +75,14 @@ async fn show(name: String, watch: bool, session: &Session<'_>) -> Result<Report
         false => Next::End,
     };
     let report = Report::new(text(volume, &reply), to_json(volume, &reply));
-    Ok(report.and(next))
+    Ok(report.with_next(next))
 }
 
 /// Iterates over the bricks that report rebalance statistics (the primary of each replica set),
 /// paired with those statistics.
-fn givers(reply: &VolumeStatusReply) -> impl Iterator<Item = (&BrickState, &Relocations)> {
+fn migration_sources(
+    reply: &VolumeStatusReply,
+) -> impl Iterator<Item = (&BrickState, &Relocations)> {
     let bricks = reply.bricks.iter();
     bricks.filter_map(|brick| Some((brick, brick.relocations.as_ref()?)))
 }
@@ -101,13 +103,13 @@ pub(super) fn status_of(volume: &Volume, reply: &VolumeStatusReply) -> Option<&'
         RebalanceStatus::RebalanceStopped => None,
         RebalanceStatus::RebalancePaused => Some("paused"),
         RebalanceStatus::RebalanceRuns => {
-            let is_done = givers(reply).all(|(_, relocations)| relocations.is_done);
+            let is_done = migration_sources(reply).all(|(_, relocations)| relocations.is_done);
             Some(if is_done { "completed" } else { IN_PROGRESS })
         }
     }
 }
 
-fn run_secs(volume: &Volume) -> u64 {
+fn elapsed_secs(volume: &Volume) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let since_secs = volume.rebalance.unwrap_or_default().since_secs.max(0) as u64;
     now.map_or(0, |now| now.as_secs().saturating_sub(since_secs))
@@ -148,16 +150,19 @@ fn text(volume: &Volume, reply: &VolumeStatusReply) -> String {
         row([
             node,
             &it.files.to_string(),
-            &human(it.bytes),
+            &format_bytes(it.bytes),
             &it.skipped.to_string(),
             status,
-            &format!("{}/s", human(it.bytes_per_s)),
-            &left.map_or_else(|| "-".to_owned(), in_hours),
+            &format!("{}/s", format_bytes(it.bytes_per_s)),
+            &left.map_or_else(|| "-".to_owned(), format_hms),
         ])
     };
-    for (brick, relocations) in givers(reply) {
+    for (brick, relocations) in migration_sources(reply) {
         let (status, left) = (status_word(volume, relocations), secs_left(relocations));
-        let node = match givers(reply).filter(|it| it.0.host == brick.host).count() {
+        let node = match migration_sources(reply)
+            .filter(|it| it.0.host == brick.host)
+            .count()
+        {
             1 => brick.host.clone(),
             _ => format!("{} (set {})", brick.host, volume.set_of(brick.id)),
         };
@@ -176,7 +181,7 @@ fn text(volume: &Volume, reply: &VolumeStatusReply) -> String {
     let _ = write!(
         text,
         "{notes}Run time: {}\nvolume rebalance: {}: success\n",
-        in_hours(run_secs(volume)),
+        format_hms(elapsed_secs(volume)),
         volume.name
     );
     text
@@ -185,7 +190,7 @@ fn text(volume: &Volume, reply: &VolumeStatusReply) -> String {
 /// Formats the rebalance status as `{volume, seconds, sets: [{set, brick, status, files, bytes,
 /// skipped, detail, bytes_left, bytes_per_s}]}`.
 fn to_json(volume: &Volume, reply: &VolumeStatusReply) -> Value {
-    let sets = givers(reply).map(|(brick, relocations)| {
+    let sets = migration_sources(reply).map(|(brick, relocations)| {
         json!({
             "set": volume.set_of(brick.id),
             "brick": brick_name(&brick.host, &brick.path),
@@ -200,7 +205,7 @@ fn to_json(volume: &Volume, reply: &VolumeStatusReply) -> Value {
     });
     json!({
         "volume": volume.name,
-        "seconds": run_secs(volume),
+        "seconds": elapsed_secs(volume),
         "sets": sets.collect::<Vec<Value>>(),
     })
 }

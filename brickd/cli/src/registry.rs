@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::connect::Session;
 use super::grammar::RegistryCommand;
-use super::volume_status::ask;
-use super::{Failure, Report, finish};
+use super::volume_status::query_status;
+use super::{Failure, Report, report_outcome};
 
 /// Runs a `mortar registry` subcommand: `status`, `backup`, `restore` or `recover`.
 pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Report, Failure> {
@@ -35,7 +35,7 @@ pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Repo
             }
             let mut client = session.client().await?;
             let request = RegistryRecoverRequest { force };
-            finish(
+            report_outcome(
                 "registry recover",
                 session.call(client.registry_recover(request)).await?,
             )
@@ -56,7 +56,7 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     if file == Path::new("-") {
         return Ok(Report::new(text, json!({ "view": view })));
     }
-    let (_, note) = ask(None, session).await?;
+    let (_, note) = query_status(None, session).await?;
     if !note.is_empty() && file.exists() {
         return Err(failed(format!(
             "{note}. The existing backup {} may be newer: run the backup on another peer, or \
@@ -66,7 +66,7 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     }
     // Write to a temporary file first, so that an interrupted backup does not replace the previous
     // one.
-    let part = part_name(file);
+    let part = temp_path(file);
     let write = || {
         let mut new = std::fs::File::create(&part)?;
         new.write_all(text.as_bytes())?;
@@ -74,7 +74,7 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
         std::fs::rename(&part, file)
     };
     write().map_err(|error| failed(format!("{}: {error}", file.display())))?;
-    Ok(Report::words(format!(
+    Ok(Report::message(format!(
         "registry backup: success: {} contains {} peers and {} volumes. It contains no file data",
         file.display(),
         view.peers.len(),
@@ -82,7 +82,7 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     )))
 }
 
-fn part_name(file: &Path) -> PathBuf {
+fn temp_path(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(".part");
     name.into()
@@ -96,16 +96,20 @@ async fn restore(file: &Path, session: &Session<'_>) -> Result<Report, Failure> 
         ))
     };
     let text = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
-    let view: View = serde_json::from_slice(&text)
-        .map_err(|_| failed("not a valid backup: 'mortar registry backup' writes no file in this format".to_owned()))?;
+    let view: View = serde_json::from_slice(&text).map_err(|_| {
+        failed(
+            "not a valid backup: 'mortar registry backup' writes no file in this format".to_owned(),
+        )
+    })?;
     if view.pool == 0 || view.peers.is_empty() {
         return Err(failed(
             "not a valid backup: 'mortar registry backup' writes no file without a pool ID and \
-             peers".to_owned(),
+             peers"
+                .to_owned(),
         ));
     }
     let mut client = session.client().await?;
-    finish(
+    report_outcome(
         "registry restore",
         session.call(client.registry_restore(view)).await?,
     )

@@ -13,19 +13,19 @@ use serde_json::{Value, json};
 use super::connect::Session;
 use super::keywords::{self, RemoveBrick};
 use super::volume::{brick_name, check_name};
-use super::volume_status::{human, in_hours};
-use super::{Failure, Next, Report, finish};
+use super::volume_status::{format_bytes, format_hms};
+use super::{Failure, Next, Report, report_outcome};
 
 /// Per-object overhead, expressed as the bytes that could be copied in the same time.
 const OBJECT_COST_BYTES: u64 = 16 << 10;
 /// The remaining time is estimated only once the work done exceeds the remaining work divided by
 /// this value.
-const TOLD_FROM: u64 = 1000;
+const ESTIMATE_THRESHOLD_DIVISOR: u64 = 1000;
 
-const FEWER_QUESTION: &str = "The removed bricks will no longer be kept up to date, and the volume will have fewer \
+const REDUCE_REPLICAS_QUESTION: &str = "The removed bricks will no longer be kept up to date, and the volume will have fewer \
      replicas of each file. Do you want to continue?";
 
-const GIVE_UP_QUESTION: &str = "If these bricks form a replica set that is down, all its files will be lost. Do you want to \
+const ABANDON_SET_QUESTION: &str = "If these bricks form a replica set that is down, all its files will be lost. Do you want to \
      continue?";
 
 /// Runs `mortar volume remove-brick` on volume `name`, asking for confirmation before a forced
@@ -40,18 +40,20 @@ pub async fn run(
     check_name(what, &name)?;
     let failed = |why: &str| Failure(format!("{what}: failed: {why}"));
     let request = match keywords::remove_brick(words).map_err(|failure| failed(&failure.0))? {
-        RemoveBrick::Status(bricks) => return show(name, &bricks, watch, session).await,
-        RemoveBrick::Change(_) if watch => return Err(failed("'--watch' is only valid with 'status'")),
+        RemoveBrick::Status(bricks) => return show_status(name, &bricks, watch, session).await,
+        RemoveBrick::Change(_) if watch => {
+            return Err(failed("'--watch' is only valid with 'status'"));
+        }
         RemoveBrick::Change(request) => request,
     };
     let what = match request.step() {
         RemoveBrickStep::RemoveCopies => {
             let what = "volume remove-brick commit force";
             let question = match request.replica {
-                0 => GIVE_UP_QUESTION,
-                _ => FEWER_QUESTION,
+                0 => ABANDON_SET_QUESTION,
+                _ => REDUCE_REPLICAS_QUESTION,
             };
-            session.asker().confirm(what, question)?;
+            session.prompter().confirm(what, question)?;
             what
         }
         RemoveBrickStep::RemoveStart => "volume remove-brick start",
@@ -63,14 +65,14 @@ pub async fn run(
         ..request
     };
     let mut client = session.client().await?;
-    finish(
+    report_outcome(
         what,
         session.call(client.volume_remove_brick(request)).await?,
     )
 }
 
 /// A new brick to which a replica set is migrating.
-struct Coming<'a> {
+struct TargetBrick<'a> {
     brick: &'a BrickState,
     is_in_sync: bool,
     /// Approximate bytes copied so far; `None` once the brick is in sync.
@@ -79,15 +81,15 @@ struct Coming<'a> {
 
 /// The progress of a replica set's migration to its new bricks.
 struct Progress<'a> {
-    coming: Vec<Coming<'a>>,
+    targets: Vec<TargetBrick<'a>>,
     is_done: bool,
     /// Whether an interrupted commit left an old brick stopped.
-    is_cut_off: bool,
+    commit_interrupted: bool,
     /// Estimated remaining time; `None` if it cannot be estimated yet.
     secs_left: Option<u64>,
 }
 
-async fn show(
+async fn show_status(
     name: String,
     named: &[BrickSpec],
     watch: bool,
@@ -103,11 +105,11 @@ async fn show(
         return Err(failed(problem.message.clone()));
     }
     let volume = reply.volume.clone().unwrap_or_default();
-    let set = set_of(&volume, &reply, named).ok_or_else(|| {
+    let set = find_replica_set(&volume, &reply, named).ok_or_else(|| {
         let bricks: Vec<String> = named.iter().map(BrickSpec::to_string).collect();
         failed(format!("{} is not part of volume {name}", bricks.join(" ")))
     })?;
-    let (_, new) = volume.old_and_new(set);
+    let (_, new) = volume.old_and_new_bricks(set);
     if new.is_empty() {
         return Err(failed(format!(
             "no remove-brick is in progress for replica set {} of volume {name}: begin one with \
@@ -121,27 +123,27 @@ async fn show(
         ..VolumeHealRequest::default()
     };
     let heals = session.call(client.volume_heal(request)).await?.bricks;
-    let mut progress = progress_of(&volume, set, &reply.bricks, &heals);
-    let (old, _) = volume.old_and_new(set);
+    let mut progress = estimate_progress(&volume, set, &reply.bricks, &heals);
+    let (old, _) = volume.old_and_new_bricks(set);
     let down = |brick: &&Brick| brick.status() == BrickStatus::BrickDown && old.contains(&brick.id);
-    progress.is_cut_off = volume.bricks.iter().any(|brick| down(&brick));
+    progress.commit_interrupted = volume.bricks.iter().any(|brick| down(&brick));
     let next = match watch && !progress.is_done {
         true => Next::Again,
         false => Next::End,
     };
     let report = Report::new(text(&progress), to_json(&name, set, &progress));
-    Ok(report.and(next))
+    Ok(report.with_next(next))
 }
 
 /// Estimates the progress of migrating `set` to its new bricks from the heal counters. The used
 /// space of the fullest old brick's file system stands in for the total to copy.
-fn progress_of<'a>(
+fn estimate_progress<'a>(
     volume: &Volume,
     set: &ReplicaSet,
     bricks: &'a [BrickState],
     heals: &[BrickHeal],
 ) -> Progress<'a> {
-    let (old, new) = volume.old_and_new(set);
+    let (old, new) = volume.old_and_new_bricks(set);
     let old = bricks.iter().filter(|brick| old.contains(&brick.id));
     let used = old
         .clone()
@@ -156,37 +158,37 @@ fn progress_of<'a>(
         let (bytes, objects) = (bytes + heal.bytes_healed, objects + heal.objects_healed);
         (bytes, objects, secs.max(heal.seconds))
     });
-    let coming = bricks.iter().filter(|brick| new.contains(&brick.id));
-    let being_filled = coming
+    let targets = bricks.iter().filter(|brick| new.contains(&brick.id));
+    let unsynced_count = targets
         .clone()
         .filter(|brick| !set.is_in_sync(brick.id))
         .count() as u64;
-    let of_each = copied / being_filled.max(1);
+    let bytes_per_target = copied / unsynced_count.max(1);
     let inodes = old_bricks.map(|brick| brick.inodes.saturating_sub(brick.inodes_free));
     let objects = match copied_objects {
         0 => 0,
         _ => inodes.max().unwrap_or(0),
     };
     let work = |bytes: u64, objects: u64| bytes.saturating_add(objects * OBJECT_COST_BYTES);
-    let done = work(of_each, copied_objects / being_filled.max(1));
+    let done = work(bytes_per_target, copied_objects / unsynced_count.max(1));
     let left = work(all, objects).saturating_sub(done);
     Progress {
-        coming: coming
+        targets: targets
             .map(|brick| {
                 let is_in_sync = set.is_in_sync(brick.id);
-                Coming {
+                TargetBrick {
                     brick,
                     is_in_sync,
-                    bytes: (!is_in_sync).then_some(of_each),
+                    bytes: (!is_in_sync).then_some(bytes_per_target),
                 }
             })
             .collect(),
-        is_done: being_filled == 0,
-        is_cut_off: false,
-        secs_left: match (being_filled, done) {
+        is_done: unsynced_count == 0,
+        commit_interrupted: false,
+        secs_left: match (unsynced_count, done) {
             (0, _) => Some(0),
             // If only directory entries were copied so far, the rate does not predict the rest.
-            (_, done) if done <= left / TOLD_FROM => None,
+            (_, done) if done <= left / ESTIMATE_THRESHOLD_DIVISOR => None,
             (_, done) => Some((u128::from(left) * u128::from(secs) / u128::from(done)) as u64),
         },
     }
@@ -194,7 +196,7 @@ fn progress_of<'a>(
 
 /// Returns the replica set that contains one of the `named` bricks, or `None`. Falls back to
 /// matching by path only, because the user may have given a host name that the pool does not use.
-fn set_of<'a>(
+fn find_replica_set<'a>(
     volume: &'a Volume,
     reply: &VolumeStatusReply,
     named: &[BrickSpec],
@@ -214,7 +216,7 @@ pub(super) fn status_of(volume: &Volume) -> Option<&'static str> {
     let mut moving = volume
         .sets
         .iter()
-        .map(|set| (set, volume.old_and_new(set).1))
+        .map(|set| (set, volume.old_and_new_bricks(set).1))
         .filter(|(_, new)| !new.is_empty())
         .peekable();
     moving.peek()?;
@@ -241,26 +243,26 @@ fn text(progress: &Progress<'_>) -> String {
         "-".repeat(20),
         "-".repeat(18),
     );
-    let left = progress.secs_left.map_or_else(|| "-".to_owned(), in_hours);
-    for it in &progress.coming {
+    let left = progress
+        .secs_left
+        .map_or_else(|| "-".to_owned(), format_hms);
+    for it in &progress.targets {
         let _ = writeln!(
             text,
             "{:>40} {:>13} {:>20} {:>18}",
             it.brick.host,
-            it.bytes.map_or_else(|| "all".to_owned(), human),
+            it.bytes.map_or_else(|| "all".to_owned(), format_bytes),
             status_word(it.is_in_sync),
             if it.is_in_sync { "0:00:00" } else { &left },
         );
     }
-    let silent = |it: &&Coming<'_>| !it.brick.detail.is_empty();
-    for it in progress.coming.iter().filter(silent) {
+    let has_note = |it: &&TargetBrick<'_>| !it.brick.detail.is_empty();
+    for it in progress.targets.iter().filter(has_note) {
         let name = brick_name(&it.brick.host, &it.brick.path);
         let _ = writeln!(text, "{name}: {}", it.brick.detail);
     }
-    if progress.is_cut_off {
-        text.push_str(
-            "An interrupted 'commit' left an old brick stopped: run 'commit' again.\n",
-        );
+    if progress.commit_interrupted {
+        text.push_str("An interrupted 'commit' left an old brick stopped: run 'commit' again.\n");
     } else if progress.is_done {
         text.push_str("All files have been migrated: run 'commit' to remove the old bricks.\n");
     }
@@ -270,7 +272,7 @@ fn text(progress: &Progress<'_>) -> String {
 /// Formats the migration progress as `{volume, set, seconds_left, bricks: [{brick, status,
 /// bytes}]}`. `seconds_left` is null while unknown, and `bytes` is null once the brick is in sync.
 fn to_json(name: &str, set: &ReplicaSet, progress: &Progress<'_>) -> Value {
-    let bricks = progress.coming.iter().map(|it| {
+    let bricks = progress.targets.iter().map(|it| {
         json!({
             "brick": brick_name(&it.brick.host, &it.brick.path),
             "status": status_word(it.is_in_sync),
@@ -292,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_left_follows_from_what_was_copied() {
+    fn time_left_is_estimated_from_the_amount_copied() {
         let set = |in_sync: &[u64]| ReplicaSet {
             bricks: vec![1, 2, 3, 4],
             epoch: Some(Epoch {
@@ -325,8 +327,8 @@ mod tests {
             ..BrickHeal::default()
         };
         let left = |in_sync: &[u64], copied| {
-            let progress = progress_of(&volume, &set(in_sync), &bricks, &[heal(copied)]);
-            assert_eq!(progress.coming.len(), 2);
+            let progress = estimate_progress(&volume, &set(in_sync), &bricks, &[heal(copied)]);
+            assert_eq!(progress.targets.len(), 2);
             (progress.secs_left, progress.is_done)
         };
         assert_eq!(left(&[1, 2], 0), (None, false));
@@ -343,7 +345,8 @@ mod tests {
             objects_healed: 4_000,
             ..heal(0)
         };
-        let progress = progress_of(&volume, &set(&[1, 2]), &bricks, std::slice::from_ref(&heal));
+        let progress =
+            estimate_progress(&volume, &set(&[1, 2]), &bricks, std::slice::from_ref(&heal));
         assert_eq!(progress.secs_left, Some(30));
         // Only directory entries and a few bytes of data have been copied.
         let bricks = bricks.map(|brick| BrickState {
@@ -355,7 +358,7 @@ mod tests {
             bytes_healed: 20,
             ..heal
         };
-        let progress = progress_of(&volume, &set(&[1, 2]), &bricks, &[heal]);
+        let progress = estimate_progress(&volume, &set(&[1, 2]), &bricks, &[heal]);
         assert_eq!(progress.secs_left, None);
     }
 }

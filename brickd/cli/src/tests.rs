@@ -5,7 +5,7 @@ use mortar_proto::control::{HealAction, RemoveBrickStep, ResetBrickStep};
 
 use super::grammar::{Cli, Command, Mode, VolumeCommand, host_and_port};
 use super::keywords::{self, Force, RemoveBrick, StatusView};
-use super::{Failure, gluster, tools};
+use super::{Failure, gluster, local_commands};
 
 fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
@@ -15,17 +15,17 @@ fn parse(line: &str) -> Cli {
     Cli::try_parse_from(line.split_whitespace()).unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
-fn refused<T: std::fmt::Debug>(result: Result<T, Failure>) -> String {
+fn error_message<T: std::fmt::Debug>(result: Result<T, Failure>) -> String {
     result.unwrap_err().0
 }
 
 #[test]
-fn the_grammar_is_consistent() {
+fn clap_definition_is_consistent() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn beginnings_of_commands_are_accepted_when_only_one_fits() {
+fn unambiguous_command_prefixes_are_accepted() {
     let Command::Volume(VolumeCommand::Info { name }) = parse("mortar v i gv0").command else {
         panic!("not volume info")
     };
@@ -43,7 +43,7 @@ fn beginnings_of_commands_are_accepted_when_only_one_fits() {
 }
 
 #[test]
-fn global_flags_go_anywhere() {
+fn global_flags_are_accepted_in_any_position() {
     for line in [
         "mortar --mode=script --json --host h:1 --timeout 7 volume stop v",
         "mortar volume stop v --mode=script --json --host h:1 --timeout 7",
@@ -59,7 +59,7 @@ fn global_flags_go_anywhere() {
 }
 
 #[test]
-fn create_takes_glusters_keywords() {
+fn create_accepts_gluster_keywords() {
     let request =
         keywords::create("v01", &words("replica 2 transport tcp a:/b// b:/b force")).unwrap();
     assert_eq!(
@@ -72,7 +72,7 @@ fn create_takes_glusters_keywords() {
 }
 
 #[test]
-fn create_refuses_what_is_wrong_in_a_sentence() {
+fn create_rejects_invalid_arguments_with_a_reason() {
     for (line, part) in [
         ("replica", "'replica' takes a value"),
         (
@@ -106,8 +106,8 @@ fn create_refuses_what_is_wrong_in_a_sentence() {
         ("force", "no bricks given"),
         ("replica 1 force", "no bricks given"),
     ] {
-        let said = refused(keywords::create("v", &words(line)));
-        assert!(said.contains(part), "{line}: {said}");
+        let message = error_message(keywords::create("v", &words(line)));
+        assert!(message.contains(part), "{line}: {message}");
     }
     for name in ["", "a/b", "..", "a\nb", &"v".repeat(300), "all"] {
         assert!(keywords::create(name, &words("a:/b")).is_err(), "{name:?}");
@@ -115,12 +115,12 @@ fn create_refuses_what_is_wrong_in_a_sentence() {
 }
 
 #[test]
-fn the_other_keywords() {
+fn force_start_status_and_reset_keywords_are_parsed() {
     assert_eq!(keywords::force(&[]).unwrap(), Force::No);
     assert_eq!(keywords::force(&words("force")).unwrap(), Force::Yes);
-    let said = refused(keywords::force(&words("forse")));
+    let message = error_message(keywords::force(&words("forse")));
     assert_eq!(
-        said,
+        message,
         "unrecognized word: forse (position 1); expected: force"
     );
     assert_eq!(keywords::start(&[]).unwrap(), (Force::No, None));
@@ -144,7 +144,7 @@ fn the_other_keywords() {
         keywords::status(&words("detail")).unwrap(),
         (None, StatusView::Detail)
     );
-    assert!(refused(keywords::status(&words("v mem"))).contains("detail, clients"));
+    assert!(error_message(keywords::status(&words("v mem"))).contains("detail, clients"));
 
     assert_eq!(
         keywords::reset(&words("force")).unwrap(),
@@ -154,7 +154,7 @@ fn the_other_keywords() {
 }
 
 #[test]
-fn heal_takes_glusters_keywords() {
+fn heal_accepts_gluster_keywords() {
     for (line, action) in [
         ("", HealAction::HealLaunch),
         ("full", HealAction::HealFull),
@@ -171,16 +171,16 @@ fn heal_takes_glusters_keywords() {
             "{line}"
         );
     }
-    let said = refused(keywords::heal(&words("info summery")));
+    let message = error_message(keywords::heal(&words("info summery")));
     assert!(
-        said.starts_with("unrecognized word: summery (position 2)"),
-        "{said}"
+        message.starts_with("unrecognized word: summery (position 2)"),
+        "{message}"
     );
-    assert!(refused(keywords::heal(&words("statistics"))).contains("heal-count"));
+    assert!(error_message(keywords::heal(&words("statistics"))).contains("heal-count"));
 }
 
 #[test]
-fn hosts_get_the_usual_port() {
+fn hosts_without_a_port_get_the_default_port() {
     for (host, address) in [
         ("gfs01", "gfs01:24017"),
         ("gfs01:5", "gfs01:5"),
@@ -196,7 +196,7 @@ fn hosts_get_the_usual_port() {
 #[test]
 fn every_command_has_a_manual_page() {
     let dir = tempfile::tempdir().unwrap();
-    tools::man(dir.path()).unwrap();
+    local_commands::man(dir.path()).unwrap();
     for page in [
         "mortar.1",
         "mortar-volume-create.1",
@@ -210,7 +210,7 @@ fn every_command_has_a_manual_page() {
 }
 
 #[test]
-fn replace_and_reset_take_glusters_keywords() {
+fn replace_brick_and_reset_brick_accept_gluster_keywords() {
     let (brick, with) = keywords::replace_brick(&words("a:/b// c:/d/ commit force")).unwrap();
     assert_eq!(
         (brick.to_string(), with.to_string()),
@@ -224,11 +224,12 @@ fn replace_and_reset_take_glusters_keywords() {
         "a:/b c:/d start",
         "a:/b c:/d commit force force",
     ] {
-        let said = refused(keywords::replace_brick(&words(line)));
-        assert!(said.contains("commit force"), "{line}: {said}");
+        let message = error_message(keywords::replace_brick(&words(line)));
+        assert!(message.contains("commit force"), "{line}: {message}");
     }
     assert!(
-        refused(keywords::replace_brick(&words("b c:/d commit force"))).contains("Wrong brick")
+        error_message(keywords::replace_brick(&words("b c:/d commit force")))
+            .contains("Wrong brick")
     );
 
     let start = keywords::reset_brick(&words("a:/b start")).unwrap();
@@ -249,13 +250,13 @@ fn replace_and_reset_take_glusters_keywords() {
         "a:/b start force",
         "a:/b a:/b start",
     ] {
-        let said = refused(keywords::reset_brick(&words(line)));
-        assert!(said.contains("'start'"), "{line}: {said}");
+        let message = error_message(keywords::reset_brick(&words(line)));
+        assert!(message.contains("'start'"), "{line}: {message}");
     }
 }
 
 #[test]
-fn copies_are_added_and_removed_with_glusters_keywords() {
+fn add_brick_and_remove_brick_accept_gluster_keywords() {
     let add = keywords::add_brick(&words("replica 3 a:/b// c:/d force")).unwrap();
     assert_eq!((add.replica, add.force), (3, true));
     assert_eq!(add.bricks, ["a:/b", "c:/d"]);
@@ -278,13 +279,16 @@ fn copies_are_added_and_removed_with_glusters_keywords() {
         ("replica 2 a:/b a:/b/", "duplicate exports"),
         ("replica 2 b", "Wrong brick"),
     ] {
-        let said = refused(keywords::add_brick(&words(line)));
-        assert!(said.contains(part), "{line}: {said}");
-        let said = refused(keywords::remove_brick(&words(&format!("{line} force"))));
-        assert!(said.contains(part), "{line}: {said}");
+        let message = error_message(keywords::add_brick(&words(line)));
+        assert!(message.contains(part), "{line}: {message}");
+        let message = error_message(keywords::remove_brick(&words(&format!("{line} force"))));
+        assert!(message.contains(part), "{line}: {message}");
     }
-    let said = refused(keywords::remove_brick(&words("replica 1 a:/b")));
-    assert!(said.contains("the last argument must be an action"), "{said}");
+    let message = error_message(keywords::remove_brick(&words("replica 1 a:/b")));
+    assert!(
+        message.contains("the last argument must be an action"),
+        "{message}"
+    );
     for (word, step) in [
         ("start", RemoveBrickStep::RemoveStart),
         ("stop", RemoveBrickStep::RemoveStop),
@@ -301,7 +305,7 @@ fn copies_are_added_and_removed_with_glusters_keywords() {
 }
 
 #[test]
-fn a_command_of_glusterfs_that_is_missing_names_what_to_use() {
+fn unsupported_glusterfs_command_suggests_an_alternative() {
     for (line, part) in [
         ("volume top v open", "no command 'volume top': 'mortar top"),
         (
@@ -320,8 +324,8 @@ fn a_command_of_glusterfs_that_is_missing_names_what_to_use() {
             Cli::try_parse_from(["mortar"].into_iter().chain(line.split_whitespace())).is_err(),
             "{line} is a valid Mortar command"
         );
-        let said = gluster::missing(&words(line)).expect(line).0;
-        assert!(said.contains(part), "{line}: {said}");
+        let message = gluster::explain_unsupported(&words(line)).expect(line).0;
+        assert!(message.contains(part), "{line}: {message}");
     }
     for line in [
         "",
@@ -331,6 +335,6 @@ fn a_command_of_glusterfs_that_is_missing_names_what_to_use() {
         "volume st v",
         "--json",
     ] {
-        assert_eq!(gluster::missing(&words(line)), None, "{line}");
+        assert_eq!(gluster::explain_unsupported(&words(line)), None, "{line}");
     }
 }

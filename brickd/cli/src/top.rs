@@ -8,8 +8,8 @@ use mortar_proto::control::{BrickState, ClientState, CopyRole, VolumeStatusReply
 use serde_json::{Value, json};
 
 use super::connect::Session;
-use super::profile::{difference, table, times_since};
-use super::volume_status::{ask, human, operations_json};
+use super::profile::{brick_delta, latencies_since, latency_table};
+use super::volume_status::{format_bytes, operations_json, query_status};
 use super::{Failure, Next, Report};
 
 /// Sampling period of one report.
@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// The activity of one volume during one sampling period.
-struct Work {
+struct VolumeActivity {
     volume: String,
     bricks: Vec<BrickState>,
     clients: Vec<ClientState>,
@@ -27,53 +27,65 @@ struct Work {
 /// Runs `mortar top`: samples volume `name` (all volumes if `None`) for one second and reports
 /// throughput and latency. The report repeats unless `once` is set.
 pub async fn run(name: Option<&str>, once: bool, session: &Session<'_>) -> Result<Report, Failure> {
-    let (before, _) = ask(name, session).await?;
+    let (before, _) = query_status(name, session).await?;
     let began = Instant::now();
     tokio::time::sleep(INTERVAL).await;
-    let (now, _) = ask(name, session).await?;
+    let (now, _) = query_status(name, session).await?;
     let secs = began.elapsed().as_secs_f64();
-    let work: Vec<Work> = now.iter().filter_map(|now| since(now, &before)).collect();
+    let activity: Vec<VolumeActivity> = now
+        .iter()
+        .filter_map(|now| activity_since(now, &before))
+        .collect();
     let is_terminal = std::io::stdout().is_terminal();
     let mut text = String::new();
     if is_terminal && !once {
         text.push_str(CLEAR);
     }
-    if work.is_empty() {
+    if activity.is_empty() {
         text.push_str("No volume is started\n");
     }
-    work.iter().for_each(|work| show(&mut text, work, secs));
-    let json: Vec<Value> = work.iter().map(|work| to_json(work, secs)).collect();
+    activity
+        .iter()
+        .for_each(|activity| write_activity(&mut text, activity, secs));
+    let json: Vec<Value> = activity
+        .iter()
+        .map(|activity| to_json(activity, secs))
+        .collect();
     let next = match once {
         true => Next::End,
         false => Next::Again,
     };
-    Ok(Report::new(text, json!({ "volumes": json })).and(next))
+    Ok(Report::new(text, json!({ "volumes": json })).with_next(next))
 }
 
-fn since(now: &VolumeStatusReply, before: &[VolumeStatusReply]) -> Option<Work> {
+fn activity_since(now: &VolumeStatusReply, before: &[VolumeStatusReply]) -> Option<VolumeActivity> {
     let volume = now.volume.as_ref().filter(|_| now.problem.is_none())?;
-    let is_it = |it: &&VolumeStatusReply| it.volume.as_ref().is_some_and(|it| it.id == volume.id);
-    let then = before.iter().find(is_it)?;
+    let is_same_volume =
+        |it: &&VolumeStatusReply| it.volume.as_ref().is_some_and(|it| it.id == volume.id);
+    let earlier = before.iter().find(is_same_volume)?;
     let serving = now.bricks.iter();
     let mut clients: Vec<ClientState> = Vec::new();
     let mut bricks = Vec::new();
     for brick in serving.filter(|it| it.role() == CopyRole::CopyPrimary) {
         let same = |it: &&BrickState| it.incarnation == brick.incarnation;
         // A brick that became primary during this period has no earlier sample.
-        let Some(then) = then.bricks.iter().find(same) else {
+        let Some(earlier) = earlier.bricks.iter().find(same) else {
             continue;
         };
-        bricks.push(difference(brick, then));
+        bricks.push(brick_delta(brick, earlier));
         for client in &brick.clients {
-            let then = then.clients.iter().find(|it| it.session == client.session);
-            if let Some(then) = then {
-                add(&mut clients, client_since(client, then));
+            let earlier = earlier
+                .clients
+                .iter()
+                .find(|it| it.session == client.session);
+            if let Some(earlier) = earlier {
+                merge_client(&mut clients, client_since(client, earlier));
             }
         }
     }
-    clients.retain(|it| it.mount_point != mortar_proto::OF_REPLICA_SETS);
+    clients.retain(|it| it.mount_point != mortar_proto::INTER_SET_MOUNT_POINT);
     clients.sort_by_key(|it| std::cmp::Reverse(it.bytes_read + it.bytes_written));
-    Some(Work {
+    Some(VolumeActivity {
         volume: volume.name.clone(),
         bricks,
         clients,
@@ -82,7 +94,7 @@ fn since(now: &VolumeStatusReply, before: &[VolumeStatusReply]) -> Option<Work> 
 
 /// Adds one session's byte counters to the entry for the same mount in `clients`, or appends a new
 /// entry. A mount has a session with each replica set, but is shown once.
-fn add(clients: &mut Vec<ClientState>, one: ClientState) {
+fn merge_client(clients: &mut Vec<ClientState>, one: ClientState) {
     let mount = |it: &ClientState| (it.host.clone(), it.pid, it.mount_point.clone());
     match clients.iter_mut().find(|it| mount(it) == mount(&one)) {
         Some(known) => {
@@ -93,11 +105,11 @@ fn add(clients: &mut Vec<ClientState>, one: ClientState) {
     }
 }
 
-fn client_since(now: &ClientState, then: &ClientState) -> ClientState {
+fn client_since(now: &ClientState, earlier: &ClientState) -> ClientState {
     ClientState {
-        bytes_read: now.bytes_read.saturating_sub(then.bytes_read),
-        bytes_written: now.bytes_written.saturating_sub(then.bytes_written),
-        operations: times_since(&now.operations, &then.operations),
+        bytes_read: now.bytes_read.saturating_sub(earlier.bytes_read),
+        bytes_written: now.bytes_written.saturating_sub(earlier.bytes_written),
+        operations: latencies_since(&now.operations, &earlier.operations),
         ..now.clone()
     }
 }
@@ -106,7 +118,7 @@ fn per_s(count: u64, secs: f64) -> u64 {
     (count as f64 / secs).round() as u64
 }
 
-impl Work {
+impl VolumeActivity {
     fn operations(&self) -> Vec<mortar_proto::data::OperationTimes> {
         let mut all: Vec<mortar_proto::data::OperationTimes> = Vec::new();
         for one in self.bricks.iter().flat_map(|brick| &brick.operations) {
@@ -119,31 +131,31 @@ impl Work {
     }
 }
 
-fn show(text: &mut String, work: &Work, secs: f64) {
-    let sum = |of: fn(&BrickState) -> u64| work.bricks.iter().map(of).sum::<u64>();
-    let operations = work.operations();
+fn write_activity(text: &mut String, activity: &VolumeActivity, secs: f64) {
+    let sum = |of: fn(&BrickState) -> u64| activity.bricks.iter().map(of).sum::<u64>();
+    let operations = activity.operations();
     let count: u64 = operations.iter().map(|it| it.count()).sum();
     let _ = writeln!(
         text,
         "Volume {}: {} operations/s, {}/s read, {}/s written",
-        work.volume,
+        activity.volume,
         per_s(count, secs),
-        human(per_s(sum(|it| it.bytes_read), secs)),
-        human(per_s(sum(|it| it.bytes_written), secs)),
+        format_bytes(per_s(sum(|it| it.bytes_read), secs)),
+        format_bytes(per_s(sum(|it| it.bytes_written), secs)),
     );
-    text.push_str(&table(&operations));
+    text.push_str(&latency_table(&operations));
     let _ = writeln!(
         text,
         "{:<48} {:>12} {:>12}",
         "Client", "read/s", "written/s"
     );
-    for client in &work.clients {
+    for client in &activity.clients {
         let _ = writeln!(
             text,
             "{:<48} {:>12} {:>12}",
             format!("{}:{} {}", client.host, client.pid, client.mount_point),
-            human(per_s(client.bytes_read, secs)),
-            human(per_s(client.bytes_written, secs)),
+            format_bytes(per_s(client.bytes_read, secs)),
+            format_bytes(per_s(client.bytes_written, secs)),
         );
     }
     text.push('\n');
@@ -151,8 +163,8 @@ fn show(text: &mut String, work: &Work, secs: f64) {
 
 /// Formats a volume's activity over `secs` seconds as `{name, seconds, bytes_read, bytes_written,
 /// operations, clients: [{host, pid, mount_point, bytes_read, bytes_written}]}`.
-fn to_json(work: &Work, secs: f64) -> Value {
-    let clients = work.clients.iter().map(|it| {
+fn to_json(activity: &VolumeActivity, secs: f64) -> Value {
+    let clients = activity.clients.iter().map(|it| {
         json!({
             "host": it.host,
             "pid": it.pid,
@@ -162,11 +174,11 @@ fn to_json(work: &Work, secs: f64) -> Value {
         })
     });
     json!({
-        "name": work.volume,
+        "name": activity.volume,
         "seconds": secs,
-        "bytes_read": work.bricks.iter().map(|it| it.bytes_read).sum::<u64>(),
-        "bytes_written": work.bricks.iter().map(|it| it.bytes_written).sum::<u64>(),
-        "operations": operations_json(&work.operations()),
+        "bytes_read": activity.bricks.iter().map(|it| it.bytes_read).sum::<u64>(),
+        "bytes_written": activity.bricks.iter().map(|it| it.bytes_written).sum::<u64>(),
+        "operations": operations_json(&activity.operations()),
         "clients": clients.collect::<Vec<Value>>(),
     })
 }
@@ -187,7 +199,7 @@ mod tests {
         };
         let mut clients = Vec::new();
         for one in [client(1, 7, 100), client(2, 7, 20), client(3, 8, 3)] {
-            add(&mut clients, one);
+            merge_client(&mut clients, one);
         }
         let read: Vec<u64> = clients.iter().map(|it| it.bytes_read).collect();
         assert_eq!(read, [120, 3]);

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
-use mortar_common::name::volume_name_refusal;
+use mortar_common::name::volume_name_error;
 use mortar_common::{BrickId, Incarnation, VolumeId};
 use mortar_proto::control::{
     Empty, VolumeAddBrickRequest, VolumeName, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
@@ -16,11 +16,11 @@ use serde_json::{Map, Value, json};
 use super::connect::Session;
 use super::grammar::VolumeCommand;
 use super::keywords::{self, Force};
-use super::sets::Headings;
+use super::set_headings::SetHeadings;
 use super::{
-    Failure, Report, check, finish, heal, profile, rebalance, remove_brick, volume_status,
+    Failure, Report, check, heal, profile, rebalance, remove_brick, report_outcome, volume_status,
 };
-pub(super) use brickd::admin::troubles::brick_name;
+pub(super) use brickd::admin::health::brick_name;
 use brickd::options::{self, Spec, TABLE};
 
 const STOP_QUESTION: &str =
@@ -68,7 +68,7 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
 /// Validates a volume name locally, before brickd is contacted. `what` is the command name that
 /// prefixes the error message.
 pub(super) fn check_name(what: &str, name: &str) -> Result<(), Failure> {
-    match volume_name_refusal(name) {
+    match volume_name_error(name) {
         Some(refusal) => Err(Failure(format!("{what}: failed: {refusal}"))),
         None => Ok(()),
     }
@@ -91,10 +91,10 @@ async fn create(name: &str, words: &[String], session: &Session<'_>) -> Result<R
     if request.replica == 2 && !request.force {
         let view = session.call(client.get_view(Empty {})).await?;
         if view.peers.len() < VOTERS_SAFE {
-            session.asker().confirm(&what, TWO_VOTERS_QUESTION)?;
+            session.prompter().confirm(&what, TWO_VOTERS_QUESTION)?;
         }
     }
-    finish(&what, session.call(client.volume_create(request)).await?)
+    report_outcome(&what, session.call(client.volume_create(request)).await?)
 }
 
 async fn start(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
@@ -107,17 +107,17 @@ async fn start(name: String, words: &[String], session: &Session<'_>) -> Result<
         trusted_brick: trusted.map(|brick| brick.to_string()).unwrap_or_default(),
     };
     let mut client = session.client().await?;
-    finish(&what, session.call(client.volume_start(request)).await?)
+    report_outcome(&what, session.call(client.volume_start(request)).await?)
 }
 
 async fn stop(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     let what = format!("volume stop: {name}");
     check_name(&what, &name)?;
     if keywords::force(words)? == Force::No {
-        session.asker().confirm(&what, STOP_QUESTION)?;
+        session.prompter().confirm(&what, STOP_QUESTION)?;
     }
     let mut client = session.client().await?;
-    finish(
+    report_outcome(
         &what,
         session
             .call(client.volume_stop(VolumeName { volume: name }))
@@ -129,10 +129,10 @@ async fn delete(name: String, words: &[String], session: &Session<'_>) -> Result
     let what = format!("volume delete: {name}");
     check_name(&what, &name)?;
     if keywords::force(words)? == Force::No {
-        session.asker().confirm(&what, DELETE_QUESTION)?;
+        session.prompter().confirm(&what, DELETE_QUESTION)?;
     }
     let mut client = session.client().await?;
-    finish(
+    report_outcome(
         &what,
         session
             .call(client.volume_delete(VolumeName { volume: name }))
@@ -207,9 +207,9 @@ fn info_text(view: &View, volume: &Volume) -> String {
         type_word(volume),
         status_word(volume),
     );
-    let mut sets = Headings::of(volume.bricks.iter().map(|brick| volume.set_of(brick.id)));
+    let mut sets = SetHeadings::new(volume.bricks.iter().map(|brick| volume.set_of(brick.id)));
     for (at, brick) in volume.bricks.iter().enumerate() {
-        sets.before(&mut text, volume.set_of(brick.id));
+        sets.write_if_new_set(&mut text, volume.set_of(brick.id));
         let host = host_of(view, brick.peer);
         let stopped = match brick.status() {
             BrickStatus::BrickUp => "",
@@ -275,10 +275,10 @@ fn set_json(set: &ReplicaSet) -> Value {
 }
 
 fn epoch_json(epoch: &Epoch) -> Value {
-    let in_sync = epoch.in_sync.iter().map(|copy| {
+    let in_sync = epoch.in_sync.iter().map(|member| {
         json!({
-            "brick": BrickId(copy.brick).to_string(),
-            "incarnation": Incarnation(copy.incarnation).to_string(),
+            "brick": BrickId(member.brick).to_string(),
+            "incarnation": Incarnation(member.incarnation).to_string(),
         })
     });
     json!({
@@ -329,7 +329,7 @@ async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Result<Re
         volume: name,
         options,
     };
-    finish(what, session.call(client.volume_set(request)).await?)
+    report_outcome(what, session.call(client.volume_set(request)).await?)
 }
 
 /// Builds the output of `volume set help`, which describes every volume option. The JSON is
@@ -344,7 +344,7 @@ fn set_help() -> Report {
             spec.default,
             spec.unit(),
             spec.range(),
-            spec.sentence
+            spec.description
         );
     }
     let json = TABLE.iter().map(|spec| {
@@ -353,7 +353,7 @@ fn set_help() -> Report {
             "unit": spec.unit(),
             "range": spec.range(),
             "default": spec.default,
-            "description": spec.sentence,
+            "description": spec.description,
         })
     });
     Report::new(text, json!({ "options": json.collect::<Vec<Value>>() }))
@@ -401,7 +401,7 @@ async fn reset(name: String, words: &[String], session: &Session<'_>) -> Result<
     }
     let mut client = session.client().await?;
     let request = VolumeResetRequest { volume: name, keys };
-    finish(what, session.call(client.volume_reset(request)).await?)
+    report_outcome(what, session.call(client.volume_reset(request)).await?)
 }
 
 async fn replace_brick(
@@ -419,7 +419,7 @@ async fn replace_brick(
         with: with.to_string(),
     };
     let mut client = session.client().await?;
-    finish(
+    report_outcome(
         what,
         session.call(client.volume_replace_brick(request)).await?,
     )
@@ -439,7 +439,7 @@ async fn reset_brick(
         ..request
     };
     let mut client = session.client().await?;
-    finish(
+    report_outcome(
         what,
         session.call(client.volume_reset_brick(request)).await?,
     )
@@ -459,5 +459,5 @@ async fn add_brick(
         ..request
     };
     let mut client = session.client().await?;
-    finish(what, session.call(client.volume_add_brick(request)).await?)
+    report_outcome(what, session.call(client.volume_add_brick(request)).await?)
 }

@@ -10,16 +10,16 @@ use mortar_proto::registry::Volume;
 use mortar_proto::wire;
 use serde_json::{Value, json};
 
-mod trouble;
+mod health;
 
-pub use trouble::check;
+pub use health::check;
 
 use super::connect::Session;
 use super::keywords::{self, StatusView};
-use super::sets::Headings;
+use super::set_headings::SetHeadings;
 use super::volume::{brick_name, check_name, status_word};
 use super::{Failure, Report, rebalance, remove_brick};
-use brickd::admin::troubles::role_word;
+use brickd::admin::health::role_name;
 use brickd::options::{Options, SelfHeal};
 
 /// Width of the first column. Longer names wrap over several lines.
@@ -32,7 +32,7 @@ const CLIENT_DASHES: &str = "----------------------------------------------";
 /// brick.
 pub async fn run(words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     let (name, view) = keywords::status(words)?;
-    let (replies, note) = ask(name, session).await?;
+    let (replies, note) = query_status(name, session).await?;
     let mut text: String = match view {
         _ if replies.is_empty() => "No volumes present\n".to_owned(),
         StatusView::Table => replies.iter().map(table).collect(),
@@ -50,7 +50,7 @@ pub async fn run(words: &[String], session: &Session<'_>) -> Result<Report, Fail
 /// Queries brickd for the status of volume `name`, or of all volumes if `None`. Also returns a
 /// warning that the status may be stale, or an empty string. Fails if the named volume does not
 /// exist or is not started.
-pub(super) async fn ask(
+pub(super) async fn query_status(
     name: Option<&str>,
     session: &Session<'_>,
 ) -> Result<(Vec<VolumeStatusReply>, String), Failure> {
@@ -84,12 +84,12 @@ fn table(reply: &VolumeStatusReply) -> String {
     );
     let mut sets = headings(volume, reply);
     for brick in &reply.bricks {
-        sets.before(&mut text, volume.set_of(brick.id));
+        sets.write_if_new_set(&mut text, volume.set_of(brick.id));
         let label = format!("Brick {}", brick_name(&brick.host, &brick.path));
         row(&mut text, &label, is_online(brick), brick.port, brick.pid);
     }
     if volume.replica > 1 && Options::of(volume).self_heal == SelfHeal::On {
-        for (host, pid) in healers(&reply.bricks) {
+        for (host, pid) in self_heal_pids(&reply.bricks) {
             row(
                 &mut text,
                 &format!("Self-heal Daemon on {host}"),
@@ -99,8 +99,8 @@ fn table(reply: &VolumeStatusReply) -> String {
             );
         }
     }
-    let silent = reply.bricks.iter().filter(|brick| !brick.detail.is_empty());
-    for (at, brick) in silent.enumerate() {
+    let with_notes = reply.bricks.iter().filter(|brick| !brick.detail.is_empty());
+    for (at, brick) in with_notes.enumerate() {
         let space = if at == 0 { " \n" } else { "" };
         let name = brick_name(&brick.host, &brick.path);
         let _ = writeln!(text, "{space}Note: {name}: {}", brick.detail);
@@ -131,14 +131,14 @@ fn tasks(volume: &Volume, reply: &VolumeStatusReply) -> String {
     }
 }
 
-fn headings(volume: &Volume, reply: &VolumeStatusReply) -> Headings {
+fn headings(volume: &Volume, reply: &VolumeStatusReply) -> SetHeadings {
     let bricks = reply.bricks.iter();
-    Headings::of(bricks.map(|brick| volume.set_of(brick.id)))
+    SetHeadings::new(bricks.map(|brick| volume.set_of(brick.id)))
 }
 
 /// Maps each brick host to the PID of its brickd, or 0 if it is unreachable, for the "Self-heal
 /// Daemon" rows. Healing runs inside brickd.
-fn healers(bricks: &[BrickState]) -> BTreeMap<&str, u32> {
+fn self_heal_pids(bricks: &[BrickState]) -> BTreeMap<&str, u32> {
     let mut hosts = BTreeMap::new();
     for brick in bricks {
         let pid = hosts.entry(brick.host.as_str()).or_insert(0);
@@ -179,7 +179,7 @@ fn detail(reply: &VolumeStatusReply) -> String {
     let mut text = format!("Status of volume: {}\n", volume.name);
     let mut sets = headings(volume, reply);
     for brick in &reply.bricks {
-        sets.before(&mut text, volume.set_of(brick.id));
+        sets.write_if_new_set(&mut text, volume.set_of(brick.id));
         let (port, rdma, pid) = if brick.online {
             (
                 brick.port.to_string(),
@@ -201,15 +201,15 @@ fn detail(reply: &VolumeStatusReply) -> String {
                 if is_online(brick) { "Y" } else { "N" }.to_owned(),
             ),
             ("Pid", pid),
-            ("File System", or_none(&brick.file_system)),
-            ("Device", or_none(&brick.device)),
-            ("Mount Options", or_none(&brick.mount_options)),
+            ("File System", or_not_available(&brick.file_system)),
+            ("Device", or_not_available(&brick.device)),
+            ("Mount Options", or_not_available(&brick.mount_options)),
             ("Inode Size", brick.inode_bytes.to_string()),
-            ("Disk Space Free", human(brick.bytes_free)),
-            ("Total Disk Space", human(brick.bytes_total)),
+            ("Disk Space Free", format_bytes(brick.bytes_free)),
+            ("Total Disk Space", format_bytes(brick.bytes_total)),
             ("Inode Count", brick.inodes.to_string()),
             ("Free Inodes", brick.inodes_free.to_string()),
-            ("Role", role_word(brick.role()).to_owned()),
+            ("Role", role_name(brick.role()).to_owned()),
         ];
         let _ = writeln!(text, "{DASHES}");
         for (key, value) in rows {
@@ -230,7 +230,7 @@ fn clients(reply: &VolumeStatusReply) -> String {
     let mut text = format!("Client connections for volume {}\n", volume.name);
     let mut sets = headings(volume, reply);
     for brick in &reply.bricks {
-        sets.before(&mut text, volume.set_of(brick.id));
+        sets.write_if_new_set(&mut text, volume.set_of(brick.id));
         let _ = writeln!(
             text,
             "{CLIENT_DASHES}\nBrick : {}\nClients connected : {}\n{:<48} {:>15} {:>15} {:>15}\n\
@@ -300,7 +300,7 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
         "port": brick.port,
         "online": is_online(brick),
         "pid": brick.pid,
-        "role": role_word(brick.role()),
+        "role": role_name(brick.role()),
         "detail": brick.detail,
         "epoch": brick.epoch_number,
         "incarnation": Incarnation(brick.incarnation).to_string(),
@@ -339,13 +339,13 @@ pub(super) fn operations_json(times: &[OperationTimes]) -> Vec<Value> {
 /// backup or being healed. A brick that is starting, evicted, or waiting for other replicas or the
 /// administrator receives no changes and counts as offline.
 fn is_online(brick: &BrickState) -> bool {
-    let takes_part = match brick.role() {
+    let is_active = match brick.role() {
         CopyRole::CopyPrimary | CopyRole::CopyBackup | CopyRole::CopySyncing => true,
         CopyRole::CopyDown | CopyRole::CopyStarting | CopyRole::CopyWaiting | CopyRole::CopyOut => {
             false
         }
     };
-    brick.online && takes_part
+    brick.online && is_active
 }
 
 fn started(reply: &VolumeStatusReply) -> Option<&Volume> {
@@ -360,7 +360,7 @@ fn not_started(reply: &VolumeStatusReply) -> String {
     format!("{problem}\n \n")
 }
 
-fn or_none(text: &str) -> String {
+fn or_not_available(text: &str) -> String {
     if text.is_empty() {
         "N/A".to_owned()
     } else {
@@ -369,12 +369,12 @@ fn or_none(text: &str) -> String {
 }
 
 /// Formats a duration in seconds as `h:mm:ss`.
-pub(super) fn in_hours(secs: u64) -> String {
+pub(super) fn format_hms(secs: u64) -> String {
     format!("{}:{:02}:{:02}", secs / 3600, secs / 60 % 60, secs % 60)
 }
 
 /// Formats a byte count as gluster does: binary units with one decimal, such as `1.5KB`.
-pub(super) fn human(bytes: u64) -> String {
+pub(super) fn format_bytes(bytes: u64) -> String {
     let units = [(50, "PB"), (40, "TB"), (30, "GB"), (20, "MB"), (10, "KB")];
     match units.iter().find(|(shift, _)| bytes >> shift > 0) {
         Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1u64 << shift) as f64),
@@ -387,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_name_goes_over_several_lines() {
+    fn long_label_wraps_over_several_lines() {
         let mut text = String::new();
         row(
             &mut text,
@@ -413,9 +413,9 @@ mod tests {
     }
 
     #[test]
-    fn sizes_for_people() {
-        assert_eq!(human(12), "12Bytes");
-        assert_eq!(human(1536), "1.5KB");
-        assert_eq!(human(10 << 30), "10.0GB");
+    fn byte_counts_are_formatted_in_binary_units() {
+        assert_eq!(format_bytes(12), "12Bytes");
+        assert_eq!(format_bytes(1536), "1.5KB");
+        assert_eq!(format_bytes(10 << 30), "10.0GB");
     }
 }

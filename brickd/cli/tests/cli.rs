@@ -10,7 +10,7 @@ mod samples;
 #[path = "cli/volumes.rs"]
 mod volumes;
 
-use fixture::{Fake, mortar};
+use fixture::{MockBrickd, mortar};
 use mortar_proto::control::{PeerState, PeerStatusReply, RegistryMember, RegistryStatusReply};
 use mortar_proto::registry::Peer;
 use samples::{json_of, peer, two_peers};
@@ -20,13 +20,13 @@ use serde_json::json;
 fn peer_probe_and_detach() {
     let fake = two_peers();
     assert_eq!(fake.run("peer probe gfs03").ok(), "peer probe: success\n");
-    assert_eq!(fake.asked(), ["probe gfs03"]);
-    fake.answer("Probe on localhost not needed");
+    assert_eq!(fake.requests(), ["probe gfs03"]);
+    fake.succeed_next("Probe on localhost not needed");
     assert_eq!(
         fake.run("peer probe gfs01").ok(),
         "peer probe: Probe on localhost not needed\n"
     );
-    fake.refuse("gfs04 is either already part of another cluster or having volumes configured");
+    fake.fail_next("gfs04 is either already part of another cluster or having volumes configured");
     assert_eq!(
         fake.run("peer probe gfs04").failed(),
         "peer probe: failed: gfs04 is either already part of another cluster or having volumes \
@@ -37,9 +37,9 @@ fn peer_probe_and_detach() {
         fake.run("peer detach gfs02 force").ok(),
         "peer detach: success\n"
     );
-    let asked = fake.asked();
+    let requests = fake.requests();
     assert_eq!(
-        asked[asked.len() - 2..],
+        requests[requests.len() - 2..],
         ["detach gfs02 false", "detach gfs02 true"]
     );
 }
@@ -67,7 +67,7 @@ fn peers_reply() -> PeerStatusReply {
 
 #[test]
 fn peer_status_and_pool_list() {
-    let fake = Fake::start(|script| script.peers = peers_reply());
+    let fake = MockBrickd::start(|script| script.peers = peers_reply());
     assert_eq!(
         fake.run("peer status").ok(),
         "Number of Peers: 2\n\
@@ -106,7 +106,7 @@ fn bricks_are_stopped_and_started() {
         "brick start: gfs01:/data/gv0: success\n"
     );
     assert_eq!(
-        fake.asked(),
+        fake.requests(),
         ["brick stop gfs01:/data/gv0", "brick start gfs01:/data/gv0"]
     );
     assert!(
@@ -140,7 +140,7 @@ fn registry_status_and_recover() {
         generation: 1,
         snapshot: 50,
     };
-    let fake = Fake::start(move |script| script.registry = reply.clone());
+    let fake = MockBrickd::start(move |script| script.registry = reply.clone());
     let text = fake.run("registry status").ok();
     for part in [
         "State: follower\n",
@@ -154,52 +154,52 @@ fn registry_status_and_recover() {
     assert_eq!(json["leader"], "0000000000000002");
     assert_eq!(json["members"][1]["lag"], 9);
     assert!(fake.run("registry recover").failed().contains("--force"));
-    fake.answer("generation 2 begins");
+    fake.succeed_next("generation 2 begins");
     let done = fake.run("registry recover --force").ok();
     assert_eq!(done, "registry recover: success: generation 2 begins\n");
 }
 
 #[test]
-fn an_unreachable_brickd_is_named() {
+fn connection_error_names_the_brickd_address() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("none.sock");
-    let said = mortar(&format!("--socket {} pool list", socket.display())).failed();
+    let message = mortar(&format!("--socket {} pool list", socket.display())).failed();
     let start = "Connection failed. Please check if brickd is operational.";
     assert!(
-        said.starts_with(start) && said.contains(&socket.display().to_string()),
-        "{said}"
+        message.starts_with(start) && message.contains(&socket.display().to_string()),
+        "{message}"
     );
-    assert_eq!(said.lines().count(), 1, "{said}");
+    assert_eq!(message.lines().count(), 1, "{message}");
     let closed = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap()
     };
-    let said = mortar(&format!("--host {closed} pool list")).failed();
+    let message = mortar(&format!("--host {closed} pool list")).failed();
     assert!(
-        said.starts_with(start) && said.contains(&closed.to_string()),
-        "{said}"
+        message.starts_with(start) && message.contains(&closed.to_string()),
+        "{message}"
     );
     let ran = mortar(&format!("--json --host {closed} pool list"));
     assert_eq!((ran.code, &json_of(&ran)["ok"]), (Some(1), &json!(false)));
 }
 
 #[test]
-fn a_brickd_that_says_nothing_times_out() {
+fn request_to_an_unresponsive_brickd_times_out() {
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let at = frozen.local_addr().unwrap();
     let began = std::time::Instant::now();
-    let said = mortar(&format!("--timeout 1 --host {at} pool list")).failed();
+    let message = mortar(&format!("--timeout 1 --host {at} pool list")).failed();
     assert!(
-        said.contains("timed out") || said.starts_with("Connection failed."),
-        "{said}"
+        message.contains("timed out") || message.starts_with("Connection failed."),
+        "{message}"
     );
     assert!(began.elapsed() < std::time::Duration::from_secs(10));
 }
 
 #[test]
-fn bad_input_is_refused_in_one_sentence() {
+fn invalid_input_is_rejected_in_one_line() {
     let long = format!("volume create {} gfs01:/b", "v".repeat(300));
-    for (typed, said) in [
+    for (typed, message) in [
         (
             "volume create v replica 2 gfs01:relative gfs02:/b",
             "Wrong brick type: gfs01:relative",
@@ -232,7 +232,7 @@ fn bad_input_is_refused_in_one_sentence() {
     ] {
         let error = mortar(typed).failed();
         assert!(
-            error.contains(said) && error.lines().count() == 1,
+            error.contains(message) && error.lines().count() == 1,
             "{typed}: {error}"
         );
     }
@@ -278,7 +278,7 @@ fn completions_and_manual_pages() {
 }
 
 #[test]
-fn mount_is_the_very_program_that_mounts() {
+fn mount_subcommand_behaves_like_the_mount_helper() {
     let dir = tempfile::tempdir().unwrap();
     let at = dir.path().display();
     let ran = mortar(&format!("mount gfs01:/v01 {at} -o ro,no-such-option"));
@@ -287,6 +287,10 @@ fn mount_is_the_very_program_that_mounts() {
     let ran = mortar(&format!(
         "mount no-such-host.invalid:/v01 {at} -o log-file={at}/log"
     ));
-    assert_eq!(ran.code, Some(32), "mount(8) exit status for a failed mount");
+    assert_eq!(
+        ran.code,
+        Some(32),
+        "mount(8) exit status for a failed mount"
+    );
     assert!(ran.err.contains("no-such-host.invalid"), "{}", ran.err);
 }

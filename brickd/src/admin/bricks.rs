@@ -29,7 +29,7 @@ impl fmt::Display for BrickSpec {
 
 impl BrickSpec {
     /// Rewrites an error from the brick's host so that it names the brick as `HOST:/PATH`.
-    pub(super) fn named_in(&self, refusal: &Refusal) -> Refusal {
+    pub(super) fn qualify_error(&self, refusal: &Refusal) -> Refusal {
         let (text, name) = (&refusal.0, self.to_string());
         Refusal(match text.contains(&self.path) {
             _ if text.contains(&name) => text.clone(),
@@ -50,17 +50,18 @@ impl FromStr for BrickSpec {
             ))
         };
         let (host, path) = text.split_once(":/").ok_or_else(wrong)?;
-        let of_host = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':');
+        let is_host_char =
+            |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':');
         let bare = host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'))
             .unwrap_or(host);
-        if bare.is_empty() || bare.starts_with('-') || !bare.chars().all(of_host) {
+        if bare.is_empty() || bare.starts_with('-') || !bare.chars().all(is_host_char) {
             return Err(wrong());
         }
         Ok(BrickSpec {
             host: bare.to_owned(),
-            path: plain_path(path, text)?,
+            path: normalize_path(path, text)?,
         })
     }
 }
@@ -119,7 +120,7 @@ pub fn parse(bricks: &[String]) -> Result<Vec<BrickSpec>, Refusal> {
 
 /// Returns the split-brain warning for a replicated volume with several replica sets in a two-peer
 /// pool, where diverged replicas cannot be merged set by set. Returns "" for any other volume.
-pub(super) fn words_of_two_hosts(sets: u32, replica: u32, peers: usize) -> &'static str {
+pub(super) fn two_peer_warning(sets: u32, replica: u32, peers: usize) -> &'static str {
     match sets > 1 && replica > 1 && peers == 2 {
         true => {
             "\nIf the network between the two hosts is partitioned and both continue standalone \
@@ -139,7 +140,7 @@ pub(super) const SAME_HOST: &str = "Multiple bricks of a replicate volume are pr
 
 /// Fails if the path of a new brick equals, contains or is inside the path of another new or
 /// existing brick on the same peer.
-pub(super) fn check_places(view: &View, bricks: &[(Peer, BrickSpec)]) -> Result<(), Refusal> {
+pub(super) fn check_no_overlap(view: &View, bricks: &[(Peer, BrickSpec)]) -> Result<(), Refusal> {
     for (at, (peer, spec)) in bricks.iter().enumerate() {
         for (other_peer, other) in &bricks[..at] {
             if other_peer.id == peer.id && (spec.path == other.path) {
@@ -188,7 +189,7 @@ fn nested(one: &str, other: &str) -> bool {
 
 /// Validates and normalizes a brick path. `rest` is the path after its leading slash; `whole` is
 /// the full specification, for error messages.
-fn plain_path(rest: &str, whole: &str) -> Result<String, Refusal> {
+fn normalize_path(rest: &str, whole: &str) -> Result<String, Refusal> {
     let shown = whole.escape_debug();
     let mut path = String::new();
     for part in rest.split('/').filter(|part| !part.is_empty()) {
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_brick_is_host_and_absolute_path() {
+    fn brick_spec_is_host_and_absolute_path() {
         let spec: BrickSpec = "gfs01://data//b1/".parse().unwrap();
         assert_eq!(spec.to_string(), "gfs01:/data/b1");
         assert_eq!("[fd00::1]:/b".parse::<BrickSpec>().unwrap().host, "fd00::1");
@@ -242,8 +243,11 @@ mod tests {
             "a b:/data",
             "",
         ] {
-            let said = bad.parse::<BrickSpec>().unwrap_err().0;
-            assert!(said.starts_with("Wrong brick type: "), "{bad}: {said}");
+            let message = bad.parse::<BrickSpec>().unwrap_err().0;
+            assert!(
+                message.starts_with("Wrong brick type: "),
+                "{bad}: {message}"
+            );
         }
         assert!(
             "h:/a/../b"
@@ -276,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_transport_and_doubles_are_checked() {
+    fn counts_transport_and_duplicates_are_validated() {
         assert!(refusal(2, "rdma", &["a:/b", "b:/b"]).contains("incorrect transport"));
         assert!(refusal(0, "tcp", &["a:/b"]).contains("between 1 and 3"));
         assert!(refusal(4, "tcp", &["a:/b"]).contains("between 1 and 3"));

@@ -18,47 +18,47 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{AdminService, Refusal};
-use crate::check::{Counted, LinkSums, Merge, Nesting, PointerSums, Row};
-use sets::BetweenSets;
+use crate::check::{LinkCounts, LinkSums, NestingGraph, PageMerger, PointerSums, Row};
+use cross_set::CrossSetCheck;
 
-mod sets;
+mod cross_set;
 
 /// The reply stream of a volume check: progress reports, then the final result.
-pub(super) type Told = ReceiverStream<Result<VolumeCheckReply, Status>>;
+pub(super) type CheckReplyStream = ReceiverStream<Result<VolumeCheckReply, Status>>;
 
 /// Interval between progress reports.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum delay between two rechecks of a suspect object. In-flight changes are also waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive rechecks with an identical result after which a mismatch is reported.
-const SAME_LOOKS: u32 = 3;
+const CONFIRMATIONS: u32 = 3;
 /// Maximum wait for in-flight changes. A replica whose disk stalls for longer is evicted.
-const UNDER_WAY_MAX: Duration = Duration::from_secs(60);
-const UNDER_WAY_POLL: Duration = Duration::from_millis(50);
+const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_secs(60);
+const IN_FLIGHT_POLL: Duration = Duration::from_millis(50);
 /// Number of rechecks after which an object that keeps changing is skipped.
-const LOOKS_MAX: u32 = 10;
+const RECHECKS_MAX: u32 = 10;
 /// Maximum number of objects rechecked per request and in total. Further suspects are reported
 /// without a recheck.
-const LOOK_OBJECTS: usize = 256;
+const RECHECK_BATCH: usize = 256;
 const SUSPECTS_MAX: usize = 10_000;
 /// Maximum number of findings listed in a report.
 const FINDINGS_MAX: usize = 1_000;
-const OTHER_RELEASE: &str =
+const RELEASE_CHANGED: &str =
     "a brick was restarted with a different release during the check: run the check again";
 /// Maximum number of link-count passes: the first covers all objects in suspect hash cells, the
 /// others only the remaining mismatches.
-const COUNTS_MAX: usize = 4;
+const LINK_COUNT_PASSES_MAX: usize = 4;
 
 impl AdminService {
     /// Spawns a consistency check of volume `name` and returns its stream of progress reports and
     /// final result. Dropping the stream cancels the check.
-    pub(super) fn check_volume(&self, name: String) -> Told {
-        let (tell, told) = channel(1);
+    pub(super) fn check_volume(&self, name: String) -> CheckReplyStream {
+        let (sender, incoming) = channel(1);
         let admin = self.clone();
         tokio::spawn(async move {
-            let listens = tell.clone();
+            let listener = sender.clone();
             let checked = async {
-                let outcome = admin.check_or_refuse(&name, &tell).await;
+                let outcome = admin.run_volume_check(&name, &sender).await;
                 let reply = outcome.unwrap_or_else(|Refusal(message)| VolumeCheckReply {
                     done: Some(Done {
                         failed: true,
@@ -68,20 +68,20 @@ impl AdminService {
                 });
                 let last = VolumeCheckReply { end: true, ..reply };
                 // A client that has disconnected needs no reply.
-                let _ = tell.send(Ok(last)).await;
+                let _ = sender.send(Ok(last)).await;
             };
             tokio::select! {
                 () = checked => {}
-                () = listens.closed() => {}
+                () = listener.closed() => {}
             }
         });
-        ReceiverStream::new(told)
+        ReceiverStream::new(incoming)
     }
 
-    async fn check_or_refuse(
+    async fn run_volume_check(
         &self,
         name: &str,
-        tell: &Sender<Result<VolumeCheckReply, Status>>,
+        sender: &Sender<Result<VolumeCheckReply, Status>>,
     ) -> Result<VolumeCheckReply, Refusal> {
         let volume = self.volume(name)?;
         if volume.status() != VolumeStatus::VolumeStarted {
@@ -94,11 +94,11 @@ impl AdminService {
             ..VolumeCheckReply::default()
         };
         let layout = volume.layout().map_err(Refusal::new)?;
-        let mut between = BetweenSets::new(self, name, &layout);
+        let mut between = CrossSetCheck::new(self, name, &layout);
         for set in &volume.sets {
             let mut sides = Vec::new();
             for brick in &set.bricks {
-                match side_of(&view, &volume, *brick, &states) {
+                match start_brick_scan(&view, &volume, *brick, &states) {
                     Ok(side) => sides.push(side),
                     Err(finding) => report.add([finding]),
                 }
@@ -108,16 +108,16 @@ impl AdminService {
             let mut check = Check {
                 admin: self,
                 volume: name,
-                sides,
+                scans: sides,
                 order: CheckOrder::CheckByAge,
                 bricks,
                 layout: &layout,
                 report: &mut report,
-                tell,
-                told: Instant::now(),
+                report_progress: sender,
+                last_progress: Instant::now(),
             };
             check.run(all_in_sync).await?;
-            let sides = check.sides;
+            let sides = check.scans;
             if let Some(side) = sides.iter().find(|side| side.is_primary) {
                 between.add(side);
             }
@@ -149,7 +149,7 @@ impl Findings for VolumeCheckReply {
 }
 
 /// An in-sync brick under check, with the totals accumulated for it.
-struct Side {
+struct BrickScan {
     brick: u64,
     peer: Peer,
     /// HOST:/PATH.
@@ -158,17 +158,17 @@ struct Side {
     counted: CheckedBrick,
     links: LinkSums,
     pointers: PointerSums,
-    nesting: Nesting,
+    nesting: NestingGraph,
 }
 
 /// Returns the initial check state for brick `id`, or a finding if the brick is unknown, offline or
 /// out of sync.
-fn side_of(
+fn start_brick_scan(
     view: &View,
     volume: &Volume,
     id: u64,
     states: &HashMap<u64, BrickState>,
-) -> Result<Side, CheckFinding> {
+) -> Result<BrickScan, CheckFinding> {
     let brick = volume.bricks.iter().find(|brick| brick.id == id);
     let peer = brick.and_then(|brick| view.peers.get(&brick.peer));
     let (Some(brick), Some(peer)) = (brick, peer) else {
@@ -181,7 +181,7 @@ fn side_of(
     let state = states.get(&id);
     let role = state.filter(|state| state.online).map(BrickState::role);
     if matches!(role, Some(CopyRole::CopyPrimary | CopyRole::CopyBackup)) {
-        return Ok(Side {
+        return Ok(BrickScan {
             brick: id,
             peer: peer.clone(),
             name,
@@ -194,7 +194,7 @@ fn side_of(
             },
             links: LinkSums::default(),
             pointers: PointerSums::default(),
-            nesting: Nesting::default(),
+            nesting: NestingGraph::default(),
         });
     }
     let why = state.map_or("its host does not respond", |state| state.detail.as_str());
@@ -213,70 +213,70 @@ struct Progress {
     /// All replicas have applied the changes up to this number.
     complete: u64,
     /// Whether the primary is freeing orphans, or is about to.
-    frees: bool,
+    is_freeing_orphans: bool,
 }
 
 /// The state of the check of one replica set.
 struct Check<'a> {
     admin: &'a AdminService,
     volume: &'a str,
-    sides: Vec<Side>,
+    scans: Vec<BrickScan>,
     /// The order in which all bricks list their objects.
     order: CheckOrder,
     bricks: Vec<String>,
     layout: &'a Layout,
     report: &'a mut VolumeCheckReply,
-    tell: &'a Sender<Result<VolumeCheckReply, Status>>,
-    told: Instant,
+    report_progress: &'a Sender<Result<VolumeCheckReply, Status>>,
+    last_progress: Instant,
 }
 
 impl Check<'_> {
     async fn run(&mut self, all_in_sync: bool) -> Result<(), Refusal> {
         let suspects = self.walk().await?;
-        self.look_again(suspects).await?;
-        for side in 0..self.sides.len() {
+        self.recheck(suspects).await?;
+        for side in 0..self.scans.len() {
             self.count_links(side).await?;
         }
-        self.leftovers(all_in_sync).await
+        self.check_leftovers(all_in_sync).await
     }
 
     /// Scans all objects on all bricks of the replica set and compares the replicas. Returns the
     /// gfids of the objects that appear inconsistent.
     async fn walk(&mut self) -> Result<BTreeSet<Gfid>, Refusal> {
-        let mut merge = Merge::of(self.sides.len(), self.order);
-        let mut cursors: Vec<Option<CheckCursor>> = vec![None; self.sides.len()];
+        let mut merge = PageMerger::new(self.scans.len(), self.order);
+        let mut cursors: Vec<Option<CheckCursor>> = vec![None; self.scans.len()];
         let mut suspects = BTreeSet::new();
         loop {
-            let hungry = merge.hungry();
-            if hungry.is_empty() {
+            let needs_page = merge.bricks_needing_page();
+            if needs_page.is_empty() {
                 return Ok(suspects);
             }
-            let asks = hungry
-                .iter()
-                .map(|side| self.ask(*side, CheckAsk::CheckWalk, cursors[*side].clone(), &[]));
-            let pages = try_join_all(asks).await?;
+            let requests = needs_page.iter().map(|side| {
+                self.request_page(*side, CheckAsk::CheckWalk, cursors[*side].clone(), &[])
+            });
+            let pages = try_join_all(requests).await?;
             if pages.iter().any(|page| page.order() != self.order) {
                 if self.order == CheckOrder::CheckByGfid || cursors.iter().any(Option::is_some) {
-                    return Err(Refusal(OTHER_RELEASE.to_owned()));
+                    return Err(Refusal(RELEASE_CHANGED.to_owned()));
                 }
                 // One brick runs an older release, so restart in gfid order. None of these pages
                 // has been used yet.
                 self.order = CheckOrder::CheckByGfid;
-                merge = Merge::of(self.sides.len(), self.order);
+                merge = PageMerger::new(self.scans.len(), self.order);
                 continue;
             }
-            for (side, page) in hungry.iter().zip(pages) {
-                let side_of_set = &mut self.sides[*side];
-                side_of_set.links.add(&page);
-                let set = SetIndex(side_of_set.counted.set);
-                side_of_set.pointers.add(&page, set, self.layout);
-                side_of_set.nesting.add(&page, set);
-                let counted = &mut side_of_set.counted;
+            for (side, page) in needs_page.iter().zip(pages) {
+                let scan = &mut self.scans[*side];
+                scan.links.add(&page);
+                let set = SetIndex(scan.counted.set);
+                scan.pointers.add(&page, set, self.layout);
+                scan.nesting.add(&page, set);
+                let counted = &mut scan.counted;
                 counted.objects += page.objects.len() as u64;
                 counted.bytes += page.bytes;
                 let was_last = page.next.is_none();
                 cursors[*side] = page.next;
-                merge.feed(*side, page.objects, was_last);
+                merge.push_page(*side, page.objects, was_last);
             }
             while let Some(row) = merge.next_row() {
                 if row.problems(&self.bricks).is_empty() {
@@ -285,30 +285,34 @@ impl Check<'_> {
                 if suspects.len() < SUSPECTS_MAX {
                     suspects.insert(row.gfid);
                 } else {
-                    self.report
-                        .add([finding(&row, "the replicas appear to differ (not rechecked: too many mismatches)", String::new())]);
+                    self.report.add([finding(
+                        &row,
+                        "the replicas appear to differ (not rechecked: too many mismatches)",
+                        String::new(),
+                    )]);
                 }
             }
-            self.tell().await;
+            self.report_progress().await;
         }
     }
 
     /// Rechecks each suspect object until it is consistent, shows the same mismatch repeatedly
     /// (reported as a finding), or has changed on every recheck (only counted).
-    async fn look_again(&mut self, mut suspects: BTreeSet<Gfid>) -> Result<(), Refusal> {
+    async fn recheck(&mut self, mut suspects: BTreeSet<Gfid>) -> Result<(), Refusal> {
         let mut before: BTreeMap<Gfid, (Row, u32)> = BTreeMap::new();
         let mut wrong: BTreeMap<Gfid, Row> = BTreeMap::new();
         let started = Instant::now();
-        let mut looks = 0;
-        while !suspects.is_empty() && looks < LOOKS_MAX {
+        let mut rechecks = 0;
+        while !suspects.is_empty() && rechecks < RECHECKS_MAX {
             // A new primary frees orphans one by one, after sessions have had time to report their
             // open files.
-            let frees = self.pause().await?.frees && started.elapsed() < UNDER_WAY_MAX;
+            let frees = self.wait_for_in_flight_changes().await?.is_freeing_orphans
+                && started.elapsed() < IN_FLIGHT_WAIT_MAX;
             let mut all_wait = true;
             let mut left = BTreeSet::new();
-            let asked: Vec<Gfid> = suspects.into_iter().collect();
-            for gfids in asked.chunks(LOOK_OBJECTS) {
-                for row in self.rows(CheckAsk::CheckSome, gfids).await? {
+            let to_query: Vec<Gfid> = suspects.into_iter().collect();
+            for gfids in to_query.chunks(RECHECK_BATCH) {
+                for row in self.fetch_rows(CheckAsk::CheckSome, gfids).await? {
                     if row.problems(&self.bricks).is_empty() {
                         continue;
                     }
@@ -318,26 +322,26 @@ impl Check<'_> {
                     }
                     all_wait = false;
                     let same = match before.get(&row.gfid) {
-                        Some((old, looks)) if *old == row => looks + 1,
+                        Some((old, rechecks)) if *old == row => rechecks + 1,
                         _ => 1,
                     };
-                    if same >= SAME_LOOKS {
+                    if same >= CONFIRMATIONS {
                         wrong.insert(row.gfid, row);
                     } else {
                         left.insert(row.gfid);
                         before.insert(row.gfid, (row, same));
                     }
                 }
-                self.tell().await;
+                self.report_progress().await;
             }
             suspects = left;
-            looks += u32::from(!all_wait);
+            rechecks += u32::from(!all_wait);
         }
         self.report.restless += suspects.len() as u64;
-        let asked: Vec<Gfid> = wrong.keys().copied().collect();
-        for gfids in asked.chunks(LOOK_OBJECTS) {
-            let rows = self.rows(CheckAsk::CheckExplain, gfids).await?;
-            let whole = self.rows(CheckAsk::CheckSome, gfids).await?;
+        let to_query: Vec<Gfid> = wrong.keys().copied().collect();
+        for gfids in to_query.chunks(RECHECK_BATCH) {
+            let rows = self.fetch_rows(CheckAsk::CheckExplain, gfids).await?;
+            let whole = self.fetch_rows(CheckAsk::CheckSome, gfids).await?;
             for (row, mut whole) in rows.into_iter().zip(whole) {
                 // This is one more recheck: its result counts only if it matches the earlier ones.
                 if wrong.get(&whole.gfid) != Some(&whole) {
@@ -345,7 +349,7 @@ impl Check<'_> {
                     continue;
                 }
                 let path = path_of(&row);
-                explain(&mut whole, row);
+                copy_entry_lists(&mut whole, row);
                 let problems = whole.problems(&self.bricks);
                 let findings = problems
                     .iter()
@@ -359,17 +363,19 @@ impl Check<'_> {
     /// Reports the objects on one brick whose link count differs from their number of directory
     /// entries. `side` is the brick's index in the check.
     async fn count_links(&mut self, side: usize) -> Result<(), Refusal> {
-        let Some(mut counted) = self.sides[side].links.suspects() else {
+        let Some(mut counted) = self.scans[side].links.suspects() else {
             return Ok(());
         };
-        let mut before: Option<Counted> = None;
-        for _ in 0..COUNTS_MAX {
+        let mut before: Option<LinkCounts> = None;
+        for _ in 0..LINK_COUNT_PASSES_MAX {
             let mut cursor = None;
             loop {
-                let page = self.ask(side, CheckAsk::CheckNames, cursor, &[]).await?;
+                let page = self
+                    .request_page(side, CheckAsk::CheckNames, cursor, &[])
+                    .await?;
                 counted.add(&page);
                 cursor = page.next;
-                self.tell().await;
+                self.report_progress().await;
                 if cursor.is_none() {
                     break;
                 }
@@ -377,7 +383,7 @@ impl Check<'_> {
             let confirmed = before.map_or_else(Vec::new, |before| counted.confirmed(&before));
             if !confirmed.is_empty() {
                 let gfids: Vec<Gfid> = confirmed.iter().map(|(gfid, _)| *gfid).collect();
-                let known = self.rows(
+                let known = self.fetch_rows(
                     CheckAsk::CheckExplain,
                     &gfids[..gfids.len().min(FINDINGS_MAX)],
                 );
@@ -397,22 +403,24 @@ impl Check<'_> {
                 }
                 return Ok(());
             }
-            let Some(again) = counted.again() else {
+            let Some(again) = counted.next_pass() else {
                 return Ok(());
             };
             before = Some(std::mem::replace(&mut counted, again));
-            self.pause().await?;
+            self.wait_for_in_flight_changes().await?;
         }
         Ok(())
     }
 
     /// Reports stale files in each brick's `.mortar`: records of steps that never finished and, if
     /// `all_in_sync`, heal log entries.
-    async fn leftovers(&mut self, all_in_sync: bool) -> Result<(), Refusal> {
-        for side in 0..self.sides.len() {
+    async fn check_leftovers(&mut self, all_in_sync: bool) -> Result<(), Refusal> {
+        for side in 0..self.scans.len() {
             let mut left: Option<BTreeSet<String>> = None;
-            for _ in 0..SAME_LOOKS {
-                let page = self.ask(side, CheckAsk::CheckLeftovers, None, &[]).await?;
+            for _ in 0..CONFIRMATIONS {
+                let page = self
+                    .request_page(side, CheckAsk::CheckLeftovers, None, &[])
+                    .await?;
                 let is_wrong = |what: &String| all_in_sync || !what.contains(".mortar/heal/");
                 let now: BTreeSet<String> = page.leftovers.into_iter().filter(is_wrong).collect();
                 let still = match left {
@@ -424,7 +432,7 @@ impl Check<'_> {
                 if none {
                     break;
                 }
-                self.pause().await?;
+                self.wait_for_in_flight_changes().await?;
             }
             let brick = &self.bricks[side];
             let findings = left
@@ -443,43 +451,44 @@ impl Check<'_> {
     /// Sleeps for the recheck interval, then waits until all replicas have applied every change
     /// that was ordered before the call. A mismatch seen both before and after is therefore not an
     /// in-flight change.
-    async fn pause(&mut self) -> Result<Progress, Refusal> {
+    async fn wait_for_in_flight_changes(&mut self) -> Result<Progress, Refusal> {
         let ordered = self.progress().await?.ordered;
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(RECHECK_INTERVAL).await;
         let started = Instant::now();
         loop {
             let progress = self.progress().await?;
             if progress.complete >= ordered {
                 return Ok(progress);
             }
-            if started.elapsed() >= UNDER_WAY_MAX {
+            if started.elapsed() >= IN_FLIGHT_WAIT_MAX {
                 return Err(Refusal::new(
                     "timed out waiting for all bricks to apply in-flight changes: check 'volume \
                      status'",
                 ));
             }
-            tokio::time::sleep(UNDER_WAY_POLL).await;
-            self.tell().await;
+            tokio::time::sleep(IN_FLIGHT_POLL).await;
+            self.report_progress().await;
         }
     }
 
     async fn progress(&self) -> Result<Progress, Refusal> {
-        let sides = 0..self.sides.len();
-        let asks = sides.map(|side| self.ask(side, CheckAsk::CheckProgress, None, &[]));
-        let pages = try_join_all(asks).await?;
+        let sides = 0..self.scans.len();
+        let requests =
+            sides.map(|side| self.request_page(side, CheckAsk::CheckProgress, None, &[]));
+        let pages = try_join_all(requests).await?;
         let ordered = pages.iter().map(|page| page.ordered).max();
         let complete = pages.iter().map(|page| page.complete).max();
         Ok(Progress {
             ordered: ordered.unwrap_or(0),
             complete: complete.unwrap_or(0),
-            frees: pages.iter().any(|page| page.frees),
+            is_freeing_orphans: pages.iter().any(|page| page.frees),
         })
     }
 
     /// Queries every brick of the replica set for the objects `gfids`. Returns one row of per-brick
     /// states for each gfid, in the order of `gfids`.
-    async fn rows(&self, ask: CheckAsk, gfids: &[Gfid]) -> Result<Vec<Row>, Refusal> {
-        let sides = (0..self.sides.len()).map(|side| self.objects(side, ask, gfids));
+    async fn fetch_rows(&self, ask: CheckAsk, gfids: &[Gfid]) -> Result<Vec<Row>, Refusal> {
+        let sides = (0..self.scans.len()).map(|side| self.fetch_objects(side, ask, gfids));
         let sides = try_join_all(sides).await?;
         let row = |gfid: &Gfid| Row {
             gfid: *gfid,
@@ -491,7 +500,7 @@ impl Check<'_> {
         Ok(gfids.iter().map(row).collect())
     }
 
-    async fn objects(
+    async fn fetch_objects(
         &self,
         side: usize,
         ask: CheckAsk,
@@ -500,9 +509,9 @@ impl Check<'_> {
         let mut objects = HashMap::new();
         let mut cursor = None;
         loop {
-            let page = self.ask(side, ask, cursor, gfids).await?;
-            let told = page.objects.into_iter();
-            objects.extend(told.map(|object| (object.gfid.unwrap_or_default(), object)));
+            let page = self.request_page(side, ask, cursor, gfids).await?;
+            let incoming = page.objects.into_iter();
+            objects.extend(incoming.map(|object| (object.gfid.unwrap_or_default(), object)));
             cursor = page.next;
             if cursor.is_none() {
                 return Ok(objects);
@@ -510,14 +519,14 @@ impl Check<'_> {
         }
     }
 
-    async fn ask(
+    async fn request_page(
         &self,
         side: usize,
         ask: CheckAsk,
         after: Option<CheckCursor>,
         gfids: &[Gfid],
     ) -> Result<CheckPage, Refusal> {
-        let side = &self.sides[side];
+        let side = &self.scans[side];
         let request = CheckRequest {
             volume: self.volume.to_owned(),
             brick: side.brick,
@@ -527,22 +536,22 @@ impl Check<'_> {
             taken: false,
             order: self.order.into(),
         };
-        self.admin.check_at(&side.peer, request).await
+        self.admin.check_page_on(&side.peer, request).await
     }
 
-    /// Sends a progress report to the client, at most once per `TELL_EVERY`.
-    async fn tell(&mut self) {
-        if self.told.elapsed() < TELL_EVERY {
+    /// Sends a progress report to the client, at most once per `PROGRESS_INTERVAL`.
+    async fn report_progress(&mut self) {
+        if self.last_progress.elapsed() < PROGRESS_INTERVAL {
             return;
         }
-        self.told = Instant::now();
-        let bricks = self.sides.iter().map(|side| side.counted.clone());
+        self.last_progress = Instant::now();
+        let bricks = self.scans.iter().map(|side| side.counted.clone());
         let so_far = VolumeCheckReply {
             bricks: bricks.collect(),
             ..VolumeCheckReply::default()
         };
         // A disconnected client is detected by the task that runs the check.
-        let _ = self.tell.send(Ok(so_far)).await;
+        let _ = self.report_progress.send(Ok(so_far)).await;
     }
 }
 
@@ -566,7 +575,7 @@ fn path_of(row: &Row) -> String {
 
 /// Copies each brick's directory entry list from `explained` into `row`. Only `CheckExplain`
 /// replies contain these lists.
-fn explain(row: &mut Row, explained: Row) {
+fn copy_entry_lists(row: &mut Row, explained: Row) {
     for (side, explained) in row.sides.iter_mut().zip(explained.sides) {
         if let (Some(side), Some(explained)) = (side, explained) {
             side.names = explained.names;

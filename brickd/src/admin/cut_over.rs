@@ -5,7 +5,7 @@
 //! after all of them.
 
 use futures::future::join_all;
-use mortar_common::ids::{GfidMaker, is_before, later};
+use mortar_common::ids::{GfidGenerator, is_before, later};
 use mortar_proto::control::{PrepareBrickRequest, PrepareStep};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, FenceLayout, Volume};
@@ -30,9 +30,9 @@ pub(super) struct CutOver {
 impl AdminService {
     /// Chooses the time from which a new layout of `volume` applies, later than the timestamp of
     /// every existing gfid. If creates had to be fenced for this, they stay fenced on success.
-    pub(super) async fn cut_over(&self, volume: &Volume) -> Result<CutOver, Refusal> {
+    pub(super) async fn choose_cut_over(&self, volume: &Volume) -> Result<CutOver, Refusal> {
         let former = volume.former_layouts.iter().map(|former| former.until_us);
-        let now_us = GfidMaker::clock_us();
+        let now_us = GfidGenerator::clock_us();
         let from_us = former.fold(now_us + LEAD_US, later);
         let mut layout_version = volume.layout_version;
         // In a volume with one replica set, existing objects stay in that set whatever their
@@ -43,7 +43,7 @@ impl AdminService {
                 layout_version,
             });
         }
-        self.fence(volume, layout_version, true).await?;
+        self.set_layout_fence(volume, layout_version, true).await?;
         layout_version += 1;
         let newest = self.newest_gfids_us(volume, layout_version).await;
         let from_us = newest.and_then(|newest| {
@@ -59,7 +59,7 @@ impl AdminService {
         });
         if from_us.is_err() {
             // If this fails too, the hosts lift the fence themselves.
-            let _ = self.fence(volume, layout_version, false).await;
+            let _ = self.set_layout_fence(volume, layout_version, false).await;
         }
         Ok(CutOver {
             from_us: from_us?,
@@ -70,12 +70,17 @@ impl AdminService {
     async fn has_older_peer(&self) -> bool {
         let view = self.registry.view();
         let others = view.peers.values().filter(|peer| !self.is_local(peer));
-        let greetings = join_all(others.map(|peer| self.identify(peer))).await;
-        let mut greetings = greetings.into_iter().flatten();
-        greetings.any(|greeting| greeting.speaks().level < LEVEL_RECOVERY)
+        let identities = join_all(others.map(|peer| self.identify(peer))).await;
+        let mut identities = identities.into_iter().flatten();
+        identities.any(|identity| identity.version_support().level < LEVEL_RECOVERY)
     }
 
-    async fn fence(&self, volume: &Volume, version: u64, fenced: bool) -> Result<(), Refusal> {
+    async fn set_layout_fence(
+        &self,
+        volume: &Volume,
+        version: u64,
+        fenced: bool,
+    ) -> Result<(), Refusal> {
         let command = FenceLayout {
             volume: volume.name.clone(),
             expect_layout_version: version,
@@ -93,12 +98,13 @@ impl AdminService {
             let set = volume.set_with(brick.id);
             set.is_some_and(|set| set.is_in_sync(brick.id))
         };
-        let asks = volume
-            .bricks
-            .iter()
-            .filter(is_in_sync)
-            .map(|brick| async move {
-                self.newest_gfid_us(volume, brick, version).await.map_err(|why| {
+        let requests =
+            volume
+                .bricks
+                .iter()
+                .filter(is_in_sync)
+                .map(|brick| async move {
+                    self.newest_gfid_us(volume, brick, version).await.map_err(|why| {
                 Refusal(format!(
                     "replica set {} must be reachable to expand the volume, but {why}: see \
                      'mortar volume status {}'",
@@ -106,9 +112,9 @@ impl AdminService {
                     volume.name
                 ))
             })
-            });
-        let answers: Result<Vec<_>, Refusal> = join_all(asks).await.into_iter().collect();
-        Ok(answers?.into_iter().flatten().collect())
+                });
+        let replies: Result<Vec<_>, Refusal> = join_all(requests).await.into_iter().collect();
+        Ok(replies?.into_iter().flatten().collect())
     }
 
     /// Queries `brick` for its newest gfid timestamp in microseconds; `None` if it has none. Fails
@@ -130,6 +136,6 @@ impl AdminService {
             layout_version,
             ..PrepareBrickRequest::default()
         };
-        Ok(self.prepare(&peer, request).await?.newest_us)
+        Ok(self.prepare_on(&peer, request).await?.newest_us)
     }
 }

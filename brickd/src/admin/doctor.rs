@@ -8,11 +8,11 @@ use futures::future::join_all;
 use mortar_proto::control::{BrickState, CopyRole, DoctorReply, Examined, Finding, PeerState};
 use mortar_proto::registry::{Peer, View};
 
-use super::picture::{Picture, PicturedVolume};
-use super::troubles::{self, brick_name};
-use super::{AdminService, exposure, lost_set};
-use crate::options::Clients;
-use network::Host;
+use super::health::{self, brick_name};
+use super::overview::{PoolOverview, VolumeOverview};
+use super::{AdminService, access_summary, lost_set};
+use crate::options::MountAccess;
+use network::PeerReport;
 
 /// Timeout of a host name lookup.
 const LOOKUP_MAX: Duration = Duration::from_secs(1);
@@ -30,21 +30,21 @@ impl AdminService {
             );
             return DoctorReply {
                 findings: vec![hint("this host belongs to no pool", &cure)],
-                who_may: exposure::who_may(&view, view.volumes.values()),
+                who_may: access_summary::describe_access(&view, view.volumes.values()),
             };
         }
-        let examined = self.examine_all(view.peers.values());
-        let (hosts, picture) = tokio::join!(examined, self.picture());
-        let (dead, misled) = network::findings(&hosts);
-        let is_network = !misled.is_empty();
-        let mut findings = [dead, misled, network::clocks(&hosts)].concat();
-        findings.extend(of_pool(&picture));
-        findings.extend(unknown_clients(&view).await);
-        let silent: Vec<&str> = silent(&picture);
-        for volume in &picture.volumes {
-            findings.extend(of_volume(volume, &silent, is_network));
+        let examined = self.diagnose_peers(view.peers.values());
+        let (hosts, overview) = tokio::join!(examined, self.pool_overview());
+        let (dead, network_faults) = network::findings(&hosts);
+        let has_network_fault = !network_faults.is_empty();
+        let mut findings = [dead, network_faults, network::clock_skew_findings(&hosts)].concat();
+        findings.extend(pool_findings(&overview));
+        findings.extend(unresolvable_auth_entries(&view).await);
+        let unreachable: Vec<&str> = unreachable_hosts(&overview);
+        for volume in &overview.volumes {
+            findings.extend(volume_findings(volume, &unreachable, has_network_fault));
         }
-        findings.extend(of_releases(&hosts));
+        findings.extend(mixed_releases_hint(&hosts));
         if view.peers.len() + 1 == VOTERS_SAFE && !view.volumes.is_empty() {
             findings.push(hint(
                 "a two-peer pool cannot distinguish a host failure from a network partition, so \
@@ -54,18 +54,20 @@ impl AdminService {
         }
         DoctorReply {
             findings,
-            who_may: exposure::who_may(&view, view.volumes.values()),
+            who_may: access_summary::describe_access(&view, view.volumes.values()),
         }
     }
 
-    async fn examine_all(&self, peers: impl Iterator<Item = &Peer>) -> Vec<Host> {
+    async fn diagnose_peers(&self, peers: impl Iterator<Item = &Peer>) -> Vec<PeerReport> {
         join_all(peers.map(|peer| async move {
             let began = Instant::now();
-            let examined = self.examine(peer).await;
+            let examined = self.test_connectivity_from(peer).await;
             let local = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-            Host {
+            PeerReport {
                 peer: peer.clone(),
-                clock_off: examined.as_ref().map(|it| off(it, local, began.elapsed())),
+                clock_offset_ms: examined
+                    .as_ref()
+                    .map(|it| clock_offset_ms(it, local, began.elapsed())),
                 examined,
             }
         }))
@@ -74,11 +76,14 @@ impl AdminService {
 }
 
 /// Returns the smallest possible offset of a peer's clock from the local clock, in milliseconds
-/// (positive: the peer is ahead). The peer read its clock during the round trip of length `took`
+/// (positive: the peer is ahead). The peer read its clock during the round trip of length `round_trip`
 /// that ended at `now`.
-fn off(examined: &Examined, now: Duration, took: Duration) -> i64 {
+fn clock_offset_ms(examined: &Examined, now: Duration, round_trip: Duration) -> i64 {
     let theirs_ms = (examined.now_us / 1000) as i64;
-    let (latest_ms, earliest_ms) = (now.as_millis() as i64, (now - took).as_millis() as i64);
+    let (latest_ms, earliest_ms) = (
+        now.as_millis() as i64,
+        (now - round_trip).as_millis() as i64,
+    );
     match theirs_ms {
         ahead if ahead > latest_ms => ahead - latest_ms,
         behind if behind < earliest_ms => behind - earliest_ms,
@@ -87,15 +92,15 @@ fn off(examined: &Examined, now: Duration, took: Duration) -> i64 {
 }
 
 /// Returns the pool-wide faults: a lost registry quorum, and peers that refuse connections.
-fn of_pool(picture: &Picture) -> Vec<Finding> {
-    let no_quorum = picture.no_quorum.iter().map(|why| {
+fn pool_findings(overview: &PoolOverview) -> Vec<Finding> {
+    let no_quorum = overview.no_quorum.iter().map(|why| {
         let cure = "bring the offline peers back ('mortar registry status' lists the voters); if they \
              are permanently lost, run 'mortar registry recover --force' on this host and probe \
              the remaining peers";
         fault(&format!("the registry has no quorum ({why})"), cure)
     });
-    let overloaded = picture.peers.iter().filter(|peer| peer.connected);
-    let overloaded = overloaded.filter_map(troubles::of_peer).map(|words| {
+    let overloaded = overview.peers.iter().filter(|peer| peer.connected);
+    let overloaded = overloaded.filter_map(health::peer_problem).map(|words| {
         let cure = "the host's brickd log shows which limit was reached; 'ss -tn sport = :24017' on \
              that host shows which clients hold the connections";
         fault(&words, cure)
@@ -103,19 +108,23 @@ fn of_pool(picture: &Picture) -> Vec<Finding> {
     no_quorum.chain(overloaded).collect()
 }
 
-fn silent(picture: &Picture) -> Vec<&str> {
-    let silent = picture.peers.iter().filter(|peer| !peer.connected);
+fn unreachable_hosts(overview: &PoolOverview) -> Vec<&str> {
+    let unreachable = overview.peers.iter().filter(|peer| !peer.connected);
     let host = |state: &'_ PeerState| state.peer.is_some();
-    { silent }
+    { unreachable }
         .filter(|state| host(state))
         .filter_map(|state| state.peer.as_ref().map(|peer| peer.host.as_str()))
         .collect()
 }
 
-/// Returns the doctor findings for one volume. Skips bricks on the unreachable hosts in `silent`,
-/// which are reported per host. If `is_network` is set, a network fault was found, and advice meant
+/// Returns the doctor findings for one volume. Skips bricks on the unreachable hosts in `unreachable`,
+/// which are reported per host. If `has_network_fault` is set, a network fault was found, and advice meant
 /// for permanently lost hosts is withheld.
-fn of_volume(volume: &PicturedVolume, silent: &[&str], is_network: bool) -> Vec<Finding> {
+fn volume_findings(
+    volume: &VolumeOverview,
+    unreachable: &[&str],
+    has_network_fault: bool,
+) -> Vec<Finding> {
     let Some(known) = &volume.status.volume else {
         return Vec::new();
     };
@@ -126,59 +135,62 @@ fn of_volume(volume: &PicturedVolume, silent: &[&str], is_network: bool) -> Vec<
     }
     let mut findings = Vec::new();
     let bricks = volume.status.bricks.iter();
-    for brick in bricks.filter(|brick| !silent.contains(&brick.host.as_str())) {
-        for trouble in troubles::of_brick(brick) {
+    for brick in bricks.filter(|brick| !unreachable.contains(&brick.host.as_str())) {
+        for issue in health::brick_problems(brick) {
             // The advice for a permanently lost host must not be followed during a network
             // partition.
-            let (trouble, cure) = match trouble.split_once(". If ") {
-                Some((trouble, _)) if is_network => {
-                    (trouble.to_owned(), "fix the network fault above first".to_owned())
-                }
-                _ => (trouble.clone(), cure_of(name, brick, &trouble)),
+            let (issue, cure) = match issue.split_once(". If ") {
+                Some((issue, _)) if has_network_fault => (
+                    issue.to_owned(),
+                    "fix the network fault above first".to_owned(),
+                ),
+                _ => (issue.clone(), suggested_fix(name, brick, &issue)),
             };
-            findings.push(fault(&format!("{name}: {trouble}"), &cure));
+            findings.push(fault(&format!("{name}: {issue}"), &cure));
         }
     }
-    for trouble in troubles::unserved_sets(&volume.status) {
+    for issue in health::sets_without_primary(&volume.status) {
         let mut cure = format!(
             "bring one of the set's bricks back online ('mortar volume status {name}' shows why \
              they are not serving)"
         );
-        if known.sets.len() > 1 && !is_network {
-            cure += &format!("; {}", lost_set::cure(name));
+        if known.sets.len() > 1 && !has_network_fault {
+            cure += &format!("; {}", lost_set::recovery_advice(name));
         }
-        findings.push(fault(&format!("{name}: {trouble}"), &cure));
+        findings.push(fault(&format!("{name}: {issue}"), &cure));
     }
-    for (trouble, cure) in troubles::quarantines(&volume.status) {
-        findings.push(fault(&format!("{name}: {trouble}"), &cure));
+    for (issue, cure) in health::quarantine_problems(&volume.status) {
+        findings.push(fault(&format!("{name}: {issue}"), &cure));
     }
-    for trouble in volume.heals.iter().flat_map(troubles::of_heal) {
-        let which = match trouble.ends_with("in conflict") {
+    for issue in volume.heals.iter().flat_map(health::heal_problems) {
+        let which = match issue.ends_with("in conflict") {
             true => "info split-brain",
             false => "info",
         };
         let cure = format!("'mortar volume heal {name} {which}' lists the affected files");
-        findings.push(fault(&format!("{name}: {trouble}"), &cure));
+        findings.push(fault(&format!("{name}: {issue}"), &cure));
     }
     findings
 }
 
-/// Returns the suggested fix for the brick problem described by `trouble`, or "" if the description
+/// Returns the suggested fix for the brick problem described by `issue`, or "" if the description
 /// already contains a command.
-fn cure_of(volume: &str, brick: &BrickState, trouble: &str) -> String {
-    let is_of_disk = trouble.starts_with("the disk of");
+fn suggested_fix(volume: &str, brick: &BrickState, issue: &str) -> String {
+    let is_of_disk = issue.starts_with("the disk of");
     let place = brick_name(&brick.host, &brick.path);
     match brick.role() {
         _ if is_of_disk => format!(
             "remove files, or expand the volume with 'mortar volume add-brick {volume} \
              HOST:/PATH...' and 'mortar volume rebalance {volume} start'"
         ),
-        _ if trouble.contains("'mortar ") => String::new(),
+        _ if issue.contains("'mortar ") => String::new(),
         CopyRole::CopySyncing | CopyRole::CopyOut | CopyRole::CopyStarting => {
-            format!("wait for the heal to finish: 'mortar volume heal {volume} info' shows its \
-                 progress")
+            format!(
+                "wait for the heal to finish: 'mortar volume heal {volume} info' shows its \
+                 progress"
+            )
         }
-        CopyRole::CopyDown if trouble.contains("it has no .mortar") => format!(
+        CopyRole::CopyDown if issue.contains("it has no .mortar") => format!(
             "mount the brick's disk and run 'mortar volume start {volume} force'; if the disk \
              was replaced, rebuild the brick with 'mortar volume reset-brick {volume} {place} \
              start' and 'mortar volume reset-brick {volume} {place} {place} commit force'"
@@ -196,17 +208,17 @@ fn cure_of(volume: &str, brick: &BrickState, trouble: &str) -> String {
 
 /// Returns a fault for each `auth.allow` or `auth.reject` entry that can match no host: an
 /// unresolvable host name or an impossible address pattern.
-async fn unknown_clients(view: &View) -> Vec<Finding> {
+async fn unresolvable_auth_entries(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     for volume in view.volumes.values() {
-        let Some(clients) = Clients::of(volume) else {
+        let Some(clients) = MountAccess::of(volume) else {
             continue;
         };
         for (key, list) in [
             ("auth.allow", clients.allow),
             ("auth.reject", clients.reject),
         ] {
-            let patterns = list.patterns_without_match();
+            let patterns = list.unmatchable_patterns();
             let mut unknown: Vec<String> = patterns.map(|it| format!("{it}*")).collect();
             for name in list.names() {
                 let found = tokio::net::lookup_host((name, 0));
@@ -218,8 +230,10 @@ async fn unknown_clients(view: &View) -> Vec<Finding> {
             let volume = &volume.name;
             findings.extend(unknown.iter().map(|entry| {
                 fault(
-                    &format!("{key} of volume {volume}: entry '{entry}' does not resolve to any \
-                         address on this host"),
+                    &format!(
+                        "{key} of volume {volume}: entry '{entry}' does not resolve to any \
+                         address on this host"
+                    ),
                     &format!("correct the list with 'mortar volume set {volume} {key} HOST,...'"),
                 )
             }));
@@ -228,7 +242,7 @@ async fn unknown_clients(view: &View) -> Vec<Finding> {
     findings
 }
 
-fn of_releases(hosts: &[Host]) -> Option<Finding> {
+fn mixed_releases_hint(hosts: &[PeerReport]) -> Option<Finding> {
     let releases = hosts.iter().filter_map(|host| {
         let release = &host.examined.as_ref()?.release;
         Some((host.peer.host.as_str(), release.as_str()))
@@ -264,14 +278,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_off_only_as_far_as_is_certain() {
+    fn clock_offset_excludes_round_trip_uncertainty() {
         let examined = |now_ms: u64| Examined {
             now_us: now_ms * 1000,
             ..Examined::default()
         };
-        let (now, took) = (Duration::from_secs(100), Duration::from_secs(1));
-        assert_eq!(off(&examined(99_500), now, took), 0);
-        assert_eq!(off(&examined(103_000), now, took), 3_000);
-        assert_eq!(off(&examined(90_000), now, took), -9_000);
+        let (now, round_trip) = (Duration::from_secs(100), Duration::from_secs(1));
+        assert_eq!(clock_offset_ms(&examined(99_500), now, round_trip), 0);
+        assert_eq!(clock_offset_ms(&examined(103_000), now, round_trip), 3_000);
+        assert_eq!(clock_offset_ms(&examined(90_000), now, round_trip), -9_000);
     }
 }

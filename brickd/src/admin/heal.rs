@@ -10,8 +10,8 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::{Peer, View, Volume, VolumeStatus};
 
-use super::reach::holders;
-use super::reason::reason_of;
+use super::peer_rpc::brick_hosts;
+use super::state_reason::reason_of;
 use super::volumes::find_brick;
 use super::{AdminService, Refusal};
 use crate::options::{Options, SELF_HEAL_KEY, SelfHeal, merges_splits};
@@ -21,7 +21,7 @@ const NOT_CONNECTED: &str = "Transport endpoint is not connected";
 
 impl AdminService {
     pub(super) async fn heal_volume(&self, request: VolumeHealRequest) -> VolumeHealReply {
-        match self.heal_or_refuse(request).await {
+        match self.run_heal_command(request).await {
             Ok(reply) => reply,
             Err(refusal) => VolumeHealReply {
                 done: Some(Done {
@@ -33,7 +33,10 @@ impl AdminService {
         }
     }
 
-    async fn heal_or_refuse(&self, request: VolumeHealRequest) -> Result<VolumeHealReply, Refusal> {
+    async fn run_heal_command(
+        &self,
+        request: VolumeHealRequest,
+    ) -> Result<VolumeHealReply, Refusal> {
         let action = HealAction::try_from(request.action)
             .map_err(|_| Refusal::new("this brickd does not support the requested heal command"))?;
         let volume = self.volume(&request.volume)?;
@@ -55,8 +58,10 @@ impl AdminService {
             HealAction::HealDisable => "off",
             HealAction::HealSplitLatestMtime
             | HealAction::HealSplitBiggerFile
-            | HealAction::HealSplitSourceBrick => return self.settle_split(&volume, request).await,
-            _ => return self.ask_bricks(&volume, action, request).await,
+            | HealAction::HealSplitSourceBrick => {
+                return self.resolve_split_brain(&volume, request).await;
+            }
+            _ => return self.broadcast_heal_request(&volume, action, request).await,
         };
         let options = HashMap::from([(SELF_HEAL_KEY.to_owned(), value.to_owned())]);
         let message = self
@@ -76,7 +81,7 @@ impl AdminService {
 
     /// Runs `volume heal V split-brain …`: resolves the split-brain of one file, of all conflicting
     /// files or, if the diverged replicas are not merged, of the whole volume.
-    async fn settle_split(
+    async fn resolve_split_brain(
         &self,
         volume: &Volume,
         mut request: VolumeHealRequest,
@@ -95,7 +100,7 @@ impl AdminService {
             // Each replica set has its own history.
             let set = volume.set_of(brick.id);
             states.retain(|id, _| volume.set_of(*id) == set);
-            let apart = |state: &BrickState| {
+            let needs_source_choice = |state: &BrickState| {
                 let of_this = state.id == request.brick_id;
                 match reason_of(state) {
                     CopyReason::ReasonSplit => true,
@@ -115,7 +120,7 @@ impl AdminService {
                      first."
                 )));
             }
-            if request.argument.is_empty() && states.values().any(apart) {
+            if request.argument.is_empty() && states.values().any(needs_source_choice) {
                 request.set_action(HealAction::HealSplitTrust);
                 at = view.peers.get(&brick.peer).cloned().ok_or_else(|| {
                     Refusal::new("the brick's host is no longer a peer of this pool")
@@ -123,16 +128,17 @@ impl AdminService {
             }
         }
         let trusts = request.action() == HealAction::HealSplitTrust;
-        let mut reply = self.decide_at(&at, request).await?;
+        let mut reply = self.resolve_split_brain_on(&at, request).await?;
         if trusts && let Some(done) = &mut reply.done {
-            done.message = "the volume continues from this brick; the other bricks are healed from it, and \
+            done.message =
+                "the volume continues from this brick; the other bricks are healed from it, and \
                  their diverging changes are discarded"
-                .to_owned();
+                    .to_owned();
         }
         Ok(reply)
     }
 
-    async fn ask_bricks(
+    async fn broadcast_heal_request(
         &self,
         volume: &Volume,
         action: HealAction,
@@ -148,18 +154,18 @@ impl AdminService {
                 "Self-heal-daemon is disabled. Heal will not be triggered on volume {name}"
             )));
         }
-        let (view, old) = self.newest_view().await;
+        let (view, stale_warning) = self.newest_view().await;
         let request = &VolumeHealRequest {
             view_index: view.index,
             ..request
         };
-        let asks = holders(&view, name)
+        let requests = brick_hosts(&view, name)
             .into_iter()
-            .map(|peer| async move { (peer, self.heal_at(peer, request.clone()).await) });
-        let answers = join_all(asks).await;
+            .map(|peer| async move { (peer, self.heal_on(peer, request.clone()).await) });
+        let replies = join_all(requests).await;
         let message = match launches {
-            true => launched(&answers)?,
-            false => old.unwrap_or_default(),
+            true => summarize_launch(&replies)?,
+            false => stale_warning.unwrap_or_default(),
         };
         let done = Done {
             failed: false,
@@ -168,7 +174,7 @@ impl AdminService {
         let bricks = if launches {
             Vec::new()
         } else {
-            merged(&view, volume, answers)
+            combine_reports(&view, volume, replies)
         };
         Ok(VolumeHealReply {
             done: Some(done),
@@ -180,19 +186,19 @@ impl AdminService {
 /// Returns whether a split-brain merge is in progress: a fenced replica is transferring its changes
 /// to a serving one. Choosing a source brick now would discard the changes not yet transferred.
 fn is_merging<'a>(volume: &Volume, states: impl Iterator<Item = &'a BrickState> + Clone) -> bool {
-    let closed = |state: &BrickState| reason_of(state) == CopyReason::ReasonSplit;
+    let fenced = |state: &BrickState| reason_of(state) == CopyReason::ReasonSplit;
     let serves = |state: &BrickState| state.role() == CopyRole::CopyPrimary;
-    merges_splits(volume) && states.clone().any(closed) && states.clone().any(serves)
+    merges_splits(volume) && states.clone().any(fenced) && states.clone().any(serves)
 }
 
-type Answers<'a> = Vec<(&'a Peer, Result<VolumeHealReply, Refusal>)>;
+type PeerHealReplies<'a> = Vec<(&'a Peer, Result<VolumeHealReply, Refusal>)>;
 
 /// Returns a message that lists the peers that failed to start a heal, or "" if all started it.
 /// Fails if none did.
-fn launched(answers: &Answers<'_>) -> Result<String, Refusal> {
-    let refusals: Vec<String> = answers
+fn summarize_launch(replies: &PeerHealReplies<'_>) -> Result<String, Refusal> {
+    let refusals: Vec<String> = replies
         .iter()
-        .filter_map(|(_, answer)| match answer {
+        .filter_map(|(_, result)| match result {
             Err(refusal) => Some(format!("{refusal}: its heal starts when it is back online")),
             Ok(reply) => reply
                 .done
@@ -201,20 +207,20 @@ fn launched(answers: &Answers<'_>) -> Result<String, Refusal> {
                 .map(|done| done.message.clone()),
         })
         .collect();
-    let words = refusals.join("; ");
-    if refusals.len() == answers.len() {
-        Err(Refusal(words))
+    let message = refusals.join("; ");
+    if refusals.len() == replies.len() {
+        Err(Refusal(message))
     } else {
-        Ok(words)
+        Ok(message)
     }
 }
 
 /// Combines the peers' heal replies into one report per brick, in volume order. A brick whose host
 /// did not reply is reported as not connected.
-fn merged(view: &View, volume: &Volume, answers: Answers<'_>) -> Vec<BrickHeal> {
+fn combine_reports(view: &View, volume: &Volume, replies: PeerHealReplies<'_>) -> Vec<BrickHeal> {
     let mut reports: HashMap<(u64, String), BrickHeal> = HashMap::new();
-    for (peer, answer) in answers {
-        for report in answer.map(|reply| reply.bricks).unwrap_or_default() {
+    for (peer, result) in replies {
+        for report in result.map(|reply| reply.bricks).unwrap_or_default() {
             reports.insert((peer.id, report.path.clone()), report);
         }
     }
@@ -235,9 +241,9 @@ fn merged(view: &View, volume: &Volume, answers: Answers<'_>) -> Vec<BrickHeal> 
     };
     let mut reports: Vec<BrickHeal> = volume.bricks.iter().map(of_brick).collect();
     for of_set in reports.chunk_by_mut(|one, other| one.set == other.set) {
-        say_who_is_not_in_sync(of_set);
+        add_out_of_sync_entries(of_set);
         if !merges_splits(volume) {
-            list_both_sides(of_set);
+            flag_serving_side_as_split_brain(of_set);
         }
     }
     reports
@@ -246,7 +252,7 @@ fn merged(view: &View, volume: &Volume, answers: Answers<'_>) -> Vec<BrickHeal> 
 /// If a replica of the set is fenced, flags the pending heal entries of the in-sync replicas as
 /// split-brain too. For volumes that do not merge: there, choosing the fenced brick discards every
 /// change of the serving one, including those made since the partition ended.
-fn list_both_sides(reports: &mut [BrickHeal]) {
+fn flag_serving_side_as_split_brain(reports: &mut [BrickHeal]) {
     if !reports.iter().any(|report| report.closed) {
         return;
     }
@@ -262,7 +268,7 @@ fn list_both_sides(reports: &mut [BrickHeal]) {
 /// Adds a heal entry for "/" to each out-of-sync replica if no brick of the set lists any entry,
 /// because an empty listing must mean that all replicas are in sync. Covers a restarted replica
 /// that the others have not noticed yet.
-fn say_who_is_not_in_sync(reports: &mut [BrickHeal]) {
+fn add_out_of_sync_entries(reports: &mut [BrickHeal]) {
     if reports.iter().any(|report| report.total > 0) {
         return;
     }
@@ -283,27 +289,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_brick_is_not_chosen_while_two_sides_are_merged() {
+    fn source_brick_is_rejected_during_a_merge() {
         let state = |role: CopyRole, reason: CopyReason| {
             let mut state = BrickState::default();
             state.set_role(role);
             state.set_reason(reason);
             state
         };
-        let closed = state(CopyRole::CopyOut, CopyReason::ReasonSplit);
+        let fenced = state(CopyRole::CopyOut, CopyReason::ReasonSplit);
         let serving = state(CopyRole::CopyPrimary, CopyReason::ReasonOther);
         let down = state(CopyRole::CopyDown, CopyReason::ReasonOther);
         let mut volume = Volume {
             bricks: vec![Brick::default(); 2],
             ..Default::default()
         };
-        assert!(is_merging(&volume, [&serving, &closed].into_iter()));
+        assert!(is_merging(&volume, [&serving, &fenced].into_iter()));
         // No merge is in progress, so the administrator may choose a source brick.
-        assert!(!is_merging(&volume, [&down, &closed].into_iter()));
-        assert!(!is_merging(&volume, [&closed, &closed].into_iter()));
+        assert!(!is_merging(&volume, [&down, &fenced].into_iter()));
+        assert!(!is_merging(&volume, [&fenced, &fenced].into_iter()));
         assert!(!is_merging(&volume, [&serving, &down].into_iter()));
         let unit = ("cluster.split-unit".to_owned(), "volume".to_owned());
         volume.options.extend([unit]);
-        assert!(!is_merging(&volume, [&serving, &closed].into_iter()));
+        assert!(!is_merging(&volume, [&serving, &fenced].into_iter()));
     }
 }

@@ -10,19 +10,19 @@ use mortar_proto::control::{PrepareStep, VolumeReplaceBrickRequest};
 use mortar_proto::registry::{Brick, BrickStatus, Volume};
 
 use super::bricks;
-use super::making::Making;
-use super::replace::Leaving;
-use super::shrink::places;
-use super::troubles::brick_name;
-use super::volumes::START_POLL;
+use super::health::brick_name;
+use super::provisioning::Provisioning;
+use super::replace::OutgoingBrick;
+use super::shrink::choose_move_targets;
+use super::volumes::POLL_INTERVAL;
 use super::{AdminService, Refusal};
 
 /// Maximum wait for the first new brick of a set to start serving.
-const SERVES_WITHIN: Duration = Duration::from_secs(20);
+const PRIMARY_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Returns the message shown after the lost replica set of `brick` has been recreated empty. It
 /// explains how to find the lost files.
-pub(super) fn given_up_words(volume: &Volume, brick: u64) -> String {
+pub(super) fn recreated_empty_message(volume: &Volume, brick: u64) -> String {
     format!(
         "replica set {} has been recreated empty. 'mortar volume check {}' lists the directory \
          entries of the lost files; they return EIO and can be removed. Files in other sets whose \
@@ -33,7 +33,7 @@ pub(super) fn given_up_words(volume: &Volume, brick: u64) -> String {
 }
 
 /// Returns the instructions for replacing a replica set whose bricks are all permanently lost.
-pub(super) fn cure(volume: &str) -> String {
+pub(super) fn recovery_advice(volume: &str) -> String {
     format!(
         "if all its bricks are permanently lost, run 'mortar volume reset-brick {volume} BRICK \
          start' for each, then 'mortar volume replace-brick {volume} BRICK NEW-BRICK commit \
@@ -43,18 +43,18 @@ pub(super) fn cure(volume: &str) -> String {
 
 impl AdminService {
     /// Runs `remove-brick V BRICK… force` for a lost replica set: recreates the set empty, on the
-    /// disks of other sets' bricks. `named` must list all bricks of the set, and none may be
+    /// disks of other sets' bricks. `brick_args` must list all bricks of the set, and none may be
     /// running or readable.
     pub(super) async fn remove_lost_set(
         &self,
         volume: &Volume,
-        named: &[String],
+        brick_args: &[String],
     ) -> Result<String, Refusal> {
         let name = &volume.name;
-        let leaving = bricks::parse(named)?
+        let leaving = bricks::parse(brick_args)?
             .iter()
-            .map(|spec| self.leaving(name, &spec.to_string()))
-            .collect::<Result<Vec<Leaving>, Refusal>>()?;
+            .map(|spec| self.outgoing_brick(name, &spec.to_string()))
+            .collect::<Result<Vec<OutgoingBrick>, Refusal>>()?;
         let first = leaving
             .first()
             .ok_or_else(|| Refusal::new("no brick given"))?;
@@ -66,18 +66,19 @@ impl AdminService {
                  'volume replace-brick'",
             ));
         }
-        let set = self.set_of(volume, &leaving)?;
-        self.check_unreadable(first).await?;
+        let set = self.set_with_exactly(volume, &leaving)?;
+        self.check_set_is_unreadable(first).await?;
         let view = self.registry.view();
-        let places = places(&view, volume, set, &self.brick_states(&view, name).await)?;
-        let making = Making::for_volume(volume, Vec::new(), true)?;
+        let places =
+            choose_move_targets(&view, volume, set, &self.brick_states(&view, name).await)?;
+        let provisioning = Provisioning::for_volume(volume, Vec::new(), true)?;
         for place in &places {
-            let check = making.request(&place.planned, PrepareStep::PrepareCheck);
-            self.check_beside(check, &place.planned, place.beside)
+            let check = provisioning.request(&place.planned, PrepareStep::PrepareCheck);
+            self.check_sibling_dir(check, &place.planned, place.beside)
                 .await?;
         }
         for one in &leaving {
-            self.set_brick(name, one.brick.id, BrickStatus::BrickDown)
+            self.set_brick_status(name, one.brick.id, BrickStatus::BrickDown)
                 .await?;
         }
         let new: Vec<String> = places
@@ -101,32 +102,32 @@ impl AdminService {
         }
         Ok(format!(
             "{}. The replica set is now on {}",
-            given_up_words(volume, first.brick.id),
+            recreated_empty_message(volume, first.brick.id),
             new.join(" and ")
         ))
     }
 
     /// Waits until a running brick is the primary of replica set `set`, for at most
-    /// `SERVES_WITHIN`.
+    /// `PRIMARY_WAIT_MAX`.
     async fn wait_for_primary(&self, volume: &str, set: u32) {
         let serves = |volume: Volume| {
             let set = volume.sets.get(set as usize)?;
             let epoch = set.epoch.as_ref()?;
             let is_up = |brick: &Brick| brick.status() == BrickStatus::BrickUp;
             let primary = volume.bricks.iter().find(|it| it.id == epoch.primary)?;
-            Some(is_up(primary) && epoch.in_sync.iter().all(|copy| copy.incarnation != 0))
+            Some(is_up(primary) && epoch.in_sync.iter().all(|replica| replica.incarnation != 0))
         };
         let began = Instant::now();
         while self.volume(volume).ok().and_then(serves) != Some(true)
-            && began.elapsed() < SERVES_WITHIN
+            && began.elapsed() < PRIMARY_WAIT_MAX
         {
-            tokio::time::sleep(START_POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns whether all bricks in the replica set of `leaving` are offline. Always `false` for a
     /// volume with a single replica set.
-    pub(super) async fn is_set_down(&self, leaving: &Leaving) -> bool {
+    pub(super) async fn is_set_down(&self, leaving: &OutgoingBrick) -> bool {
         let volume = &leaving.volume;
         if volume.sets.len() < 2 {
             return false;
@@ -138,8 +139,8 @@ impl AdminService {
 
     /// Checks that the replica set of `leaving` may be abandoned: none of its bricks is readable,
     /// and the administrator has stopped all of them.
-    pub(super) async fn check_lost(&self, leaving: &Leaving) -> Result<(), Refusal> {
-        self.check_unreadable(leaving).await?;
+    pub(super) async fn check_set_is_lost(&self, leaving: &OutgoingBrick) -> Result<(), Refusal> {
+        self.check_set_is_unreadable(leaving).await?;
         let volume = &leaving.volume;
         match bricks_of_set(leaving).find(|brick| brick.status() != BrickStatus::BrickDown) {
             None => Ok(()),
@@ -147,14 +148,14 @@ impl AdminService {
                 "cannot remove {}: no other in-sync replica is reachable. Bring {} back online, \
                  or abandon all files of replica set {}: {}",
                 leaving.spec,
-                self.shown(brick),
+                self.brick_display_name(brick),
                 volume.set_of(brick.id),
-                cure(&volume.name)
+                recovery_advice(&volume.name)
             ))),
         }
     }
 
-    async fn check_unreadable(&self, leaving: &Leaving) -> Result<(), Refusal> {
+    async fn check_set_is_unreadable(&self, leaving: &OutgoingBrick) -> Result<(), Refusal> {
         let volume = &leaving.volume;
         for brick in bricks_of_set(leaving) {
             if self.newest_gfid_us(volume, brick, 0).await.is_ok() {
@@ -163,7 +164,7 @@ impl AdminService {
                      with 'mortar volume start {} force', or move its directory away to abandon \
                      them",
                     volume.set_of(brick.id),
-                    self.shown(brick),
+                    self.brick_display_name(brick),
                     volume.name
                 )));
             }
@@ -171,7 +172,7 @@ impl AdminService {
         Ok(())
     }
 
-    fn shown(&self, brick: &Brick) -> String {
+    fn brick_display_name(&self, brick: &Brick) -> String {
         let view = self.registry.view();
         brick_name(
             view.peers.get(&brick.peer).map_or("?", |peer| &peer.host),
@@ -180,7 +181,7 @@ impl AdminService {
     }
 }
 
-fn bricks_of_set(leaving: &Leaving) -> impl Iterator<Item = &Brick> {
+fn bricks_of_set(leaving: &OutgoingBrick) -> impl Iterator<Item = &Brick> {
     let volume = &leaving.volume;
     let set = volume.set_of(leaving.brick.id);
     volume

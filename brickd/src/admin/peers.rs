@@ -5,9 +5,9 @@ use mortar_proto::control::{PeerDetachRequest, PeerState, PeerStatusReply};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Peer, SetAdminAllow};
 
-use super::{AdminService, Invited, REGISTRY_ANSWER_MAX, Refusal};
+use super::{AdminService, ProbeOutcome, REGISTRY_TIMEOUT, Refusal};
 use crate::options::HostList;
-use crate::registry::is_called;
+use crate::registry::has_host_name;
 
 /// The reply of `peer probe` when the target is this host.
 const PROBE_SELF: &str = "Probe on localhost not needed";
@@ -19,7 +19,7 @@ impl AdminService {
     pub(super) async fn probe(&self, host: &str) -> Result<String, Refusal> {
         check_host(host)?;
         let view = self.registry.view();
-        let known = view.peers.values().find(|peer| is_called(peer, host));
+        let known = view.peers.values().find(|peer| has_host_name(peer, host));
         match known {
             _ if host.eq_ignore_ascii_case("localhost") => return Ok(PROBE_SELF.to_owned()),
             Some(peer) if self.is_local(peer) => return Ok(PROBE_SELF.to_owned()),
@@ -27,19 +27,18 @@ impl AdminService {
             // recovery. The registry decides.
             Some(_) | None => {}
         }
-        let invited =
-            tokio::time::timeout(REGISTRY_ANSWER_MAX, self.registry.invite(host.to_owned()));
+        let invited = tokio::time::timeout(REGISTRY_TIMEOUT, self.registry.invite(host.to_owned()));
         match invited.await {
             Err(_) => Err(Refusal(format!(
                 "{host} was probed but did not finish joining within {} s: check 'mortar peer \
                  status'",
-                REGISTRY_ANSWER_MAX.as_secs()
+                REGISTRY_TIMEOUT.as_secs()
             ))),
             Ok(Err(refusal)) => Err(refusal),
-            Ok(Ok(Invited::Joined)) => Ok(String::new()),
-            Ok(Ok(Invited::Returned(words))) => Ok(words),
-            Ok(Ok(Invited::AlreadyMember(port))) => Ok(in_list(host, port)),
-            Ok(Ok(Invited::Itself)) => Ok(PROBE_SELF.to_owned()),
+            Ok(Ok(ProbeOutcome::Joined)) => Ok(String::new()),
+            Ok(Ok(ProbeOutcome::Rejoined(message))) => Ok(message),
+            Ok(Ok(ProbeOutcome::AlreadyMember(port))) => Ok(already_member_message(host, port)),
+            Ok(Ok(ProbeOutcome::Localhost)) => Ok(PROBE_SELF.to_owned()),
         }
     }
 
@@ -48,23 +47,28 @@ impl AdminService {
     pub(super) async fn allow_administrators(&self, hosts: Vec<String>) -> Result<String, Refusal> {
         let is_all = |host: &String| host == "all" || host == "*";
         let hosts: Vec<String> = match &hosts[..] {
-            [] => return Err(Refusal::new("specify who may administer the pool: all, peers, or a list of hosts")),
+            [] => {
+                return Err(Refusal::new(
+                    "specify who may administer the pool: all, peers, or a list of hosts",
+                ));
+            }
             [all] if is_all(all) => Vec::new(),
             several if several.iter().any(is_all) => {
-                return Err(Refusal::new(
-                    "'all' cannot be combined with other entries",
-                ));
+                return Err(Refusal::new("'all' cannot be combined with other entries"));
             }
             _ => hosts,
         };
         for host in hosts.iter().filter(|host| *host != PEERS) {
-            HostList::typed(host)?;
+            HostList::parse_strict(host)?;
         }
         let command = SetAdminAllow {
             hosts: hosts.clone(),
         };
         self.propose(What::SetAdminAllow(command)).await?;
-        tracing::info!(?hosts, "changed the list of hosts allowed to administer the pool over the network");
+        tracing::info!(
+            ?hosts,
+            "changed the list of hosts allowed to administer the pool over the network"
+        );
         Ok(match hosts.is_empty() {
             true => "any host that can reach the port may administer the pool".to_owned(),
             false => "other hosts can no longer administer the pool over the network".to_owned(),
@@ -75,7 +79,7 @@ impl AdminService {
         let host = request.host;
         check_host(&host)?;
         let view = self.registry.view();
-        let peer = view.peers.values().find(|peer| is_called(peer, &host));
+        let peer = view.peers.values().find(|peer| has_host_name(peer, &host));
         if host.eq_ignore_ascii_case("localhost") || peer.is_some_and(|peer| self.is_local(peer)) {
             return Err(Refusal(format!(
                 "{host} is localhost: detach it from another peer of the pool"
@@ -101,26 +105,29 @@ impl AdminService {
         let removed = self
             .registry
             .remove(mortar_common::PeerId(peer.id), request.force);
-        match tokio::time::timeout(REGISTRY_ANSWER_MAX, removed).await {
+        match tokio::time::timeout(REGISTRY_TIMEOUT, removed).await {
             Ok(done) => done.map(|()| String::new()),
             Err(_) => Err(Refusal(format!(
                 "detaching {host} did not finish within {} s: check 'mortar peer status'",
-                REGISTRY_ANSWER_MAX.as_secs()
+                REGISTRY_TIMEOUT.as_secs()
             ))),
         }
     }
 
     pub(super) async fn peer_status(&self) -> PeerStatusReply {
         let view = self.registry.view();
-        let apart = &self.registry.apart();
-        let asks = view.peers.values().map(|peer| async move {
-            let state = match apart.contains(&peer.id) {
-                true => apart_words(&peer.host),
+        let other_generation = &self.registry.peers_in_other_generation();
+        let requests = view.peers.values().map(|peer| async move {
+            let state = match other_generation.contains(&peer.id) {
+                true => other_generation_message(&peer.host),
                 false => "Peer in Cluster".to_owned(),
             };
             let overloaded = match self.is_local(peer) {
                 true => Some(self.local.refused_connections().is_recent),
-                false => self.identify(peer).await.map(|who| who.overloaded),
+                false => self
+                    .identify(peer)
+                    .await
+                    .map(|identity| identity.overloaded),
             };
             PeerState {
                 peer: Some(peer.clone()),
@@ -130,7 +137,7 @@ impl AdminService {
                 state,
             }
         });
-        let mut peers = join_all(asks).await;
+        let mut peers = join_all(requests).await;
         peers.sort_by(|one, other| host_of(one).cmp(host_of(other)));
         PeerStatusReply { peers }
     }
@@ -138,7 +145,7 @@ impl AdminService {
 
 /// Returns the status message for a peer that is in a different pool generation since a `registry
 /// recover`.
-pub(super) fn apart_words(host: &str) -> String {
+pub(super) fn other_generation_message(host: &str) -> String {
     format!(
         "{host} and this peer have had separate registries since 'registry recover': run 'mortar \
          peer probe {host}'"
@@ -152,14 +159,18 @@ fn host_of(state: &PeerState) -> &str {
         .map_or("", |peer: &Peer| peer.host.as_str())
 }
 
-fn in_list(host: &str, port: u32) -> String {
+fn already_member_message(host: &str, port: u32) -> String {
     format!("Host {host} port {port} already in peer list")
 }
 
 fn check_host(host: &str) -> Result<(), Refusal> {
-    let of_host =
+    let is_host_char =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
-    if host.is_empty() || host.len() > 262 || host.starts_with('-') || !host.chars().all(of_host) {
+    if host.is_empty()
+        || host.len() > 262
+        || host.starts_with('-')
+        || !host.chars().all(is_host_char)
+    {
         return Err(Refusal(format!(
             "'{}' is not a valid host name",
             host.escape_debug()

@@ -8,8 +8,8 @@ use mortar_proto::control::{BrickState, VolumeRebalanceRequest};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Rebalance, RebalanceStatus, SetRebalance, VolumeStatus};
 
-use super::making::now_secs;
-use super::sets::check_clients;
+use super::expand::check_client_releases;
+use super::provisioning::now_secs;
 use super::{AdminService, Refusal};
 
 impl AdminService {
@@ -32,7 +32,7 @@ impl AdminService {
                 if runs && has_work(&states) {
                     return Err(Refusal(format!("Rebalance on {name} is already started")));
                 }
-                check_clients(states.values())?;
+                check_client_releases(states.values())?;
             }
             (_, RebalanceStatus::RebalanceStopped) => {
                 return Err(Refusal(format!("Rebalance not started for volume {name}.")));
@@ -60,8 +60,10 @@ impl AdminService {
                 format!("Rebalance on {name} is paused. Use 'start' to resume it.")
             }
             RebalanceStatus::RebalanceStopped => {
-                format!("Rebalance on {name} has been stopped. Files that were already migrated are \
-                     not moved back.")
+                format!(
+                    "Rebalance on {name} has been stopped. Files that were already migrated are \
+                     not moved back."
+                )
             }
         })
     }
@@ -70,7 +72,7 @@ impl AdminService {
 /// Returns whether a rebalance is unfinished: some replica set still has files to migrate, or none
 /// has reported yet. A finished rebalance may be started again to rescan.
 fn has_work(states: &HashMap<u64, BrickState>) -> bool {
-    let givers = states.values().filter_map(|it| it.relocations.as_ref());
-    let mut done = givers.map(|relocations| relocations.is_done).peekable();
+    let sources = states.values().filter_map(|it| it.relocations.as_ref());
+    let mut done = sources.map(|relocations| relocations.is_done).peekable();
     done.peek().is_none() || !done.all(|is_done| is_done)
 }

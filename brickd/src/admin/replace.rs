@@ -19,21 +19,21 @@ use mortar_proto::registry::{
 };
 
 use super::bricks::{self, BrickSpec};
-use super::lost_set::given_up_words;
-use super::making::id_of;
-use super::reason::reason_of;
-use super::volumes::{START_POLL, find_brick, place};
+use super::lost_set::recreated_empty_message;
+use super::provisioning::volume_id_of;
+use super::state_reason::reason_of;
+use super::volumes::{POLL_INTERVAL, find_brick, resolve_brick_hosts};
 use super::{AdminService, ProposeError, Refusal};
 use crate::options::Options;
 
 /// Maximum wait, beyond the ping timeout, for a stopped brick to be evicted from its set's epoch.
 /// Its host may have failed silently, and the registry may need to elect a leader.
-const OUT_WAIT_MAX: Duration = Duration::from_secs(20);
+const EVICTION_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Maximum wait for a stopped brick to flush its data and close its directory.
-pub(super) const FOLDER_WAIT_MAX: Duration = Duration::from_secs(20);
+pub(super) const BRICK_CLOSE_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// A brick that is being removed or replaced.
-pub(super) struct Leaving {
+pub(super) struct OutgoingBrick {
     pub volume: Volume,
     id: VolumeId,
     pub brick: Brick,
@@ -42,7 +42,7 @@ pub(super) struct Leaving {
 }
 
 /// The brick that replaces the outgoing one.
-struct Coming {
+struct IncomingBrick {
     peer: Peer,
     spec: BrickSpec,
     id: BrickId,
@@ -50,30 +50,30 @@ struct Coming {
 
 /// The status of an outgoing replica in its set's epoch, according to the registry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Standing {
+enum EvictionState {
     /// The replica has been evicted: it is no longer in sync.
-    IsOut,
+    Evicted,
     /// The replica is in sync, but so is another one that has not been stopped.
-    IsNeededNoMore,
+    Redundant,
     /// No other in-sync replica is running: a concurrent command has stopped them.
-    NoneElseRuns,
+    LastRunning,
 }
 
-fn standing(view: &View, leaving: &Leaving) -> Standing {
-    let epoch = set_of(view, leaving).and_then(|set| set.epoch.as_ref());
+fn eviction_state(view: &View, outgoing: &OutgoingBrick) -> EvictionState {
+    let epoch = set_of(view, outgoing).and_then(|set| set.epoch.as_ref());
     let is_in_sync = |id: u64| {
         let mut in_sync = epoch.iter().flat_map(|epoch| &epoch.in_sync);
-        in_sync.any(|copy| copy.brick == id)
+        in_sync.any(|replica| replica.brick == id)
     };
-    if !is_in_sync(leaving.brick.id) {
-        return Standing::IsOut;
+    if !is_in_sync(outgoing.brick.id) {
+        return EvictionState::Evicted;
     }
-    let volume = view.volumes.get(&leaving.volume.name);
+    let volume = view.volumes.get(&outgoing.volume.name);
     let mut others = volume.iter().flat_map(|volume| &volume.bricks);
     let runs = |brick: &Brick| brick.status() == BrickStatus::BrickUp && is_in_sync(brick.id);
-    match others.any(|brick| brick.id != leaving.brick.id && runs(brick)) {
-        true => Standing::IsNeededNoMore,
-        false => Standing::NoneElseRuns,
+    match others.any(|brick| brick.id != outgoing.brick.id && runs(brick)) {
+        true => EvictionState::Redundant,
+        false => EvictionState::LastRunning,
     }
 }
 
@@ -82,54 +82,63 @@ impl AdminService {
         &self,
         request: VolumeReplaceBrickRequest,
     ) -> Result<String, Refusal> {
-        let leaving = self.leaving(&request.volume, &request.brick)?;
-        let coming = self.coming(&request.with).await?;
-        if is_same(&leaving, &coming) {
+        let outgoing = self.outgoing_brick(&request.volume, &request.brick)?;
+        let incoming = self.incoming_brick(&request.with).await?;
+        if is_same(&outgoing, &incoming) {
             return Err(Refusal(format!(
                 "cannot replace {0} with itself; to rebuild the brick in the same directory, use \
                  'mortar volume reset-brick {1} {0} start'",
-                leaving.spec, leaving.volume.name
+                outgoing.spec, outgoing.volume.name
             )));
         }
         let view = self.registry.view();
-        let new_place = [(coming.peer.clone(), coming.spec.clone())];
-        bricks::check_places(&view, &new_place)?;
-        if self.is_set_down(&leaving).await {
-            let done = self.start_set_empty(&leaving, &coming).await?;
+        let new_place = [(incoming.peer.clone(), incoming.spec.clone())];
+        bricks::check_no_overlap(&view, &new_place)?;
+        if self.is_set_down(&outgoing).await {
+            let done = self.recreate_set_empty(&outgoing, &incoming).await?;
             return Ok(format!(
                 "replace-brick commit force operation successful: {done}"
             ));
         }
-        self.check_not_needed(&leaving, &[leaving.brick.id]).await?;
-        let limits = self.check_folder(&leaving, &coming, true).await?;
-        self.check_room_for(&leaving, &coming).await?;
-        self.make_folder(&leaving, &coming, true).await?;
-        if let Err(refusal) = self.put_out(&leaving).await {
-            return Err(self.take_back(&leaving, &coming, refusal).await);
+        self.check_safe_to_remove(&outgoing, &[outgoing.brick.id])
+            .await?;
+        let limits = self
+            .check_replacement_dir(&outgoing, &incoming, true)
+            .await?;
+        self.check_replacement_capacity(&outgoing, &incoming)
+            .await?;
+        self.init_replacement_dir(&outgoing, &incoming, true)
+            .await?;
+        if let Err(refusal) = self.stop_and_evict(&outgoing).await {
+            return Err(self
+                .roll_back_replacement(&outgoing, &incoming, refusal)
+                .await);
         }
         match self
-            .commit(&leaving, &coming, limits, What::ReplaceBrick)
+            .commit_replacement(&outgoing, &incoming, limits, What::ReplaceBrick)
             .await
         {
             Ok(()) => {}
-            Err(ProposeError::NotMade(why)) => {
-                self.let_run_again(&leaving).await;
-                return Err(self.take_back(&leaving, &coming, Refusal(why)).await);
+            Err(ProposeError::NotApplied(why)) => {
+                self.restart_outgoing_brick(&outgoing).await;
+                return Err(self
+                    .roll_back_replacement(&outgoing, &incoming, Refusal(why))
+                    .await);
             }
             // The change may have been applied, so the new brick directory must stay.
             Err(ProposeError::Unknown(why)) => return Err(Refusal(why)),
         }
         let mut done = "replace-brick commit force operation successful".to_owned();
-        if leaving.adds_copy_to(&coming.peer) {
+        if outgoing.would_share_host(&incoming.peer) {
             done.push_str(&format!(
                 ". Another replica is also on {}: if that host fails, both are lost. Replace one \
                  of them with a brick on another host",
-                coming.peer.host
+                incoming.peer.host
             ));
         }
-        match self.give_folder_back(&leaving, false).await {
+        match self.release_outgoing_dir(&outgoing, false).await {
             Ok(()) => Ok(done),
-            Err(why) => Ok(format!("{done}; {}", leaving.kept(&why))),
+            Err(why) => Ok(format!("{done}; {}", outgoing.release_failed_message(&why))),
         }
     }
 
@@ -137,12 +146,12 @@ impl AdminService {
         &self,
         request: VolumeResetBrickRequest,
     ) -> Result<String, Refusal> {
-        let leaving = self.leaving(&request.volume, &request.brick)?;
+        let outgoing = self.outgoing_brick(&request.volume, &request.brick)?;
         match request.step() {
-            ResetBrickStep::ResetBrickStart if self.is_set_down(&leaving).await => {
-                self.set_brick(
-                    &leaving.volume.name,
-                    leaving.brick.id,
+            ResetBrickStep::ResetBrickStart if self.is_set_down(&outgoing).await => {
+                self.set_brick_status(
+                    &outgoing.volume.name,
+                    outgoing.brick.id,
                     BrickStatus::BrickDown,
                 )
                 .await?;
@@ -150,104 +159,129 @@ impl AdminService {
                     "reset-brick start operation successful. No brick of this replica set is \
                      running, so a commit abandons all files of the set; to cancel, run 'mortar \
                      brick start {}'",
-                    leaving.spec
+                    outgoing.spec
                 ))
             }
             ResetBrickStep::ResetBrickStart => {
-                self.check_not_needed(&leaving, &[leaving.brick.id]).await?;
-                self.put_out(&leaving).await?;
+                self.check_safe_to_remove(&outgoing, &[outgoing.brick.id])
+                    .await?;
+                self.stop_and_evict(&outgoing).await?;
                 // The administrator may empty the directory next, so the brick must have closed it.
-                let _ = tokio::time::timeout(FOLDER_WAIT_MAX, self.wait_ended(&leaving)).await;
+                let _ = tokio::time::timeout(
+                    BRICK_CLOSE_WAIT_MAX,
+                    self.wait_for_brick_shutdown(&outgoing),
+                )
+                .await;
                 Ok("reset-brick start operation successful".to_owned())
             }
             ResetBrickStep::ResetBrickCommit => {
-                let coming = self.coming(&request.with).await?;
-                self.reset_commit(&leaving, &coming, request.force).await
+                let incoming = self.incoming_brick(&request.with).await?;
+                self.reset_commit(&outgoing, &incoming, request.force).await
             }
         }
     }
 
     async fn reset_commit(
         &self,
-        leaving: &Leaving,
-        coming: &Coming,
+        outgoing: &OutgoingBrick,
+        incoming: &IncomingBrick,
         force: bool,
     ) -> Result<String, Refusal> {
-        let name = &leaving.volume.name;
-        if !is_same(leaving, coming) {
+        let name = &outgoing.volume.name;
+        if !is_same(outgoing, incoming) {
             return Err(Refusal::new(
                 "When destination brick is new, please use replace-brick command.",
             ));
         }
-        if leaving.brick.status() != BrickStatus::BrickDown {
+        if outgoing.brick.status() != BrickStatus::BrickDown {
             return Err(Refusal(format!(
                 "Source brick must be stopped. Please use mortar volume reset-brick {name} {} \
                  start.",
-                leaving.spec
+                outgoing.spec
             )));
         }
-        if force && self.is_set_down(leaving).await {
-            let done = self.start_set_empty(leaving, coming).await?;
+        if force && self.is_set_down(outgoing).await {
+            let done = self.recreate_set_empty(outgoing, incoming).await?;
             return Ok(format!(
                 "reset-brick commit force operation successful: {done}"
             ));
         }
-        self.check_not_needed(leaving, &[leaving.brick.id]).await?;
-        self.check_room_for(leaving, coming).await?;
-        self.put_out(leaving).await?;
+        self.check_safe_to_remove(outgoing, &[outgoing.brick.id])
+            .await?;
+        self.check_replacement_capacity(outgoing, incoming).await?;
+        self.stop_and_evict(outgoing).await?;
         if force {
             // Discard the old brick's state: it is out of sync, and a rebuild was requested.
-            self.give_folder_back(leaving, true).await?;
+            self.release_outgoing_dir(outgoing, true).await?;
         }
-        let limits = self.check_folder(leaving, coming, force).await?;
-        self.make_folder(leaving, coming, force).await?;
+        let limits = self
+            .check_replacement_dir(outgoing, incoming, force)
+            .await?;
+        self.init_replacement_dir(outgoing, incoming, force).await?;
         match self
-            .commit(leaving, coming, limits, What::ReplaceBrick)
+            .commit_replacement(outgoing, incoming, limits, What::ReplaceBrick)
             .await
         {
             Ok(()) if force => Ok("reset-brick commit force operation successful".to_owned()),
             Ok(()) => Ok("reset-brick commit operation successful".to_owned()),
-            Err(ProposeError::NotMade(why)) => {
-                Err(self.take_back(leaving, coming, Refusal(why)).await)
-            }
+            Err(ProposeError::NotApplied(why)) => Err(self
+                .roll_back_replacement(outgoing, incoming, Refusal(why))
+                .await),
             Err(ProposeError::Unknown(why)) => Err(Refusal(why)),
         }
     }
 
-    /// Abandons the data of a lost replica set: replaces `leaving` with the empty brick `coming`,
+    /// Abandons the data of a lost replica set: replaces `outgoing` with the empty brick `incoming`,
     /// which becomes the set's only in-sync replica. Returns the message for the administrator.
-    async fn start_set_empty(&self, leaving: &Leaving, coming: &Coming) -> Result<String, Refusal> {
-        self.check_lost(leaving).await?;
-        let limits = self.check_folder(leaving, coming, true).await?;
-        self.make_folder(leaving, coming, true).await?;
-        match self.commit(leaving, coming, limits, What::GiveUpSet).await {
+    async fn recreate_set_empty(
+        &self,
+        outgoing: &OutgoingBrick,
+        incoming: &IncomingBrick,
+    ) -> Result<String, Refusal> {
+        self.check_set_is_lost(outgoing).await?;
+        let limits = self.check_replacement_dir(outgoing, incoming, true).await?;
+        self.init_replacement_dir(outgoing, incoming, true).await?;
+        match self
+            .commit_replacement(outgoing, incoming, limits, What::GiveUpSet)
+            .await
+        {
             Ok(()) => {}
-            Err(ProposeError::NotMade(why)) => {
-                return Err(self.take_back(leaving, coming, Refusal(why)).await);
+            Err(ProposeError::NotApplied(why)) => {
+                return Err(self
+                    .roll_back_replacement(outgoing, incoming, Refusal(why))
+                    .await);
             }
             Err(ProposeError::Unknown(why)) => return Err(Refusal(why)),
         }
-        let volume = self.volume(&leaving.volume.name)?;
-        self.trust(&volume, coming.id.0).await.map_err(|why| {
+        let volume = self.volume(&outgoing.volume.name)?;
+        self.force_primary(&volume, incoming.id.0).await.map_err(|why| {
             Refusal(format!(
                 "the brick was replaced but is not serving yet ({why}): run 'mortar volume start \
                  {} force {}'",
-                volume.name, coming.spec
+                volume.name, incoming.spec
             ))
         })?;
-        Ok(given_up_words(&volume, coming.id.0))
+        Ok(recreated_empty_message(&volume, incoming.id.0))
     }
 
-    async fn check_room_for(&self, leaving: &Leaving, coming: &Coming) -> Result<(), Refusal> {
-        let new = coming.request(leaving, PrepareStep::PrepareCheck, true);
-        let who = || format!("{} cannot replace {}", coming.spec, leaving.spec);
-        self.check_room(&leaving.volume, &coming.peer, new, who)
+    async fn check_replacement_capacity(
+        &self,
+        outgoing: &OutgoingBrick,
+        incoming: &IncomingBrick,
+    ) -> Result<(), Refusal> {
+        let new = incoming.request(outgoing, PrepareStep::PrepareCheck, true);
+        let error_prefix = || format!("{} cannot replace {}", incoming.spec, outgoing.spec);
+        self.check_capacity(&outgoing.volume, &incoming.peer, new, error_prefix)
             .await
     }
 
     /// Looks up the brick to remove or replace, given as `HOST:/PATH`. Fails if the volume is not
     /// started or has no such brick.
-    pub(super) fn leaving(&self, volume: &str, brick: &str) -> Result<Leaving, Refusal> {
+    pub(super) fn outgoing_brick(
+        &self,
+        volume: &str,
+        brick: &str,
+    ) -> Result<OutgoingBrick, Refusal> {
         let spec: BrickSpec = brick.parse()?;
         let volume = self.volume(volume)?;
         let name = &volume.name;
@@ -260,8 +294,8 @@ impl AdminService {
         let found = find_brick(&view, &volume, &spec)
             .cloned()
             .ok_or_else(|| Refusal(format!("brick: {spec} does not exist in volume: {name}")))?;
-        let id = id_of(&volume)?;
-        Ok(Leaving {
+        let id = volume_id_of(&volume)?;
+        Ok(OutgoingBrick {
             peer: view.peers.get(&found.peer).cloned(),
             volume,
             id,
@@ -270,67 +304,67 @@ impl AdminService {
         })
     }
 
-    async fn coming(&self, brick: &str) -> Result<Coming, Refusal> {
+    async fn incoming_brick(&self, brick: &str) -> Result<IncomingBrick, Refusal> {
         let spec: BrickSpec = brick.parse()?;
         let peers = self.known_peers(&self.registry.view());
-        let placed = place(&peers, vec![spec]).await?;
+        let placed = resolve_brick_hosts(&peers, vec![spec]).await?;
         let (peer, spec) = placed
             .into_iter()
             .next()
             .ok_or_else(|| Refusal::new("no new brick given"))?;
-        Ok(Coming {
+        Ok(IncomingBrick {
             peer,
             spec,
             id: BrickId::random(),
         })
     }
 
-    /// Checks that `leaving` can be removed without data loss: another in-sync replica is online,
-    /// and `leaving` is not in split-brain. `all` lists the ids of all bricks being removed,
+    /// Checks that `outgoing` can be removed without data loss: another in-sync replica is online,
+    /// and `outgoing` is not in split-brain. `removed_ids` lists the ids of all bricks being removed,
     /// including this one.
-    pub(super) async fn check_not_needed(
+    pub(super) async fn check_safe_to_remove(
         &self,
-        leaving: &Leaving,
-        all: &[u64],
+        outgoing: &OutgoingBrick,
+        removed_ids: &[u64],
     ) -> Result<(), Refusal> {
         let view = self.registry.view();
-        let in_sync = set_of(&view, leaving).and_then(|set| set.epoch.as_ref());
+        let in_sync = set_of(&view, outgoing).and_then(|set| set.epoch.as_ref());
         let others: Vec<_> = in_sync
             .map_or(&[][..], |epoch| &epoch.in_sync)
             .iter()
-            .filter(|copy| !all.contains(&copy.brick))
+            .filter(|replica| !removed_ids.contains(&replica.brick))
             .collect();
         if others.is_empty() {
             return Err(Refusal(format!(
                 "cannot remove {}: it is the only in-sync replica; wait until another brick is \
                  healed and 'mortar volume heal {} info' lists nothing",
-                leaving.spec, leaving.volume.name
+                outgoing.spec, outgoing.volume.name
             )));
         }
-        let states = self.brick_states(&view, &leaving.volume.name).await;
-        let apart = |id: u64| {
+        let states = self.brick_states(&view, &outgoing.volume.name).await;
+        let is_split_brain = |id: u64| {
             states
                 .get(&id)
                 .is_some_and(|state| reason_of(state) == CopyReason::ReasonSplit)
         };
         // A replica that is dead but not yet evicted could not take over from this one.
-        let lives = |copy: &&Copy| {
+        let is_alive = |replica: &&Copy| {
             states
-                .get(&copy.brick)
-                .is_some_and(|state| state.online && state.incarnation == copy.incarnation)
+                .get(&replica.brick)
+                .is_some_and(|state| state.online && state.incarnation == replica.incarnation)
         };
-        if !others.iter().any(lives) {
+        if !others.iter().any(is_alive) {
             return Err(Refusal(format!(
                 "cannot remove {}: no other in-sync replica is reachable; check 'mortar volume \
                  status {}'",
-                leaving.spec, leaving.volume.name
+                outgoing.spec, outgoing.volume.name
             )));
         }
-        if apart(leaving.brick.id) {
+        if is_split_brain(outgoing.brick.id) {
             return Err(Refusal(format!(
                 "cannot remove {}: it holds changes that no other replica has; resolve the \
                  split-brain first ('mortar volume heal {} info split-brain')",
-                leaving.spec, leaving.volume.name
+                outgoing.spec, outgoing.volume.name
             )));
         }
         Ok(())
@@ -338,72 +372,79 @@ impl AdminService {
 
     /// Stops the outgoing brick and waits until its replica set has evicted it from the epoch. If
     /// the eviction does not happen, restarts the brick and fails.
-    pub(super) async fn put_out(&self, leaving: &Leaving) -> Result<(), Refusal> {
-        let name = &leaving.volume.name;
-        let runs = leaving.brick.status() == BrickStatus::BrickUp;
+    pub(super) async fn stop_and_evict(&self, outgoing: &OutgoingBrick) -> Result<(), Refusal> {
+        let name = &outgoing.volume.name;
+        let runs = outgoing.brick.status() == BrickStatus::BrickUp;
         let conflict = || {
             Refusal(format!(
                 "a concurrent command is stopping the other replicas of {}: check its result \
                  with 'mortar volume info {name}' and try again",
-                leaving.spec
+                outgoing.spec
             ))
         };
-        if runs && standing(&self.registry.view(), leaving) == Standing::NoneElseRuns {
+        if runs && eviction_state(&self.registry.view(), outgoing) == EvictionState::LastRunning {
             return Err(conflict());
         }
         if runs {
-            self.set_brick(name, leaving.brick.id, BrickStatus::BrickDown)
+            self.set_brick_status(name, outgoing.brick.id, BrickStatus::BrickDown)
                 .await?;
         }
-        let ping = Duration::from_millis(Options::of(&leaving.volume).ping_timeout_ms);
-        let out = tokio::time::timeout(ping + OUT_WAIT_MAX, self.wait_out(leaving)).await;
-        if let Ok(Standing::IsOut) = out {
+        let ping = Duration::from_millis(Options::of(&outgoing.volume).ping_timeout_ms);
+        let out =
+            tokio::time::timeout(ping + EVICTION_WAIT_MAX, self.wait_for_eviction(outgoing)).await;
+        if let Ok(EvictionState::Evicted) = out {
             return Ok(());
         }
-        self.let_run_again(leaving).await;
-        if let Ok(Standing::NoneElseRuns) = out {
+        self.restart_outgoing_brick(outgoing).await;
+        if let Ok(EvictionState::LastRunning) = out {
             return Err(conflict());
         }
         Err(Refusal(format!(
             "the other replicas of volume {name} did not take over from {}: they may be missing \
              changes, or be unreachable; check 'mortar volume status {name}'",
-            leaving.spec
+            outgoing.spec
         )))
     }
 
-    /// Polls until the outgoing replica is evicted from its set's epoch (`IsOut`), or no other
-    /// replica is left to take over (`NoneElseRuns`).
-    async fn wait_out(&self, leaving: &Leaving) -> Standing {
+    /// Polls until the outgoing replica is evicted from its set's epoch (`Evicted`), or no other
+    /// replica is left to take over (`LastRunning`).
+    async fn wait_for_eviction(&self, outgoing: &OutgoingBrick) -> EvictionState {
         loop {
-            match standing(&self.registry.view(), leaving) {
-                Standing::IsNeededNoMore if self.others_have_restarted(leaving).await => {
-                    return match standing(&self.registry.view(), leaving) {
-                        Standing::IsOut => Standing::IsOut,
-                        Standing::IsNeededNoMore | Standing::NoneElseRuns => Standing::NoneElseRuns,
+            match eviction_state(&self.registry.view(), outgoing) {
+                EvictionState::Redundant if self.others_have_restarted(outgoing).await => {
+                    return match eviction_state(&self.registry.view(), outgoing) {
+                        EvictionState::Evicted => EvictionState::Evicted,
+                        EvictionState::Redundant | EvictionState::LastRunning => {
+                            EvictionState::LastRunning
+                        }
                     };
                 }
-                Standing::IsNeededNoMore => tokio::time::sleep(START_POLL).await,
+                EvictionState::Redundant => tokio::time::sleep(POLL_INTERVAL).await,
                 judged => return judged,
             }
         }
     }
 
     /// Returns whether every other in-sync replica runs in a new incarnation. If so, a concurrent
-    /// command has stopped and restarted them, and they are waiting for `leaving`.
-    async fn others_have_restarted(&self, leaving: &Leaving) -> bool {
+    /// command has stopped and restarted them, and they are waiting for `outgoing`.
+    async fn others_have_restarted(&self, outgoing: &OutgoingBrick) -> bool {
         let view = self.registry.view();
-        let epoch = set_of(&view, leaving).and_then(|set| set.epoch.as_ref());
+        let epoch = set_of(&view, outgoing).and_then(|set| set.epoch.as_ref());
         let in_sync = epoch.iter().flat_map(|epoch| &epoch.in_sync);
-        for copy in in_sync.filter(|copy| copy.brick != leaving.brick.id) {
-            let brick = leaving.volume.bricks.iter().find(|it| it.id == copy.brick);
+        for replica in in_sync.filter(|replica| replica.brick != outgoing.brick.id) {
+            let brick = outgoing
+                .volume
+                .bricks
+                .iter()
+                .find(|it| it.id == replica.brick);
             let Some(peer) = brick.and_then(|brick| view.peers.get(&brick.peer)) else {
                 return false;
             };
-            let states = self.states_of(peer, &leaving.volume.name).await;
+            let states = self.brick_states_on(peer, &outgoing.volume.name).await;
             let has_restarted = states.unwrap_or_default().iter().any(|state| {
-                state.id == copy.brick
+                state.id == replica.brick
                     && state.incarnation != 0
-                    && state.incarnation != copy.incarnation
+                    && state.incarnation != replica.incarnation
             });
             if !has_restarted {
                 return false;
@@ -412,96 +453,103 @@ impl AdminService {
         true
     }
 
-    async fn wait_ended(&self, leaving: &Leaving) {
-        let Some(peer) = &leaving.peer else { return };
+    async fn wait_for_brick_shutdown(&self, outgoing: &OutgoingBrick) {
+        let Some(peer) = &outgoing.peer else { return };
         loop {
-            let states = self.states_of(peer, &leaving.volume.name).await;
+            let states = self.brick_states_on(peer, &outgoing.volume.name).await;
             let runs = states.unwrap_or_default().iter().any(|state| {
                 let ends = reason_of(state) == CopyReason::ReasonStopping;
-                state.id == leaving.brick.id && (state.online || ends)
+                state.id == outgoing.brick.id && (state.online || ends)
             });
             if !runs {
                 return;
             }
-            tokio::time::sleep(START_POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Restarts the outgoing brick if it was running before [`AdminService::put_out`]. A failure is
+    /// Restarts the outgoing brick if it was running before [`AdminService::stop_and_evict`]. A failure is
     /// only logged: the caller's error already reports the registry problem, and `brick start` can
     /// restart the brick later.
-    pub(super) async fn let_run_again(&self, leaving: &Leaving) {
-        if leaving.brick.status() != BrickStatus::BrickUp {
+    pub(super) async fn restart_outgoing_brick(&self, outgoing: &OutgoingBrick) {
+        if outgoing.brick.status() != BrickStatus::BrickUp {
             return;
         }
         let up = BrickStatus::BrickUp;
-        let done = self.set_brick(&leaving.volume.name, leaving.brick.id, up);
+        let done = self.set_brick_status(&outgoing.volume.name, outgoing.brick.id, up);
         if let Err(refusal) = done.await {
-            tracing::info!(brick = %leaving.spec, %refusal, "cannot restart the brick after its removal failed; it remains stopped");
+            tracing::info!(brick = %outgoing.spec, %refusal, "cannot restart the brick after its removal failed; it remains stopped");
         }
     }
 
-    async fn check_folder(
+    async fn check_replacement_dir(
         &self,
-        leaving: &Leaving,
-        coming: &Coming,
+        outgoing: &OutgoingBrick,
+        incoming: &IncomingBrick,
         force: bool,
     ) -> Result<Option<Limits>, Refusal> {
-        let check = coming.request(leaving, PrepareStep::PrepareCheck, force);
-        let reply = self.prepare(&coming.peer, check).await;
+        let check = incoming.request(outgoing, PrepareStep::PrepareCheck, force);
+        let reply = self.prepare_on(&incoming.peer, check).await;
         reply
             .map(|reply| reply.limits)
-            .map_err(|refusal| coming.named(refusal))
+            .map_err(|refusal| incoming.qualify_error(refusal))
     }
 
-    async fn make_folder(
+    async fn init_replacement_dir(
         &self,
-        leaving: &Leaving,
-        coming: &Coming,
+        outgoing: &OutgoingBrick,
+        incoming: &IncomingBrick,
         force: bool,
     ) -> Result<(), Refusal> {
-        let make = coming.request(leaving, PrepareStep::PrepareMake, force);
-        match self.prepare(&coming.peer, make).await {
+        let make = incoming.request(outgoing, PrepareStep::PrepareMake, force);
+        match self.prepare_on(&incoming.peer, make).await {
             Ok(_) => Ok(()),
             // A host that timed out may still have initialized the directory.
-            Err(refusal) => Err(self.take_back(leaving, coming, coming.named(refusal)).await),
+            Err(refusal) => Err(self
+                .roll_back_replacement(outgoing, incoming, incoming.qualify_error(refusal))
+                .await),
         }
     }
 
-    async fn commit(
+    async fn commit_replacement(
         &self,
-        leaving: &Leaving,
-        coming: &Coming,
+        outgoing: &OutgoingBrick,
+        incoming: &IncomingBrick,
         limits: Option<Limits>,
         as_command: fn(ReplaceBrick) -> What,
     ) -> Result<(), ProposeError> {
-        let name = &leaving.volume.name;
+        let name = &outgoing.volume.name;
         let with = Brick {
-            id: coming.id.0,
-            peer: coming.peer.id,
-            path: coming.spec.path.clone(),
+            id: incoming.id.0,
+            peer: incoming.peer.id,
+            path: incoming.spec.path.clone(),
             status: BrickStatus::BrickUp.into(),
         };
         let command = ReplaceBrick {
             volume: name.clone(),
-            brick: leaving.brick.id,
+            brick: outgoing.brick.id,
             with: Some(with),
             limits,
         };
         self.propose(as_command(command)).await?;
-        tracing::info!(volume = name, old = %leaving.spec, new = %coming.spec, "brick replaced");
+        tracing::info!(volume = name, old = %outgoing.spec, new = %incoming.spec, "brick replaced");
         Ok(())
     }
 
     /// Releases the replacement brick's directory after a failure. Returns `refusal`, extended with
     /// the reason if the release fails too.
-    async fn take_back(&self, leaving: &Leaving, coming: &Coming, refusal: Refusal) -> Refusal {
-        let undo = coming.request(leaving, PrepareStep::PrepareUndo, false);
-        match self.prepare(&coming.peer, undo).await {
+    async fn roll_back_replacement(
+        &self,
+        outgoing: &OutgoingBrick,
+        incoming: &IncomingBrick,
+        refusal: Refusal,
+    ) -> Refusal {
+        let undo = incoming.request(outgoing, PrepareStep::PrepareUndo, false);
+        match self.prepare_on(&incoming.peer, undo).await {
             Ok(_) => refusal,
             Err(why) => Refusal(format!(
                 "{refusal}; brick directory {} could not be released: {why}",
-                coming.spec
+                incoming.spec
             )),
         }
     }
@@ -509,29 +557,31 @@ impl AdminService {
     /// Releases the outgoing brick's directory by removing its `.mortar` metadata; user files are
     /// kept. Retries while the brick is still shutting down. With `force`, the metadata may also
     /// belong to another brick of the volume, as in a copied directory.
-    pub(super) async fn give_folder_back(
+    pub(super) async fn release_outgoing_dir(
         &self,
-        leaving: &Leaving,
+        outgoing: &OutgoingBrick,
         force: bool,
     ) -> Result<(), Refusal> {
-        let Some(peer) = &leaving.peer else {
+        let Some(peer) = &outgoing.peer else {
             return Ok(());
         };
         let request = PrepareBrickRequest {
-            volume: leaving.volume.name.clone(),
-            volume_id: leaving.id.0.to_vec(),
-            brick: leaving.brick.id,
-            path: leaving.brick.path.clone(),
+            volume: outgoing.volume.name.clone(),
+            volume_id: outgoing.id.0.to_vec(),
+            brick: outgoing.brick.id,
+            path: outgoing.brick.path.clone(),
             force,
             step: PrepareStep::PrepareUndo.into(),
-            set: leaving.volume.set_of(leaving.brick.id),
+            set: outgoing.volume.set_of(outgoing.brick.id),
             ..PrepareBrickRequest::default()
         };
         let began = tokio::time::Instant::now();
         loop {
-            match self.prepare(peer, request.clone()).await {
-                Err(_) if began.elapsed() < FOLDER_WAIT_MAX && self.is_connected(peer).await => {
-                    tokio::time::sleep(START_POLL).await;
+            match self.prepare_on(peer, request.clone()).await {
+                Err(_)
+                    if began.elapsed() < BRICK_CLOSE_WAIT_MAX && self.is_connected(peer).await =>
+                {
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 done => return done.map(drop),
             }
@@ -539,10 +589,10 @@ impl AdminService {
     }
 }
 
-impl Leaving {
+impl OutgoingBrick {
     /// Returns whether moving this brick to a different `host` would put two replicas of its set on
     /// that host.
-    fn adds_copy_to(&self, host: &Peer) -> bool {
+    fn would_share_host(&self, host: &Peer) -> bool {
         let set = self.volume.set_of(self.brick.id);
         let mut others = self.volume.bricks.iter();
         let is_there = |it: &Brick| {
@@ -553,7 +603,7 @@ impl Leaving {
 
     /// Returns the warning for a removed brick whose `.mortar` directory could not be deleted
     /// because of `why`.
-    pub fn kept(&self, why: &Refusal) -> String {
+    pub fn release_failed_message(&self, why: &Refusal) -> String {
         format!(
             "{} is no longer part of the volume, but its .mortar directory could not be removed: \
              {why}",
@@ -562,33 +612,38 @@ impl Leaving {
     }
 }
 
-impl Coming {
-    fn request(&self, leaving: &Leaving, step: PrepareStep, force: bool) -> PrepareBrickRequest {
+impl IncomingBrick {
+    fn request(
+        &self,
+        outgoing: &OutgoingBrick,
+        step: PrepareStep,
+        force: bool,
+    ) -> PrepareBrickRequest {
         PrepareBrickRequest {
-            volume: leaving.volume.name.clone(),
-            volume_id: leaving.id.0.to_vec(),
+            volume: outgoing.volume.name.clone(),
+            volume_id: outgoing.id.0.to_vec(),
             brick: self.id.0,
             path: self.spec.path.clone(),
             force,
             step: step.into(),
-            set: leaving.volume.set_of(leaving.brick.id),
+            set: outgoing.volume.set_of(outgoing.brick.id),
             ..PrepareBrickRequest::default()
         }
     }
 
-    fn named(&self, refusal: Refusal) -> Refusal {
-        self.spec.named_in(&refusal)
+    fn qualify_error(&self, refusal: Refusal) -> Refusal {
+        self.spec.qualify_error(&refusal)
     }
 }
 
-fn is_same(leaving: &Leaving, coming: &Coming) -> bool {
-    leaving.brick.peer == coming.peer.id && leaving.brick.path == coming.spec.path
+fn is_same(outgoing: &OutgoingBrick, incoming: &IncomingBrick) -> bool {
+    outgoing.brick.peer == incoming.peer.id && outgoing.brick.path == incoming.spec.path
 }
 
-fn set_of<'a>(view: &'a View, leaving: &Leaving) -> Option<&'a ReplicaSet> {
-    let volume = view.volumes.get(&leaving.volume.name)?;
+fn set_of<'a>(view: &'a View, outgoing: &OutgoingBrick) -> Option<&'a ReplicaSet> {
+    let volume = view.volumes.get(&outgoing.volume.name)?;
     volume
         .sets
         .iter()
-        .find(|set| set.bricks.contains(&leaving.brick.id))
+        .find(|set| set.bricks.contains(&outgoing.brick.id))
 }

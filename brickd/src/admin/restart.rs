@@ -6,14 +6,14 @@
 use mortar_proto::control::BrickState;
 use mortar_proto::registry::{Brick, BrickStatus, Volume, VolumeStatus};
 
-use super::replace::FOLDER_WAIT_MAX;
-use super::volumes::START_POLL;
+use super::replace::BRICK_CLOSE_WAIT_MAX;
+use super::volumes::POLL_INTERVAL;
 use super::{AdminService, Refusal};
 
 impl AdminService {
     /// Restarts the bricks of `volume` that shut themselves down after a disk failure, or just the
     /// brick with id `only`. Returns the number of bricks restarted.
-    pub(super) async fn restart_closed(
+    pub(super) async fn restart_failed_bricks(
         &self,
         volume: &Volume,
         only: Option<u64>,
@@ -23,39 +23,39 @@ impl AdminService {
         }
         let view = self.registry.view();
         let states = self.brick_states(&view, &volume.name).await;
-        let meant = |brick: &&Brick| only.is_none_or(|only| brick.id == only);
-        let closed = |brick: &&Brick| states.get(&brick.id).is_some_and(is_closed);
+        let selected = |brick: &&Brick| only.is_none_or(|only| brick.id == only);
+        let failed = |brick: &&Brick| states.get(&brick.id).is_some_and(has_failed);
         let mut restarted = 0;
-        for brick in volume.bricks.iter().filter(meant).filter(closed) {
+        for brick in volume.bricks.iter().filter(selected).filter(failed) {
             if brick.status() != BrickStatus::BrickUp {
                 continue;
             }
-            self.set_brick(&volume.name, brick.id, BrickStatus::BrickDown)
+            self.set_brick_status(&volume.name, brick.id, BrickStatus::BrickDown)
                 .await?;
             // A brick that does not stop in time is started as soon as it has stopped.
-            let ended = self.wait_until_closed_brick_ends(volume, brick);
-            let _ = tokio::time::timeout(FOLDER_WAIT_MAX, ended).await;
-            self.set_brick(&volume.name, brick.id, BrickStatus::BrickUp)
+            let ended = self.wait_for_failed_brick_to_stop(volume, brick);
+            let _ = tokio::time::timeout(BRICK_CLOSE_WAIT_MAX, ended).await;
+            self.set_brick_status(&volume.name, brick.id, BrickStatus::BrickUp)
                 .await?;
             restarted += 1;
         }
         Ok(restarted)
     }
 
-    async fn wait_until_closed_brick_ends(&self, volume: &Volume, brick: &Brick) {
+    async fn wait_for_failed_brick_to_stop(&self, volume: &Volume, brick: &Brick) {
         loop {
             let view = self.registry.view();
             let states = self.brick_states(&view, &volume.name).await;
-            if !states.get(&brick.id).is_some_and(is_closed) {
+            if !states.get(&brick.id).is_some_and(has_failed) {
                 return;
             }
-            tokio::time::sleep(START_POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Returns whether a brick has shut itself down after a disk failure: brickd still has it open, but
 /// it is offline.
-fn is_closed(state: &BrickState) -> bool {
+fn has_failed(state: &BrickState) -> bool {
     !state.online && state.incarnation != 0
 }

@@ -22,8 +22,10 @@ const DRAIN_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// Another brickd is listening on the socket.
-    #[error("admin socket {0} is in use by another brickd: stop that one, or use a different --socket")]
-    Taken(PathBuf),
+    #[error(
+        "admin socket {0} is in use by another brickd: stop that one, or use a different --socket"
+    )]
+    InUse(PathBuf),
     /// The path exists and is not a socket.
     #[error("{0} exists and is not a socket: move it away, or use a different --socket")]
     NotSocket(PathBuf),
@@ -54,21 +56,21 @@ pub async fn serve_socket(
     remove_stale(path)?;
     let listener = UnixListener::from_std(listen(path).map_err(failed)?).map_err(failed)?;
     tracing::info!(socket = %path.display(), "admin socket open");
-    let (told, mut tell) = tokio::sync::watch::channel(());
+    let (stop_sender, mut stop_receiver) = tokio::sync::watch::channel(());
     let serving = Server::builder()
         .add_routes(services)
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), async move {
             shutdown.await;
-            drop(told);
+            drop(stop_sender);
         });
-    let too_long = async {
+    let drain_timeout = async {
         // Ends when the sender is dropped, which signals shutdown.
-        while tell.changed().await.is_ok() {}
+        while stop_receiver.changed().await.is_ok() {}
         tokio::time::sleep(DRAIN_MAX).await;
     };
     let ended = tokio::select! {
         ended = serving => ended.map_err(|error| failed(io::Error::other(error))),
-        () = too_long => Ok(()),
+        () = drain_timeout => Ok(()),
     };
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
@@ -97,7 +99,7 @@ fn remove_stale(path: &Path) -> Result<(), ServeError> {
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(failed(error)),
-        Ok(_) => Err(ServeError::Taken(path.to_owned())),
+        Ok(_) => Err(ServeError::InUse(path.to_owned())),
     }
 }
 

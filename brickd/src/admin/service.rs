@@ -11,144 +11,150 @@ use mortar_proto::control::{
 use mortar_proto::registry::{BrickStatus, View};
 use tonic::{Request, Response, Status};
 
-use super::{AdminService, REGISTRY_ANSWER_MAX, Refusal};
+use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Admin for AdminService {
-    type VolumeCheckStream = super::check::Told;
+    type VolumeCheckStream = super::check::CheckReplyStream;
 
-    async fn peer_probe(&self, request: Request<PeerName>) -> Answer<Done> {
+    async fn peer_probe(&self, request: Request<PeerName>) -> RpcResult<Done> {
         let host = request.into_inner().host;
-        self.to_the_end(|admin| async move { admin.probe(&host).await })
+        self.run_to_completion(|admin| async move { admin.probe(&host).await })
             .await
     }
 
-    async fn peer_detach(&self, request: Request<PeerDetachRequest>) -> Answer<Done> {
+    async fn peer_detach(&self, request: Request<PeerDetachRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.detach(request).await })
+        self.run_to_completion(|admin| async move { admin.detach(request).await })
             .await
     }
 
-    async fn peer_status(&self, _: Request<Empty>) -> Answer<PeerStatusReply> {
+    async fn peer_status(&self, _: Request<Empty>) -> RpcResult<PeerStatusReply> {
         Ok(Response::new(AdminService::peer_status(self).await))
     }
 
-    async fn pool_admin_allow(&self, request: Request<PoolAdminAllowRequest>) -> Answer<Done> {
+    async fn pool_admin_allow(&self, request: Request<PoolAdminAllowRequest>) -> RpcResult<Done> {
         let hosts = request.into_inner().hosts;
-        self.to_the_end(|admin| async move { admin.allow_administrators(hosts).await })
+        self.run_to_completion(|admin| async move { admin.allow_administrators(hosts).await })
             .await
     }
 
-    async fn volume_create(&self, request: Request<VolumeCreateRequest>) -> Answer<Done> {
+    async fn volume_create(&self, request: Request<VolumeCreateRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.create_volume(request).await })
+        self.run_to_completion(|admin| async move { admin.create_volume(request).await })
             .await
     }
 
-    async fn volume_start(&self, request: Request<VolumeStartRequest>) -> Answer<Done> {
+    async fn volume_start(&self, request: Request<VolumeStartRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.start_volume(request).await })
+        self.run_to_completion(|admin| async move { admin.start_volume(request).await })
             .await
     }
 
-    async fn volume_stop(&self, request: Request<VolumeName>) -> Answer<Done> {
+    async fn volume_stop(&self, request: Request<VolumeName>) -> RpcResult<Done> {
         let name = request.into_inner().volume;
-        self.to_the_end(|admin| async move { admin.stop_volume(&name).await })
+        self.run_to_completion(|admin| async move { admin.stop_volume(&name).await })
             .await
     }
 
-    async fn volume_delete(&self, request: Request<VolumeName>) -> Answer<Done> {
+    async fn volume_delete(&self, request: Request<VolumeName>) -> RpcResult<Done> {
         let name = request.into_inner().volume;
-        self.to_the_end(|admin| async move { admin.delete_volume(&name).await })
+        self.run_to_completion(|admin| async move { admin.delete_volume(&name).await })
             .await
     }
 
-    async fn volume_set(&self, request: Request<VolumeSetRequest>) -> Answer<Done> {
+    async fn volume_set(&self, request: Request<VolumeSetRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.set_options(request).await })
+        self.run_to_completion(|admin| async move { admin.set_options(request).await })
             .await
     }
 
-    async fn volume_reset(&self, request: Request<VolumeResetRequest>) -> Answer<Done> {
+    async fn volume_reset(&self, request: Request<VolumeResetRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.reset_options(request).await })
+        self.run_to_completion(|admin| async move { admin.reset_options(request).await })
             .await
     }
 
     async fn volume_replace_brick(
         &self,
         request: Request<VolumeReplaceBrickRequest>,
-    ) -> Answer<Done> {
+    ) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.replace_brick(request).await })
+        self.run_to_completion(|admin| async move { admin.replace_brick(request).await })
             .await
     }
 
-    async fn volume_reset_brick(&self, request: Request<VolumeResetBrickRequest>) -> Answer<Done> {
+    async fn volume_reset_brick(
+        &self,
+        request: Request<VolumeResetBrickRequest>,
+    ) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.reset_brick(request).await })
+        self.run_to_completion(|admin| async move { admin.reset_brick(request).await })
             .await
     }
 
-    async fn volume_add_brick(&self, request: Request<VolumeAddBrickRequest>) -> Answer<Done> {
+    async fn volume_add_brick(&self, request: Request<VolumeAddBrickRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.add_brick(request).await })
+        self.run_to_completion(|admin| async move { admin.add_brick(request).await })
             .await
     }
 
     async fn volume_remove_brick(
         &self,
         request: Request<VolumeRemoveBrickRequest>,
-    ) -> Answer<Done> {
+    ) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.remove_brick(request).await })
+        self.run_to_completion(|admin| async move { admin.remove_brick(request).await })
             .await
     }
 
-    async fn volume_rebalance(&self, request: Request<VolumeRebalanceRequest>) -> Answer<Done> {
+    async fn volume_rebalance(&self, request: Request<VolumeRebalanceRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.to_the_end(|admin| async move { admin.rebalance(request).await })
+        self.run_to_completion(|admin| async move { admin.rebalance(request).await })
             .await
     }
 
-    async fn get_view(&self, _: Request<Empty>) -> Answer<View> {
+    async fn get_view(&self, _: Request<Empty>) -> RpcResult<View> {
         Ok(Response::new(self.registry.view().as_ref().clone()))
     }
 
-    async fn volume_status(&self, request: Request<VolumeName>) -> Answer<VolumeStatusReply> {
+    async fn volume_status(&self, request: Request<VolumeName>) -> RpcResult<VolumeStatusReply> {
         Ok(Response::new(
             AdminService::volume_status(self, &request.into_inner().volume).await,
         ))
     }
 
-    async fn volume_heal(&self, request: Request<VolumeHealRequest>) -> Answer<VolumeHealReply> {
+    async fn volume_heal(&self, request: Request<VolumeHealRequest>) -> RpcResult<VolumeHealReply> {
         Ok(Response::new(self.heal_volume(request.into_inner()).await))
     }
 
-    async fn volume_check(&self, request: Request<VolumeName>) -> Answer<Self::VolumeCheckStream> {
+    async fn volume_check(
+        &self,
+        request: Request<VolumeName>,
+    ) -> RpcResult<Self::VolumeCheckStream> {
         Ok(Response::new(
             self.check_volume(request.into_inner().volume),
         ))
     }
 
-    async fn brick_stop(&self, request: Request<BrickName>) -> Answer<Done> {
+    async fn brick_stop(&self, request: Request<BrickName>) -> RpcResult<Done> {
         let brick = request.into_inner().brick;
         let down = BrickStatus::BrickDown;
-        self.to_the_end(|admin| async move { admin.move_brick(&brick, down).await })
+        self.run_to_completion(|admin| async move { admin.start_or_stop_brick(&brick, down).await })
             .await
     }
 
-    async fn brick_start(&self, request: Request<BrickName>) -> Answer<Done> {
+    async fn brick_start(&self, request: Request<BrickName>) -> RpcResult<Done> {
         let brick = request.into_inner().brick;
         let up = BrickStatus::BrickUp;
-        self.to_the_end(|admin| async move { admin.move_brick(&brick, up).await })
+        self.run_to_completion(|admin| async move { admin.start_or_stop_brick(&brick, up).await })
             .await
     }
 
-    async fn registry_status(&self, _: Request<Empty>) -> Answer<RegistryStatusReply> {
-        match tokio::time::timeout(REGISTRY_ANSWER_MAX, self.registry.status()).await {
+    async fn registry_status(&self, _: Request<Empty>) -> RpcResult<RegistryStatusReply> {
+        match tokio::time::timeout(REGISTRY_TIMEOUT, self.registry.status()).await {
             Ok(reply) => Ok(Response::new(reply)),
             Err(_) => Err(Status::deadline_exceeded(
                 "the registry on this host does not respond",
@@ -156,19 +162,19 @@ impl Admin for AdminService {
         }
     }
 
-    async fn registry_restore(&self, request: Request<View>) -> Answer<Done> {
+    async fn registry_restore(&self, request: Request<View>) -> RpcResult<Done> {
         let view = request.into_inner();
-        self.to_the_end(|admin| async move { admin.restore(view).await })
+        self.run_to_completion(|admin| async move { admin.restore(view).await })
             .await
     }
 
-    async fn doctor(&self, _: Request<Empty>) -> Answer<DoctorReply> {
+    async fn doctor(&self, _: Request<Empty>) -> RpcResult<DoctorReply> {
         Ok(Response::new(AdminService::doctor(self).await))
     }
 
-    async fn registry_recover(&self, request: Request<RegistryRecoverRequest>) -> Answer<Done> {
+    async fn registry_recover(&self, request: Request<RegistryRecoverRequest>) -> RpcResult<Done> {
         let force = request.into_inner().force;
-        self.to_the_end(|admin| async move { admin.recover(force).await })
+        self.run_to_completion(|admin| async move { admin.recover(force).await })
             .await
     }
 }
@@ -203,7 +209,7 @@ impl AdminService {
 
     /// Runs a mutating admin command on a separate task and converts its result to a `Done` reply.
     /// An interrupted CLI cancels its RPC, but the command must still complete or roll back.
-    async fn to_the_end<F>(&self, change: impl FnOnce(AdminService) -> F) -> Answer<Done>
+    async fn run_to_completion<F>(&self, change: impl FnOnce(AdminService) -> F) -> RpcResult<Done>
     where
         F: Future<Output = Result<String, Refusal>> + Send + 'static,
     {
@@ -216,7 +222,9 @@ impl AdminService {
                 failed: true,
                 message,
             })),
-            Err(error) => Err(Status::internal(format!("the admin command terminated unexpectedly: {error}"))),
+            Err(error) => Err(Status::internal(format!(
+                "the admin command terminated unexpectedly: {error}"
+            ))),
         }
     }
 }

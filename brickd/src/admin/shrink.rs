@@ -18,14 +18,14 @@ use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, BrickStatus, Limits, MoveSet, ReplicaSet, View, Volume};
 
 use super::bricks::{self, BrickSpec};
-use super::copies::check_settled;
-use super::making::{Making, Planned};
-use super::replace::Leaving;
+use super::provisioning::{PlannedBrick, Provisioning};
+use super::replace::OutgoingBrick;
+use super::replica_count::check_no_set_moving;
 use super::{AdminService, Refusal};
 
 /// A planned replica, and the existing brick whose disk it will share.
-pub(super) struct Place<'a> {
-    pub planned: Planned,
+pub(super) struct MoveTarget<'a> {
+    pub planned: PlannedBrick,
     pub beside: &'a Brick,
 }
 
@@ -45,9 +45,9 @@ impl AdminService {
         let specs = bricks::parse(&request.bricks)?;
         let named = specs
             .iter()
-            .map(|spec| self.leaving(&volume.name, &spec.to_string()))
-            .collect::<Result<Vec<Leaving>, Refusal>>()?;
-        let set = self.set_of(&volume, &named)?;
+            .map(|spec| self.outgoing_brick(&volume.name, &spec.to_string()))
+            .collect::<Result<Vec<OutgoingBrick>, Refusal>>()?;
+        let set = self.set_with_exactly(&volume, &named)?;
         match request.step() {
             RemoveBrickStep::RemoveStart => self.start_move(&volume, set).await,
             RemoveBrickStep::RemoveStop => self.stop_move(&volume, set).await,
@@ -58,17 +58,17 @@ impl AdminService {
 
     /// Returns the replica set that consists of exactly the `named` bricks, not counting the new
     /// replicas of a move in progress. Fails if there is no such set.
-    pub(super) fn set_of<'a>(
+    pub(super) fn set_with_exactly<'a>(
         &self,
         volume: &'a Volume,
-        named: &[Leaving],
+        named: &[OutgoingBrick],
     ) -> Result<&'a ReplicaSet, Refusal> {
         let ids: BTreeSet<u64> = named.iter().map(|one| one.brick.id).collect();
         let mut sets = volume.sets.iter();
         let set = sets
             .find(|set| set.bricks.iter().any(|id| ids.contains(id)))
             .ok_or_else(|| Refusal::new("the given bricks do not belong to any replica set"))?;
-        let (own, _) = volume.old_and_new(set);
+        let (own, _) = volume.old_and_new_bricks(set);
         if own.iter().copied().collect::<BTreeSet<u64>>() == ids {
             return Ok(set);
         }
@@ -77,7 +77,7 @@ impl AdminService {
              of: {}",
             set.index,
             volume.name,
-            self.names_of(volume, own).join(" ")
+            self.brick_names(volume, own).join(" ")
         )))
     }
 
@@ -89,7 +89,7 @@ impl AdminService {
                  replace-brick' to move a single brick"
             )));
         }
-        let (_, new) = volume.old_and_new(set);
+        let (_, new) = volume.old_and_new_bricks(set);
         if !new.is_empty() {
             return Err(Refusal(format!(
                 "replica set {index} of volume {name} is already being moved: 'status' shows the \
@@ -97,7 +97,7 @@ impl AdminService {
             )));
         }
         // Two concurrent moves could count on the same free space.
-        check_settled(volume)?;
+        check_no_set_moving(volume)?;
         let view = self.registry.view();
         if volume.replica > 1 && view.peers.len() == 2 {
             return Err(Refusal::new(
@@ -107,76 +107,92 @@ impl AdminService {
             ));
         }
         let states = self.brick_states(&view, name).await;
-        let places = places(&view, volume, set, &states)?;
+        let targets = choose_move_targets(&view, volume, set, &states)?;
         let freed = disks_of(set, &states);
-        let stays = places.iter().any(|place| {
-            let beside = states.get(&place.beside.id);
+        let stays = targets.iter().any(|target| {
+            let beside = states.get(&target.beside.id);
             beside.is_some_and(|brick| freed.contains(&disk_of(brick)))
         });
-        let mut making = Making::for_volume(volume, Vec::new(), true)?;
+        let mut provisioning = Provisioning::for_volume(volume, Vec::new(), true)?;
         let mut limits = Limits::default();
-        for Place { planned, beside } in places {
-            limits = limits.of_both(self.check_place(volume, &making, &planned, beside).await?);
-            making.planned.push(planned);
+        for MoveTarget { planned, beside } in targets {
+            limits = limits.intersect(
+                self.check_move_target(volume, &provisioning, &planned, beside)
+                    .await?,
+            );
+            provisioning.planned.push(planned);
         }
         let command = MoveSet {
             volume: name.clone(),
             set: index,
-            add: making.planned.iter().map(Planned::brick).collect(),
+            add: provisioning
+                .planned
+                .iter()
+                .map(PlannedBrick::brick)
+                .collect(),
             remove: Vec::new(),
             limits: Some(limits),
         };
-        self.take_in(&making, What::MoveSet(command)).await?;
-        let new: Vec<String> = making
+        self.provision_bricks(&provisioning, What::MoveSet(command))
+            .await?;
+        let new: Vec<String> = provisioning
             .planned
             .iter()
             .map(|it| it.spec.to_string())
             .collect();
         tracing::info!(volume = name, set = index, to = ?new, "remove-brick started: moving the replica set to new bricks");
-        let mut words = format!(
+        let mut message = format!(
             "replica set {index} is being moved to {}. 'status' shows the progress; when the \
              move is complete, 'commit' releases the old bricks.",
             new.join(" and ")
         );
         if stays {
-            words.push_str(
+            message.push_str(
                 "\nThis move will not free a disk, because the volume has no bricks on other \
                  disks. To free one, run 'stop', add bricks on other disks with 'mortar volume \
                  add-brick', and start again.",
             );
         }
-        Ok(words)
+        Ok(message)
     }
 
     /// Checks that the `planned` replica can be created on the disk of the brick `beside`, and that
     /// its replica set's data fits there. Returns that file system's limits.
-    async fn check_place(
+    async fn check_move_target(
         &self,
         volume: &Volume,
-        making: &Making,
-        planned: &Planned,
+        provisioning: &Provisioning,
+        planned: &PlannedBrick,
         beside: &Brick,
     ) -> Result<Limits, Refusal> {
-        let request = making.request(planned, PrepareStep::PrepareCheck);
-        let limits = self.check_beside(request.clone(), planned, beside).await?;
-        let who = || format!("{} is too small for replica set {}", planned.spec, planned.set);
-        self.check_room(volume, &planned.peer, request, who).await?;
+        let request = provisioning.request(planned, PrepareStep::PrepareCheck);
+        let limits = self
+            .check_sibling_dir(request.clone(), planned, beside)
+            .await?;
+        let error_prefix = || {
+            format!(
+                "{} is too small for replica set {}",
+                planned.spec, planned.set
+            )
+        };
+        self.check_capacity(volume, &planned.peer, request, error_prefix)
+            .await?;
         Ok(limits)
     }
 
     /// Checks that the `planned` brick can be created on the same disk as the existing brick
     /// `beside`. Returns that file system's limits.
-    pub(super) async fn check_beside(
+    pub(super) async fn check_sibling_dir(
         &self,
         request: PrepareBrickRequest,
-        planned: &Planned,
+        planned: &PlannedBrick,
         beside: &Brick,
     ) -> Result<Limits, Refusal> {
         let check = PrepareBrickRequest {
             beside: beside.path.clone(),
             ..request
         };
-        let checked = self.prepare(&planned.peer, check).await;
+        let checked = self.prepare_on(&planned.peer, check).await;
         let checked = checked.map_err(|why| {
             Refusal(format!(
                 "cannot create another brick next to {}:{}: {why}. Add bricks in subdirectories \
@@ -189,13 +205,14 @@ impl AdminService {
     }
 
     async fn stop_move(&self, volume: &Volume, set: &ReplicaSet) -> Result<String, Refusal> {
-        let new = self.new_copies(volume, set)?;
-        self.check_old_copies(volume, set).await?;
-        let coming = new
+        let new = self.move_target_names(volume, set)?;
+        self.check_old_replicas_in_sync(volume, set).await?;
+        let new_bricks = new
             .iter()
-            .map(|name| self.leaving(&volume.name, name))
-            .collect::<Result<Vec<Leaving>, Refusal>>()?;
-        self.take_copies_out(volume, set, &coming).await?;
+            .map(|name| self.outgoing_brick(&volume.name, name))
+            .collect::<Result<Vec<OutgoingBrick>, Refusal>>()?;
+        self.remove_replicas_from_set(volume, set, &new_bricks)
+            .await?;
         Ok(format!(
             "the move of replica set {} is cancelled. The data copied so far remains in {} and \
              can be deleted.",
@@ -206,14 +223,18 @@ impl AdminService {
 
     /// Restarts any old bricks of a moving replica set that an interrupted commit has stopped, and
     /// fails unless all old bricks are in sync. Required before `stop` removes the new replicas.
-    async fn check_old_copies(&self, volume: &Volume, set: &ReplicaSet) -> Result<(), Refusal> {
-        let (old, _) = volume.old_and_new(set);
+    async fn check_old_replicas_in_sync(
+        &self,
+        volume: &Volume,
+        set: &ReplicaSet,
+    ) -> Result<(), Refusal> {
+        let (old, _) = volume.old_and_new_bricks(set);
         let old = volume.bricks.iter().filter(|brick| old.contains(&brick.id));
         for brick in old
             .clone()
             .filter(|it| it.status() == BrickStatus::BrickDown)
         {
-            self.set_brick(&volume.name, brick.id, BrickStatus::BrickUp)
+            self.set_brick_status(&volume.name, brick.id, BrickStatus::BrickUp)
                 .await?;
         }
         let missing: Vec<u64> = old
@@ -225,7 +246,7 @@ impl AdminService {
             false => Err(Refusal(format!(
                 "{} is out of sync and being healed: run 'stop' again when 'mortar volume heal \
                  {} info' lists nothing, or run 'commit'",
-                self.names_of(volume, &missing).join(" and "),
+                self.brick_names(volume, &missing).join(" and "),
                 volume.name
             ))),
         }
@@ -235,29 +256,29 @@ impl AdminService {
         &self,
         volume: &Volume,
         set: &ReplicaSet,
-        leaving: &[Leaving],
+        outgoing: &[OutgoingBrick],
     ) -> Result<String, Refusal> {
-        self.new_copies(volume, set)?;
-        let (_, new) = volume.old_and_new(set);
-        let lacks = |id: &u64| !set.is_in_sync(*id);
-        let missing: Vec<u64> = new.iter().copied().filter(lacks).collect();
+        self.move_target_names(volume, set)?;
+        let (_, new) = volume.old_and_new_bricks(set);
+        let is_out_of_sync = |id: &u64| !set.is_in_sync(*id);
+        let missing: Vec<u64> = new.iter().copied().filter(is_out_of_sync).collect();
         if !missing.is_empty() {
             return Err(Refusal(format!(
                 "the data has not been fully copied to {} yet: 'status' shows the progress",
-                self.names_of(volume, &missing).join(" and ")
+                self.brick_names(volume, &missing).join(" and ")
             )));
         }
         self.check_undamaged(volume, set).await?;
-        let left = self.take_copies_out(volume, set, leaving).await?;
-        let freed: Vec<String> = leaving.iter().map(|it| it.spec.to_string()).collect();
+        let left = self.remove_replicas_from_set(volume, set, outgoing).await?;
+        let freed: Vec<String> = outgoing.iter().map(|it| it.spec.to_string()).collect();
         let are = if freed.len() == 1 { "is" } else { "are" };
-        let words = format!(
+        let message = format!(
             "{} {are} no longer in use. The old data has not been deleted.",
             freed.join(" and ")
         );
         Ok(match left.is_empty() {
-            true => words,
-            false => format!("{words} {left}"),
+            true => message,
+            false => format!("{message} {left}"),
         })
     }
 
@@ -283,15 +304,15 @@ impl AdminService {
         }
     }
 
-    async fn take_copies_out(
+    async fn remove_replicas_from_set(
         &self,
         volume: &Volume,
         set: &ReplicaSet,
-        leaving: &[Leaving],
+        outgoing: &[OutgoingBrick],
     ) -> Result<String, Refusal> {
-        let ids: Vec<u64> = leaving.iter().map(|it| it.brick.id).collect();
-        for one in leaving {
-            self.check_not_needed(one, &ids).await?;
+        let ids: Vec<u64> = outgoing.iter().map(|it| it.brick.id).collect();
+        for one in outgoing {
+            self.check_safe_to_remove(one, &ids).await?;
         }
         let command = MoveSet {
             volume: volume.name.clone(),
@@ -300,25 +321,27 @@ impl AdminService {
             remove: ids,
             limits: None,
         };
-        let left = self.take_out(leaving, What::MoveSet(command)).await?;
-        let names: Vec<String> = leaving.iter().map(|it| it.spec.to_string()).collect();
+        let left = self
+            .stop_and_remove_bricks(outgoing, What::MoveSet(command))
+            .await?;
+        let names: Vec<String> = outgoing.iter().map(|it| it.spec.to_string()).collect();
         tracing::info!(volume = volume.name, set = set.index, bricks = ?names, "remove-brick: replicas removed from the replica set");
         Ok(left)
     }
 
     /// Returns the `HOST:/PATH` of each brick that `set` is being moved to. Fails if no move is in
     /// progress.
-    fn new_copies(&self, volume: &Volume, set: &ReplicaSet) -> Result<Vec<String>, Refusal> {
-        match volume.old_and_new(set) {
+    fn move_target_names(&self, volume: &Volume, set: &ReplicaSet) -> Result<Vec<String>, Refusal> {
+        match volume.old_and_new_bricks(set) {
             (_, []) => Err(Refusal(format!(
                 "replica set {} of volume {} is not being moved: run 'start' first",
                 set.index, volume.name
             ))),
-            (_, new) => Ok(self.names_of(volume, new)),
+            (_, new) => Ok(self.brick_names(volume, new)),
         }
     }
 
-    fn names_of(&self, volume: &Volume, ids: &[u64]) -> Vec<String> {
+    fn brick_names(&self, volume: &Volume, ids: &[u64]) -> Vec<String> {
         let view = self.registry.view();
         let named = volume.bricks.iter().filter(|brick| ids.contains(&brick.id));
         let name = |brick: &Brick| {
@@ -331,12 +354,12 @@ impl AdminService {
 
 /// Chooses the locations of the new replicas of `set`: next to the online bricks of other sets that
 /// have the most free space, on distinct hosts if possible.
-pub(super) fn places<'a>(
+pub(super) fn choose_move_targets<'a>(
     view: &View,
     volume: &'a Volume,
     set: &ReplicaSet,
     states: &HashMap<u64, BrickState>,
-) -> Result<Vec<Place<'a>>, Refusal> {
+) -> Result<Vec<MoveTarget<'a>>, Refusal> {
     let freed = disks_of(set, states);
     let others = volume
         .bricks
@@ -353,10 +376,10 @@ pub(super) fn places<'a>(
         .into_iter()
         .partition(|(brick, _)| hosts.insert(brick.peer));
     let replica = volume.replica.max(1) as usize;
-    check_hosts(view, volume, set, &hosts)?;
+    check_host_spread(view, volume, set, &hosts)?;
     let disks: BTreeSet<_> = first.iter().map(|(_, state)| disk_of(state)).collect();
     second.sort_by_key(|(_, state)| disks.contains(&disk_of(state)));
-    let places: Vec<Place<'_>> = first
+    let targets: Vec<MoveTarget<'_>> = first
         .into_iter()
         .chain(second)
         .take(replica)
@@ -365,36 +388,36 @@ pub(super) fn places<'a>(
             let id = BrickId::random();
             let spec = BrickSpec {
                 host: peer.host.clone(),
-                path: path_beside(&beside.path, set.index, id),
+                path: sibling_path(&beside.path, set.index, id),
             };
-            let planned = Planned {
+            let planned = PlannedBrick {
                 peer,
                 spec,
                 id,
                 set: set.index,
             };
-            Some(Place { planned, beside })
+            Some(MoveTarget { planned, beside })
         })
         .collect();
-    match places.len() == replica {
-        true => Ok(places),
+    match targets.len() == replica {
+        true => Ok(targets),
         false => Err(Refusal(format!(
             "moving replica set {} needs the disks of {replica} bricks of other sets, but only \
              {} are online: check 'mortar volume status {}'",
             set.index,
-            places.len(),
+            targets.len(),
             volume.name
         ))),
     }
 }
 
 /// Fails if offline hosts would cause the moved replica set to span fewer hosts than it does now.
-/// `answer` holds the ids of the peers with an online brick of another set.
-fn check_hosts(
+/// `online_peers` holds the ids of the peers with an online brick of another set.
+fn check_host_spread(
     view: &View,
     volume: &Volume,
     set: &ReplicaSet,
-    answer: &BTreeSet<u64>,
+    online_peers: &BTreeSet<u64>,
 ) -> Result<(), Refusal> {
     let hosts_of = |is_own: bool| -> BTreeSet<u64> {
         let bricks = volume.bricks.iter();
@@ -402,18 +425,18 @@ fn check_hosts(
         bricks.map(|brick| brick.peer).collect()
     };
     let (now, others) = (hosts_of(true), hosts_of(false));
-    if answer.len() >= now.len().min(others.len()) {
+    if online_peers.len() >= now.len().min(others.len()) {
         return Ok(());
     }
-    let silent = others.difference(answer);
-    let silent: Vec<&str> = silent
+    let offline = others.difference(online_peers);
+    let offline: Vec<&str> = offline
         .map(|peer| view.peers.get(peer).map_or("?", |peer| &peer.host))
         .collect();
     Err(Refusal(format!(
         "the replicas of set {} would be on fewer hosts than now, because no brick on {} is \
          online: check 'mortar volume status {}'",
         set.index,
-        silent.join(" and "),
+        offline.join(" and "),
         volume.name
     )))
 }
@@ -432,14 +455,14 @@ fn disk_of(brick: &BrickState) -> (String, String) {
 /// Returns the directory for a new replica next to the brick at `path`: `PATH.set<set>-<4 hex
 /// digits of id>`. An existing suffix of that form is replaced, so that paths do not grow with each
 /// move.
-fn path_beside(path: &str, set: u32, id: BrickId) -> String {
-    let named_so = |end: &str| {
+fn sibling_path(path: &str, set: u32, id: BrickId) -> String {
+    let is_move_suffix = |end: &str| {
         let (set, id) = end.split_once('-').unwrap_or_default();
         let is_set = !set.is_empty() && set.bytes().all(|it| it.is_ascii_digit());
         is_set && id.len() == 4 && id.bytes().all(|it| it.is_ascii_hexdigit())
     };
     let plain = match path.rsplit_once(".set") {
-        Some((plain, end)) if named_so(end) => plain,
+        Some((plain, end)) if is_move_suffix(end) => plain,
         _ => path,
     };
     format!("{plain}.set{set}-{:04x}", id.0 as u16)
@@ -492,13 +515,13 @@ mod tests {
             (at as u64 + 1, state)
         };
         let states = bricks.iter().enumerate().map(state).collect();
-        let places = places(&view, &volume, &volume.sets[set], &states)?;
-        Ok(places.iter().map(|place| place.beside.id).collect())
+        let targets = choose_move_targets(&view, &volume, &volume.sets[set], &states)?;
+        Ok(targets.iter().map(|target| target.beside.id).collect())
     }
 
     #[test]
-    fn names_do_not_grow_with_each_move() {
-        let beside = |path| path_beside(path, 2, BrickId(0x12_00ab));
+    fn paths_do_not_grow_with_each_move() {
+        let beside = |path| sibling_path(path, 2, BrickId(0x12_00ab));
         assert_eq!(beside("/b"), "/b.set2-00ab");
         assert_eq!(beside("/b.set1-85e6"), "/b.set2-00ab");
         assert_eq!(beside("/b.set1-old"), "/b.set1-old.set2-00ab");
@@ -506,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_moves_to_the_disks_with_most_room_on_different_hosts() {
+    fn set_moves_to_the_emptiest_disks_on_distinct_hosts() {
         let hosts = [(1, 10), (2, 20), (3, 50), (3, 40), (4, 5), (5, 5)];
         assert_eq!(chosen(&hosts, 2).unwrap(), [3, 2]);
         // Two hosts: the disk that is being freed is not chosen.
@@ -527,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_do_not_come_to_one_host_because_others_are_silent() {
+    fn offline_hosts_do_not_reduce_the_host_spread() {
         let bricks = [(1, 90), (2, 90), (3, 0), (4, 10), (3, 0), (4, 20)];
         let refusal = chosen(&bricks, 0).unwrap_err();
         assert!(

@@ -9,24 +9,24 @@ use mortar_proto::control::{BrickState, CopyRole, Done, VolumeStatusReply};
 use mortar_proto::registry::{Brick, BrickStatus, View, Volume, VolumeStatus};
 
 use super::AdminService;
-use super::peers::apart_words;
-use super::reach::no_answer;
-use super::trust::{Quorum, add_advice};
+use super::force_start::{Quorum, add_advice};
+use super::peer_rpc::unreachable_message;
+use super::peers::other_generation_message;
 
 /// How long a status report waits for an up-to-date registry view.
-const NEWEST_VIEW_WITHIN: Duration = Duration::from_millis(1_500);
+const CURRENT_VIEW_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl AdminService {
     /// Returns the status of volume `name`. If `name` is empty, returns the status of all volumes
     /// in the reply's `others`, sorted by name.
     pub(super) async fn volume_status(&self, name: &str) -> VolumeStatusReply {
-        let apart = self.registry.apart();
-        let (view, old) = self.newest_view().await;
-        let quorum = match old {
-            None => Quorum::Answers,
+        let other_generation = self.registry.peers_in_other_generation();
+        let (view, stale_warning) = self.newest_view().await;
+        let quorum = match stale_warning {
+            None => Quorum::Reachable,
             Some(_) => Quorum::Missing,
         };
-        let note = old.unwrap_or_default();
+        let note = stale_warning.unwrap_or_default();
         if !name.is_empty() {
             let Some(volume) = view.volumes.get(name) else {
                 return VolumeStatusReply {
@@ -35,19 +35,19 @@ impl AdminService {
                 };
             };
             let states = self.brick_states(&view, name).await;
-            let states = without(&view, states, &apart);
+            let states = mask_other_generations(&view, states, &other_generation);
             return VolumeStatusReply {
                 note,
-                ..of_volume(&view, volume, &states, quorum)
+                ..build_volume_status(&view, volume, &states, quorum)
             };
         }
         let states = self.brick_states(&view, "").await;
-        let states = without(&view, states, &apart);
+        let states = mask_other_generations(&view, states, &other_generation);
         let mut volumes: Vec<&Volume> = view.volumes.values().collect();
         volumes.sort_by(|one, other| one.name.cmp(&other.name));
         let others = volumes
             .into_iter()
-            .map(|volume| of_volume(&view, volume, &states, quorum))
+            .map(|volume| build_volume_status(&view, volume, &states, quorum))
             .collect();
         VolumeStatusReply {
             others,
@@ -63,7 +63,7 @@ impl AdminService {
     /// sync. An administrator who relied on it could shut down the only in-sync replica.
     pub(super) async fn newest_view(&self) -> (Arc<View>, Option<String>) {
         let current = self.registry.current_view();
-        let why = match tokio::time::timeout(NEWEST_VIEW_WITHIN, current).await {
+        let why = match tokio::time::timeout(CURRENT_VIEW_TIMEOUT, current).await {
             Ok(Ok(view)) => return (view, None),
             Ok(Err(why)) => why,
             Err(_) => "timed out waiting for a registry quorum".to_owned(),
@@ -73,27 +73,27 @@ impl AdminService {
     }
 }
 
-/// Returns `states` with the bricks of the peers in `apart` marked offline and evicted. Those peers
+/// Returns `states` with the bricks of the peers in `other_generation` marked offline and evicted. Those peers
 /// are in a different pool generation, so their reports do not apply here.
-pub(super) fn without(
+pub(super) fn mask_other_generations(
     view: &View,
     mut states: HashMap<u64, BrickState>,
-    apart: &BTreeSet<u64>,
+    other_generation: &BTreeSet<u64>,
 ) -> HashMap<u64, BrickState> {
     let bricks = view.volumes.values().flat_map(|volume| &volume.bricks);
-    for brick in bricks.filter(|brick| apart.contains(&brick.peer)) {
+    for brick in bricks.filter(|brick| other_generation.contains(&brick.peer)) {
         let Some(state) = states.get_mut(&brick.id) else {
             continue;
         };
         let host = view.peers.get(&brick.peer).map_or("?", |peer| &peer.host);
         state.online = false;
         state.set_role(CopyRole::CopyOut);
-        state.detail = apart_words(host);
+        state.detail = other_generation_message(host);
     }
     states
 }
 
-fn of_volume(
+fn build_volume_status(
     view: &View,
     volume: &Volume,
     states: &HashMap<u64, BrickState>,
@@ -107,7 +107,7 @@ fn of_volume(
     };
     let bricks = volume.bricks.iter();
     let mut bricks: Vec<BrickState> = bricks
-        .map(|brick| of_brick(view, volume, brick, states))
+        .map(|brick| build_brick_state(view, volume, brick, states))
         .collect();
     add_advice(volume, &mut bricks, quorum);
     VolumeStatusReply {
@@ -118,7 +118,7 @@ fn of_volume(
     }
 }
 
-fn of_brick(
+fn build_brick_state(
     view: &View,
     volume: &Volume,
     brick: &Brick,
@@ -144,9 +144,10 @@ fn of_brick(
             if state.port == 0 {
                 state.port = view.peers.get(&brick.peer).map_or(0, |peer| peer.port);
             }
-            if believes_in_sync(&state) && is_put_out(volume, &state) {
+            if reports_in_sync(&state) && is_evicted(volume, &state) {
                 state.set_role(CopyRole::CopyOut);
-                state.detail = "not in sync; the brick has been evicted but has not noticed yet".to_owned();
+                state.detail =
+                    "not in sync; the brick has been evicted but has not noticed yet".to_owned();
             }
             if stopped && !state.online && state.detail.is_empty() {
                 state.detail = stopped_detail;
@@ -160,7 +161,7 @@ fn of_brick(
             } else if stopped {
                 stopped_detail
             } else {
-                no_answer(&host)
+                unreachable_message(&host)
             },
             host,
             path: brick.path.clone(),
@@ -170,18 +171,18 @@ fn of_brick(
     }
 }
 
-fn believes_in_sync(state: &BrickState) -> bool {
+fn reports_in_sync(state: &BrickState) -> bool {
     matches!(state.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup)
 }
 
 /// Returns whether the brick has been evicted: the registry's epoch is at least as new as the
 /// brick's and does not list the brick's current incarnation.
-fn is_put_out(volume: &Volume, state: &BrickState) -> bool {
+fn is_evicted(volume: &Volume, state: &BrickState) -> bool {
     let set = volume.set_with(state.id);
     set.and_then(|set| set.epoch.as_ref()).is_some_and(|epoch| {
         let mut in_sync = epoch.in_sync.iter();
-        let is_listed =
-            in_sync.any(|copy| copy.brick == state.id && copy.incarnation == state.incarnation);
+        let is_listed = in_sync
+            .any(|replica| replica.brick == state.id && replica.incarnation == state.incarnation);
         epoch.number >= state.epoch_number && !is_listed
     })
 }

@@ -19,7 +19,7 @@ use mortar_proto::registry::command::What;
 use mortar_proto::registry::{BrickStatus, VolumeStatus};
 
 use super::{ProposeError, Refusal, ServeError, serve_socket};
-use fixture::{Pool, until};
+use fixture::{Pool, wait_until};
 use tonic::service::Routes;
 
 /// Maximum delay that a frozen peer may add to a command.
@@ -59,19 +59,19 @@ fn set(name: &str, key: &str, value: &str) -> VolumeSetRequest {
     }
 }
 
-async fn refused(pool: &Pool, request: VolumeCreateRequest) -> String {
+async fn create_error(pool: &Pool, request: VolumeCreateRequest) -> String {
     let Refusal(why) = pool.admin.create_volume(request).await.unwrap_err();
     why
 }
 
 #[tokio::test]
-async fn a_volume_lives_from_create_to_delete() {
+async fn volume_lifecycle_from_create_to_delete() {
     let pool = Pool::new().await;
     let request = create("v01", 2, &["gfs01:/b", "gfs02:/b"]);
-    let words = pool.admin.create_volume(request).await.unwrap();
+    let message = pool.admin.create_volume(request).await.unwrap();
     let who_may = "\nAny host that can reach port 24017 may mount v01 and administer the pool;";
     let begin = format!("please start the volume to access data{who_may}");
-    assert!(words.starts_with(&begin), "{words}");
+    assert!(message.starts_with(&begin), "{message}");
     let volume = pool.volume("v01");
     assert_eq!(volume.id.len(), 16);
     assert_eq!(volume.status(), VolumeStatus::VolumeCreated);
@@ -84,7 +84,10 @@ async fn a_volume_lives_from_create_to_delete() {
     assert_eq!(volume.sets[0].bricks, ids);
     let epoch = volume.sets[0].epoch.as_ref().unwrap();
     assert_eq!((epoch.number, epoch.primary), (0, 0));
-    assert_eq!(epoch.id, 0, "equals the epoch of a brick that was never started");
+    assert_eq!(
+        epoch.id, 0,
+        "equals the epoch of a brick that was never started"
+    );
     // The minimum over both bricks; 0 means that a brick's limit is unknown.
     let limits = volume.limits.unwrap();
     assert_eq!(
@@ -92,11 +95,14 @@ async fn a_volume_lives_from_create_to_delete() {
         (65_000, 4_000, 1 << 40)
     );
     assert_eq!(
-        (pool.here.made(), pool.there.made()),
+        (
+            pool.local.initialized_paths(),
+            pool.remote.initialized_paths()
+        ),
         (vec!["/b".into()], vec!["/b".into()])
     );
 
-    let twice = refused(&pool, create("v01", 2, &["gfs01:/c", "gfs02:/c"])).await;
+    let twice = create_error(&pool, create("v01", 2, &["gfs01:/c", "gfs02:/c"])).await;
     assert_eq!(twice, "Volume v01 already exists");
 
     pool.admin
@@ -120,40 +126,42 @@ async fn a_volume_lives_from_create_to_delete() {
     let stopped = pool.admin.stop_volume("v01").await.unwrap_err();
     assert_eq!(stopped.0, "Volume v01 is not in the started state");
     assert_eq!(pool.admin.delete_volume("v01").await.unwrap(), "");
-    assert!(pool.here.made().is_empty() && pool.there.made().is_empty());
+    assert!(
+        pool.local.initialized_paths().is_empty() && pool.remote.initialized_paths().is_empty()
+    );
     let absent = pool.admin.stop_volume("v01").await.unwrap_err();
     assert_eq!(absent.0, "Volume v01 does not exist");
 }
 
 #[tokio::test]
-async fn create_refuses_unknown_hosts_and_bad_places() {
+async fn create_rejects_unknown_hosts_and_overlapping_paths() {
     let pool = Pool::new().await;
-    let why = refused(&pool, create("v", 2, &["gfs01:/b", "nohost.invalid:/b"])).await;
+    let why = create_error(&pool, create("v", 2, &["gfs01:/b", "nohost.invalid:/b"])).await;
     assert!(
         why.starts_with("Host nohost.invalid is not in 'Peer in Cluster' state"),
         "{why}"
     );
     assert!(why.contains("peer probe"), "{why}");
-    let why = refused(&pool, create("v", 2, &["gfs01:/b", "gfs01:/c"])).await;
+    let why = create_error(&pool, create("v", 2, &["gfs01:/b", "gfs01:/c"])).await;
     assert!(
         why.contains("Multiple bricks of a replicate volume"),
         "{why}"
     );
-    let why = refused(&pool, create("v", 2, &["gfs01:/b", "gfs01:/b/c"])).await;
+    let why = create_error(&pool, create("v", 2, &["gfs01:/b", "gfs01:/b/c"])).await;
     assert!(why.contains("overlap: one is inside the other"), "{why}");
-    let why = refused(&pool, create("", 1, &["gfs01:/b"])).await;
+    let why = create_error(&pool, create("", 1, &["gfs01:/b"])).await;
     assert!(why.contains("cannot be empty"), "{why}");
-    let why = refused(&pool, create(&"v".repeat(300), 1, &["gfs01:/b"])).await;
+    let why = create_error(&pool, create(&"v".repeat(300), 1, &["gfs01:/b"])).await;
     assert!(why.contains("300 characters"), "{why}");
 
     pool.admin
         .create_volume(create("v", 1, &["gfs01:/data/b"]))
         .await
         .unwrap();
-    let why = refused(&pool, create("w", 1, &["gfs01:/data/b"])).await;
+    let why = create_error(&pool, create("w", 1, &["gfs01:/data/b"])).await;
     assert!(why.contains("already part of a volume"), "{why}");
     for place in ["gfs01:/data", "gfs01:/data/b/c"] {
-        let why = refused(&pool, create("w", 1, &[place])).await;
+        let why = create_error(&pool, create("w", 1, &[place])).await;
         assert!(why.contains("containing or be contained"), "{place}: {why}");
     }
     pool.admin
@@ -166,10 +174,10 @@ async fn create_refuses_unknown_hosts_and_bad_places() {
 }
 
 #[tokio::test]
-async fn a_host_in_no_pool_makes_a_volume_of_its_own_bricks() {
+async fn host_without_a_pool_creates_a_volume_from_local_bricks() {
     let pool = Pool::new().await;
     pool.registry.leave_pool();
-    let why = refused(&pool, create("v", 1, &["gfs02:/b"])).await;
+    let why = create_error(&pool, create("v", 1, &["gfs02:/b"])).await;
     assert!(why.contains("peer probe gfs02"), "{why}");
     pool.admin
         .create_volume(create("v", 1, &["gfs01:/b"]))
@@ -179,42 +187,50 @@ async fn a_host_in_no_pool_makes_a_volume_of_its_own_bricks() {
 }
 
 #[tokio::test]
-async fn a_create_that_fails_leaves_nothing() {
+async fn failed_create_is_rolled_back() {
     let pool = Pool::new().await;
-    pool.there.refuse_check("read-only file system");
-    let why = refused(&pool, create("v", 2, &["gfs01:/b", "gfs02:/b"])).await;
+    pool.remote.refuse_check("read-only file system");
+    let why = create_error(&pool, create("v", 2, &["gfs01:/b", "gfs02:/b"])).await;
     assert_eq!(why, "gfs02:/b: read-only file system");
-    pool.there.refuse_check("");
-    pool.there.refuse_make("disk full");
-    let why = refused(&pool, create("v", 2, &["gfs01:/b", "gfs02:/b"])).await;
+    pool.remote.refuse_check("");
+    pool.remote.refuse_make("disk full");
+    let why = create_error(&pool, create("v", 2, &["gfs01:/b", "gfs02:/b"])).await;
     assert_eq!(why, "gfs02:/b: disk full");
     assert!(
-        pool.here.made().is_empty(),
+        pool.local.initialized_paths().is_empty(),
         "the brick directory on the other host was released"
     );
-    pool.there.refuse_make("");
+    pool.remote.refuse_make("");
 
     let no_quorum = "no quorum: 1 of 2 voters reachable".to_owned();
     pool.registry
-        .fail_next(ProposeError::NotMade(no_quorum.clone()));
-    let why = refused(&pool, create("v", 2, &["gfs01:/b", "gfs02:/b"])).await;
+        .fail_next(ProposeError::NotApplied(no_quorum.clone()));
+    let why = create_error(&pool, create("v", 2, &["gfs01:/b", "gfs02:/b"])).await;
     assert_eq!(why, no_quorum);
-    assert!(pool.here.made().is_empty() && pool.there.made().is_empty());
+    assert!(
+        pool.local.initialized_paths().is_empty() && pool.remote.initialized_paths().is_empty()
+    );
 
     // The reply was lost: the volume may exist, so its brick directories must stay.
     pool.registry
         .fail_next(ProposeError::Unknown("no answer".to_owned()));
     assert_eq!(
-        refused(&pool, create("v", 2, &["gfs01:/b", "gfs02:/b"])).await,
+        create_error(&pool, create("v", 2, &["gfs01:/b", "gfs02:/b"])).await,
         "no answer"
     );
-    assert_eq!((pool.here.made().len(), pool.there.made().len()), (1, 1));
+    assert_eq!(
+        (
+            pool.local.initialized_paths().len(),
+            pool.remote.initialized_paths().len()
+        ),
+        (1, 1)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_command_is_carried_to_its_end() {
+async fn interrupted_command_runs_to_completion() {
     let pool = Pool::new().await;
-    pool.here.make_slow(Duration::from_millis(300));
+    pool.local.set_delay(Duration::from_millis(300));
     let request = tonic::Request::new(create("v", 1, &["gfs01:/b"]));
     let call = Admin::volume_create(&pool.admin, request);
     assert!(
@@ -222,23 +238,23 @@ async fn an_interrupted_command_is_carried_to_its_end() {
             .await
             .is_err()
     );
-    until("the volume is created anyway", || pool.has_volume("v")).await;
+    wait_until("the volume is created anyway", || pool.has_volume("v")).await;
 }
 
 /// Testing a new brick calls sync, which waits for all other writes to its disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_volume_is_made_on_disks_that_are_busy() {
+async fn create_succeeds_on_slow_disks() {
     let pool = Pool::new().await;
-    let slow = super::PEER_ANSWER_MAX + Duration::from_millis(100);
-    pool.here.make_slow(slow);
-    pool.there.make_slow(slow);
+    let slow = super::PEER_TIMEOUT + Duration::from_millis(100);
+    pool.local.set_delay(slow);
+    pool.remote.set_delay(slow);
     let request = tonic::Request::new(create("v", 2, &["gfs01:/b", "gfs02:/b"]));
     Admin::volume_create(&pool.admin, request).await.unwrap();
     assert!(pool.has_volume("v"));
 }
 
 #[tokio::test]
-async fn a_frozen_peer_delays_little_and_shows_as_offline() {
+async fn frozen_peer_times_out_quickly_and_shows_as_offline() {
     let pool = Pool::new().await;
     pool.add_volume(
         "v",
@@ -250,7 +266,7 @@ async fn a_frozen_peer_delays_little_and_shows_as_offline() {
     let (status, peers, why, info, launch) = tokio::join!(
         pool.admin.volume_status("v"),
         pool.admin.peer_status(),
-        refused(&pool, create("w", 2, &["gfs01:/c", "gfs03:/c"])),
+        create_error(&pool, create("w", 2, &["gfs01:/c", "gfs03:/c"])),
         pool.admin.heal_volume(heal("v", HealAction::HealInfo)),
         pool.admin.heal_volume(heal("v", HealAction::HealLaunch)),
     );
@@ -280,7 +296,7 @@ async fn a_frozen_peer_delays_little_and_shows_as_offline() {
     ];
     assert_eq!(shown, expected);
     assert_eq!(why, "gfs03:/c: gfs03 does not respond");
-    assert!(pool.here.made().is_empty());
+    assert!(pool.local.initialized_paths().is_empty());
     assert_eq!(info.bricks[0].status, "Connected");
     assert_eq!(info.bricks[1].status, "Transport endpoint is not connected");
     let done = launch.done.unwrap();
@@ -291,7 +307,7 @@ async fn a_frozen_peer_delays_little_and_shows_as_offline() {
 }
 
 #[tokio::test]
-async fn options_are_checked_named_in_full_and_set_back() {
+async fn options_are_validated_stored_by_full_name_and_reset() {
     let pool = Pool::new().await;
     pool.add_volume("v", &[("gfs01", "/b")], VolumeStatus::VolumeCreated);
     pool.admin
@@ -337,17 +353,17 @@ async fn options_are_checked_named_in_full_and_set_back() {
             .await
             .is_err()
     );
-    let words = pool
+    let message = pool
         .admin
         .reset_options(reset(&["ping-timeout"]))
         .await
         .unwrap();
-    assert_eq!(words, "reset volume successful");
+    assert_eq!(message, "reset volume successful");
     assert!(pool.volume("v").options.is_empty());
 }
 
 #[tokio::test]
-async fn heal_is_for_started_replicate_volumes_and_can_be_switched() {
+async fn heal_needs_a_started_replicated_volume_and_can_be_disabled() {
     let pool = Pool::new().await;
     pool.add_volume("one", &[("gfs01", "/1")], VolumeStatus::VolumeStarted);
     pool.add_volume(
@@ -401,22 +417,41 @@ async fn a_brick_is_stopped_and_started() {
         VolumeStatus::VolumeStarted,
     );
     let (down, up) = (BrickStatus::BrickDown, BrickStatus::BrickUp);
-    pool.admin.move_brick("gfs02:/b", down).await.unwrap();
+    pool.admin
+        .start_or_stop_brick("gfs02:/b", down)
+        .await
+        .unwrap();
     assert_eq!(pool.volume("v").bricks[1].status(), down);
-    let again = pool.admin.move_brick("gfs02:/b", down).await.unwrap_err().0;
+    let again = pool
+        .admin
+        .start_or_stop_brick("gfs02:/b", down)
+        .await
+        .unwrap_err()
+        .0;
     assert_eq!(again, "gfs02:/b of volume v is already stopped");
-    pool.admin.move_brick("gfs02:/b", up).await.unwrap();
+    pool.admin
+        .start_or_stop_brick("gfs02:/b", up)
+        .await
+        .unwrap();
     assert_eq!(pool.volume("v").bricks[1].status(), up);
-    let absent = pool.admin.move_brick("gfs02:/c", up).await.unwrap_err().0;
+    let absent = pool
+        .admin
+        .start_or_stop_brick("gfs02:/c", up)
+        .await
+        .unwrap_err()
+        .0;
     assert!(absent.contains("No such brick"), "{absent}");
 
-    pool.admin.move_brick("gfs02:/b", down).await.unwrap();
+    pool.admin
+        .start_or_stop_brick("gfs02:/b", down)
+        .await
+        .unwrap();
     pool.admin.start_volume(start("v", true, "")).await.unwrap();
     assert_eq!(pool.volume("v").bricks[1].status(), up);
 }
 
 #[tokio::test]
-async fn a_brick_is_trusted_only_by_force_and_when_nobody_serves() {
+async fn forcing_a_primary_needs_force_and_a_set_without_primary() {
     let pool = Pool::new().await;
     pool.add_volume(
         "v",
@@ -445,8 +480,8 @@ async fn a_brick_is_trusted_only_by_force_and_when_nobody_serves() {
         .0;
     assert!(serving.contains("already has a primary"), "{serving}");
 
-    pool.here.set_role(CopyRole::CopyWaiting);
-    pool.there.set_role(CopyRole::CopyWaiting);
+    pool.local.set_role(CopyRole::CopyWaiting);
+    pool.remote.set_role(CopyRole::CopyWaiting);
     let before = pool.volume("v").sets[0].epoch.clone().unwrap();
     pool.admin
         .start_volume(start("v", true, "gfs02:/b"))
@@ -470,7 +505,7 @@ async fn a_brick_is_trusted_only_by_force_and_when_nobody_serves() {
 }
 
 #[tokio::test]
-async fn peers_are_probed_and_detached_in_glusters_words() {
+async fn probe_and_detach_use_glusterfs_messages() {
     let pool = Pool::new().await;
     let itself = "Probe on localhost not needed";
     assert_eq!(pool.admin.probe("gfs01").await.unwrap(), itself);
@@ -559,7 +594,7 @@ async fn the_socket_is_private_and_replaced_only_when_stale() {
         })
         .await
     });
-    until("the socket accepts connections", || {
+    wait_until("the socket accepts connections", || {
         std::os::unix::net::UnixStream::connect(&path).is_ok()
     })
     .await;
@@ -576,7 +611,7 @@ async fn the_socket_is_private_and_replaced_only_when_stale() {
         std::future::ready(()),
     )
     .await;
-    assert!(matches!(taken, Err(ServeError::Taken(_))), "{taken:?}");
+    assert!(matches!(taken, Err(ServeError::InUse(_))), "{taken:?}");
     stop.send(()).unwrap();
     serving.await.unwrap().unwrap();
     assert!(!path.exists());

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use futures::future::join_all;
-use mortar_common::name::volume_name_refusal;
+use mortar_common::name::volume_name_error;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{
     BrickState, CopyReason, CopyRole, PrepareStep, VolumeCreateRequest, VolumeResetRequest,
@@ -18,19 +18,19 @@ use mortar_proto::registry::{
 };
 
 use super::bricks::{self, BrickSpec};
-use super::making::{Making, Planned};
-use super::reason::reason_of;
-use super::trust::is_left_behind;
-use super::{AdminService, Refusal, START_WAIT_MAX, exposure};
+use super::force_start::is_left_behind;
+use super::provisioning::{PlannedBrick, Provisioning};
+use super::state_reason::reason_of;
+use super::{AdminService, Refusal, START_WAIT_MAX, access_summary};
 use crate::options::{self, InvalidOption};
-use crate::registry::is_called;
+use crate::registry::has_host_name;
 
 /// Polling interval while waiting for bricks to start or stop.
-pub(super) const START_POLL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for stopped bricks to shut down.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Timeout for resolving a brick's host name.
-const RESOLVE_MAX: Duration = Duration::from_secs(2);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl AdminService {
     pub(super) async fn create_volume(
@@ -38,7 +38,7 @@ impl AdminService {
         request: VolumeCreateRequest,
     ) -> Result<String, Refusal> {
         let name = request.volume;
-        if let Some(refusal) = volume_name_refusal(&name) {
+        if let Some(refusal) = volume_name_error(&name) {
             return Err(Refusal(refusal));
         }
         let replica = request.replica.max(1);
@@ -47,28 +47,28 @@ impl AdminService {
         if view.volumes.contains_key(&name) {
             return Err(Refusal(format!("Volume {name} already exists")));
         }
-        let placed = place(&self.known_peers(&view), specs).await?;
-        bricks::check_places(&view, &placed)?;
+        let placed = resolve_brick_hosts(&self.known_peers(&view), specs).await?;
+        bricks::check_no_overlap(&view, &placed)?;
         if !request.force && shares_a_host_in_its_set(&placed, replica) {
             return Err(Refusal::new(bricks::SAME_HOST));
         }
-        let planned: Vec<Planned> = placed
+        let planned: Vec<PlannedBrick> = placed
             .into_iter()
             .enumerate()
-            .map(|(at, (peer, spec))| Planned {
+            .map(|(at, (peer, spec))| PlannedBrick {
                 peer,
                 spec,
                 id: BrickId::random(),
                 set: at as u32 / replica,
             })
             .collect();
-        let making = Making {
+        let provisioning = Provisioning {
             name,
             id: VolumeId::random(),
             force: request.force,
             planned,
         };
-        self.make_volume(making, replica).await
+        self.provision_volume(provisioning, replica).await
     }
 
     /// Returns the pool's peers, or only this host if it is not in a pool yet. Creating a volume
@@ -81,18 +81,27 @@ impl AdminService {
         }
     }
 
-    async fn make_volume(&self, making: Making, replica: u32) -> Result<String, Refusal> {
-        let limits = self.step(&making, PrepareStep::PrepareCheck).await?;
-        let volume = Some(making.volume(replica, limits));
-        self.take_in(&making, What::CreateVolume(CreateVolume { volume }))
+    async fn provision_volume(
+        &self,
+        provisioning: Provisioning,
+        replica: u32,
+    ) -> Result<String, Refusal> {
+        let limits = self
+            .run_prepare_step(&provisioning, PrepareStep::PrepareCheck)
             .await?;
-        tracing::info!(volume = making.name, "volume created");
-        let words = made_words(making.sets(), replica);
+        let volume = Some(provisioning.volume_record(replica, limits));
+        self.provision_bricks(&provisioning, What::CreateVolume(CreateVolume { volume }))
+            .await?;
+        tracing::info!(volume = provisioning.name, "volume created");
+        let message = created_message(provisioning.set_count(), replica);
         let peers = self.registry.view().peers.len();
-        let one_side = bricks::words_of_two_hosts(making.sets(), replica, peers);
+        let warning = bricks::two_peer_warning(provisioning.set_count(), replica, peers);
         let view = self.registry.view();
-        let who_may = exposure::who_may(&view, view.volumes.get(&making.name).into_iter());
-        Ok(format!("{words}{one_side}\n{who_may}"))
+        let access = access_summary::describe_access(
+            &view,
+            view.volumes.get(&provisioning.name).into_iter(),
+        );
+        Ok(format!("{message}{warning}\n{access}"))
     }
 
     pub(super) async fn start_volume(
@@ -103,7 +112,7 @@ impl AdminService {
         let volume = self.volume(&name)?;
         let trusted = match request.trusted_brick.as_str() {
             "" => None,
-            text => Some(self.brick_of(&volume, text)?),
+            text => Some(self.find_brick_id(&volume, text)?),
         };
         if trusted.is_some() && !request.force {
             return Err(Refusal::new(
@@ -120,23 +129,24 @@ impl AdminService {
             .filter(|b| b.status() == BrickStatus::BrickDown)
         {
             if request.force {
-                self.set_brick(&name, brick.id, BrickStatus::BrickUp)
+                self.set_brick_status(&name, brick.id, BrickStatus::BrickUp)
                     .await?;
             }
         }
         if !started {
-            self.set_status(&name, VolumeStatus::VolumeStarted).await?;
+            self.set_volume_status(&name, VolumeStatus::VolumeStarted)
+                .await?;
         } else if trusted.is_none() {
-            self.restart_closed(&volume, None).await?;
+            self.restart_failed_bricks(&volume, None).await?;
         }
         if let Some(brick) = trusted {
-            self.trust(&volume, brick).await?;
+            self.force_primary(&volume, brick).await?;
             return Ok(String::new());
         }
         // Only a convenience for the next command of a script: the volume is started either way.
         let _ = tokio::time::timeout(START_WAIT_MAX, self.wait_online(&name)).await;
-        self.check_served(&name).await?;
-        Ok(self.who_does_not_run(&name).await)
+        self.wait_for_primaries(&name).await?;
+        Ok(self.describe_failed_bricks(&name).await)
     }
 
     pub(super) async fn stop_volume(&self, name: &str) -> Result<String, Refusal> {
@@ -146,17 +156,19 @@ impl AdminService {
                 "Volume {name} is not in the started state"
             )));
         }
-        self.set_status(name, VolumeStatus::VolumeStopped).await?;
+        self.set_volume_status(name, VolumeStatus::VolumeStopped)
+            .await?;
         self.wait_stopped(name, |_| true).await;
         Ok(String::new())
     }
 
-    /// Waits until the bricks whose ids satisfy `is_meant` have closed their directories, because
+    /// Waits until the bricks whose ids satisfy `is_selected` have closed their directories, because
     /// the next command may unmount their disks. Ignores unreachable hosts and gives up after
     /// `STOP_WAIT_MAX`; `volume status` shows a brick that takes longer.
-    async fn wait_stopped(&self, volume: &str, is_meant: impl Fn(u64) -> bool) {
+    async fn wait_stopped(&self, volume: &str, is_selected: impl Fn(u64) -> bool) {
         let still_runs = |state: &BrickState| {
-            is_meant(state.id) && (state.online || reason_of(state) == CopyReason::ReasonStopping)
+            is_selected(state.id)
+                && (state.online || reason_of(state) == CopyReason::ReasonStopping)
         };
         let stopped = async {
             loop {
@@ -164,7 +176,7 @@ impl AdminService {
                 if !states.values().any(still_runs) {
                     return;
                 }
-                tokio::time::sleep(START_POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let _ = tokio::time::timeout(STOP_WAIT_MAX, stopped).await;
@@ -177,13 +189,13 @@ impl AdminService {
                 "Volume {name} has been started.Volume needs to be stopped before deletion."
             )));
         }
-        let making = Making::of(&self.registry.view(), &volume)?;
+        let provisioning = Provisioning::of_existing_bricks(&self.registry.view(), &volume)?;
         self.propose(What::DeleteVolume(DeleteVolume {
             volume: name.to_owned(),
         }))
         .await?;
         tracing::info!(volume = name, "volume deleted");
-        Ok(self.give_back(&making).await)
+        Ok(self.release_brick_dirs(&provisioning).await)
     }
 
     pub(super) async fn set_options(&self, request: VolumeSetRequest) -> Result<String, Refusal> {
@@ -240,7 +252,7 @@ impl AdminService {
 
     /// Runs `brick stop` or `brick start`: sets the status of the brick given as `HOST:/PATH` in
     /// `text`. Starting also restarts a brick that shut down after a disk failure.
-    pub(super) async fn move_brick(
+    pub(super) async fn start_or_stop_brick(
         &self,
         text: &str,
         status: BrickStatus,
@@ -253,7 +265,7 @@ impl AdminService {
             };
             let up = BrickStatus::BrickUp;
             let again = status == up && brick.status() == up;
-            if again && self.restart_closed(volume, Some(brick.id)).await? > 0 {
+            if again && self.restart_failed_bricks(volume, Some(brick.id)).await? > 0 {
                 return Ok(String::new());
             }
             if brick.status() == status {
@@ -264,7 +276,8 @@ impl AdminService {
                 };
                 return Err(Refusal(format!("{spec} of volume {} is {is}", volume.name)));
             }
-            self.set_brick(&volume.name, brick.id, status).await?;
+            self.set_brick_status(&volume.name, brick.id, status)
+                .await?;
             if status == BrickStatus::BrickDown {
                 self.wait_stopped(&volume.name, |id| id == brick.id).await;
             }
@@ -275,7 +288,7 @@ impl AdminService {
         )))
     }
 
-    async fn set_status(&self, name: &str, status: VolumeStatus) -> Result<(), Refusal> {
+    async fn set_volume_status(&self, name: &str, status: VolumeStatus) -> Result<(), Refusal> {
         let command = SetVolumeStatus {
             volume: name.to_owned(),
             status: status.into(),
@@ -285,7 +298,7 @@ impl AdminService {
         Ok(())
     }
 
-    pub(super) async fn set_brick(
+    pub(super) async fn set_brick_status(
         &self,
         name: &str,
         brick: u64,
@@ -312,7 +325,7 @@ impl AdminService {
         Ok(())
     }
 
-    fn brick_of(&self, volume: &Volume, text: &str) -> Result<u64, Refusal> {
+    fn find_brick_id(&self, volume: &Volume, text: &str) -> Result<u64, Refusal> {
         let spec: BrickSpec = text.parse()?;
         find_brick(&self.registry.view(), volume, &spec)
             .map(|brick| brick.id)
@@ -325,7 +338,7 @@ impl AdminService {
 
     /// Returns a message that lists each brick of volume `name` that should be running but is not,
     /// with the reason. Returns "" if there is none.
-    async fn who_does_not_run(&self, name: &str) -> String {
+    async fn describe_failed_bricks(&self, name: &str) -> String {
         let view = self.registry.view();
         let bricks = view.volumes.get(name).map_or(&[][..], |it| &it.bricks);
         let is_wanted = |state: &BrickState| {
@@ -338,8 +351,9 @@ impl AdminService {
         };
         let states = self.volume_status(name).await.bricks;
         let failed = states.iter().filter(|state| fails(state));
-        let words = failed.map(|it| format!("{}:{} is not running: {}", it.host, it.path, it.detail));
-        words.collect::<Vec<String>>().join("; ")
+        let message =
+            failed.map(|it| format!("{}:{} is not running: {}", it.host, it.path, it.detail));
+        message.collect::<Vec<String>>().join("; ")
     }
 
     pub(super) async fn wait_online(&self, name: &str) {
@@ -356,29 +370,29 @@ impl AdminService {
             if volume.bricks.iter().all(up) {
                 return;
             }
-            tokio::time::sleep(START_POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Returns the success message of `volume create`. With several replica sets it also explains file
 /// placement, since administrators look for their files on the bricks.
-fn made_words(sets: u32, replica: u32) -> String {
-    let mut words = "please start the volume to access data".to_owned();
+fn created_message(sets: u32, replica: u32) -> String {
+    let mut message = "please start the volume to access data".to_owned();
     if sets > 1 {
         let each = match replica {
             1 => "bricks, with each file on only one of them ('replica 2' keeps two copies)",
             _ => "replica sets",
         };
         let _ = write!(
-            words,
+            message,
             "\nFiles and directories in the root directory are distributed over {sets} {each}. \
              Entries created in a subdirectory are stored with that directory. For a directory of \
              large images, 'setfattr -n user.mortar.placement -v spread FOLDER' distributes its \
              new files too."
         );
     }
-    words
+    message
 }
 
 pub(super) fn find_brick<'a>(
@@ -390,7 +404,7 @@ pub(super) fn find_brick<'a>(
         let host = view
             .peers
             .get(&brick.peer)
-            .is_some_and(|peer| is_called(peer, &spec.host));
+            .is_some_and(|peer| has_host_name(peer, &spec.host));
         host && brick.path == spec.path
     })
 }
@@ -407,13 +421,13 @@ pub(super) fn shares_a_host_in_its_set(placed: &[(Peer, BrickSpec)], replica: u3
 
 /// Pairs each brick specification with the peer that hosts it, matching by host name first and then
 /// by resolved address. Fails if a host is not a peer.
-pub(super) async fn place(
+pub(super) async fn resolve_brick_hosts(
     peers: &[Peer],
     specs: Vec<BrickSpec>,
 ) -> Result<Vec<(Peer, BrickSpec)>, Refusal> {
     let mut placed = Vec::with_capacity(specs.len());
     for spec in specs {
-        let peer = match peers.iter().find(|peer| is_called(peer, &spec.host)) {
+        let peer = match peers.iter().find(|peer| has_host_name(peer, &spec.host)) {
             Some(peer) => peer.clone(),
             None => peer_by_address(peers, &spec.host).await.ok_or_else(|| {
                 Refusal(format!(
@@ -446,7 +460,7 @@ async fn peer_by_address(peers: &[Peer], host: &str) -> Option<Peer> {
 }
 
 async fn addresses(host: &str) -> Vec<std::net::IpAddr> {
-    let looked_up = tokio::time::timeout(RESOLVE_MAX, tokio::net::lookup_host((host, 0)));
+    let looked_up = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, 0)));
     match looked_up.await {
         Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
         Ok(Err(_)) | Err(_) => Vec::new(),

@@ -16,17 +16,17 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::durable::OPEN;
 
-pub(super) struct Applied {
+pub(super) struct AppliedFile {
     file: Option<OwnedFd>,
     number: AtomicU64,
 }
 
-impl Applied {
+impl AppliedFile {
     pub fn open(private: BorrowedFd<'_>) -> Self {
         let flags = OPEN | OFlags::RDWR | OFlags::CREATE;
         let file = rustix::fs::openat(private, c"applied", flags, Mode::from_raw_mode(0o600)).ok();
         let number = file.as_ref().and_then(read).unwrap_or(0);
-        let applied = Applied {
+        let applied = AppliedFile {
             file,
             number: AtomicU64::new(number),
         };
@@ -77,11 +77,11 @@ mod tests {
     fn the_highest_number_is_read_back_unless_the_file_is_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let fd = std::fs::File::open(dir.path()).unwrap();
-        let applied = Applied::open(fd.as_fd());
+        let applied = AppliedFile::open(fd.as_fd());
         applied.advance(9);
         applied.advance(7);
-        assert_eq!(Applied::open(fd.as_fd()).number(), 9);
+        assert_eq!(AppliedFile::open(fd.as_fd()).number(), 9);
         std::fs::write(dir.path().join("applied"), [1; 16]).unwrap();
-        assert_eq!(Applied::open(fd.as_fd()).number(), 0);
+        assert_eq!(AppliedFile::open(fd.as_fd()).number(), 0);
     }
 }

@@ -4,7 +4,7 @@
 mod bad_blocks;
 mod create;
 mod heal;
-mod heal_name;
+mod heal_entry;
 mod link;
 mod rename;
 mod setattr;
@@ -24,15 +24,15 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, Time};
 use rustix::io::Errno;
 
+use super::ballast::BallastUse;
+use super::disk_format::EntryName;
 use super::inner::Inner;
-use super::layout::EntryName;
-use super::spare::SpareFor;
 use super::store::BrickError;
-use crate::steps::{Effect, facts, is_heal, is_memory_only};
+use crate::steps::{Effect, is_heal, is_memory_only, step_info};
 
 /// The timestamp and change number that the primary assigned to a change.
 #[derive(Clone, Copy)]
-pub(super) struct Stamp {
+pub(super) struct ChangeStamp {
     pub time: Time,
     pub number: u64,
 }
@@ -40,7 +40,7 @@ pub(super) struct Stamp {
 /// The current occupant of a directory entry name: nothing, a volume object, or a stray without a
 /// gfid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Holder {
+enum Occupant {
     Nothing,
     Object(Gfid),
     Stray,
@@ -57,7 +57,7 @@ impl Inner {
         }
         self.check_failed()?;
         self.reserve_number(change.number)?;
-        let stamp = Stamp {
+        let stamp = ChangeStamp {
             time: change.time.unwrap_or_default(),
             number: change.number,
         };
@@ -67,9 +67,9 @@ impl Inner {
             }
             applied => applied,
         };
-        let applied = match spare_for(step) {
+        let applied = match ballast_use_of(step) {
             None => apply(),
-            Some(what_for) => self.with_spare(what_for, apply),
+            Some(purpose) => self.retry_with_ballast(purpose, apply),
         };
         applied.map_err(|error| self.error(error, || describe(change.number, step)))?;
         if !is_heal(change) {
@@ -78,7 +78,7 @@ impl Inner {
         Ok(())
     }
 
-    fn apply_step(&self, stamp: Stamp, step: &Step, payload: &[u8]) -> Result<(), Errno> {
+    fn apply_step(&self, stamp: ChangeStamp, step: &Step, payload: &[u8]) -> Result<(), Errno> {
         match step {
             Step::Create(step) => self.create(stamp, step),
             Step::Link(step) => self.link(stamp, step),
@@ -91,12 +91,12 @@ impl Inner {
             Step::CopyRange(step) => self.copy_range(stamp, step),
             Step::Setxattr(step) => self.set_xattr(stamp, step),
             Step::Removexattr(step) => self.remove_xattr(stamp, step),
-            Step::Fsync(step) => self.sync_object(some(step.gfid)?, step.data_only),
-            Step::Free(step) => self.free_orphan(some(step.gfid)?),
+            Step::Fsync(step) => self.sync_object(required_gfid(step.gfid)?, step.data_only),
+            Step::Free(step) => self.free_orphan(required_gfid(step.gfid)?),
             Step::HealObject(step) => self.heal_object(stamp, step),
-            Step::TakeOver(step) => self.take_over(stamp, step),
+            Step::TakeOver(step) => self.adopt_migrated(stamp, step),
             Step::HealData(step) => self.heal_data(step, payload),
-            Step::HealName(step) => self.heal_name(stamp, step),
+            Step::HealName(step) => self.heal_entry(stamp, step),
             // The caller handles `Sync` by calling `Store::sync_all`. The other steps affect only
             // in-memory state.
             Step::Sync(_)
@@ -109,11 +109,11 @@ impl Inner {
         }
     }
 
-    fn holder(&self, dir: BorrowedFd<'_>, name: &EntryName) -> Result<Holder, Errno> {
+    fn occupant(&self, dir: BorrowedFd<'_>, name: &EntryName) -> Result<Occupant, Errno> {
         match self.gfid_at(dir, name.c_str()) {
-            Ok(Some(gfid)) => Ok(Holder::Object(gfid)),
-            Ok(None) => Ok(Holder::Stray),
-            Err(Errno::NOENT) => Ok(Holder::Nothing),
+            Ok(Some(gfid)) => Ok(Occupant::Object(gfid)),
+            Ok(None) => Ok(Occupant::Stray),
+            Err(Errno::NOENT) => Ok(Occupant::Nothing),
             Err(error) => Err(error),
         }
     }
@@ -123,27 +123,27 @@ impl Inner {
     /// A stray (an entry without a gfid) is moved aside and `make` is retried. An entry that
     /// already refers to `gfid` means that the change was applied before. Any other object fails
     /// with EEXIST.
-    fn make_name(
+    fn create_entry(
         &self,
         parent: Gfid,
         dir: BorrowedFd<'_>,
         name: &EntryName,
         gfid: Gfid,
         make: impl Fn() -> Result<(), Errno>,
-    ) -> Result<Made, Errno> {
+    ) -> Result<EntryCreated, Errno> {
         match make() {
-            Ok(()) => return Ok(Made::Now),
+            Ok(()) => return Ok(EntryCreated::Now),
             Err(Errno::EXIST) => {}
             Err(error) => return Err(error),
         }
-        match self.holder(dir, name)? {
-            Holder::Object(there) if there == gfid => Ok(Made::Before),
-            Holder::Object(_) => Err(Errno::EXIST),
-            Holder::Stray => {
+        match self.occupant(dir, name)? {
+            Occupant::Object(there) if there == gfid => Ok(EntryCreated::Before),
+            Occupant::Object(_) => Err(Errno::EXIST),
+            Occupant::Stray => {
                 self.move_stray(parent, dir, name)?;
-                make().map(|()| Made::Now)
+                make().map(|()| EntryCreated::Now)
             }
-            Holder::Nothing => make().map(|()| Made::Now),
+            Occupant::Nothing => make().map(|()| EntryCreated::Now),
         }
     }
 
@@ -168,19 +168,19 @@ impl Inner {
 /// Whether a directory entry was just created or already existed from an earlier attempt at the
 /// same change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Made {
+enum EntryCreated {
     Now,
     Before,
 }
 
 /// Unwraps a gfid field that the protocol requires; fails with EINVAL if it is missing.
-fn some(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
+fn required_gfid(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
     gfid.ok_or(Errno::INVAL)
 }
 
 /// Returns which ballast files (preallocated emergency space) `step` may release when the disk is
 /// full. Returns `None` for healed objects and data, which can be sent again later.
-fn spare_for(step: &Step) -> Option<SpareFor> {
+fn ballast_use_of(step: &Step) -> Option<BallastUse> {
     match step {
         Step::HealObject(_) | Step::HealData(_) => None,
         Step::Create(_)
@@ -189,7 +189,7 @@ fn spare_for(step: &Step) -> Option<SpareFor> {
         | Step::Fallocate(_)
         | Step::CopyRange(_)
         | Step::Setxattr(_)
-        | Step::TakeOver(_) => Some(SpareFor::Additions),
+        | Step::TakeOver(_) => Some(BallastUse::UserData),
         Step::Unlink(_)
         | Step::Rmdir(_)
         | Step::Rename(_)
@@ -204,20 +204,20 @@ fn spare_for(step: &Step) -> Option<SpareFor> {
         | Step::Open(_)
         | Step::Release(_)
         | Step::Lock(_)
-        | Step::Settled(_) => Some(SpareFor::Notes),
+        | Step::Settled(_) => Some(BallastUse::Metadata),
     }
 }
 
 /// Describes a change for an error message: its number, its operation and the objects involved.
 fn describe(number: u64, step: &Step) -> String {
-    let facts = facts(step);
+    let facts = step_info(step);
     let mut what = format!("change {number}, {}", facts.verb);
     for effect in facts.effects() {
         match effect {
             Effect::Name { parent, name, .. } => {
                 what += &format!(" '{}' in {parent}", String::from_utf8_lossy(name));
             }
-            Effect::Makes(gfid)
+            Effect::Creates(gfid)
             | Effect::Changes(gfid)
             | Effect::Renames(gfid)
             | Effect::Unlinks(gfid)
@@ -227,10 +227,10 @@ fn describe(number: u64, step: &Step) -> String {
             Effect::Writes(_, range) => what += &format!(" at {}", range.start),
             Effect::Reads(gfid, _) => what += &format!(" from {gfid} to"),
             Effect::Needs(_)
-            | Effect::Shows(_)
+            | Effect::TouchesVisibleParent(_)
             | Effect::MovesDirectory
             | Effect::Opens(..)
-            | Effect::OpensForItself
+            | Effect::OpensForRequester
             | Effect::Closes(..)
             | Effect::Locks(..)
             | Effect::Session(_) => {}

@@ -18,10 +18,10 @@ use super::Brick;
 use super::apply::FREE_PREFIX;
 use super::durable::OPEN_DIR;
 use super::handle::each_entry;
-use super::hot::{Dirty, lock};
 use super::inner::Inner;
+use super::inode_cache::{Dirty, lock};
 use super::read::gfid_of_name;
-use super::store::{BrickError, place_in};
+use super::store::{BrickError, check_sort_key};
 
 /// Maximum number of strays (entries without a gfid) reported per directory.
 const STRAYS_MAX: usize = 16;
@@ -33,48 +33,48 @@ const LISTED_MAX: usize = 262_144;
 
 /// Handle listings cached for the running check.
 #[derive(Default)]
-pub(super) struct Listed {
+pub(super) struct CheckCache {
     /// All handle buckets, sorted.
     buckets: Option<Vec<u32>>,
-    handles: Option<ListedHandles>,
+    handles: Option<CachedHandles>,
 }
 
 /// The first handles of a bucket that follow `after`, sorted by `order`.
-struct ListedHandles {
+struct CachedHandles {
     order: CheckOrder,
     bucket: u32,
     after: Gfid,
     gfids: Vec<Gfid>,
     /// The listing extends to the end of the bucket.
-    are_all: bool,
+    is_complete: bool,
 }
 
-impl ListedHandles {
+impl CachedHandles {
     fn next(&self, after: Gfid, max: usize) -> Vec<Gfid> {
-        let after = place_in(self.order, after);
-        let is_before = |gfid: &Gfid| place_in(self.order, *gfid) <= after;
+        let after = check_sort_key(self.order, after);
+        let is_before = |gfid: &Gfid| check_sort_key(self.order, *gfid) <= after;
         let from = self.gfids.partition_point(is_before);
         self.gfids[from..].iter().take(max).copied().collect()
     }
 
     /// Returns whether this cached listing can serve the page of `bucket` that follows the cursor
     /// `after` in `order`.
-    fn reach(&self, order: CheckOrder, bucket: u32, after: Gfid) -> bool {
-        let place = |gfid| place_in(order, gfid);
+    fn covers(&self, order: CheckOrder, bucket: u32, after: Gfid) -> bool {
+        let place = |gfid| check_sort_key(order, gfid);
         let ends_later = self
             .gfids
             .last()
             .is_some_and(|last| place(*last) > place(after));
         (self.order, self.bucket) == (order, bucket)
             && place(self.after) <= place(after)
-            && (self.are_all || ends_later)
+            && (self.is_complete || ends_later)
     }
 }
 
 impl Brick {
     /// Clears the cached handle listings, which may be stale when a new `volume check` starts.
-    pub fn forget_listed(&self) {
-        *lock(&self.inner.listed) = Listed::default();
+    pub fn clear_check_cache(&self) {
+        *lock(&self.inner.check_cache) = CheckCache::default();
     }
 
     /// Returns the number of the first existing handle bucket (subdirectory of `.mortar/handle`) at
@@ -83,7 +83,7 @@ impl Brick {
     /// # Errors
     /// Fails on a disk I/O error.
     pub fn bucket_from(&self, from: u32) -> Result<Option<u32>, BrickError> {
-        self.in_private("listing .mortar/handle", self.inner.bucket_from(from))
+        self.map_errno("listing .mortar/handle", self.inner.bucket_from(from))
     }
 
     /// Returns up to `max` gfids from the handle directory `bucket` that follow the cursor `after`,
@@ -99,7 +99,7 @@ impl Brick {
         max: usize,
     ) -> Result<Vec<Gfid>, BrickError> {
         let listed = self.inner.handles_after(order, bucket, after, max);
-        self.in_private("listing .mortar/handle", listed)
+        self.map_errno("listing .mortar/handle", listed)
     }
 
     /// Estimates the bytes and inodes used by the objects whose handles are in the handle directory
@@ -107,8 +107,8 @@ impl Brick {
     ///
     /// # Errors
     /// Fails on a disk I/O error.
-    pub fn taken_by(&self, bucket: u32) -> Result<DiskSpace, BrickError> {
-        self.in_private("listing .mortar/handle", self.inner.taken_by(bucket))
+    pub fn bucket_usage(&self, bucket: u32) -> Result<DiskSpace, BrickError> {
+        self.map_errno("listing .mortar/handle", self.inner.bucket_usage(bucket))
     }
 
     /// Returns the names of up to 16 entries in the directory `gfid` that have no gfid. `listed` is
@@ -118,7 +118,7 @@ impl Brick {
     /// Fails if the directory cannot be read.
     pub fn strays_in(&self, gfid: Gfid, listed: u64) -> Result<Vec<String>, BrickError> {
         let found = self.inner.strays_in(gfid, listed);
-        found.map_err(|error| self.refusal(error, "listing the entries of", gfid))
+        found.map_err(|error| self.object_error(error, "listing the entries of", gfid))
     }
 
     /// Returns whether the object is marked as an orphan, that is, retained without a directory
@@ -129,8 +129,8 @@ impl Brick {
 
     /// Returns the object's on-disk mtime, or `None` if its cached metadata is dirty or it cannot
     /// be read.
-    pub fn settled_mtime(&self, gfid: Gfid) -> Option<Time> {
-        self.inner.settled_mtime(gfid).ok().flatten()
+    pub fn flushed_mtime(&self, gfid: Gfid) -> Option<Time> {
+        self.inner.flushed_mtime(gfid).ok().flatten()
     }
 
     /// Returns a description of each unfinished operation in `.mortar/txn` and each heal log in
@@ -139,20 +139,20 @@ impl Brick {
     /// # Errors
     /// Fails on a disk I/O error.
     pub fn leftovers(&self) -> Result<Vec<String>, BrickError> {
-        self.in_private("listing .mortar", self.inner.leftovers())
+        self.map_errno("listing .mortar", self.inner.leftovers())
     }
 }
 
 impl Inner {
     fn bucket_from(&self, from: u32) -> Result<Option<u32>, Errno> {
-        let known = lock(&self.listed).buckets.take();
-        let buckets = match known {
+        let cached = lock(&self.check_cache).buckets.take();
+        let buckets = match cached {
             Some(buckets) => buckets,
             None => self.buckets()?,
         };
         let next = buckets.partition_point(|bucket| *bucket < from);
         let found = buckets.get(next).copied();
-        lock(&self.listed).buckets = found.is_some().then_some(buckets);
+        lock(&self.check_cache).buckets = found.is_some().then_some(buckets);
         Ok(found)
     }
 
@@ -175,22 +175,22 @@ impl Inner {
         after: Gfid,
         max: usize,
     ) -> Result<Vec<Gfid>, Errno> {
-        let known = lock(&self.listed).handles.take();
-        let listed = match known.filter(|listed| listed.reach(order, bucket, after)) {
+        let cached = lock(&self.check_cache).handles.take();
+        let listed = match cached.filter(|listed| listed.covers(order, bucket, after)) {
             Some(listed) => listed,
             None => {
                 let gfids = self.first_handles(order, bucket, after, LISTED_MAX)?;
-                ListedHandles {
+                CachedHandles {
                     order,
                     bucket,
                     after,
-                    are_all: gfids.len() < LISTED_MAX,
+                    is_complete: gfids.len() < LISTED_MAX,
                     gfids,
                 }
             }
         };
         let next = listed.next(after, max);
-        lock(&self.listed).handles = (!next.is_empty()).then_some(listed);
+        lock(&self.check_cache).handles = (!next.is_empty()).then_some(listed);
         Ok(next)
     }
 
@@ -201,17 +201,17 @@ impl Inner {
         after: Gfid,
         max: usize,
     ) -> Result<Vec<Gfid>, Errno> {
-        let folder = format!("{bucket:06x}");
-        let dir = match rustix::fs::openat(&self.handle, &*folder, OPEN_DIR, Mode::empty()) {
+        let bucket_name = format!("{bucket:06x}");
+        let dir = match rustix::fs::openat(&self.handle, &*bucket_name, OPEN_DIR, Mode::empty()) {
             Ok(dir) => dir,
             Err(Errno::NOENT) => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
-        let after = place_in(order, after);
+        let after = check_sort_key(order, after);
         // Max-heap: the last handle is dropped when there are too many.
         let mut first = BinaryHeap::new();
         each_entry(&dir, &mut |name, _| {
-            let place = gfid_of_name(name).map(|gfid| place_in(order, gfid));
+            let place = gfid_of_name(name).map(|gfid| check_sort_key(order, gfid));
             if let Some(place) = place.filter(|place| *place > after) {
                 first.push(place);
                 if first.len() > max {
@@ -224,34 +224,34 @@ impl Inner {
         Ok(sorted.map(|(_, _, gfid)| gfid).collect())
     }
 
-    fn taken_by(&self, bucket: u32) -> Result<DiskSpace, Errno> {
-        let mut taken = DiskSpace::default();
-        let folder = format!("{bucket:06x}");
-        let dir = match rustix::fs::openat(&self.handle, &*folder, OPEN_DIR, Mode::empty()) {
+    fn bucket_usage(&self, bucket: u32) -> Result<DiskSpace, Errno> {
+        let mut usage = DiskSpace::default();
+        let bucket_name = format!("{bucket:06x}");
+        let dir = match rustix::fs::openat(&self.handle, &*bucket_name, OPEN_DIR, Mode::empty()) {
             Ok(dir) => dir,
-            Err(Errno::NOENT) => return Ok(taken),
+            Err(Errno::NOENT) => return Ok(usage),
             Err(error) => return Err(error),
         };
         // Doubled to account for the directory entries in the tree, about one per handle.
-        taken.bytes = 2 * bytes_of(&rustix::fs::fstat(&dir)?);
-        taken.objects = 1;
+        usage.bytes = 2 * bytes_of(&rustix::fs::fstat(&dir)?);
+        usage.objects = 1;
         each_entry(&dir, &mut |name, entry| {
             let stat = match rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW) {
                 Ok(stat) => stat,
                 Err(Errno::NOENT) => return Ok(()),
                 Err(error) => return Err(error),
             };
-            taken.bytes += bytes_of(&stat);
-            taken.objects += 1;
+            usage.bytes += bytes_of(&stat);
+            usage.objects += 1;
             // A directory's handle is a symlink, so add the directory itself. This overcounts user
             // symlinks.
             if entry.file_type() == FileType::Symlink {
-                taken.bytes += stat.st_blksize.max(0).cast_unsigned();
-                taken.objects += 1;
+                usage.bytes += stat.st_blksize.max(0).cast_unsigned();
+                usage.objects += 1;
             }
             Ok(())
         })?;
-        Ok(taken)
+        Ok(usage)
     }
 
     fn strays_in(&self, gfid: Gfid, listed: u64) -> Result<Vec<String>, Errno> {
@@ -280,12 +280,12 @@ impl Inner {
         Ok(strays)
     }
 
-    fn settled_mtime(&self, gfid: Gfid) -> Result<Option<Time>, Errno> {
-        let hot = self.hot(gfid)?;
-        if hot.state().dirty != Dirty::Clean {
+    fn flushed_mtime(&self, gfid: Gfid) -> Result<Option<Time>, Errno> {
+        let inode = self.cached_inode(gfid)?;
+        if inode.state().dirty != Dirty::Clean {
             return Ok(None);
         }
-        let stat = self.stat(&self.target(&hot)?)?;
+        let stat = self.stat(&self.target(&inode)?)?;
         Ok(Some(Time {
             secs: stat.st_mtime,
             nanos: stat.st_mtime_nsec as u32,
@@ -303,9 +303,7 @@ impl Inner {
             Ok(())
         })?;
         for file in self.records.files()? {
-            found.push(format!(
-                "heal log for another replica: .mortar/heal/{file}"
-            ));
+            found.push(format!("heal log for another replica: .mortar/heal/{file}"));
         }
         found.sort();
         found.truncate(LEFTOVERS_MAX);

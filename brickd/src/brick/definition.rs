@@ -6,7 +6,7 @@ use std::path::Path;
 
 use mortar_common::name::PRIVATE_DIR;
 
-use super::{Brick, SpareFor, durable};
+use super::{BallastUse, Brick, durable};
 
 impl Brick {
     /// Atomically and durably replaces `.mortar/definition.json` with `bytes`, even if the disk is
@@ -18,7 +18,9 @@ impl Brick {
         let private = self.inner.private.as_fd();
         let replace =
             || durable::replace_file(private, c"definition.json", c"definition.new", bytes);
-        Ok(self.inner.with_spare(SpareFor::Notes, replace)?)
+        Ok(self
+            .inner
+            .retry_with_ballast(BallastUse::Metadata, replace)?)
     }
 
     /// Reads the volume definition stored on the brick at `path`, which need not be open.

@@ -29,7 +29,7 @@ pub(super) fn sync_data(fd: BorrowedFd<'_>) -> Result<(), Errno> {
 
 /// Starts asynchronous writeback of a file's dirty pages. This is only a hint: the kernel reports
 /// any error at the next sync.
-pub(super) fn begin_to_write(fd: &OwnedFd) {
+pub(super) fn start_writeback(fd: &OwnedFd) {
     // SAFETY: the call takes only an open descriptor and integers; (0, 0) means the whole file.
     let _ = unsafe { libc::sync_file_range(fd.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }

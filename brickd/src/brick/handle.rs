@@ -10,12 +10,12 @@ use mortar_proto::data::Time;
 use rustix::fs::{AtFlags, Mode, OFlags, RawDir, Stat};
 use rustix::io::Errno;
 
+use super::disk_format::{self, EntryName, HandleName, ObjectXattr, XATTR_BYTES_MAX};
 use super::durable::{OPEN, OPEN_DIR};
-use super::hot::{Hot, Inserted, State};
 use super::inner::Inner;
-use super::layout::{self, EntryName, HandleName, Stored, XATTR_BYTES_MAX};
-use super::slot_bytes::counted;
-use super::xattr::{self, Of};
+use super::inode_cache::{CachedInode, InodeState, InsertOutcome};
+use super::slot_usage::chargeable_bytes;
+use super::xattr::{self, XattrTarget};
 
 /// Maximum size of a kernel file handle (MAX_HANDLE_SZ).
 const KERNEL_HANDLE_BYTES_MAX: usize = 128;
@@ -26,7 +26,7 @@ pub(super) const DIR_BUFFER_BYTES: usize = 32 * 1024;
 const LOADS_MAX: usize = 1_000;
 /// Attempts made without a pause. Later ones sleep first, which also slows down the competing
 /// threads a little.
-const LOADS_AT_ONCE: usize = 16;
+const LOADS_WITHOUT_PAUSE: usize = 16;
 const LOAD_PAUSE: Duration = Duration::from_millis(1);
 /// Maximum amount by which the on-disk ctime may be later than the write-back that caused it.
 const WRITE_BACK_SLACK_MS: u64 = 20;
@@ -121,8 +121,8 @@ impl KernelHandle {
 }
 
 /// The on-disk metadata of an object, read on a cache miss.
-struct Cold {
-    stored: Stored,
+struct DiskInode {
+    stored: ObjectXattr,
     stat: Stat,
     presence: u32,
     dir: Option<OwnedFd>,
@@ -131,25 +131,25 @@ struct Cold {
 impl Inner {
     /// Returns the cached inode of `gfid`, loading it from disk on a cache miss. Fails with ENOENT
     /// if the object does not exist.
-    pub fn hot(&self, gfid: Gfid) -> Result<Arc<Hot>, Errno> {
+    pub fn cached_inode(&self, gfid: Gfid) -> Result<Arc<CachedInode>, Errno> {
         for load in 0..LOADS_MAX {
-            if load >= LOADS_AT_ONCE {
+            if load >= LOADS_WITHOUT_PAUSE {
                 std::thread::sleep(LOAD_PAUSE);
             }
-            let departures = match self.hot.find(gfid) {
-                Ok(hot) => return Ok(hot),
-                Err(departures) => departures,
+            let generation = match self.inode_cache.find(gfid) {
+                Ok(inode) => return Ok(inode),
+                Err(generation) => generation,
             };
-            let cold = self.load(gfid)?;
-            let hot = self.warm(gfid, cold);
+            let on_disk = self.load(gfid)?;
+            let inode = self.inode_from_disk(gfid, on_disk);
             let mut to_write = Vec::new();
             let writing_back = self.begin_write_back();
-            let inserted = self.hot.insert(hot, departures, &mut to_write);
+            let inserted = self.inode_cache.insert(inode, generation, &mut to_write);
             self.write_back_evicted(&to_write);
             drop(writing_back);
-            self.hot.close_spare_descriptors();
-            if let Inserted::Here(hot) = inserted {
-                return Ok(hot);
+            self.inode_cache.close_idle_descriptors();
+            if let InsertOutcome::Cached(inode) = inserted {
+                return Ok(inode);
             }
         }
         // Not EIO, which would mark the disk as failed.
@@ -158,39 +158,39 @@ impl Inner {
 
     /// Returns the cached inode and an open descriptor of the directory `gfid`. Fails with ENOTDIR
     /// for other file types.
-    pub fn dir(&self, gfid: Gfid) -> Result<(Arc<Hot>, Arc<OwnedFd>), Errno> {
-        let hot = self.hot(gfid)?;
-        if !hot.is_dir() {
+    pub fn dir(&self, gfid: Gfid) -> Result<(Arc<CachedInode>, Arc<OwnedFd>), Errno> {
+        let inode = self.cached_inode(gfid)?;
+        if !inode.is_dir() {
             return Err(Errno::NOTDIR);
         }
-        let fd = self.descriptor(&hot)?;
-        Ok((hot, fd))
+        let fd = self.descriptor(&inode)?;
+        Ok((inode, fd))
     }
 
     /// Returns the cached inode and a read-write descriptor of the regular file `gfid`. Fails with
     /// EISDIR for a directory and EINVAL for other file types.
-    pub fn file(&self, gfid: Gfid) -> Result<(Arc<Hot>, Arc<OwnedFd>), Errno> {
-        let hot = self.hot(gfid)?;
-        if hot.is_dir() {
+    pub fn file(&self, gfid: Gfid) -> Result<(Arc<CachedInode>, Arc<OwnedFd>), Errno> {
+        let inode = self.cached_inode(gfid)?;
+        if inode.is_dir() {
             return Err(Errno::ISDIR);
         }
-        if !hot.is_file() {
+        if !inode.is_file() {
             return Err(Errno::INVAL);
         }
-        let fd = self.descriptor(&hot)?;
-        Ok((hot, fd))
+        let fd = self.descriptor(&inode)?;
+        Ok((inode, fd))
     }
 
     /// Returns the cached descriptor of a regular file or directory, opening and caching one if
     /// needed.
-    pub fn descriptor(&self, hot: &Hot) -> Result<Arc<OwnedFd>, Errno> {
-        if let Some(fd) = hot.descriptor() {
+    pub fn descriptor(&self, inode: &CachedInode) -> Result<Arc<OwnedFd>, Errno> {
+        if let Some(fd) = inode.descriptor() {
             return Ok(fd);
         }
-        let opened = if hot.is_dir() {
-            self.open_dir(hot.gfid)?
+        let opened = if inode.is_dir() {
+            self.open_dir(inode.gfid)?
         } else {
-            let name = HandleName::of(hot.gfid);
+            let name = HandleName::of(inode.gfid);
             rustix::fs::openat(
                 &self.handle,
                 name.c_str(),
@@ -198,26 +198,30 @@ impl Inner {
                 Mode::empty(),
             )?
         };
-        Ok(self.hot.keep_descriptor(hot, opened))
+        Ok(self.inode_cache.cache_descriptor(inode, opened))
     }
 
     /// Returns the target for attribute system calls on an object: its descriptor if it is a
     /// directory or already open, otherwise its handle path, which avoids an open.
-    pub fn target(&self, hot: &Hot) -> Result<Target, Errno> {
-        if hot.is_dir() {
-            return Ok(Target::Fd(self.descriptor(hot)?));
+    pub fn target(&self, inode: &CachedInode) -> Result<Target, Errno> {
+        if inode.is_dir() {
+            return Ok(Target::Fd(self.descriptor(inode)?));
         }
-        Ok(match hot.descriptor() {
+        Ok(match inode.descriptor() {
             Some(fd) => Target::Fd(fd),
-            None => Target::Handle(HandleName::of(hot.gfid)),
+            None => Target::Handle(HandleName::of(inode.gfid)),
         })
     }
 
     /// Converts `target` to the form that the xattr functions take and passes it to `then`.
-    pub fn with_of<T>(&self, target: &Target, then: impl FnOnce(Of<'_>) -> T) -> T {
+    pub fn with_xattr_target<T>(
+        &self,
+        target: &Target,
+        then: impl FnOnce(XattrTarget<'_>) -> T,
+    ) -> T {
         match target {
-            Target::Fd(fd) => then(Of::Fd(fd.as_fd())),
-            Target::Handle(name) => then(Of::Entry(self.handle.as_fd(), name.c_str())),
+            Target::Fd(fd) => then(XattrTarget::Fd(fd.as_fd())),
+            Target::Handle(name) => then(XattrTarget::Entry(self.handle.as_fd(), name.c_str())),
         }
     }
 
@@ -238,8 +242,12 @@ impl Inner {
     /// xattr, and fails with ENOENT if it does not exist.
     pub fn gfid_at(&self, dir: BorrowedFd<'_>, name: &CStr) -> Result<Option<Gfid>, Errno> {
         let mut buffer = [0; XATTR_BYTES_MAX];
-        match xattr::get(Of::Entry(dir, name), layout::XATTR, &mut buffer) {
-            Ok(len) => Ok(Stored::gfid_in(&buffer[..len])),
+        match xattr::get(
+            XattrTarget::Entry(dir, name),
+            disk_format::XATTR,
+            &mut buffer,
+        ) {
+            Ok(len) => Ok(ObjectXattr::gfid_in(&buffer[..len])),
             // ERANGE: the xattr has a longer, future format. This release treats the entry as a
             // stray.
             Err(Errno::NODATA | Errno::RANGE) => Ok(None),
@@ -247,40 +255,40 @@ impl Inner {
         }
     }
 
-    fn load(&self, gfid: Gfid) -> Result<Cold, Errno> {
+    fn load(&self, gfid: Gfid) -> Result<DiskInode, Errno> {
         if gfid == Gfid::ROOT {
             let root = rustix::io::fcntl_dupfd_cloexec(&self.root, 0)?;
             return self.load_dir(gfid, root);
         }
         let name = HandleName::of(gfid);
-        let asked = self.missing.ask(&name).ok_or(Errno::NOENT)?;
-        let of = Of::Entry(self.handle.as_fd(), name.c_str());
+        let generation = self.missing.begin_lookup(&name).ok_or(Errno::NOENT)?;
+        let of = XattrTarget::Entry(self.handle.as_fd(), name.c_str());
         let mut buffer = [0; XATTR_BYTES_MAX];
         let walk = self.walks();
-        let told = match xattr::get(of, layout::XATTR, &mut buffer) {
+        let result = match xattr::get(of, disk_format::XATTR, &mut buffer) {
             // Either a directory's handle or a symlink that is still being created.
             Err(Errno::NODATA) => {
                 drop(self.new_symlinks.of(gfid));
-                xattr::get(of, layout::XATTR, &mut buffer)
+                xattr::get(of, disk_format::XATTR, &mut buffer)
             }
-            told => told,
+            result => result,
         };
-        let len = match told {
+        let len = match result {
             Ok(len) => len,
             Err(Errno::NODATA) => {
                 let dir = self.open_dir(gfid)?;
                 return self.load_dir(gfid, dir);
             }
             Err(Errno::NOENT) if gfid.is_pointer() => {
-                self.missing.remember(&name, asked);
+                self.missing.insert(&name, generation);
                 return Err(Errno::NOENT);
             }
             Err(error) => return Err(error),
         };
-        match Stored::decode(&buffer[..len], self.number_at_open) {
+        match ObjectXattr::decode(&buffer[..len], self.number_at_open) {
             Some(stored) if stored.gfid == gfid => {
                 let stat = self.stat_handle(&name)?;
-                Ok(Cold {
+                Ok(DiskInode {
                     stored,
                     stat,
                     presence: xattr::presence(of)?,
@@ -294,15 +302,15 @@ impl Inner {
         }
     }
 
-    fn load_dir(&self, gfid: Gfid, dir: OwnedFd) -> Result<Cold, Errno> {
+    fn load_dir(&self, gfid: Gfid, dir: OwnedFd) -> Result<DiskInode, Errno> {
         let mut buffer = [0; XATTR_BYTES_MAX];
-        let stored = own_xattr(dir.as_fd(), &mut buffer)?;
-        let stored = stored.and_then(|bytes| Stored::decode(bytes, self.number_at_open));
+        let stored = read_mortar_xattr(dir.as_fd(), &mut buffer)?;
+        let stored = stored.and_then(|bytes| ObjectXattr::decode(bytes, self.number_at_open));
         let stored = stored.filter(|stored| stored.gfid == gfid);
         let stored = stored.ok_or(Errno::NOENT)?;
         let stat = rustix::fs::fstat(&dir)?;
-        let presence = xattr::presence(Of::Fd(dir.as_fd()))?;
-        Ok(Cold {
+        let presence = xattr::presence(XattrTarget::Fd(dir.as_fd()))?;
+        Ok(DiskInode {
             stored,
             stat,
             presence,
@@ -310,8 +318,8 @@ impl Inner {
         })
     }
 
-    fn warm(&self, gfid: Gfid, cold: Cold) -> Hot {
-        let stat = &cold.stat;
+    fn inode_from_disk(&self, gfid: Gfid, on_disk: DiskInode) -> CachedInode {
+        let stat = &on_disk.stat;
         let disk_ctime = Time {
             secs: stat.st_ctime,
             nanos: stat.st_ctime_nsec as u32,
@@ -321,34 +329,34 @@ impl Inner {
             secs: stat.st_mtime,
             nanos: stat.st_mtime_nsec as u32,
         };
-        let lost = self.lost_counters(disk_ms);
-        let mut state = match cold.stored.written {
+        let lost = self.crash_counter_floor(disk_ms);
+        let mut state = match on_disk.stored.written {
             // Modified after the last write-back: a crash lost the cached metadata of a change.
             Some(written) if lost.is_some() && disk_ms > written.at_ms + WRITE_BACK_SLACK_MS => {
-                State::new(
+                InodeState::new(
                     disk_ctime,
                     mtime,
                     written.data_counter,
                     written.attr_counter,
                 )
             }
-            Some(written) => State::new(
+            Some(written) => InodeState::new(
                 written.ctime,
                 mtime,
                 written.data_counter,
                 written.attr_counter,
             ),
-            None => State::new(disk_ctime, mtime, 0, 0),
+            None => InodeState::new(disk_ctime, mtime, 0, 0),
         };
         if let Some(floor) = lost {
             state.data_counter = state.data_counter.max(floor);
             state.attr_counter = state.attr_counter.max(floor);
         }
-        state.rdev = cold.stored.rdev;
-        state.atime = cold.stored.atime;
-        state.presence = cold.presence;
-        state.counted = counted(gfid, stat);
-        Hot::new(gfid, stat.st_mode & libc::S_IFMT, state, cold.dir)
+        state.rdev = on_disk.stored.rdev;
+        state.atime = on_disk.stored.atime;
+        state.presence = on_disk.presence;
+        state.charged_bytes = chargeable_bytes(gfid, stat);
+        CachedInode::new(gfid, stat.st_mode & libc::S_IFMT, state, on_disk.dir)
     }
 
     /// Opens the directory `gfid` through its handle. If the handle is stale, rebuilds all handles
@@ -414,7 +422,7 @@ impl Inner {
 
     /// Creates the handle symlink for the directory `gfid`, open as `dir`. Fails with EEXIST if the
     /// handle exists.
-    pub fn new_dir_handle(&self, gfid: Gfid, dir: BorrowedFd<'_>) -> Result<(), Errno> {
+    pub fn create_dir_handle(&self, gfid: Gfid, dir: BorrowedFd<'_>) -> Result<(), Errno> {
         let text = KernelHandle::of(dir)?.to_text();
         let name = HandleName::of(gfid);
         self.in_bucket(&name, || {
@@ -425,7 +433,7 @@ impl Inner {
     /// Creates the handle symlink for the directory `gfid`, open as `dir`, atomically replacing any
     /// existing one.
     pub fn write_dir_handle(&self, gfid: Gfid, dir: BorrowedFd<'_>) -> Result<(), Errno> {
-        match self.new_dir_handle(gfid, dir) {
+        match self.create_dir_handle(gfid, dir) {
             Err(Errno::EXIST) => {
                 let text = KernelHandle::of(dir)?.to_text();
                 let name = HandleName::of(gfid);
@@ -446,7 +454,7 @@ impl Inner {
         name: &HandleName,
         make: impl Fn() -> Result<T, Errno>,
     ) -> Result<T, Errno> {
-        let made = match make() {
+        let result = match make() {
             Err(Errno::NOENT) => {
                 match rustix::fs::mkdirat(&self.handle, name.bucket(), Mode::from_raw_mode(0o700)) {
                     Ok(()) | Err(Errno::EXIST) => make(),
@@ -455,8 +463,8 @@ impl Inner {
             }
             other => other,
         };
-        self.missing.forget(name);
-        made
+        self.missing.invalidate(name);
+        result
     }
 
     /// Moves the entry `name`, which is not a volume object, from `dir` to
@@ -484,16 +492,16 @@ impl Inner {
 /// Reads the gfid of an open file or directory; returns `None` if it has no valid gfid xattr.
 pub(super) fn gfid_of(fd: BorrowedFd<'_>) -> Result<Option<Gfid>, Errno> {
     let mut buffer = [0; XATTR_BYTES_MAX];
-    Ok(own_xattr(fd, &mut buffer)?.and_then(Stored::gfid_in))
+    Ok(read_mortar_xattr(fd, &mut buffer)?.and_then(ObjectXattr::gfid_in))
 }
 
 /// Reads the `trusted.mortar` xattr of `fd` into `buffer`. Returns `None` if it is missing or has a
 /// longer, future format.
-fn own_xattr<'b>(
+fn read_mortar_xattr<'b>(
     fd: BorrowedFd<'_>,
     buffer: &'b mut [u8; XATTR_BYTES_MAX],
 ) -> Result<Option<&'b [u8]>, Errno> {
-    match xattr::get(Of::Fd(fd), layout::XATTR, buffer) {
+    match xattr::get(XattrTarget::Fd(fd), disk_format::XATTR, buffer) {
         Ok(len) => Ok(Some(&buffer[..len])),
         Err(Errno::NODATA | Errno::RANGE) => Ok(None),
         Err(error) => Err(error),
@@ -530,7 +538,7 @@ mod tests {
 
     #[test_macros::needs_root]
     #[test]
-    fn a_kernel_handle_leads_back_to_its_directory() {
+    fn kernel_handle_round_trips_and_opens_its_directory() {
         let dir = tempfile::tempdir().unwrap();
         let fd = OwnedFd::from(std::fs::File::open(dir.path()).unwrap());
         let handle = KernelHandle::of(fd.as_fd()).unwrap();

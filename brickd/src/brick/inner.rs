@@ -12,22 +12,22 @@ use mortar_proto::data::Time;
 use rustix::fs::{AtFlags, StatVfsMountFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
-use super::check::Listed;
+use super::ballast::{Ballast, BallastUse};
+use super::check::CheckCache;
+use super::dirty_spans::DirtySpanFile;
+use super::disk_format::{self, HandleName};
 use super::durable;
-use super::emptied::Watched;
-use super::freeing::Freeing;
+use super::external_deletion::FileSample;
 use super::handle::Target;
-use super::hot::{Dirty, Hot, HotTable, State, Touch, lock};
-use super::layout::{self, HandleName};
-use super::missing::MissingHandles;
-use super::readdir::Listings;
+use super::inode_cache::{CachedInode, Dirty, InodeCache, InodeState, Touch, lock};
+use super::negative_cache::MissingHandles;
+use super::readdir::ListingCache;
+use super::reclaim::ReclaimQueue;
 use super::records::Records;
-use super::slot_bytes::SlotBytes;
-use super::spare::{Spare, SpareFor};
-use super::state::{Crash, StateFile};
-use super::store::{BrickError, Tried};
-use super::streamed::Streamed;
-use super::touched::TouchedFile;
+use super::slot_usage::SlotUsage;
+use super::store::{BrickError, ErrorContext};
+use super::volume_file::{CrashWindow, StateFile};
+use super::write_behind::WriteBehindQueue;
 use super::xattr;
 
 /// A dirty inode is written back after it has been idle for this long.
@@ -55,22 +55,22 @@ pub(super) struct Inner {
     pub txn: OwnedFd,
     pub orphan: OwnedFd,
     pub stray: OwnedFd,
-    pub hot: HotTable,
-    pub listings: Listings,
+    pub inode_cache: InodeCache,
+    pub listings: ListingCache,
     pub records: Records,
-    pub touched: Mutex<TouchedFile>,
-    pub applied: super::applied::Applied,
-    pub sums: super::sums::Sums,
-    pub slot_bytes: SlotBytes,
+    pub dirty_spans: Mutex<DirtySpanFile>,
+    pub applied: super::applied::AppliedFile,
+    pub sums: super::checksums::ChecksumStore,
+    pub slot_bytes: SlotUsage,
     pub state: Mutex<StateFile>,
     pub reserve: super::Reserve,
     /// True on ext4 and XFS, where the fsync of an object also commits its earlier directory entry
     /// and handle.
     pub ordered_journal: bool,
-    pub spare: Spare,
+    pub ballast: Ballast,
     pub disk: Arc<SharedDisk>,
     /// Time windows in which a crash may have lost change counters.
-    pub crashes: Vec<Crash>,
+    pub crashes: Vec<CrashWindow>,
     /// Upper bound on the change numbers applied before the brick was opened.
     pub number_at_open: u64,
     /// Highest change number that may be applied; the value is persisted.
@@ -81,17 +81,17 @@ pub(super) struct Inner {
     /// update and the operation atomic. Conflict keys serialize the changes to one object, but a
     /// heal displaces entries without holding the displaced object's key. No other lock is taken
     /// under it.
-    pub last_names: ObjectLocks,
+    pub link_locks: ObjectLocks,
     /// Read-locked by every create while its file has a handle but no directory entry yet. Never
     /// waited for.
     pub creating: std::sync::RwLock<()>,
     /// Held while creating a symlink, until its gfid is set: before that it looks like a
     /// directory's handle. No other lock is taken under it.
     pub new_symlinks: ObjectLocks,
-    pub streamed: Streamed,
-    pub freeing: Freeing,
-    pub listed: Mutex<Listed>,
-    pub watched: Mutex<Watched>,
+    pub write_behind: WriteBehindQueue,
+    pub reclaim: ReclaimQueue,
+    pub check_cache: Mutex<CheckCache>,
+    pub file_sample: Mutex<FileSample>,
     /// Read-locked while inodes taken from the cache or its dirty lists are written back, so that a
     /// sync cannot miss them and acknowledge state that a process crash would lose. Holders wait
     /// only for the disk.
@@ -127,7 +127,7 @@ pub enum Failure {
     Disk(String),
     /// The brick directory was deleted, moved or replaced.
     #[error("the brick directory is missing or was replaced")]
-    NotInPlace,
+    RootReplaced,
 }
 
 /// Striped per-object locks.
@@ -162,8 +162,8 @@ impl Inner {
     /// Returns the lower bound for the change counters of an object whose on-disk ctime is
     /// `disk_ms`, if a crash around that time may have lost its cached counters. Returns `None` if
     /// no crash affects the object.
-    pub fn lost_counters(&self, disk_ms: u64) -> Option<u64> {
-        let within = |crash: &&Crash| (crash.from_ms..=crash.to_ms).contains(&disk_ms);
+    pub fn crash_counter_floor(&self, disk_ms: u64) -> Option<u64> {
+        let within = |crash: &&CrashWindow| (crash.from_ms..=crash.to_ms).contains(&disk_ms);
         self.crashes
             .iter()
             .filter(within)
@@ -173,7 +173,11 @@ impl Inner {
 
     /// Converts an errno to a [`BrickError`], with `what` describing the operation. EIO and similar
     /// errors also mark the disk as failed, which rejects all later changes.
-    pub fn error<T: Into<Tried>>(&self, error: Errno, what: impl FnOnce() -> T) -> BrickError {
+    pub fn error<T: Into<ErrorContext>>(
+        &self,
+        error: Errno,
+        what: impl FnOnce() -> T,
+    ) -> BrickError {
         let what = what().into();
         if is_disk_failure(error) {
             let what = what.to_string();
@@ -214,23 +218,23 @@ impl Inner {
                 what: format!("brick {}", self.path.display()),
                 source: std::io::Error::other(first.clone()),
             }),
-            Some(Failure::NotInPlace) => Err(self.not_in_place()),
+            Some(Failure::RootReplaced) => Err(self.root_replaced_error()),
         }
     }
 
     /// Updates the cached timestamps and change counters selected by `what` from a change's `time`
     /// and `number`, and queues the inode for write-back.
-    pub fn touch(&self, hot: &Hot, what: Touch, time: Time, number: u64) {
-        self.update(hot, |state| state.touch(what, time, number));
+    pub fn touch(&self, inode: &CachedInode, what: Touch, time: Time, number: u64) {
+        self.update(inode, |state| state.touch(what, time, number));
     }
 
     /// Runs `change` on an inode's cached state and queues the inode for write-back if it is dirty.
-    pub fn update<T>(&self, hot: &Hot, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = hot.state();
+    pub fn update<T>(&self, inode: &CachedInode, change: impl FnOnce(&mut InodeState) -> T) -> T {
+        let mut state = inode.state();
         let out = change(&mut state);
         state.touched_ms = self.now_ms();
-        if state.dirty != Dirty::Clean && !state.gone {
-            self.hot.list_dirty(hot.gfid, &mut state);
+        if state.dirty != Dirty::Clean && !state.freed {
+            self.inode_cache.add_to_dirty_list(inode.gfid, &mut state);
         }
         out
     }
@@ -238,7 +242,7 @@ impl Inner {
     /// Verifies that the brick's path still refers to the open brick directory, and permanently
     /// fails the brick otherwise. Data written to a detached directory would be lost, and deleted
     /// data must not be served.
-    pub fn check_place(&self) -> Result<(), BrickError> {
+    pub fn check_root_path(&self) -> Result<(), BrickError> {
         let here = rustix::fs::fstat(&self.root);
         let there = rustix::fs::stat(&self.path);
         let same = match (here, there) {
@@ -251,14 +255,14 @@ impl Inner {
         if same {
             return Ok(());
         }
-        if self.failed.set(Failure::NotInPlace).is_ok() {
+        if self.failed.set(Failure::RootReplaced).is_ok() {
             let brick = self.path.display();
             tracing::error!(%brick, "the brick directory is missing or was replaced");
         }
-        Err(self.not_in_place())
+        Err(self.root_replaced_error())
     }
 
-    fn not_in_place(&self) -> BrickError {
+    fn root_replaced_error(&self) -> BrickError {
         BrickError::NotThisBrick(format!(
             "brick {} was deleted, moved or unmounted while it was in use: put it back and restart \
              brickd",
@@ -288,31 +292,33 @@ impl Inner {
 
     /// Adds a newly created object to the inode cache and writes back any dirty eviction
     /// candidates.
-    pub fn insert_new(&self, hot: Hot) -> Arc<Hot> {
+    pub fn insert_new(&self, inode: CachedInode) -> Arc<CachedInode> {
         let mut to_write = Vec::new();
         let _writing_back = self.begin_write_back();
-        let hot = self.hot.insert_new(hot, &mut to_write);
+        let inode = self.inode_cache.insert_new(inode, &mut to_write);
         self.write_back_evicted(&to_write);
-        self.hot.close_spare_descriptors();
-        hot
+        self.inode_cache.close_idle_descriptors();
+        inode
     }
 
     /// Writes an inode's dirty timestamps and change counters to the backing file, without syncing.
-    pub fn write_back(&self, hot: &Hot) -> Result<(), Errno> {
-        self.write_back_state(hot, &mut hot.state())
+    pub fn write_back(&self, inode: &CachedInode) -> Result<(), Errno> {
+        self.write_back_state(inode, &mut inode.state())
     }
 
-    fn write_back_state(&self, hot: &Hot, state: &mut State) -> Result<(), Errno> {
-        if state.dirty == Dirty::Clean || state.gone {
+    fn write_back_state(&self, inode: &CachedInode, state: &mut InodeState) -> Result<(), Errno> {
+        if state.dirty == Dirty::Clean || state.freed {
             return Ok(());
         }
-        let target = self.target(hot)?;
-        let encoded = state.stored(hot.gfid, disk_clock_ms()).encode();
-        self.with_spare(SpareFor::Notes, || {
+        let target = self.target(inode)?;
+        let encoded = state.stored(inode.gfid, disk_clock_ms()).encode();
+        self.retry_with_ballast(BallastUse::Metadata, || {
             if state.dirty == Dirty::Times {
                 self.set_times(&target, None, Some(state.mtime))?;
             }
-            self.with_of(&target, |of| xattr::set(of, layout::XATTR, encoded.bytes()))
+            self.with_xattr_target(&target, |of| {
+                xattr::set(of, disk_format::XATTR, encoded.bytes())
+            })
         })?;
         state.dirty = Dirty::Clean;
         Ok(())
@@ -340,21 +346,25 @@ impl Inner {
 
     /// Writes back dirty eviction candidates, so that a later pass can evict them from the inode
     /// cache.
-    pub fn write_back_evicted(&self, evicted: &[Arc<Hot>]) {
-        for hot in evicted {
-            let _listed_again = self.write_back_or_list(hot, &mut hot.state());
+    pub fn write_back_evicted(&self, evicted: &[Arc<CachedInode>]) {
+        for inode in evicted {
+            let _requeued = self.write_back_or_requeue(inode, &mut inode.state());
         }
     }
 
     /// Writes back one inode. If space, descriptors or memory are exhausted, requeues the inode and
     /// returns the error. Other errors except ENOENT mark the disk as failed and surface at the
     /// next change.
-    fn write_back_or_list(&self, hot: &Hot, state: &mut State) -> Result<(), Errno> {
-        match self.write_back_state(hot, state) {
+    fn write_back_or_requeue(
+        &self,
+        inode: &CachedInode,
+        state: &mut InodeState,
+    ) -> Result<(), Errno> {
+        match self.write_back_state(inode, state) {
             // ENOENT: the object was freed between the cache lookup and the write.
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(error) if is_full(error) || is_exhausted(error) => {
-                self.hot.list_dirty(hot.gfid, state);
+                self.inode_cache.add_to_dirty_list(inode.gfid, state);
                 Err(error)
             }
             Err(error) => {
@@ -371,14 +381,14 @@ impl Inner {
         let all = {
             let others = self.writing_back.write();
             let _none = others.unwrap_or_else(PoisonError::into_inner);
-            self.hot.take_dirty()
+            self.inode_cache.take_dirty()
         };
         let mut done = Ok(());
-        for hot in all {
-            let mut state = hot.state();
-            state.listed = false;
-            self.count_again(&hot, &mut state);
-            done = done.and(self.write_back_or_list(&hot, &mut state));
+        for inode in all {
+            let mut state = inode.state();
+            state.on_dirty_list = false;
+            self.update_slot_usage(&inode, &mut state);
+            done = done.and(self.write_back_or_requeue(&inode, &mut state));
         }
         done
     }
@@ -386,21 +396,21 @@ impl Inner {
     /// Makes the object `gfid` durable, including its data, inode, directory entries and handle.
     /// With `data_only`, uses fdatasync if only file data has changed since the last fsync.
     pub fn sync_object(&self, gfid: Gfid, data_only: bool) -> Result<(), Errno> {
-        let hot = self.hot(gfid)?;
-        if !self.ordered_journal || !(hot.is_dir() || hot.is_file()) {
-            self.write_back(&hot)?;
+        let inode = self.cached_inode(gfid)?;
+        if !self.ordered_journal || !(inode.is_dir() || inode.is_file()) {
+            self.write_back(&inode)?;
             return self.sync_disk();
         }
-        let fd = self.descriptor(&hot)?;
+        let fd = self.descriptor(&inode)?;
         {
-            let mut state = hot.state();
+            let mut state = inode.state();
             // Only data changed. The counters need no write-back, because crash recovery raises
             // them to the floor.
-            if data_only && hot.is_file() && !state.unsynced {
+            if data_only && inode.is_file() && !state.unsynced {
                 drop(state);
                 return durable::sync_data(fd.as_fd()).map_err(|_| Errno::IO);
             }
-            self.write_back_state(&hot, &mut state)?;
+            self.write_back_state(&inode, &mut state)?;
             state.unsynced = false;
         }
         durable::sync_file(fd.as_fd()).map_err(|_| Errno::IO)
@@ -422,7 +432,7 @@ impl Inner {
         self.sync_disk()
             .map_err(|error| self.error(error, || "syncing the file system".to_owned()))?;
         self.check_failed()?;
-        lock(&self.state).note_sync(begun_ms);
+        lock(&self.state).record_sync(begun_ms);
         Ok(())
     }
 
@@ -438,7 +448,7 @@ impl Inner {
             return Ok(());
         }
         let ceiling = self
-            .with_spare(SpareFor::Notes, || {
+            .retry_with_ballast(BallastUse::Metadata, || {
                 state.reserve_numbers(self.private.as_fd(), number)
             })
             .map_err(|error| self.error(error, || "writing .mortar/volume".to_owned()))?;
@@ -453,20 +463,20 @@ impl Inner {
         let flags = AtFlags::empty();
         let link = || rustix::fs::linkat(&self.private, MARKER, &self.orphan, marker, flags);
         let linked = match link() {
-            Err(Errno::NOENT) => self.make_marker().and_then(|()| link()),
+            Err(Errno::NOENT) => self.create_marker_file().and_then(|()| link()),
             other => other,
         };
         match linked {
             // The marker file has reached the file system's link limit.
-            Err(Errno::MLINK) => make_empty(&self.orphan, marker),
+            Err(Errno::MLINK) => create_empty_file(&self.orphan, marker),
             Err(Errno::EXIST) => Ok(()),
             other => other,
         }
     }
 
     /// Creates `.mortar/marker`, the file that orphan markers are hard links to, if it is missing.
-    pub fn make_marker(&self) -> Result<(), Errno> {
-        make_empty(&self.private, MARKER)
+    pub fn create_marker_file(&self) -> Result<(), Errno> {
+        create_empty_file(&self.private, MARKER)
     }
 
     /// Removes the orphan marker for the handle `name`. A missing marker is not an error.
@@ -479,7 +489,7 @@ impl Inner {
 
     /// Runs the housekeeping thread until the brick closes: writes back idle inodes, drops idle
     /// directory listings and persists the per-slot usage.
-    pub fn keep_house(&self) {
+    pub fn run_housekeeping(&self) {
         let mut listings_from_ms = self.now_ms();
         let mut slot_bytes_from_ms = listings_from_ms;
         while !self.is_stopped() {
@@ -492,7 +502,7 @@ impl Inner {
             }
             self.write_back_idle(now_ms);
             if now_ms.saturating_sub(slot_bytes_from_ms) >= SLOT_BYTES_WRITTEN_EVERY_MS {
-                self.write_slot_bytes();
+                self.persist_slot_usage();
                 slot_bytes_from_ms = now_ms;
             }
         }
@@ -500,18 +510,18 @@ impl Inner {
 
     /// Runs `work`, retrying on a full disk as long as space can be recovered: first by draining
     /// pending deletions, then by releasing the ballast files (preallocated emergency space) that
-    /// `what_for` allows.
-    pub fn with_spare<T>(
+    /// `purpose` allows.
+    pub fn retry_with_ballast<T>(
         &self,
-        what_for: SpareFor,
+        purpose: BallastUse,
         mut work: impl FnMut() -> Result<T, Errno>,
     ) -> Result<T, Errno> {
         loop {
             match work() {
                 Err(error)
                     if is_full(error)
-                        && (self.freeing.finish()
-                            || self.spare.give(self.private.as_fd(), what_for)) => {}
+                        && (self.reclaim.drain()
+                            || self.ballast.release_one(self.private.as_fd(), purpose)) => {}
                 done => return done,
             }
         }
@@ -520,29 +530,29 @@ impl Inner {
     /// Writes back the dirty inodes that have not changed for a second, and requeues the others.
     pub fn write_back_idle(&self, now_ms: u64) {
         let _writing_back = self.begin_write_back();
-        for hot in self.hot.take_dirty() {
-            let mut state = hot.state();
-            state.listed = false;
-            if state.gone {
+        for inode in self.inode_cache.take_dirty() {
+            let mut state = inode.state();
+            state.on_dirty_list = false;
+            if state.freed {
                 continue;
             }
             let is_idle = now_ms.saturating_sub(state.touched_ms) >= WRITE_BACK_IDLE_MS;
             if state.dirty != Dirty::Clean && !is_idle {
-                self.hot.list_dirty(hot.gfid, &mut state);
+                self.inode_cache.add_to_dirty_list(inode.gfid, &mut state);
                 continue;
             }
-            self.count_again(&hot, &mut state);
+            self.update_slot_usage(&inode, &mut state);
             if state.dirty == Dirty::Clean {
                 continue;
             }
             // On a full disk the inode is retried later.
-            let _listed_again = self.write_back_or_list(&hot, &mut state);
+            let _requeued = self.write_back_or_requeue(&inode, &mut state);
         }
     }
 }
 
 /// Creates the empty file `name` in `dir`. An existing file is not an error.
-fn make_empty(dir: &OwnedFd, name: &CStr) -> Result<(), Errno> {
+fn create_empty_file(dir: &OwnedFd, name: &CStr) -> Result<(), Errno> {
     let mode = rustix::fs::Mode::from_raw_mode(0o600);
     match rustix::fs::mknodat(dir, name, rustix::fs::FileType::RegularFile, mode, 0) {
         Err(Errno::EXIST) => Ok(()),

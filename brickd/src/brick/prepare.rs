@@ -2,7 +2,7 @@
 //! for the administrator.
 
 mod probe;
-mod undo;
+mod teardown;
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
@@ -13,17 +13,17 @@ use mortar_proto::registry::Limits;
 use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::disk_format::{self, ObjectXattr};
 use super::durable::{self, OPEN, OPEN_DIR};
 use super::handle::{KernelHandle, each_entry};
 use super::inner::{Inner, disk_clock_ms, is_full};
-use super::layout::{self, Stored};
-use super::state::VolumeFile;
 use super::store::BrickError;
-use super::xattr::{self, Of};
-use super::{BrickIdentity, Reserve, touched};
+use super::volume_file::VolumeFile;
+use super::xattr::{self, XattrTarget};
+use super::{BrickIdentity, Reserve, dirty_spans};
 pub(super) use probe::supports_acls;
-use undo::empty;
-pub(super) use undo::{unmake, unused};
+use teardown::remove_metadata;
+pub(super) use teardown::{deinitialize, identity_if_unused};
 
 /// Attempts to lock a brick that is in use.
 const LOCK_TRIES: u32 = 20;
@@ -36,7 +36,7 @@ const FREE_OBJECTS_MIN: u64 = 64;
 /// The xattr that identifies a GlusterFS brick.
 const FOREIGN_XATTR: &str = "trusted.glusterfs.volume-id";
 /// Subdirectories of `.mortar`.
-pub(super) const FOLDERS: [&str; 5] = ["handle", "heal", "txn", "orphan", "stray"];
+pub(super) const PRIVATE_SUBDIRS: [&str; 5] = ["handle", "heal", "txn", "orphan", "stray"];
 
 const EXT4_MAGIC: i64 = 0xef53;
 const XFS_MAGIC: i64 = 0x5846_5342;
@@ -48,19 +48,19 @@ const EXT4_FILE_BLOCKS_MAX: u64 = u32::MAX as u64;
 /// to this limit.
 const EXT4_XATTR_BYTES_MAX: u64 = 2_048;
 
-type Refusal = BrickError;
+type SetupError = BrickError;
 
-fn refuse<T>(sentence: String) -> Result<T, Refusal> {
-    Err(BrickError::NotThisBrick(sentence))
+fn refuse<T>(message: String) -> Result<T, SetupError> {
+    Err(BrickError::NotThisBrick(message))
 }
 
-fn failed(path: &Path, what: &str, error: Errno) -> Refusal {
+fn setup_error(path: &Path, what: &str, error: Errno) -> SetupError {
     BrickError::NotThisBrick(format!("brick {}: {what}: {error}", path.display()))
 }
 
 /// Validates that `path` can become a brick and returns the limits of its file system. `force`
 /// allows the root partition, a mount point, and a non-empty directory.
-pub(super) fn check(path: &Path, force: bool) -> Result<Limits, Refusal> {
+pub(super) fn check(path: &Path, force: bool) -> Result<Limits, SetupError> {
     let shown = path.display();
     if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
         return refuse(format!(
@@ -86,28 +86,28 @@ pub(super) fn check(path: &Path, force: bool) -> Result<Limits, Refusal> {
             parent.display()
         ));
     }
-    let home = if exists { path } else { parent };
-    check_unused(path, home, force)?;
+    let existing_dir = if exists { path } else { parent };
+    check_unused(path, existing_dir, force)?;
     if !force {
-        check_place(path, home, exists)?;
+        check_mount_location(path, existing_dir, exists)?;
     }
-    let dir = rustix::fs::open(home, OPEN_DIR, Mode::empty())
-        .map_err(|error| failed(path, "cannot open the directory", error))?;
+    let dir = rustix::fs::open(existing_dir, OPEN_DIR, Mode::empty())
+        .map_err(|error| setup_error(path, "cannot open the directory", error))?;
     probe::check_disk(path, &dir)?;
     check_space(path, &dir)?;
     limits_of(path, &dir)
 }
 
 /// Verifies that there is no brick at, above or below `path`, and that `path` is empty unless
-/// `force` is set. `home` is `path` if it exists, otherwise its parent.
-fn check_unused(path: &Path, home: &Path, force: bool) -> Result<(), Refusal> {
+/// `force` is set. `existing_dir` is `path` if it exists, otherwise its parent.
+fn check_unused(path: &Path, existing_dir: &Path, force: bool) -> Result<(), SetupError> {
     let shown = path.display();
-    let real = home
+    let real = existing_dir
         .canonicalize()
         .map_err(|error| BrickError::NotThisBrick(format!("brick path {shown}: {error}")))?;
     for above in real.ancestors() {
         if above.join(PRIVATE_DIR).exists() || has_xattr(above, "trusted.mortar") {
-            return refuse(if home == path && above == real {
+            return refuse(if existing_dir == path && above == real {
                 format!(
                     "{shown} is already part of a volume; if 'mortar volume info' does not list \
                      it, the brick was removed while this host was down or its volume is lost: \
@@ -128,12 +128,12 @@ fn check_unused(path: &Path, home: &Path, force: bool) -> Result<(), Refusal> {
             ));
         }
     }
-    if home != path {
+    if existing_dir != path {
         return Ok(());
     }
     let mut pending = vec![real];
-    while let Some(folder) = pending.pop() {
-        let entries = std::fs::read_dir(&folder)
+    while let Some(dir) = pending.pop() {
+        let entries = std::fs::read_dir(&dir)
             .map_err(|error| BrickError::NotThisBrick(format!("brick path {shown}: {error}")))?;
         for entry in entries.flatten() {
             if entry.file_name() == "lost+found" {
@@ -148,7 +148,7 @@ fn check_unused(path: &Path, home: &Path, force: bool) -> Result<(), Refusal> {
             if entry.file_name() == PRIVATE_DIR {
                 return refuse(format!(
                     "brick path {shown} contains another brick: {}",
-                    folder.display()
+                    dir.display()
                 ));
             }
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -161,9 +161,10 @@ fn check_unused(path: &Path, home: &Path, force: bool) -> Result<(), Refusal> {
 
 /// Rejects a brick path that is on the root partition or is a mount point, the cases for which
 /// GlusterFS requires 'force'.
-fn check_place(path: &Path, home: &Path, exists: bool) -> Result<(), Refusal> {
+fn check_mount_location(path: &Path, existing_dir: &Path, exists: bool) -> Result<(), SetupError> {
     let disk_of = |path: &Path| rustix::fs::stat(path).map(|stat| stat.st_dev);
-    let here = disk_of(home).map_err(|error| failed(path, "cannot stat the directory", error))?;
+    let here = disk_of(existing_dir)
+        .map_err(|error| setup_error(path, "cannot stat the directory", error))?;
     if disk_of(Path::new("/")) == Ok(here) {
         return refuse(format!(
             "The brick {} is being created in the root partition. It is recommended that you don't use the system's root partition for storage backend. Or use 'force' at the end of the command if you want to override this behavior.",
@@ -182,11 +183,11 @@ fn check_place(path: &Path, home: &Path, exists: bool) -> Result<(), Refusal> {
 
 /// Verifies that the parent of `path` is on the same file system as its sibling `beside`, which is
 /// not the case if `beside` is a mount point.
-pub(super) fn check_beside(path: &Path, beside: &Path) -> Result<(), Refusal> {
+pub(super) fn check_same_file_system(path: &Path, beside: &Path) -> Result<(), SetupError> {
     let disk_of = |path: &Path| {
         let stat = rustix::fs::stat(path);
         stat.map(|stat| stat.st_dev)
-            .map_err(|error| failed(path, "cannot stat the directory", error))
+            .map_err(|error| setup_error(path, "cannot stat the directory", error))
     };
     let parent = path.parent().unwrap_or(path);
     match disk_of(parent)? == disk_of(beside)? {
@@ -195,9 +196,9 @@ pub(super) fn check_beside(path: &Path, beside: &Path) -> Result<(), Refusal> {
     }
 }
 
-fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), Refusal> {
+fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), SetupError> {
     let stat = rustix::fs::fstatvfs(dir)
-        .map_err(|error| failed(path, "cannot query free space", error))?;
+        .map_err(|error| setup_error(path, "cannot query free space", error))?;
     let free = stat.f_bavail * stat.f_frsize;
     let needed = Reserve::default().bytes_of(stat.f_blocks * stat.f_frsize) + FREE_BYTES_MIN;
     if free < needed {
@@ -222,9 +223,9 @@ fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, Refusal> {
-    let magic =
-        file_system(dir).map_err(|error| failed(path, "cannot query the file system", error))?;
+fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, SetupError> {
+    let magic = file_system(dir)
+        .map_err(|error| setup_error(path, "cannot query the file system", error))?;
     if magic == XFS_MAGIC {
         return Ok(Limits {
             links: i32::MAX.unsigned_abs() - 1,
@@ -234,7 +235,7 @@ fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, Refusal> {
     }
     // Assume the strictest limits, those of ext4, for an unknown file system.
     let block_bytes = rustix::fs::fstatvfs(dir)
-        .map_err(|error| failed(path, "cannot query the file system", error))?
+        .map_err(|error| setup_error(path, "cannot query the file system", error))?
         .f_bsize;
     Ok(Limits {
         links: EXT4_LINKS_MAX,
@@ -264,25 +265,29 @@ fn has_xattr(path: &Path, name: &str) -> bool {
 
 /// Validates `path` and initializes it as a brick, creating the directory if needed. Rolls back on
 /// failure.
-pub(super) fn make(path: &Path, identity: &BrickIdentity, force: bool) -> Result<(), Refusal> {
+pub(super) fn initialize(
+    path: &Path,
+    identity: &BrickIdentity,
+    force: bool,
+) -> Result<(), SetupError> {
     check(path, force)?;
-    let made_folder = match rustix::fs::mkdir(path, Mode::from_raw_mode(0o755)) {
+    let created_dir = match rustix::fs::mkdir(path, Mode::from_raw_mode(0o755)) {
         Ok(()) => true,
         Err(Errno::EXIST) => false,
-        Err(error) => return Err(failed(path, "cannot create the directory", error)),
+        Err(error) => return Err(setup_error(path, "cannot create the directory", error)),
     };
-    let file = VolumeFile::new(identity, made_folder, disk_clock_ms());
-    match fill(path, &file) {
+    let file = VolumeFile::new(identity, created_dir, disk_clock_ms());
+    match write_initial_metadata(path, &file) {
         Ok(()) => Ok(()),
         Err(error) => {
             // Report the original error, not that of the rollback.
-            let _ = empty(path, made_folder);
-            Err(failed(path, "cannot initialize the brick", error))
+            let _ = remove_metadata(path, created_dir);
+            Err(setup_error(path, "cannot initialize the brick", error))
         }
     }
 }
 
-fn fill(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
+fn write_initial_metadata(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
     let root = rustix::fs::open(path, OPEN_DIR, Mode::empty())?;
     let private_mode = Mode::from_raw_mode(0o700);
     rustix::fs::mkdirat(&root, PRIVATE_DIR, private_mode)?;
@@ -290,8 +295,8 @@ fn fill(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
     // valid.
     strip_gfids(&root)?;
     let private = rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty())?;
-    for folder in FOLDERS {
-        rustix::fs::mkdirat(&private, folder, private_mode)?;
+    for dir in PRIVATE_SUBDIRS {
+        rustix::fs::mkdirat(&private, dir, private_mode)?;
     }
     if file.made_folder {
         rustix::fs::fchmod(&root, Mode::from_raw_mode(0o755))?;
@@ -302,14 +307,18 @@ fn fill(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
         ..file.clone()
     }
     .write(private.as_fd())?;
-    touched::replace(private.as_fd(), &[])?;
-    let stored = Stored {
+    dirty_spans::replace(private.as_fd(), &[])?;
+    let stored = ObjectXattr {
         gfid: Gfid::ROOT,
         written: None,
         rdev: None,
         atime: None,
     };
-    xattr::set(Of::Fd(root.as_fd()), layout::XATTR, stored.encode().bytes())?;
+    xattr::set(
+        XattrTarget::Fd(root.as_fd()),
+        disk_format::XATTR,
+        stored.encode().bytes(),
+    )?;
     durable::sync_file(private.as_fd())?;
     durable::sync_file(root.as_fd())?;
     let parent = rustix::fs::openat(&root, "..", OPEN_DIR, Mode::empty())?;
@@ -321,7 +330,7 @@ fn strip_gfids(root: &OwnedFd) -> Result<(), Errno> {
     while let Some(handle) = pending.pop() {
         let dir = handle.open_dir(root.as_fd())?;
         each_entry(&dir, &mut |name, _| {
-            xattr::remove(Of::Entry(dir.as_fd(), name), layout::XATTR)?;
+            xattr::remove(XattrTarget::Entry(dir.as_fd(), name), disk_format::XATTR)?;
             match rustix::fs::openat(&dir, name, OPEN_DIR, Mode::empty()) {
                 Ok(below) => pending.push(KernelHandle::of(below.as_fd())?),
                 Err(Errno::NOTDIR | Errno::LOOP) => {}
@@ -334,11 +343,11 @@ fn strip_gfids(root: &OwnedFd) -> Result<(), Errno> {
 }
 
 /// The open directories of a brick and the content of `.mortar/volume`.
-pub(super) struct Opened {
+pub(super) struct OpenedBrick {
     pub path: PathBuf,
     pub root: OwnedFd,
     pub private: OwnedFd,
-    pub folders: [OwnedFd; 5],
+    pub subdirs: [OwnedFd; 5],
     pub file: VolumeFile,
     /// The current kernel file handle of the brick's root directory.
     pub root_handle: String,
@@ -348,7 +357,7 @@ pub(super) struct Opened {
 
 /// Opens and locks the brick directory `path`, after verifying that it matches `identity` and is
 /// intact and writable.
-pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<Opened, Refusal> {
+pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick, SetupError> {
     let shown = path.display();
     let not_here = |why: &str| {
         BrickError::NotThisBrick(format!(
@@ -359,22 +368,22 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<Opened, Refu
     let root = match rustix::fs::open(path, OPEN_DIR, Mode::empty()) {
         Ok(root) => root,
         Err(Errno::NOENT) => return Err(not_here("the directory does not exist")),
-        Err(error) => return Err(failed(path, "cannot open the directory", error)),
+        Err(error) => return Err(setup_error(path, "cannot open the directory", error)),
     };
     let private = match rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty()) {
         Ok(private) => private,
         Err(Errno::NOENT) => return Err(not_here("it has no .mortar")),
-        Err(error) => return Err(failed(path, "cannot open .mortar", error)),
+        Err(error) => return Err(setup_error(path, "cannot open .mortar", error)),
     };
     let file = VolumeFile::read(private.as_fd()).map_err(|why| not_here(&why))?;
-    if !file.is(identity) && file.volume == identity.volume.0 {
+    if !file.matches_identity(identity) && file.volume == identity.volume.0 {
         return refuse(format!(
             "{shown} contains a copy of another brick of volume '{}': mount the right disk \
              there, or rebuild the brick with 'mortar volume reset-brick'",
             identity.volume_name
         ));
     }
-    if !file.is(identity) {
+    if !file.matches_identity(identity) {
         return refuse(format!(
             "{shown} is brick {:016x} of volume '{}', not brick {} of volume '{}': mount the right disk there",
             file.brick, file.volume_name, identity.brick, identity.volume_name
@@ -386,31 +395,31 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<Opened, Refu
     lock_brick(path, &private)?;
     check_writable(path, &private)?;
     let root_handle = KernelHandle::of(root.as_fd())
-        .map_err(|error| failed(path, "the file system provides no file handles", error))?
+        .map_err(|error| setup_error(path, "the file system provides no file handles", error))?
         .to_text();
     let mut handles_lost = file.root_handle != root_handle;
-    let mut folder = |name: &str| {
+    let mut dir = |name: &str| {
         match rustix::fs::mkdirat(&private, name, Mode::from_raw_mode(0o700)) {
             Ok(()) => handles_lost |= name == "handle",
             Err(Errno::EXIST) => {}
-            Err(error) => return Err(failed(path, "cannot write to .mortar", error)),
+            Err(error) => return Err(setup_error(path, "cannot write to .mortar", error)),
         }
         rustix::fs::openat(&private, name, OPEN_DIR, Mode::empty())
-            .map_err(|error| failed(path, "cannot open .mortar", error))
+            .map_err(|error| setup_error(path, "cannot open .mortar", error))
     };
-    let [handle, heal, txn, orphan, stray] = FOLDERS;
-    let folders = [
-        folder(handle)?,
-        folder(heal)?,
-        folder(txn)?,
-        folder(orphan)?,
-        folder(stray)?,
+    let [handle, heal, txn, orphan, stray] = PRIVATE_SUBDIRS;
+    let subdirs = [
+        dir(handle)?,
+        dir(heal)?,
+        dir(txn)?,
+        dir(orphan)?,
+        dir(stray)?,
     ];
-    Ok(Opened {
+    Ok(OpenedBrick {
         path: path.to_owned(),
         root,
         private,
-        folders,
+        subdirs,
         file,
         root_handle,
         handles_lost,
@@ -419,12 +428,12 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<Opened, Refu
 
 /// Takes an exclusive flock on `.mortar`, so that only one process uses the brick. Retries briefly,
 /// because a forked child keeps a just-released lock alive until it calls exec.
-fn lock_brick(path: &Path, private: &OwnedFd) -> Result<(), Refusal> {
+fn lock_brick(path: &Path, private: &OwnedFd) -> Result<(), SetupError> {
     for _ in 0..LOCK_TRIES {
         match rustix::fs::flock(private, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
             Err(Errno::WOULDBLOCK) => std::thread::sleep(LOCK_PAUSE),
-            Err(error) => return Err(failed(path, "cannot lock .mortar", error)),
+            Err(error) => return Err(setup_error(path, "cannot lock .mortar", error)),
         }
     }
     refuse(format!(
@@ -433,13 +442,15 @@ fn lock_brick(path: &Path, private: &OwnedFd) -> Result<(), Refusal> {
     ))
 }
 
-fn check_writable(path: &Path, private: &OwnedFd) -> Result<(), Refusal> {
+fn check_writable(path: &Path, private: &OwnedFd) -> Result<(), SetupError> {
     let flags = OPEN | OFlags::WRONLY | OFlags::CREATE;
     let tried = rustix::fs::openat(private, "writable", flags, Mode::from_raw_mode(0o600))
         .and_then(|_| rustix::fs::unlinkat(private, "writable", AtFlags::empty()));
     match tried {
         // A full disk is acceptable: its files can still be read and removed.
-        Err(error) if !is_full(error) => Err(failed(path, "the directory is not writable", error)),
+        Err(error) if !is_full(error) => {
+            Err(setup_error(path, "the directory is not writable", error))
+        }
         _ => Ok(()),
     }
 }

@@ -14,12 +14,12 @@ use rustix::fs::{Advice, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::RoomFor;
+use super::SpaceClass;
+use super::disk_format::{EntryName, HandleName};
 use super::durable::{OPEN, OPEN_DIR};
 use super::handle::{Target, each_entry, gfid_of};
 use super::inner::Inner;
-use super::layout::{EntryName, HandleName};
-use super::lost::Losses;
+use super::lost_ranges::FileLosses;
 use super::xattr;
 use crate::steps::BLOCK_BYTES;
 
@@ -33,14 +33,14 @@ const NAME_TRIES_MAX: usize = 8;
 
 impl Inner {
     pub fn object(&self, gfid: Gfid) -> Result<Object, Errno> {
-        let hot = self.hot(gfid)?;
+        let inode = self.cached_inode(gfid)?;
         // Read the cached state first, so that the on-disk attributes are never older than the
         // counters.
-        let state = *hot.state();
-        let stat = self.stat(&self.target(&hot)?)?;
+        let state = *inode.state();
+        let stat = self.stat(&self.target(&inode)?)?;
         let mut nlink = stat.st_nlink as u32;
         // Exclude a file's handle, and `.mortar` in the root, from the link count.
-        if !hot.is_dir() || (gfid == Gfid::ROOT && nlink > 2) {
+        if !inode.is_dir() || (gfid == Gfid::ROOT && nlink > 2) {
             nlink = nlink.saturating_sub(1);
         }
         let disk_atime = Time {
@@ -100,8 +100,8 @@ impl Inner {
     }
 
     pub fn read_link(&self, gfid: Gfid) -> Result<Bytes, Errno> {
-        let hot = self.hot(gfid)?;
-        if hot.file_type != libc::S_IFLNK {
+        let inode = self.cached_inode(gfid)?;
+        if inode.file_type != libc::S_IFLNK {
             return Err(Errno::INVAL);
         }
         let name = HandleName::of(gfid);
@@ -110,10 +110,11 @@ impl Inner {
     }
 
     pub fn read(&self, gfid: Gfid, offset: u64, len: u32, into: &mut Vec<u8>) -> Result<(), Errno> {
-        let (hot, fd) = self.file(gfid)?;
+        let (inode, fd) = self.file(gfid)?;
         let read = || read_into(&fd, offset, len as usize, into);
-        Losses::of(&hot, &fd).guard(offset..offset.saturating_add(len.into()), read)?;
-        if len >= READ_AHEAD_BYTES_MIN && hot.reads_on(offset, len.into()) {
+        FileLosses::of(&inode, &fd)
+            .checked_read(offset..offset.saturating_add(len.into()), read)?;
+        if len >= READ_AHEAD_BYTES_MIN && inode.record_read(offset, len.into()) {
             // Hint the kernel to read the next chunk while this one is sent.
             let next = offset.saturating_add(len.into());
             let _ = rustix::fs::fadvise(&fd, next, NonZeroU64::new(len.into()), Advice::WillNeed);
@@ -124,9 +125,9 @@ impl Inner {
     /// Reads one 4 KiB block at the aligned `offset`, bypassing the page cache. Fails with EIO if
     /// the block overlaps a range recorded as lost.
     pub fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
-        let (hot, fd) = self.file(gfid)?;
+        let (inode, fd) = self.file(gfid)?;
         let block = offset..offset.saturating_add(BLOCK_BYTES);
-        Losses::of(&hot, &fd).guard(block, || self.read_direct(gfid, offset))
+        FileLosses::of(&inode, &fd).checked_read(block, || self.read_direct(gfid, offset))
     }
 
     /// Reads one 4 KiB block at the aligned `offset` with O_DIRECT where supported, even if the
@@ -147,7 +148,7 @@ impl Inner {
     }
 
     /// Hints the kernel to read ahead the first `bytes` of the file `gfid`.
-    pub fn read_soon(&self, gfid: Gfid, bytes: u64) {
+    pub fn prefetch(&self, gfid: Gfid, bytes: u64) {
         if let Ok((_, fd)) = self.file(gfid) {
             let _ = rustix::fs::fadvise(&fd, 0, NonZeroU64::new(bytes), Advice::WillNeed);
         }
@@ -158,20 +159,21 @@ impl Inner {
             Err(Errno::PERM) => return Err(Errno::NODATA),
             other => other?,
         };
-        let target = self.target(&*self.hot(gfid)?)?;
-        self.with_of(&target, |of| xattr::get_all(of, &name))
+        let target = self.target(&*self.cached_inode(gfid)?)?;
+        self.with_xattr_target(&target, |of| xattr::get_all(of, &name))
             .map(Bytes::from)
     }
 
     pub fn list_xattr(&self, gfid: Gfid) -> Result<Bytes, Errno> {
-        let target = self.target(&*self.hot(gfid)?)?;
-        self.with_of(&target, xattr::list).map(Bytes::from)
+        let target = self.target(&*self.cached_inode(gfid)?)?;
+        self.with_xattr_target(&target, xattr::list)
+            .map(Bytes::from)
     }
 
     pub fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, Errno> {
-        let (hot, fd) = self.file(gfid)?;
+        let (inode, fd) = self.file(gfid)?;
         // A lost range counts as data; otherwise it would be copied as zeros.
-        let lost = Losses::of(&hot, &fd).ranges()?;
+        let lost = FileLosses::of(&inode, &fd).ranges()?;
         if hole {
             let mut at = seek(&fd, offset, true)?;
             while let Some(range) = lost.first_in(&(at..at + 1)) {
@@ -199,24 +201,24 @@ impl Inner {
         self.gfid_at(dir.as_fd(), c"..")?.ok_or(Errno::NOENT)
     }
 
-    /// Returns statfs figures with the part of the reserve that `for_whom` may not use subtracted,
+    /// Returns statfs figures with the part of the reserve that `purpose` may not use subtracted,
     /// counting pending deletions as free. Also recreates missing ballast files, and reports no
     /// available blocks while that fails for lack of space.
-    pub fn sizes(&self, for_whom: RoomFor) -> Result<StatFs, Errno> {
-        let held = self.spare.restore(self.private.as_fd());
-        let soon = self.freeing.taken();
+    pub fn stat_fs_for(&self, purpose: SpaceClass) -> Result<StatFs, Errno> {
+        let ballast = self.ballast.restore(self.private.as_fd());
+        let pending = self.reclaim.pending_space();
         let mut disk = rustix::fs::fstatvfs(&self.root)?;
-        let blocks_soon = soon.bytes / disk.f_frsize.max(1);
+        let blocks_soon = pending.bytes / disk.f_frsize.max(1);
         disk.f_bfree += blocks_soon;
         disk.f_bavail += blocks_soon;
-        disk.f_ffree += soon.objects;
+        disk.f_ffree += pending.objects;
         let sizes = StatFs {
             sharers: self.disk.sets.load(Ordering::Relaxed),
             ..self
                 .reserve
-                .sizes(&disk, held.unwrap_or_default(), for_whom)
+                .adjust_stat_fs(&disk, ballast.unwrap_or_default(), purpose)
         };
-        Ok(match held {
+        Ok(match ballast {
             Some(_) => sizes,
             None => StatFs {
                 blocks_available: 0,
@@ -226,14 +228,14 @@ impl Inner {
     }
 
     pub fn heal_source(&self, gfid: Gfid) -> Result<HealObjectStep, Errno> {
-        let hot = self.hot(gfid)?;
+        let inode = self.cached_inode(gfid)?;
         let object = self.object(gfid)?;
-        let target = match hot.file_type {
+        let target = match inode.file_type {
             libc::S_IFLNK => self.read_link(gfid)?,
             _ => Bytes::new(),
         };
-        let place = self.target(&hot)?;
-        let xattrs = self.with_of(&place, |of| {
+        let place = self.target(&inode)?;
+        let xattrs = self.with_xattr_target(&place, |of| {
             let list = xattr::list(of)?;
             let mut xattrs = Vec::new();
             for name in xattr::names(&list) {
@@ -256,8 +258,8 @@ impl Inner {
     }
 
     pub fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, Errno> {
-        let target = self.target(&*self.hot(gfid)?)?;
-        self.with_of(&target, xattr::host_labels)
+        let target = self.target(&*self.cached_inode(gfid)?)?;
+        self.with_xattr_target(&target, xattr::host_labels)
     }
 
     pub fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, Errno> {
@@ -284,8 +286,8 @@ impl Inner {
 
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`, stopping at the end
     /// of the file.
-    pub fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, Errno> {
-        let (hot, fd) = self.file(gfid)?;
+    pub fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, Errno> {
+        let (inode, fd) = self.file(gfid)?;
         let mut sum = Xxh3::new();
         let mut buffer = Vec::with_capacity(SUM_BYTES);
         let mut done = 0;
@@ -294,7 +296,7 @@ impl Inner {
             let part = (len - done).min(SUM_BYTES as u64) as usize;
             let at = offset + done;
             let read = || read_into(&fd, at, part, &mut buffer);
-            Losses::of(&hot, &fd).guard(at..at.saturating_add(part as u64), read)?;
+            FileLosses::of(&inode, &fd).checked_read(at..at.saturating_add(part as u64), read)?;
             sum.update(&buffer);
             done += buffer.len() as u64;
             if buffer.len() < part {
@@ -306,7 +308,7 @@ impl Inner {
 
     /// Drops the clean pages of a file range from the page cache. This is only a hint: pages that
     /// cannot be dropped are still served from the cache.
-    pub fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64) {
+    pub fn drop_page_cache(&self, gfid: Gfid, offset: u64, len: u64) {
         if let (Ok((_, fd)), Some(len)) = (self.file(gfid), std::num::NonZeroU64::new(len)) {
             let advice = rustix::fs::Advice::DontNeed;
             let _ = rustix::fs::fadvise(&fd, offset, Some(len), advice);
@@ -317,9 +319,11 @@ impl Inner {
         let mut paths = HashMap::new();
         let mut files = HashMap::new();
         for &gfid in gfids {
-            let Ok(hot) = self.hot(gfid) else { continue };
-            if hot.is_dir() {
-                let path = self.descriptor(&hot).ok();
+            let Ok(inode) = self.cached_inode(gfid) else {
+                continue;
+            };
+            if inode.is_dir() {
+                let path = self.descriptor(&inode).ok();
                 paths.extend(path.and_then(|dir| Some((gfid, self.path_of_dir(&dir)?))));
             } else if let Ok(stat) = self.stat(&Target::Handle(HandleName::of(gfid))) {
                 files.insert(stat.st_ino, gfid);
@@ -474,8 +478,8 @@ fn read_into(fd: &OwnedFd, offset: u64, len: usize, into: &mut Vec<u8>) -> Resul
     into.reserve(len);
     let mut done = 0;
     while done < len {
-        let room = &mut into.spare_capacity_mut()[..len - done];
-        let count = match rustix::io::pread(fd, room, offset + done as u64) {
+        let buffer = &mut into.spare_capacity_mut()[..len - done];
+        let count = match rustix::io::pread(fd, buffer, offset + done as u64) {
             Ok((read, _)) => read.len(),
             Err(Errno::INTR) => continue,
             Err(error) => return Err(error),

@@ -19,10 +19,10 @@ use mortar_proto::data::{DirEntry, ReadDir, ReadDirPage};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
+use super::disk_format::EntryName;
 use super::handle::each_entry;
-use super::hot::lock;
 use super::inner::Inner;
-use super::layout::EntryName;
+use super::inode_cache::lock;
 
 /// Default memory limit for all snapshots of a brick (`brick.readdir-memory`).
 const SNAPSHOTS_BYTES_MAX: usize = 64 << 20;
@@ -43,25 +43,25 @@ const ENTRY_BYTES: usize = 40;
 const ENTRY_PLUS_BYTES: usize = 160;
 
 /// The cache of directory snapshots of a brick.
-pub(super) struct Listings {
-    all: Mutex<All>,
+pub(super) struct ListingCache {
+    state: Mutex<CacheState>,
 }
 
-struct All {
+struct CacheState {
     /// Memory limit for all snapshots.
     bytes_max: usize,
     snapshots: HashMap<Gfid, Arc<Snapshot>>,
     /// Logical clock for LRU ordering, incremented on every use.
     clock: u64,
-    used: HashMap<Gfid, Use>,
+    used: HashMap<Gfid, SnapshotUsage>,
     bytes: usize,
     /// Snapshots not used since this clock value are idle.
     idle_before: u64,
 }
 
-impl Default for All {
+impl Default for CacheState {
     fn default() -> Self {
-        All {
+        CacheState {
             bytes_max: SNAPSHOTS_BYTES_MAX,
             snapshots: HashMap::new(),
             clock: 0,
@@ -73,7 +73,7 @@ impl Default for All {
 }
 
 #[derive(Default)]
-struct Use {
+struct SnapshotUsage {
     clock: u64,
     /// Memory of the scanned entries, including the snapshot overhead.
     scanned_bytes: usize,
@@ -84,14 +84,14 @@ struct Use {
 struct Snapshot {
     /// The gfid that seeds the name hash: the directory's own or, for a pointer directory, that of
     /// the directory it belongs to.
-    named_as: Gfid,
+    hash_gfid: Gfid,
     /// Entries created since the scan began. Locked before `base`.
     added: Mutex<BTreeMap<(u64, Vec<u8>), u32>>,
-    base: Mutex<Option<Arc<Base>>>,
+    base: Mutex<Option<Arc<ScannedRange>>>,
 }
 
 /// A sorted range of a directory's entries, from one scan.
-struct Base {
+struct ScannedRange {
     /// Exclusive start of the range.
     after: (u64, Vec<u8>),
     /// Inclusive end of the range; `None` means the end of the directory.
@@ -111,7 +111,7 @@ struct Entry {
 
 type Position<'a> = (u64, &'a [u8]);
 
-impl Base {
+impl ScannedRange {
     fn name(&self, entry: &Entry) -> &[u8] {
         &self.names[entry.at as usize..][..usize::from(entry.len)]
     }
@@ -157,115 +157,115 @@ impl Base {
     }
 }
 
-impl Listings {
+impl ListingCache {
     /// Sets the memory limit for all directory snapshots. Any excess is evicted when the cache next
     /// grows.
     pub fn set_bytes_max(&self, bytes_max: usize) {
-        lock(&self.all).bytes_max = bytes_max;
+        lock(&self.state).bytes_max = bytes_max;
     }
 
     pub fn new() -> Self {
-        Listings {
-            all: Mutex::new(All::default()),
+        ListingCache {
+            state: Mutex::new(CacheState::default()),
         }
     }
 
     /// Adds the new entry `name` to the cached snapshot of `dir`, if there is one. `file_type`
     /// holds the S_IFMT bits.
-    pub fn added(&self, dir: Gfid, name: &[u8], file_type: u32) {
+    pub fn add_entry(&self, dir: Gfid, name: &[u8], file_type: u32) {
         let snapshot = {
-            let mut all = lock(&self.all);
-            let Some(snapshot) = all.snapshots.get(&dir).cloned() else {
+            let mut state = lock(&self.state);
+            let Some(snapshot) = state.snapshots.get(&dir).cloned() else {
                 return;
             };
-            all.charge_added(dir, ADDED_OVERHEAD_BYTES + name.len());
+            state.charge_added(dir, ADDED_OVERHEAD_BYTES + name.len());
             snapshot
         };
         let mut added = lock(&snapshot.added);
-        let hash = name_hash(snapshot.named_as, name);
+        let hash = name_hash(snapshot.hash_gfid, name);
         added.insert((hash, name.to_vec()), file_type >> 12);
         if added.len() > ADDED_MAX {
             drop(added);
-            self.forget(dir);
+            self.invalidate(dir);
         }
     }
 
     /// Drops the cached snapshot of the directory `dir`, if there is one.
-    pub fn forget(&self, dir: Gfid) {
-        lock(&self.all).drop_one(dir);
+    pub fn invalidate(&self, dir: Gfid) {
+        lock(&self.state).drop_one(dir);
     }
 
     /// Drops the snapshots that have not been used since the previous call.
     pub fn drop_idle(&self) {
-        let mut all = lock(&self.all);
-        let clock = all.clock;
-        let idle_before = std::mem::replace(&mut all.idle_before, clock);
-        let idle: Vec<Gfid> = all
+        let mut state = lock(&self.state);
+        let clock = state.clock;
+        let idle_before = std::mem::replace(&mut state.idle_before, clock);
+        let idle: Vec<Gfid> = state
             .used
             .iter()
             .filter(|(_, used)| used.clock <= idle_before)
             .map(|(dir, _)| *dir)
             .collect();
-        idle.into_iter().for_each(|dir| all.drop_one(dir));
-        if all.used.is_empty() {
-            all.snapshots.shrink_to_fit();
-            all.used.shrink_to_fit();
+        idle.into_iter().for_each(|dir| state.drop_one(dir));
+        if state.used.is_empty() {
+            state.snapshots.shrink_to_fit();
+            state.used.shrink_to_fit();
         }
     }
 
     fn get(&self, dir: Gfid, named_as: Gfid) -> Arc<Snapshot> {
-        let mut all = lock(&self.all);
-        all.clock += 1;
-        let clock = all.clock;
-        all.used.entry(dir).or_default().clock = clock;
-        match all.snapshots.get(&dir) {
-            Some(there) if there.named_as == named_as => return Arc::clone(there),
-            Some(_) => all.drop_one(dir),
+        let mut state = lock(&self.state);
+        state.clock += 1;
+        let clock = state.clock;
+        state.used.entry(dir).or_default().clock = clock;
+        match state.snapshots.get(&dir) {
+            Some(there) if there.hash_gfid == named_as => return Arc::clone(there),
+            Some(_) => state.drop_one(dir),
             None => {}
         }
-        all.used.entry(dir).or_default().clock = clock;
+        state.used.entry(dir).or_default().clock = clock;
         let snapshot = Arc::new(Snapshot {
-            named_as,
+            hash_gfid: named_as,
             added: Mutex::default(),
             base: Mutex::default(),
         });
-        all.snapshots.insert(dir, Arc::clone(&snapshot));
-        all.charge_scan(dir, 0);
+        state.snapshots.insert(dir, Arc::clone(&snapshot));
+        state.charge_scan(dir, 0);
         snapshot
     }
 
     /// Charges the `bytes` of a completed scan to `snapshot` if it is still cached, evicting other
     /// snapshots as needed.
-    fn keep(&self, dir: Gfid, snapshot: &Arc<Snapshot>, bytes: usize) {
-        let mut all = lock(&self.all);
-        if all
+    fn charge_snapshot(&self, dir: Gfid, snapshot: &Arc<Snapshot>, bytes: usize) {
+        let mut state = lock(&self.state);
+        if state
             .snapshots
             .get(&dir)
             .is_some_and(|there| Arc::ptr_eq(there, snapshot))
         {
-            all.charge_scan(dir, bytes);
+            state.charge_scan(dir, bytes);
         }
     }
 }
 
-impl All {
+impl CacheState {
     fn charge_scan(&mut self, dir: Gfid, bytes: usize) {
         let bytes = SNAPSHOT_OVERHEAD_BYTES + bytes;
         let used = self.used.entry(dir).or_default();
         let before = std::mem::replace(&mut used.scanned_bytes, bytes);
         self.bytes = self.bytes - before + bytes;
-        self.make_room(dir);
+        self.evict_lru(dir);
     }
 
     fn charge_added(&mut self, dir: Gfid, bytes: usize) {
         self.used.entry(dir).or_default().added_bytes += bytes;
         self.bytes += bytes;
-        self.make_room(dir);
+        self.evict_lru(dir);
     }
 
     /// Evicts the least recently used snapshots, except that of `keep`, when the memory limit is
     /// exceeded. Evicts down to 75% of the limit so that this does not run for every entry.
-    fn make_room(&mut self, keep: Gfid) {
+    fn evict_lru(&mut self, keep: Gfid) {
         if self.bytes <= self.bytes_max {
             return;
         }
@@ -302,7 +302,7 @@ impl Inner {
         } else {
             page.max_bytes
         };
-        let mut room = bytes.min(PAGE_BYTES_MAX) as usize;
+        let mut bytes_left = bytes.min(PAGE_BYTES_MAX) as usize;
         let overhead = if page.plus {
             ENTRY_PLUS_BYTES
         } else {
@@ -316,14 +316,14 @@ impl Inner {
                 (gfid, named_as),
                 &dir,
                 (after.0, &after.1),
-                room / overhead + 1,
+                bytes_left / overhead + 1,
             )?;
             for (position, kind) in batch.names {
-                if position.1.len() + overhead > room && !out.entries.is_empty() {
+                if position.1.len() + overhead > bytes_left && !out.entries.is_empty() {
                     return Ok(out);
                 }
                 if let Some(entry) = self.dir_entry(&dir, &position, kind, page.plus)? {
-                    room = room.saturating_sub(position.1.len() + overhead);
+                    bytes_left = bytes_left.saturating_sub(position.1.len() + overhead);
                     out.entries.push(entry);
                 }
                 after = position;
@@ -368,7 +368,7 @@ impl Inner {
             ..DirEntry::default()
         };
         if plus {
-            let Some(object) = present(self.object_at(dir, &name))? else {
+            let Some(object) = ignore_enoent(self.object_at(dir, &name))? else {
                 return Ok(None);
             };
             entry.r#type = object.mode >> 12;
@@ -376,13 +376,13 @@ impl Inner {
             entry.object = Some(object);
             return Ok(Some(entry));
         }
-        entry.gfid = present(self.gfid_at(dir.as_fd(), name.c_str()))?.flatten();
+        entry.gfid = ignore_enoent(self.gfid_at(dir.as_fd(), name.c_str()))?.flatten();
         if entry.gfid.is_none() {
             return Ok(None);
         }
         if kind == 0 {
             let flags = AtFlags::SYMLINK_NOFOLLOW;
-            let Some(stat) = present(rustix::fs::statat(dir, name.c_str(), flags))? else {
+            let Some(stat) = ignore_enoent(rustix::fs::statat(dir, name.c_str(), flags))? else {
                 return Ok(None);
             };
             entry.r#type = stat.st_mode >> 12;
@@ -391,7 +391,7 @@ impl Inner {
     }
 
     /// Returns up to `count` names that follow the cursor `after` in listing order, scanning the
-    /// directory if its snapshot does not cover the cursor. `named_as` is the gfid that seeds the
+    /// directory if its snapshot does not cover the cursor. `hash_gfid` is the gfid that seeds the
     /// name hash.
     fn next_names(
         &self,
@@ -410,7 +410,7 @@ impl Inner {
                     let base = Arc::new(scan((gfid, named_as), dir, after)?);
                     *slot = Some(Arc::clone(&base));
                     drop(slot);
-                    self.listings.keep(gfid, &snapshot, base.bytes());
+                    self.listings.charge_snapshot(gfid, &snapshot, base.bytes());
                     base
                 }
             }
@@ -420,7 +420,7 @@ impl Inner {
 }
 
 /// Maps ENOENT, from an entry that was removed concurrently, to `None`.
-fn present<T>(found: Result<T, Errno>) -> Result<Option<T>, Errno> {
+fn ignore_enoent<T>(found: Result<T, Errno>) -> Result<Option<T>, Errno> {
     match found {
         Ok(found) => Ok(Some(found)),
         Err(Errno::NOENT) => Ok(None),
@@ -441,7 +441,7 @@ struct Batch {
 /// Merges the scanned entries in `base` with those `added` since, and returns up to `count` that
 /// follow `after`, in order. An added entry overrides a scanned one of the same name.
 fn merge(
-    base: &Base,
+    base: &ScannedRange,
     added: &BTreeMap<(u64, Vec<u8>), u32>,
     after: Position<'_>,
     count: usize,
@@ -493,9 +493,13 @@ fn merge(
 }
 
 /// Reads the directory `dir` and returns its sorted entries that follow the cursor `after`, as many
-/// as fit in one snapshot. `named_as` is the gfid that seeds the name hash.
-fn scan((gfid, named_as): (Gfid, Gfid), dir: &OwnedFd, after: Position<'_>) -> Result<Base, Errno> {
-    let mut base = Base {
+/// as fit in one snapshot. `hash_gfid` is the gfid that seeds the name hash.
+fn scan(
+    (gfid, named_as): (Gfid, Gfid),
+    dir: &OwnedFd,
+    after: Position<'_>,
+) -> Result<ScannedRange, Errno> {
+    let mut base = ScannedRange {
         after: (after.0, after.1.to_vec()),
         upto: None,
         entries: Vec::new(),

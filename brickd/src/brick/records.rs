@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::durable::{self, OPEN};
 use super::handle::each_entry;
-use super::hot::lock;
+use super::inode_cache::lock;
 
 /// Maximum number of record files kept open for appending.
 const OPEN_FILES_MAX: usize = 16;
@@ -70,7 +70,7 @@ impl Records {
         check_name(name)?;
         let _open = lock(&self.open);
         match rustix::fs::openat(&self.dir, name, OPEN | OFlags::RDWR, Mode::empty()) {
-            Ok(file) => Ok(read_and_cut(&file)?.0),
+            Ok(file) => Ok(read_and_truncate(&file)?.0),
             Err(Errno::NOENT) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -107,7 +107,7 @@ impl Records {
         let flags = OPEN | OFlags::RDWR;
         match rustix::fs::openat(&self.dir, name, flags, Mode::empty()) {
             Ok(file) => {
-                let len = read_and_cut(&file)?.1;
+                let len = read_and_truncate(&file)?.1;
                 Ok((file, len))
             }
             Err(Errno::NOENT) => {
@@ -132,7 +132,7 @@ fn framed(record: &[u8]) -> Vec<u8> {
 
 /// Returns all intact records of `file` and their total length in bytes, and truncates any torn
 /// tail.
-fn read_and_cut(file: &OwnedFd) -> Result<(Vec<Vec<u8>>, u64), Errno> {
+fn read_and_truncate(file: &OwnedFd) -> Result<(Vec<Vec<u8>>, u64), Errno> {
     let size = rustix::fs::fstat(file)?.st_size.max(0) as usize;
     let mut bytes = vec![0; size];
     let mut done = 0;
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_tail_is_cut_and_the_rest_is_kept() {
+    fn torn_tail_is_truncated_and_intact_records_are_kept() {
         let dir = tempfile::tempdir().unwrap();
         records(&dir).append("marks", b"first", true).unwrap();
         records(&dir).append("marks", b"", false).unwrap();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing_is_seen_by_later_appends_and_none_removes() {
+    fn appends_follow_a_replace_and_an_empty_replace_removes_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let records = records(&dir);
         records.append("a", b"1", false).unwrap();

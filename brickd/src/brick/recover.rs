@@ -8,14 +8,14 @@ use rustix::fs::{AtFlags, Mode};
 use rustix::io::Errno;
 
 use super::apply::{FREE_PREFIX, PENDING_PREFIX};
+use super::ballast::BallastUse;
+use super::disk_format::HandleName;
 use super::durable::OPEN_DIR;
 use super::handle::{each_entry, millis};
-use super::hot::lock;
 use super::inner::{Inner, is_full};
-use super::layout::HandleName;
+use super::inode_cache::lock;
 use super::read::gfid_of_name;
-use super::spare::SpareFor;
-use super::{durable, touched};
+use super::{dirty_spans, durable};
 use mortar_proto::data::Time;
 
 /// A handle bucket last modified this long before the last sync cannot contain a partially created
@@ -37,10 +37,10 @@ impl Inner {
         if new_handles.is_some() {
             // The brick was copied or restored, so its dirty time spans do not cover the changes
             // made since.
-            durable::remove_file(self.private.as_fd(), touched::NAME)?;
+            durable::remove_file(self.private.as_fd(), dirty_spans::NAME)?;
             self.rewrite_handles(self.walks())?;
         }
-        match self.make_marker() {
+        match self.create_marker_file() {
             // On a full disk the marker file is created on demand; space may have been freed by
             // then.
             Err(error) if !is_full(error) => return Err(error),
@@ -53,7 +53,7 @@ impl Inner {
         if let Some(root_handle) = new_handles {
             self.sync_disk()?;
             let private = self.private.as_fd();
-            self.with_spare(SpareFor::Notes, || {
+            self.retry_with_ballast(BallastUse::Metadata, || {
                 lock(&self.state).set_root_handle(private, root_handle.clone())
             })?;
         }

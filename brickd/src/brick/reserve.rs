@@ -22,7 +22,7 @@ pub struct Reserve {
 /// The kind of writer that needs space. Each variant may use more of the reserve than the previous
 /// one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RoomFor {
+pub enum SpaceClass {
     /// User writes, which may not use the reserve.
     Users,
     /// Heals, which may use a quarter of the reserve: the same files take slightly different space
@@ -30,15 +30,15 @@ pub enum RoomFor {
     Heal,
     /// Changes sent to an out-of-sync replica. They leave the last quarter for the brick's own
     /// metadata.
-    Following,
+    OutOfSync,
 }
 
-impl RoomFor {
+impl SpaceClass {
     fn quarters_left(self) -> u64 {
         match self {
-            RoomFor::Users => QUARTERS,
-            RoomFor::Heal => 3,
-            RoomFor::Following => 1,
+            SpaceClass::Users => QUARTERS,
+            SpaceClass::Heal => 3,
+            SpaceClass::OutOfSync => 1,
         }
     }
 }
@@ -67,11 +67,16 @@ impl Reserve {
     }
 
     /// Converts `disk` to statfs figures, subtracting from the free counts the part of the reserve
-    /// that `for_whom` may not use. `held` is the part of the reserve already allocated as ballast
+    /// that `purpose` may not use. `held` is the part of the reserve already allocated as ballast
     /// files, which is not subtracted again.
-    pub(super) fn sizes(&self, disk: &StatVfs, held: DiskSpace, for_whom: RoomFor) -> StatFs {
+    pub(super) fn adjust_stat_fs(
+        &self,
+        disk: &StatVfs,
+        held: DiskSpace,
+        purpose: SpaceClass,
+    ) -> StatFs {
         let block_size = disk.f_frsize.max(1);
-        let left = |reserved: u64| reserved / QUARTERS * for_whom.quarters_left();
+        let left = |reserved: u64| reserved / QUARTERS * purpose.quarters_left();
         let bytes = left(self.bytes_of(disk.f_blocks * block_size)).saturating_sub(held.bytes);
         let blocks = bytes.div_ceil(block_size);
         let objects = left(self.objects_of(disk.f_files)).saturating_sub(held.objects);
@@ -86,15 +91,15 @@ impl Reserve {
         }
     }
 
-    /// Returns the bytes and inodes that `for_whom` could use on a new brick on the file system
+    /// Returns the bytes and inodes that `purpose` could use on a new brick on the file system
     /// `disk`.
-    pub(super) fn room(&self, disk: &StatVfs, for_whom: RoomFor) -> DiskSpace {
-        room_on(&self.sizes(disk, DiskSpace::default(), for_whom))
+    pub(super) fn free_space(&self, disk: &StatVfs, purpose: SpaceClass) -> DiskSpace {
+        free_space_of(&self.adjust_stat_fs(disk, DiskSpace::default(), purpose))
     }
 }
 
 /// Returns the available bytes and inodes according to the statfs figures `disk`.
-pub fn room_on(disk: &StatFs) -> DiskSpace {
+pub fn free_space_of(disk: &StatFs) -> DiskSpace {
     DiskSpace {
         bytes: disk.blocks_available.saturating_mul(disk.block_size),
         objects: match disk.files {
@@ -124,19 +129,19 @@ mod tests {
     }
 
     #[test]
-    fn each_leaves_a_part_of_the_reserve_to_the_next() {
+    fn each_space_class_leaves_part_of_the_reserve_to_the_next() {
         let mut disk = rustix::fs::statvfs("/").unwrap();
         (disk.f_frsize, disk.f_blocks, disk.f_bavail) = (1 << 20, 1_000, 200);
         (disk.f_files, disk.f_ffree) = (4_096, 200);
-        let room = |for_whom| {
-            let room = Reserve::default().room(&disk, for_whom);
-            (room.bytes >> 20, room.objects)
+        let free_space = |purpose| {
+            let free_space = Reserve::default().free_space(&disk, purpose);
+            (free_space.bytes >> 20, free_space.objects)
         };
-        assert_eq!(room(RoomFor::Users), (0, 0));
-        assert_eq!(room(RoomFor::Heal), (8, 8));
-        assert_eq!(room(RoomFor::Following), (136, 136));
+        assert_eq!(free_space(SpaceClass::Users), (0, 0));
+        assert_eq!(free_space(SpaceClass::Heal), (8, 8));
+        assert_eq!(free_space(SpaceClass::OutOfSync), (136, 136));
         disk.f_files = 0;
-        let room = Reserve::default().room(&disk, RoomFor::Users);
-        assert_eq!(room.objects, u64::MAX);
+        let free_space = Reserve::default().free_space(&disk, SpaceClass::Users);
+        assert_eq!(free_space.objects, u64::MAX);
     }
 }

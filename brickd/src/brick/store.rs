@@ -14,7 +14,7 @@ use mortar_proto::data::{
 };
 use mortar_proto::registry::Epoch;
 
-use super::reserve::{RoomFor, room_on};
+use super::reserve::{SpaceClass, free_space_of};
 use crate::steps::BLOCK_BYTES;
 
 /// Maximum directory entries searched for the path of one object, which may be recorded.
@@ -30,7 +30,7 @@ pub enum BrickError {
     #[error("{what}: {error}")]
     Refused {
         /// The operation that failed.
-        what: Tried,
+        what: ErrorContext,
         /// The error that an application would see.
         error: FsError,
     },
@@ -65,18 +65,18 @@ pub enum BrickError {
 
 /// How to check for externally deleted files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Look {
+pub enum DeletionCheck {
     /// The check that runs every second. A file counts as deleted only if it was also missing at
     /// the previous check.
-    Again,
+    Periodic,
     /// A check that must give its result in a single call.
-    Now,
+    Immediate,
 }
 
 /// The operation that failed, formatted lazily because most errors are returned as an errno and
 /// never displayed.
 #[derive(Debug)]
-pub enum Tried {
+pub enum ErrorContext {
     /// A preformatted description.
     Text(String),
     /// The name of an operation and the object it was applied to.
@@ -85,12 +85,12 @@ pub enum Tried {
     Lookup(Gfid, Box<[u8]>),
 }
 
-impl std::fmt::Display for Tried {
+impl std::fmt::Display for ErrorContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Tried::Text(text) => f.write_str(text),
-            Tried::Object(what, gfid) => write!(f, "{what} {gfid}"),
-            Tried::Lookup(parent, name) => {
+            ErrorContext::Text(text) => f.write_str(text),
+            ErrorContext::Object(what, gfid) => write!(f, "{what} {gfid}"),
+            ErrorContext::Lookup(parent, name) => {
                 write!(
                     f,
                     "lookup of '{}' in {parent}",
@@ -101,15 +101,15 @@ impl std::fmt::Display for Tried {
     }
 }
 
-impl From<String> for Tried {
+impl From<String> for ErrorContext {
     fn from(text: String) -> Self {
-        Tried::Text(text)
+        ErrorContext::Text(text)
     }
 }
 
 impl BrickError {
     /// Returns whether the error is a lack of disk space, quota, descriptors or memory.
-    pub fn is_for_room(&self) -> bool {
+    pub fn is_out_of_resources(&self) -> bool {
         matches!(
             self,
             BrickError::Refused {
@@ -134,7 +134,7 @@ impl BrickError {
 }
 
 /// Capacity of `.mortar/touched`, in dirty time spans.
-pub const TOUCHED_MAX: u32 = 511;
+pub const DIRTY_SPANS_MAX: u32 = 511;
 /// Low bits of a gfid's timestamp that are not part of its handle bucket number.
 pub(super) const CLOCK_BITS_IN_BUCKET: u32 = 28;
 /// Width in bits of a bucket number from [`handle_bucket`].
@@ -148,7 +148,7 @@ pub fn handle_bucket(gfid: Gfid) -> u32 {
 
 /// Returns the sort key of `gfid` for enumerating a brick's objects: by handle bucket, then by gfid
 /// or creation time according to `order`.
-pub fn place_in(order: CheckOrder, gfid: Gfid) -> (u32, u64, Gfid) {
+pub fn check_sort_key(order: CheckOrder, gfid: Gfid) -> (u32, u64, Gfid) {
     let age = match order {
         CheckOrder::CheckByGfid => 0,
         CheckOrder::CheckByAge => gfid.clock_us(),
@@ -210,7 +210,7 @@ pub trait Store: Send + Sync {
     -> Result<(), BrickError>;
     /// Hints that the first `bytes` of the file `gfid` will be read soon, so that readahead can
     /// start.
-    fn read_soon(&self, gfid: Gfid, bytes: u64);
+    fn prefetch(&self, gfid: Gfid, bytes: u64);
     /// Returns one page of a directory listing, sorted by (name hash, name). Omits `.mortar` and
     /// entries without a gfid.
     fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, BrickError>;
@@ -238,8 +238,8 @@ pub trait Store: Send + Sync {
     fn stat_fs(&self) -> Result<StatFs, BrickError>;
     /// Returns the free bytes and inodes, minus the part of the reserve that the given kind of
     /// writer may not use.
-    fn room(&self, _for_whom: RoomFor) -> Result<DiskSpace, BrickError> {
-        Ok(room_on(&self.stat_fs()?))
+    fn free_space(&self, _purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
+        Ok(free_space_of(&self.stat_fs()?))
     }
     /// Returns the approximate bytes used on this brick by the files of a placement slot. The last
     /// few seconds of changes may be missing, and more after a crash. Always 0 in a volume with one
@@ -254,7 +254,7 @@ pub trait Store: Send + Sync {
     fn check(&self) -> Result<(), BrickError>;
     /// Checks a sample of files and fails if files were deleted directly from the brick directory.
     /// After an error the brick must be reopened and healed from another replica.
-    fn check_names(&self, _look: Look) -> Result<(), BrickError> {
+    fn check_external_deletion(&self, _mode: DeletionCheck) -> Result<(), BrickError> {
         Ok(())
     }
 
@@ -277,14 +277,14 @@ pub trait Store: Send + Sync {
 
     /// Returns the dirty time spans in `.mortar/touched` as (index, encoded span) pairs, or `None`
     /// if the file is missing or corrupt.
-    fn read_touched(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError>;
-    /// Durably stores the encoded dirty time span `code` at index `slot` (below [`TOUCHED_MAX`]) of
+    fn read_dirty_spans(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError>;
+    /// Durably stores the encoded dirty time span `code` at index `slot` (below [`DIRTY_SPANS_MAX`]) of
     /// `.mortar/touched`, which must exist. `None` clears the entry without a sync, so a crash may
     /// undo that.
-    fn write_touched(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError>;
+    fn write_dirty_span(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError>;
     /// Atomically and durably replaces `.mortar/touched` with the encoded dirty time spans `codes`,
     /// stored from index 0.
-    fn replace_touched(&self, codes: &[u32]) -> Result<(), BrickError>;
+    fn replace_dirty_spans(&self, codes: &[u32]) -> Result<(), BrickError>;
 }
 
 /// The reads that a heal performs on its source, and on its target for comparison.
@@ -298,7 +298,7 @@ pub trait HealSource: Store {
     /// end of the file.
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError>;
     /// Returns the ranges of a file that were preallocated with fallocate(2).
-    fn reserved(&self, _gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
+    fn preallocated_ranges(&self, _gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
         Ok(Vec::new())
     }
     /// Reads one block of [`BLOCK_BYTES`] at the aligned `offset`, or less at the end of the file.
@@ -310,25 +310,25 @@ pub trait HealSource: Store {
     }
     /// Returns whether this replica has recorded any part of the given byte range as lost
     /// (unrecoverable locally).
-    fn has_lost(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> bool {
+    fn has_lost_range(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> bool {
         false
     }
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`.
-    fn sum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;
+    fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;
     /// Returns the handle buckets ([`handle_bucket`]) for which scrub checksums are stored.
-    fn sum_buckets(&self) -> Vec<u32> {
+    fn checksum_buckets(&self) -> Vec<u32> {
         Vec::new()
     }
     /// Returns the scrub checksums stored for one handle bucket, oldest first, or an empty list if
     /// they cannot be read.
-    fn load_sums(&self, _bucket: u32) -> Vec<FileSums> {
+    fn load_checksums(&self, _bucket: u32) -> Vec<FileSums> {
         Vec::new()
     }
     /// Stores scrub checksums if the disk has free space. A failure is only logged.
-    fn store_sums(&self, _sums: &StoreSums) {}
+    fn store_checksums(&self, _sums: &StoreSums) {}
     /// Drops the clean pages of a file range from the page cache, so that the next read comes from
     /// the disk.
-    fn forget_cached(&self, gfid: Gfid, offset: u64, len: u64);
+    fn drop_page_cache(&self, gfid: Gfid, offset: u64, len: u64);
     /// Resolves `gfids` to volume paths for display, omitting those not found. Files have no back
     /// pointers to their names, so this walks the tree, examining at most `entries_max` entries.
     fn find_paths(&self, gfids: &[Gfid], entries_max: usize) -> HashMap<Gfid, String>;

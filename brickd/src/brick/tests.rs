@@ -2,18 +2,18 @@
 
 mod attrs;
 mod data;
-mod emptied;
+mod external_deletion;
 mod heal;
 mod listing;
-mod names;
+mod namespace;
 mod prepare;
 mod reopen;
-mod slot_bytes;
+mod slot_usage;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mortar_common::ids::GfidMaker;
+use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::Slot;
 use mortar_common::{BrickId, FsError, Gfid, VolumeId};
 use mortar_proto::data::change::Step;
@@ -26,10 +26,10 @@ const EPOCH_SECS: i64 = 1_600_000_000;
 
 /// A brick in a temporary directory, with generators for change numbers and gfids.
 struct Fixture {
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
     brick: Option<Brick>,
     next: AtomicU64,
-    maker: GfidMaker,
+    maker: GfidGenerator,
 }
 
 fn identity() -> BrickIdentity {
@@ -43,20 +43,20 @@ fn identity() -> BrickIdentity {
 
 impl Fixture {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        Brick::make(&folder.path().join("brick"), &identity(), true).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        Brick::initialize(&temp_dir.path().join("brick"), &identity(), true).unwrap();
         let mut fixture = Fixture {
-            folder,
+            temp_dir,
             brick: None,
             next: AtomicU64::new(1),
-            maker: GfidMaker::default(),
+            maker: GfidGenerator::default(),
         };
         fixture.open();
         fixture
     }
 
     fn root(&self) -> PathBuf {
-        self.folder.path().join("brick")
+        self.temp_dir.path().join("brick")
     }
 
     fn open(&mut self) {
@@ -74,13 +74,13 @@ impl Fixture {
     }
 
     fn crash_then(&mut self, meanwhile: impl FnOnce()) {
-        let copy = self.folder.path().join("crashed");
+        let copy = self.temp_dir.path().join("crashed");
         let root = self.root();
         // Copying the directory would break its hard links. It is kept in place instead, and only
         // the file that records the clean shutdown is rolled back after the close.
         std::fs::copy(root.join(".mortar/volume"), &copy).unwrap();
         let brick = self.brick.take().unwrap();
-        brick.forget_everything();
+        brick.discard_dirty_metadata();
         drop(brick);
         std::fs::copy(&copy, root.join(".mortar/volume")).unwrap();
         meanwhile();
@@ -92,7 +92,7 @@ impl Fixture {
     }
 
     fn gfid(&self) -> Gfid {
-        self.maker.make(Slot::new(3))
+        self.maker.generate(Slot::new(3))
     }
 
     fn change(&self, step: Step) -> Change {
@@ -118,25 +118,25 @@ impl Fixture {
         self.try_apply(step, &[]).unwrap()
     }
 
-    fn refused(&self, step: Step) -> FsError {
+    fn expect_error(&self, step: Step) -> FsError {
         match self.try_apply(step, &[]) {
             Err(BrickError::Refused { error, .. }) => error,
             other => panic!("expected the change to be rejected: {other:?}"),
         }
     }
 
-    fn make(&self, parent: Gfid, name: &str, mode: u32) -> Gfid {
+    fn create_object(&self, parent: Gfid, name: &str, mode: u32) -> Gfid {
         let gfid = self.gfid();
         self.apply(create(parent, name, gfid, mode));
         gfid
     }
 
     fn file(&self, parent: Gfid, name: &str) -> Gfid {
-        self.make(parent, name, libc::S_IFREG | 0o644)
+        self.create_object(parent, name, libc::S_IFREG | 0o644)
     }
 
     fn dir(&self, parent: Gfid, name: &str) -> Gfid {
-        self.make(parent, name, libc::S_IFDIR | 0o755)
+        self.create_object(parent, name, libc::S_IFDIR | 0o755)
     }
 
     fn write(&self, gfid: Gfid, offset: u64, bytes: &[u8]) -> Change {

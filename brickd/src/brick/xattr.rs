@@ -11,11 +11,11 @@ use mortar_common::labels::is_host_label;
 use mortar_proto::data::{Presence, Xattr};
 use rustix::io::Errno;
 
-use super::layout;
+use super::disk_format;
 
 /// The file whose xattrs are accessed.
 #[derive(Clone, Copy)]
-pub(super) enum Of<'a> {
+pub(super) enum XattrTarget<'a> {
     /// An open file or directory.
     Fd(BorrowedFd<'a>),
     /// An entry of an open directory. Symlinks are not followed.
@@ -45,10 +45,10 @@ struct XattrArgs {
 
 /// Reads the xattr `name` into `buffer` and returns its length. Fails with ENODATA if it does not
 /// exist, and with ERANGE if it does not fit.
-pub(super) fn get(of: Of<'_>, name: &CStr, buffer: &mut [u8]) -> Result<usize, Errno> {
-    match of {
-        Of::Fd(fd) => rustix::fs::fgetxattr(fd, name, buffer),
-        Of::Entry(dir, entry) if has_at_calls() => {
+pub(super) fn get(target: XattrTarget<'_>, name: &CStr, buffer: &mut [u8]) -> Result<usize, Errno> {
+    match target {
+        XattrTarget::Fd(fd) => rustix::fs::fgetxattr(fd, name, buffer),
+        XattrTarget::Entry(dir, entry) if has_at_calls() => {
             let args = XattrArgs {
                 value: buffer.as_mut_ptr().expose_provenance() as u64,
                 size: buffer.len() as u32,
@@ -68,16 +68,18 @@ pub(super) fn get(of: Of<'_>, name: &CStr, buffer: &mut [u8]) -> Result<usize, E
                 )
             })
         }
-        Of::Entry(dir, entry) => rustix::fs::lgetxattr(proc_path(dir, entry), name, buffer),
+        XattrTarget::Entry(dir, entry) => {
+            rustix::fs::lgetxattr(proc_path(dir, entry), name, buffer)
+        }
     }
 }
 
 /// Creates or replaces the xattr `name`.
-pub(super) fn set(of: Of<'_>, name: &CStr, value: &[u8]) -> Result<(), Errno> {
+pub(super) fn set(target: XattrTarget<'_>, name: &CStr, value: &[u8]) -> Result<(), Errno> {
     let flags = rustix::fs::XattrFlags::empty();
-    match of {
-        Of::Fd(fd) => rustix::fs::fsetxattr(fd, name, value, flags),
-        Of::Entry(dir, entry) if has_at_calls() => {
+    match target {
+        XattrTarget::Fd(fd) => rustix::fs::fsetxattr(fd, name, value, flags),
+        XattrTarget::Entry(dir, entry) if has_at_calls() => {
             let args = XattrArgs {
                 value: value.as_ptr().expose_provenance() as u64,
                 size: value.len() as u32,
@@ -98,15 +100,17 @@ pub(super) fn set(of: Of<'_>, name: &CStr, value: &[u8]) -> Result<(), Errno> {
             })
             .map(|_| ())
         }
-        Of::Entry(dir, entry) => rustix::fs::lsetxattr(proc_path(dir, entry), name, value, flags),
+        XattrTarget::Entry(dir, entry) => {
+            rustix::fs::lsetxattr(proc_path(dir, entry), name, value, flags)
+        }
     }
 }
 
 /// Removes the xattr `name`. A missing xattr is not an error.
-pub(super) fn remove(of: Of<'_>, name: &CStr) -> Result<(), Errno> {
-    let done = match of {
-        Of::Fd(fd) => rustix::fs::fremovexattr(fd, name),
-        Of::Entry(dir, entry) if has_at_calls() => {
+pub(super) fn remove(target: XattrTarget<'_>, name: &CStr) -> Result<(), Errno> {
+    let done = match target {
+        XattrTarget::Fd(fd) => rustix::fs::fremovexattr(fd, name),
+        XattrTarget::Entry(dir, entry) if has_at_calls() => {
             // SAFETY: the strings are NUL-terminated.
             check(unsafe {
                 libc::syscall(
@@ -119,7 +123,7 @@ pub(super) fn remove(of: Of<'_>, name: &CStr) -> Result<(), Errno> {
             })
             .map(|_| ())
         }
-        Of::Entry(dir, entry) => rustix::fs::lremovexattr(proc_path(dir, entry), name),
+        XattrTarget::Entry(dir, entry) => rustix::fs::lremovexattr(proc_path(dir, entry), name),
     };
     match done {
         Err(Errno::NODATA) => Ok(()),
@@ -129,31 +133,34 @@ pub(super) fn remove(of: Of<'_>, name: &CStr) -> Result<(), Errno> {
 
 /// Returns the NUL-terminated xattr names, omitting the brick's internal xattrs and host-local
 /// security labels.
-pub(super) fn list(of: Of<'_>) -> Result<Vec<u8>, Errno> {
-    list_but(of, is_hidden)
+pub(super) fn list(target: XattrTarget<'_>) -> Result<Vec<u8>, Errno> {
+    list_excluding(target, is_hidden)
 }
 
 /// Returns the names and values of the xattrs that the host's security modules maintain, such as
 /// SELinux labels.
-pub(super) fn host_labels(of: Of<'_>) -> Result<Vec<Xattr>, Errno> {
+pub(super) fn host_labels(target: XattrTarget<'_>) -> Result<Vec<Xattr>, Errno> {
     let mut labels = Vec::new();
-    for name in names(&list_but(of, |name| !is_host_label(name))?) {
+    for name in names(&list_excluding(target, |name| !is_host_label(name))?) {
         let name_of_call = CString::new(name).map_err(|_| Errno::INVAL)?;
         labels.push(Xattr {
             name: name.to_vec().into(),
-            value: get_all(of, &name_of_call)?.into(),
+            value: get_all(target, &name_of_call)?.into(),
         });
     }
     Ok(labels)
 }
 
-fn list_but(of: Of<'_>, left_out: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>, Errno> {
+fn list_excluding(
+    target: XattrTarget<'_>,
+    left_out: impl Fn(&[u8]) -> bool,
+) -> Result<Vec<u8>, Errno> {
     let mut small = [0; 512];
-    match list_into(of, &mut small) {
+    match list_into(target, &mut small) {
         Ok(len) => Ok(without(&small[..len], left_out)),
         Err(Errno::RANGE) => {
             let mut large = vec![0; XATTR_SIZE_MAX];
-            let len = list_into(of, &mut large)?;
+            let len = list_into(target, &mut large)?;
             Ok(without(&large[..len], left_out))
         }
         Err(error) => Err(error),
@@ -162,23 +169,23 @@ fn list_but(of: Of<'_>, left_out: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>, Err
 
 /// Returns a bitmask of the kinds of client-visible xattrs that the file has (user, trusted,
 /// security, capability, ACLs), as `Presence` bits.
-pub(super) fn presence(of: Of<'_>) -> Result<u32, Errno> {
+pub(super) fn presence(target: XattrTarget<'_>) -> Result<u32, Errno> {
     let mut small = [0; 512];
-    match list_into(of, &mut small) {
+    match list_into(target, &mut small) {
         Ok(len) => Ok(presence_of(&small[..len])),
-        Err(Errno::RANGE) => Ok(presence_of(&list(of)?)),
+        Err(Errno::RANGE) => Ok(presence_of(&list(target)?)),
         Err(error) => Err(error),
     }
 }
 
 /// Returns the complete value of the xattr `name`, whatever its length.
-pub(super) fn get_all(of: Of<'_>, name: &CStr) -> Result<Vec<u8>, Errno> {
+pub(super) fn get_all(target: XattrTarget<'_>, name: &CStr) -> Result<Vec<u8>, Errno> {
     let mut small = [0; 512];
-    match get(of, name, &mut small) {
+    match get(target, name, &mut small) {
         Ok(len) => Ok(small[..len].to_vec()),
         Err(Errno::RANGE) => {
             let mut large = vec![0; XATTR_SIZE_MAX];
-            let len = get(of, name, &mut large)?;
+            let len = get(target, name, &mut large)?;
             large.truncate(len);
             Ok(large)
         }
@@ -208,8 +215,8 @@ pub(super) fn names(list: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Returns whether the xattr `name` is internal to the brick: Mortar's own, or an alias under which
 /// XFS exposes ACLs to root. A change to such an xattr fails, so the primary must not order it.
 pub fn is_brick_xattr(name: &[u8]) -> bool {
-    name == layout::XATTR.to_bytes()
-        || name == super::lost::XATTR.to_bytes()
+    name == disk_format::XATTR.to_bytes()
+        || name == super::lost_ranges::XATTR.to_bytes()
         || name.starts_with(b"trusted.SGI_ACL_")
 }
 
@@ -249,10 +256,10 @@ fn without(list: &[u8], left_out: impl Fn(&[u8]) -> bool) -> Vec<u8> {
     out
 }
 
-fn list_into(of: Of<'_>, buffer: &mut [u8]) -> Result<usize, Errno> {
-    match of {
-        Of::Fd(fd) => rustix::fs::flistxattr(fd, buffer),
-        Of::Entry(dir, entry) if has_at_calls() => {
+fn list_into(target: XattrTarget<'_>, buffer: &mut [u8]) -> Result<usize, Errno> {
+    match target {
+        XattrTarget::Fd(fd) => rustix::fs::flistxattr(fd, buffer),
+        XattrTarget::Entry(dir, entry) if has_at_calls() => {
             // SAFETY: the string is NUL-terminated; the kernel writes at most buffer.len() bytes.
             check(unsafe {
                 libc::syscall(
@@ -265,7 +272,7 @@ fn list_into(of: Of<'_>, buffer: &mut [u8]) -> Result<usize, Errno> {
                 )
             })
         }
-        Of::Entry(dir, entry) => rustix::fs::llistxattr(proc_path(dir, entry), buffer),
+        XattrTarget::Entry(dir, entry) => rustix::fs::llistxattr(proc_path(dir, entry), buffer),
     }
 }
 
@@ -295,7 +302,7 @@ fn has_at_calls() -> bool {
             flags: 0,
         };
         // SAFETY: the strings are constants; a size of 0 queries only the length.
-        let asked = check(unsafe {
+        let result = check(unsafe {
             libc::syscall(
                 SYS_GETXATTRAT,
                 libc::AT_FDCWD,
@@ -306,7 +313,7 @@ fn has_at_calls() -> bool {
                 size_of::<XattrArgs>(),
             )
         });
-        !matches!(asked, Err(Errno::NOSYS | Errno::PERM | Errno::INVAL))
+        !matches!(result, Err(Errno::NOSYS | Errno::PERM | Errno::INVAL))
     })
 }
 
@@ -317,30 +324,33 @@ mod tests {
 
     #[test_macros::needs_root]
     #[test]
-    fn attributes_of_a_symlink_are_its_own() {
+    fn xattr_calls_do_not_follow_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("nowhere", dir.path().join("link")).unwrap();
         let fd = std::fs::File::open(dir.path()).unwrap();
-        let of = Of::Entry(fd.as_fd(), c"link");
+        let target = XattrTarget::Entry(fd.as_fd(), c"link");
         let mut buffer = [0; 16];
-        assert_eq!(get(of, c"trusted.test", &mut buffer), Err(Errno::NODATA));
-        set(of, c"trusted.test", b"value").unwrap();
-        assert_eq!(get_all(of, c"trusted.test").unwrap(), b"value");
-        set(of, layout::XATTR, b"x").unwrap();
-        assert_eq!(list(of).unwrap(), b"trusted.test\0");
-        assert_eq!(presence(of).unwrap(), Presence::Trusted as u32);
+        assert_eq!(
+            get(target, c"trusted.test", &mut buffer),
+            Err(Errno::NODATA)
+        );
+        set(target, c"trusted.test", b"value").unwrap();
+        assert_eq!(get_all(target, c"trusted.test").unwrap(), b"value");
+        set(target, disk_format::XATTR, b"x").unwrap();
+        assert_eq!(list(target).unwrap(), b"trusted.test\0");
+        assert_eq!(presence(target).unwrap(), Presence::Trusted as u32);
         let path = proc_path(fd.as_fd(), c"link");
         assert_eq!(
             rustix::fs::lgetxattr(path, c"trusted.test", &mut buffer[..]),
             Ok(5)
         );
-        remove(of, c"trusted.test").unwrap();
-        remove(of, c"trusted.test").unwrap();
-        assert_eq!(presence(of).unwrap(), 0);
+        remove(target, c"trusted.test").unwrap();
+        remove(target, c"trusted.test").unwrap();
+        assert_eq!(presence(target).unwrap(), 0);
     }
 
     #[test]
-    fn a_client_cannot_name_the_own_attribute() {
+    fn client_cannot_address_the_internal_xattr() {
         assert_eq!(client_name(b"trusted.mortar").err(), Some(Errno::PERM));
         assert_eq!(client_name(b"user.a\0b").err(), Some(Errno::INVAL));
         assert!(client_name(b"user.a").is_ok());

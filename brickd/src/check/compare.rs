@@ -7,20 +7,20 @@ use mortar_common::Gfid;
 use mortar_proto::control::{CheckOrder, CheckedName, CheckedObject, CheckedOrphan};
 use mortar_proto::data::{Object, Time};
 
-use crate::brick::store::place_in;
+use crate::brick::store::check_sort_key;
 
 /// Maximum number of differing entry names listed per directory.
-const NAMES_TOLD_MAX: usize = 5;
+const NAMES_REPORTED_MAX: usize = 5;
 
 /// Merges the sorted object streams of several bricks into one row per object.
 #[derive(Debug)]
-pub struct Merge {
+pub struct PageMerger {
     order: CheckOrder,
-    sides: Vec<Side>,
+    sides: Vec<BrickStream>,
 }
 
 #[derive(Debug, Default)]
-struct Side {
+struct BrickStream {
     objects: VecDeque<CheckedObject>,
     ended: bool,
 }
@@ -34,26 +34,26 @@ pub struct Row {
     pub sides: Vec<Option<CheckedObject>>,
 }
 
-impl Merge {
+impl PageMerger {
     /// Creates a merger for `sides` bricks that each report their objects sorted by `order`.
-    pub fn of(sides: usize, order: CheckOrder) -> Self {
-        Merge {
+    pub fn new(sides: usize, order: CheckOrder) -> Self {
+        PageMerger {
             order,
-            sides: (0..sides).map(|_| Side::default()).collect(),
+            sides: (0..sides).map(|_| BrickStream::default()).collect(),
         }
     }
 
     /// Returns the indexes of the bricks whose next page is needed before another row can be
     /// produced.
-    pub fn hungry(&self) -> Vec<usize> {
-        let empty = |(_, side): &(usize, &Side)| side.objects.is_empty() && !side.ended;
+    pub fn bricks_needing_page(&self) -> Vec<usize> {
+        let empty = |(_, side): &(usize, &BrickStream)| side.objects.is_empty() && !side.ended;
         let sides = self.sides.iter().enumerate().filter(empty);
         sides.map(|(index, _)| index).collect()
     }
 
     /// Buffers a page of objects from the brick with index `side`. `was_last` marks that brick's
     /// final page.
-    pub fn feed(&mut self, side: usize, objects: Vec<CheckedObject>, was_last: bool) {
+    pub fn push_page(&mut self, side: usize, objects: Vec<CheckedObject>, was_last: bool) {
         self.sides[side].objects.extend(objects);
         self.sides[side].ended |= was_last;
     }
@@ -61,16 +61,16 @@ impl Merge {
     /// Returns the next merged row, or `None` if a brick's next page is needed or all bricks are
     /// exhausted.
     pub fn next_row(&mut self) -> Option<Row> {
-        if !self.hungry().is_empty() {
+        if !self.bricks_needing_page().is_empty() {
             return None;
         }
-        let front = |side: &Side| side.objects.front().map(gfid_of);
+        let front = |side: &BrickStream| side.objects.front().map(gfid_of);
         let gfid = self
             .sides
             .iter()
             .filter_map(front)
-            .min_by_key(|gfid| place_in(self.order, *gfid))?;
-        let take = |side: &mut Side| match front(side) {
+            .min_by_key(|gfid| check_sort_key(self.order, *gfid))?;
+        let take = |side: &mut BrickStream| match front(side) {
             Some(its) if its == gfid => side.objects.pop_front(),
             _ => None,
         };
@@ -115,8 +115,10 @@ impl Row {
         for (other, on_other) in others {
             let differ = differences(first, other);
             problems.extend(differ.into_iter().map(|what| match what {
-                What::Values(what, a, b) => format!("{what}: {a} on {on_first}, {b} on {on_other}"),
-                What::Hidden(what) => format!("{what} differ on {on_first} and {on_other}"),
+                Difference::Values(what, a, b) => {
+                    format!("{what}: {a} on {on_first}, {b} on {on_other}")
+                }
+                Difference::Opaque(what) => format!("{what} differ on {on_first} and {on_other}"),
             }));
         }
         // A new primary keeps every orphan for a while, until the sessions have reported their open
@@ -124,26 +126,26 @@ impl Row {
         let is_kept = |(side, _): &(&CheckedObject, _)| side.orphan() == CheckedOrphan::CheckedOpen;
         let is_kept = there.iter().any(is_kept);
         for (side, brick) in &there {
-            problems.extend(alone(side, is_kept).map(|what| format!("{what} on {brick}")));
+            problems.extend(local_problems(side, is_kept).map(|what| format!("{what} on {brick}")));
         }
         problems
     }
 }
 
 /// A difference between two replicas of an object.
-enum What {
+enum Difference {
     Values(&'static str, String, String),
-    Hidden(String),
+    Opaque(String),
 }
 
-fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<What> {
+fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<Difference> {
     let mut found = Vec::new();
     let (Some(one), Some(other)) = (&a.object, &b.object) else {
         return found;
     };
     let mut values = |what, a: String, b: String| {
         if a != b {
-            found.push(What::Values(what, a, b));
+            found.push(Difference::Values(what, a, b));
         }
     };
     let octal = |object: &Object| format!("{:o}", object.mode);
@@ -158,7 +160,7 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<What> {
     values("link count", one.nlink.to_string(), other.nlink.to_string());
     let mut hidden = |what: String, same: bool| {
         if !same {
-            found.push(What::Hidden(what));
+            found.push(Difference::Opaque(what));
         }
     };
     // A brick of an older release only reports a checksum that includes its host's security labels.
@@ -169,7 +171,10 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<What> {
     hidden("the extended attributes".to_owned(), same_xattrs);
     hidden("the symlink targets".to_owned(), a.target == b.target);
     if one.mode & libc::S_IFMT == libc::S_IFDIR {
-        hidden(format!("the directory entries{}", told(a, b)), a.content == b.content);
+        hidden(
+            format!("the directory entries{}", differing_names(a, b)),
+            a.content == b.content,
+        );
     } else {
         hidden("the contents".to_owned(), a.content == b.content);
     }
@@ -189,7 +194,7 @@ fn time(time: Option<Time>) -> String {
 
 /// Formats the first few entry names that differ between two replicas of a directory. Returns an
 /// empty string if the bricks were not asked for entry names.
-fn told(a: &CheckedObject, b: &CheckedObject) -> String {
+fn differing_names(a: &CheckedObject, b: &CheckedObject) -> String {
     let by_name = |object: &CheckedObject| -> BTreeMap<String, Option<Gfid>> {
         let entry = |entry: &CheckedName| (entry.name.clone(), entry.gfid);
         object.names.iter().map(entry).collect()
@@ -202,8 +207,8 @@ fn told(a: &CheckedObject, b: &CheckedObject) -> String {
     let mut names: Vec<String> = names.map(|(name, _)| format!("'{name}'")).collect();
     names.sort();
     names.dedup();
-    let more = names.len().saturating_sub(NAMES_TOLD_MAX);
-    names.truncate(NAMES_TOLD_MAX);
+    let more = names.len().saturating_sub(NAMES_REPORTED_MAX);
+    names.truncate(NAMES_REPORTED_MAX);
     match (names.is_empty(), more) {
         (true, _) => String::new(),
         (false, 0) => format!(" ({})", names.join(", ")),
@@ -213,15 +218,18 @@ fn told(a: &CheckedObject, b: &CheckedObject) -> String {
 
 /// Returns the problems that one replica of an object has regardless of the other replicas.
 /// `is_kept` means that some replica considers the object open.
-fn alone(object: &CheckedObject, is_kept: bool) -> impl Iterator<Item = String> + '_ {
+fn local_problems(object: &CheckedObject, is_kept: bool) -> impl Iterator<Item = String> + '_ {
     let orphan = match object.orphan() {
         CheckedOrphan::CheckedNamed | CheckedOrphan::CheckedOpen => None,
         CheckedOrphan::CheckedIdle if is_kept => None,
         CheckedOrphan::CheckedIdle => Some("orphan handle: unlinked and not open, but not freed"),
-        CheckedOrphan::CheckedUnmarked => Some("orphan handle: has no directory entry and is not marked as an orphan"),
+        CheckedOrphan::CheckedUnmarked => {
+            Some("orphan handle: has no directory entry and is not marked as an orphan")
+        }
     };
     let strays = object.strays.iter();
-    let strays = strays.map(|name| format!("stray directory entry '{name}' (not an object of the volume)"));
+    let strays =
+        strays.map(|name| format!("stray directory entry '{name}' (not an object of the volume)"));
     let problem = (!object.problem.is_empty()).then(|| format!("unreadable: {}", object.problem));
     orphan
         .map(str::to_owned)
@@ -252,9 +260,9 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_in_order_however_the_pages_are_cut() {
+    fn rows_are_ordered_regardless_of_page_boundaries() {
         let file = |lo| object(lo, libc::S_IFREG);
-        let mut merge = Merge::of(2, CheckOrder::CheckByGfid);
+        let mut merge = PageMerger::new(2, CheckOrder::CheckByGfid);
         let mut rows = Vec::new();
         let mut pages = [
             VecDeque::from([vec![file(1), file(2)], vec![], vec![file(5)]]),
@@ -265,14 +273,14 @@ mod tests {
                 let there: Vec<bool> = row.sides.iter().map(Option::is_some).collect();
                 rows.push((row.gfid.lo, there[0], there[1]));
             }
-            let hungry = merge.hungry();
-            if hungry.is_empty() {
+            let needing_page = merge.bricks_needing_page();
+            if needing_page.is_empty() {
                 break;
             }
-            for side in hungry {
+            for side in needing_page {
                 let page = pages[side].pop_front().unwrap();
                 let was_last = pages[side].is_empty();
-                merge.feed(side, page, was_last);
+                merge.push_page(side, page, was_last);
             }
         }
         let expected = [
@@ -285,8 +293,8 @@ mod tests {
     }
 
     #[test]
-    fn each_difference_is_said_in_words() {
-        let said = |change: &dyn Fn(&mut CheckedObject), mode| {
+    fn each_difference_has_a_message() {
+        let describe = |change: &dyn Fn(&mut CheckedObject), mode| {
             let mut other = object(7, mode);
             change(&mut other);
             let sides = vec![Some(object(7, mode)), Some(other)];
@@ -294,21 +302,23 @@ mod tests {
             Row { gfid, sides }.problems(&bricks()).join("; ")
         };
         let file = libc::S_IFREG | 0o644;
-        assert_eq!(said(&|_| {}, file), "");
+        assert_eq!(describe(&|_| {}, file), "");
         let of_object = |change: fn(&mut Object)| {
             move |it: &mut CheckedObject| change(it.object.as_mut().unwrap())
         };
-        let mode = said(&of_object(|it| it.mode = libc::S_IFREG | 0o600), file);
+        let mode = describe(&of_object(|it| it.mode = libc::S_IFREG | 0o600), file);
         assert_eq!(mode, "mode: 100644 on a:/b, 100600 on c:/d");
-        assert!(said(&of_object(|it| it.size = 3), file).contains("size: 0 on"));
-        assert!(said(&of_object(|it| it.uid = 3), file).contains("owner: 0:0 on"));
-        assert!(said(&of_object(|it| it.nlink = 2), file).contains("link count: 1 on"));
+        assert!(describe(&of_object(|it| it.size = 3), file).contains("size: 0 on"));
+        assert!(describe(&of_object(|it| it.uid = 3), file).contains("owner: 0:0 on"));
+        assert!(describe(&of_object(|it| it.nlink = 2), file).contains("link count: 1 on"));
         let later = of_object(|it| it.mtime = Some(Time { secs: 1, nanos: 5 }));
-        assert!(said(&later, file).contains("1.000000005 on c:/d"));
-        assert!(said(&|it| it.content = 1, file).contains("the contents differ on"));
-        assert!(said(&|it| it.xattrs = 1, file).contains("the extended attributes differ"));
-        assert!(said(&|it| it.object = None, file).contains("present on a:/b but missing on c:/d"));
-        let idle = said(&|it| it.set_orphan(CheckedOrphan::CheckedIdle), file);
+        assert!(describe(&later, file).contains("1.000000005 on c:/d"));
+        assert!(describe(&|it| it.content = 1, file).contains("the contents differ on"));
+        assert!(describe(&|it| it.xattrs = 1, file).contains("the extended attributes differ"));
+        assert!(
+            describe(&|it| it.object = None, file).contains("present on a:/b but missing on c:/d")
+        );
+        let idle = describe(&|it| it.set_orphan(CheckedOrphan::CheckedIdle), file);
         assert!(
             idle.contains("orphan handle") && idle.ends_with("on c:/d"),
             "{idle}"
@@ -322,8 +332,11 @@ mod tests {
             sides: vec![Some(open), Some(idle)],
         };
         assert_eq!(kept.problems(&bricks()), Vec::<String>::new());
-        let strays = said(&|it| it.strays = vec!["x".to_owned()], file);
-        assert_eq!(strays, "stray directory entry 'x' (not an object of the volume) on c:/d");
+        let strays = describe(&|it| it.strays = vec!["x".to_owned()], file);
+        assert_eq!(
+            strays,
+            "stray directory entry 'x' (not an object of the volume) on c:/d"
+        );
         let named = |it: &mut CheckedObject| {
             it.content = 1;
             it.names = vec![CheckedName {
@@ -331,12 +344,12 @@ mod tests {
                 gfid: None,
             }];
         };
-        let names = said(&named, libc::S_IFDIR);
+        let names = describe(&named, libc::S_IFDIR);
         assert_eq!(names, "the directory entries ('x') differ on a:/b and c:/d");
     }
 
     #[test]
-    fn a_root_in_which_nothing_was_made_may_have_any_time() {
+    fn mtime_of_an_unused_root_directory_is_ignored() {
         let differ = |data_counter| {
             let [one, other] = [1, 2].map(|secs| CheckedObject {
                 object: Some(Object {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use mortar_common::name::AWAY_DIR;
+use mortar_common::name::REMOTE_DIR;
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, pointer};
 use mortar_proto::control::CheckPage;
@@ -16,40 +16,40 @@ const POINTERS_MAX: usize = 1 << 20;
 /// Returns the pointer number (low half of the pointer's gfid) of the remote directory that
 /// contains the brick path `path`, or `None` if the path is not inside a directory whose entry is
 /// in another replica set.
-pub fn remote_above(path: &str) -> Option<u64> {
-    let mut names = path.strip_prefix('/')?.strip_prefix(AWAY_DIR)?.split('/');
+pub fn enclosing_remote_dir(path: &str) -> Option<u64> {
+    let mut names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
     let (number, _) = pointer::pointer_to(Gfid::ROOT, names.nth(1)?.as_bytes())?;
     Some(number.lo)
 }
 
 /// A pointer to a directory, and the remote directory that contains the pointer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Nested {
+pub struct NestedPointer {
     /// The replica set that stores the pointer.
     pub set: SetIndex,
     /// The gfid of the pointer itself.
     pub pointer: Gfid,
-    /// The pointer number of the enclosing remote directory; see [`remote_above`].
+    /// The pointer number of the enclosing remote directory; see [`enclosing_remote_dir`].
     pub below: u64,
 }
 
 /// The containment graph of directory pointers, keyed by pointer number.
 #[derive(Clone, Debug, Default)]
-pub struct Nesting {
-    pointers: BTreeMap<u64, Nested>,
+pub struct NestingGraph {
+    pointers: BTreeMap<u64, NestedPointer>,
     /// Set if pointers were dropped because of the size limit.
     pub is_partial: bool,
 }
 
-impl Nesting {
+impl NestingGraph {
     /// Adds the directory pointers reported in a check page from a brick of replica set `set`.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex) {
         self.is_partial |= self.pointers.len() >= POINTERS_MAX;
-        for told in page.nested.iter().filter(|_| !self.is_partial) {
-            let (pointer, below) = (told.pointer.unwrap_or_default(), told.below);
+        for reported in page.nested.iter().filter(|_| !self.is_partial) {
+            let (pointer, below) = (reported.pointer.unwrap_or_default(), reported.below);
             self.pointers.insert(
                 pointer.lo,
-                Nested {
+                NestedPointer {
                     set,
                     pointer,
                     below,
@@ -59,22 +59,22 @@ impl Nesting {
     }
 
     /// Merges in the directory pointers collected from another replica set.
-    pub fn join(&mut self, other: &Nesting) {
+    pub fn join(&mut self, other: &NestingGraph) {
         self.is_partial |= other.is_partial;
         self.pointers.extend(&other.pointers);
     }
 
     /// Returns each directory cycle as the list of pointers that form it.
-    pub fn cycles(&self) -> Vec<Vec<Nested>> {
+    pub fn cycles(&self) -> Vec<Vec<NestedPointer>> {
         let (mut seen, mut cycles) = (HashSet::new(), Vec::new());
         for mut number in self.pointers.keys().copied() {
-            let mut way = Vec::new();
+            let mut chain = Vec::new();
             while let Some(nested) = self.pointers.get(&number).filter(|_| seen.insert(number)) {
-                way.push(*nested);
+                chain.push(*nested);
                 number = nested.below;
             }
-            if let Some(start) = way.iter().position(|it| it.pointer.lo == number) {
-                cycles.push(way.split_off(start));
+            if let Some(start) = chain.iter().position(|it| it.pointer.lo == number) {
+                cycles.push(chain.split_off(start));
             }
         }
         cycles
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_cycle_is_found_once_and_without_what_lies_below_it() {
+    fn each_cycle_is_reported_once_without_its_descendants() {
         let edges = [(1, 2), (2, 3), (3, 2), (4, 3), (5, 5), (6, 7), (7, 99)];
         let nested = edges.map(|(lo, below)| CheckedNesting {
             pointer: Some(Gfid { hi: 1, lo }),
@@ -98,21 +98,21 @@ mod tests {
             nested: nested.to_vec(),
             ..CheckPage::default()
         };
-        let mut nesting = Nesting::default();
+        let mut nesting = NestingGraph::default();
         nesting.add(&page, SetIndex(0));
-        let numbers = |cycle: Vec<Nested>| cycle.iter().map(|it| it.pointer.lo).collect();
+        let numbers = |cycle: Vec<NestedPointer>| cycle.iter().map(|it| it.pointer.lo).collect();
         let cycles: Vec<Vec<u64>> = nesting.cycles().into_iter().map(numbers).collect();
         assert_eq!(cycles, [vec![2, 3], vec![5]]);
     }
 
     #[test]
-    fn a_path_names_the_pointer_of_its_remote_directory() {
+    fn path_yields_the_pointer_number_of_its_remote_directory() {
         let number = Gfid { hi: 5, lo: 6 }.pointer(7);
-        let name = String::from_utf8(pointer::away_name(b"a~b", number, 2)).unwrap();
+        let name = String::from_utf8(pointer::build_remote_name(b"a~b", number, 2)).unwrap();
         for below in ["", "/c/d"] {
-            let path = format!("/{AWAY_DIR}1/{name}{below}");
-            assert_eq!(remote_above(&path), Some(number.lo));
+            let path = format!("/{REMOTE_DIR}1/{name}{below}");
+            assert_eq!(enclosing_remote_dir(&path), Some(number.lo));
         }
-        assert_eq!(remote_above(&format!("/a/{name}")), None);
+        assert_eq!(enclosing_remote_dir(&format!("/a/{name}")), None);
     }
 }

@@ -45,7 +45,7 @@ impl LinkSums {
 
     /// Returns an empty per-object counter for the hash cells whose entries and link counts do not
     /// balance, or `None` if all cells balance.
-    pub fn suspects(&self) -> Option<Counted> {
+    pub fn suspects(&self) -> Option<LinkCounts> {
         let differ = |(_, sum): &(usize, &u64)| **sum != 0;
         let cells: HashSet<usize> = self
             .cells
@@ -54,8 +54,8 @@ impl LinkSums {
             .filter(differ)
             .map(|it| it.0)
             .collect();
-        (!cells.is_empty()).then(|| Counted {
-            only: Only::Cells(cells),
+        (!cells.is_empty()).then(|| LinkCounts {
+            only: Filter::Cells(cells),
             counts: BTreeMap::new(),
         })
     }
@@ -63,13 +63,13 @@ impl LinkSums {
 
 /// Exact per-object counts of directory entries and links, for a set of suspect objects.
 #[derive(Debug)]
-pub struct Counted {
-    only: Only,
+pub struct LinkCounts {
+    only: Filter,
     counts: BTreeMap<Gfid, Count>,
 }
 
 #[derive(Debug)]
-enum Only {
+enum Filter {
     Cells(HashSet<usize>),
     Objects(HashSet<Gfid>),
 }
@@ -85,12 +85,12 @@ struct Count {
 }
 
 impl Count {
-    fn is_right(&self) -> bool {
+    fn is_consistent(&self) -> bool {
         self.names == u64::from(self.links.unwrap_or(0))
     }
 }
 
-impl Counted {
+impl LinkCounts {
     /// Counts the directory entries and links of the suspect objects in one check page.
     pub fn add(&mut self, page: &CheckPage) {
         for gfid in names_of(page) {
@@ -111,22 +111,24 @@ impl Counted {
 
     /// Returns an empty counter for another pass over the objects whose link count did not match in
     /// this pass, or `None` if all matched.
-    pub fn again(&self) -> Option<Counted> {
-        let wrong: HashSet<Gfid> = self.wrong().map(|(gfid, _)| gfid).collect();
-        (!wrong.is_empty()).then(|| Counted {
-            only: Only::Objects(wrong),
+    pub fn next_pass(&self) -> Option<LinkCounts> {
+        let wrong: HashSet<Gfid> = self.mismatches().map(|(gfid, _)| gfid).collect();
+        (!wrong.is_empty()).then(|| LinkCounts {
+            only: Filter::Objects(wrong),
             counts: BTreeMap::new(),
         })
     }
 
     /// Returns the gfid and a message for each link count mismatch that is unchanged since the
     /// previous pass, `before`.
-    pub fn confirmed(&self, before: &Counted) -> Vec<(Gfid, String)> {
+    pub fn confirmed(&self, before: &LinkCounts) -> Vec<(Gfid, String)> {
         let same = self
-            .wrong()
+            .mismatches()
             .filter(|(gfid, count)| before.counts.get(gfid) == Some(count));
         let words = |count: &Count| match (count.links, count.names) {
-            (None, names) => format!("wrong link count: {names} directory entries refer to a missing object"),
+            (None, names) => {
+                format!("wrong link count: {names} directory entries refer to a missing object")
+            }
             (Some(links), names) => {
                 format!(
                     "wrong link count: {links} links, but {names} directory entries in the volume"
@@ -136,18 +138,21 @@ impl Counted {
         same.map(|(gfid, count)| (gfid, words(count))).collect()
     }
 
-    fn wrong(&self) -> impl Iterator<Item = (Gfid, &Count)> {
-        let counts = self.counts.iter().filter(|(_, count)| !count.is_right());
+    fn mismatches(&self) -> impl Iterator<Item = (Gfid, &Count)> {
+        let counts = self
+            .counts
+            .iter()
+            .filter(|(_, count)| !count.is_consistent());
         counts.map(|(gfid, count)| (*gfid, count))
     }
 
     fn count(&mut self, gfid: Gfid) -> Option<&mut Count> {
         let wanted = match &self.only {
-            Only::Cells(cells) => cells.contains(&cell_of(gfid).0),
-            Only::Objects(objects) => objects.contains(&gfid),
+            Filter::Cells(cells) => cells.contains(&cell_of(gfid).0),
+            Filter::Objects(objects) => objects.contains(&gfid),
         };
-        let room = self.counts.len() < COUNTED_MAX || self.counts.contains_key(&gfid);
-        (wanted && room).then(|| self.counts.entry(gfid).or_default())
+        let has_capacity = self.counts.len() < COUNTED_MAX || self.counts.contains_key(&gfid);
+        (wanted && has_capacity).then(|| self.counts.entry(gfid).or_default())
     }
 }
 
@@ -209,8 +214,11 @@ mod tests {
             return Vec::new();
         };
         first.add(pages[1]);
-        assert!(first.counts.len() < 100, "too many objects are counted individually");
-        let Some(mut second) = first.again() else {
+        assert!(
+            first.counts.len() < 100,
+            "too many objects are counted individually"
+        );
+        let Some(mut second) = first.next_pass() else {
             return Vec::new();
         };
         second.add(pages[2]);
@@ -218,22 +226,30 @@ mod tests {
     }
 
     #[test]
-    fn wrong_counts_are_found_among_many_and_right_ones_are_not() {
+    fn only_wrong_link_counts_are_reported() {
         let right = page(1, &[(5, 3, 3), (6, 0, 0)]);
         assert_eq!(confirmed([&right; 3]), []);
         let wrong = page(1, &[(5, 3, 2), (6, 0, 1), (9, 1, 0)]);
         let found = confirmed([&wrong; 3]);
         let gfids: Vec<u64> = found.iter().map(|(gfid, _)| gfid.lo).collect();
         assert_eq!(gfids, [5, 6, 9]);
-        assert!(found[0].1.contains("3 links, but 2 directory entries"), "{found:?}");
+        assert!(
+            found[0].1.contains("3 links, but 2 directory entries"),
+            "{found:?}"
+        );
         let mut no_object = page(1, &[]);
         no_object.names.extend(gfid(FILES).to_bytes());
         let found = confirmed([&no_object; 3]);
-        assert!(found[0].1.contains("1 directory entries refer to a missing object"), "{found:?}");
+        assert!(
+            found[0]
+                .1
+                .contains("1 directory entries refer to a missing object"),
+            "{found:?}"
+        );
     }
 
     #[test]
-    fn what_changes_meanwhile_is_not_confirmed() {
+    fn object_that_changes_between_passes_is_not_reported() {
         let (wrong, right) = (page(1, &[(5, 3, 2)]), page(2, &[(5, 3, 3)]));
         assert_eq!(confirmed([&wrong, &right, &right]), []);
         assert_eq!(confirmed([&wrong, &wrong, &right]), []);

@@ -12,7 +12,7 @@ use mortar_proto::control::{
 use mortar_proto::data::{DiskSpace, HealObjectStep, ReadDir, Xattr};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{pointers, remote_above};
+use super::{enclosing_remote_dir, pointers};
 use crate::brick::{Brick, BrickError, HealSource, Store, store::handle_bucket};
 use crate::heal::query::with_labels;
 
@@ -50,21 +50,21 @@ pub fn page(
         });
     }
     if ask == CheckAsk::CheckPointers {
-        return pointers::pointers_here(brick, &request.gfids);
+        return pointers::lookup_pointers(brick, &request.gfids);
     }
     let cursor = request.after.clone().unwrap_or_default();
     if ask == CheckAsk::CheckProgress {
         return match request.taken {
-            true => taken(brick, cursor.bucket),
+            true => disk_usage(brick, cursor.bucket),
             false => Ok(CheckPage::default()),
         };
     }
     let source = match ask {
-        CheckAsk::CheckSome | CheckAsk::CheckExplain => Source::List {
+        CheckAsk::CheckSome | CheckAsk::CheckExplain => GfidSource::List {
             gfids: &request.gfids,
             next: cursor.index as usize,
         },
-        _ => Source::Handles(Handles::after(brick, request, &cursor)),
+        _ => GfidSource::Handles(Handles::after(brick, request, &cursor)),
     };
     let pager = Pager {
         brick,
@@ -82,12 +82,12 @@ pub fn page(
 
 /// Sums the disk usage of the objects in the handle directories from number `from` on. Stops after
 /// about a second and returns a cursor to continue from.
-fn taken(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
+fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     let started = Instant::now();
     let mut page = CheckPage::default();
     let mut taken = DiskSpace::default();
     if from == 0 {
-        brick.forget_listed();
+        brick.clear_check_cache();
     }
     while let Some(bucket) = brick.bucket_from(from)? {
         from = bucket + 1;
@@ -98,7 +98,7 @@ fn taken(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
             });
             break;
         }
-        let more = brick.taken_by(bucket)?;
+        let more = brick.bucket_usage(bucket)?;
         taken.bytes += more.bytes;
         taken.objects += more.objects;
     }
@@ -107,7 +107,7 @@ fn taken(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
 }
 
 /// The source of the gfids to check.
-enum Source<'a> {
+enum GfidSource<'a> {
     Handles(Handles<'a>),
     List { gfids: &'a [Gfid], next: usize },
 }
@@ -120,9 +120,9 @@ struct Handles<'a> {
     after: Gfid,
     ready: VecDeque<Gfid>,
     /// Whether file content will be read, and so is worth prefetching.
-    are_read: bool,
+    reads_content: bool,
     /// Number of gfids at the front of `ready` that have been prefetched.
-    fetched: usize,
+    prefetched: usize,
 }
 
 impl<'a> Handles<'a> {
@@ -130,7 +130,7 @@ impl<'a> Handles<'a> {
         let after = cursor.gfid.unwrap_or(Gfid::ROOT);
         let mut ready = VecDeque::new();
         if request.after.is_none() {
-            brick.forget_listed();
+            brick.clear_check_cache();
             ready.push_back(Gfid::ROOT);
         } else if cursor.part.is_some() {
             ready.push_back(after);
@@ -141,8 +141,8 @@ impl<'a> Handles<'a> {
             bucket: cursor.bucket,
             after,
             ready,
-            are_read: request.ask() == CheckAsk::CheckWalk,
-            fetched: 0,
+            reads_content: request.ask() == CheckAsk::CheckWalk,
+            prefetched: 0,
         }
     }
 
@@ -159,13 +159,13 @@ impl<'a> Handles<'a> {
             }
             self.ready.extend(batch);
         }
-        if self.are_read && self.fetched == 0 {
+        if self.reads_content && self.prefetched == 0 {
             for gfid in self.ready.iter().take(FETCHED_FILES) {
-                self.brick.read_soon(*gfid, FETCHED_BYTES);
-                self.fetched += 1;
+                self.brick.prefetch(*gfid, FETCHED_BYTES);
+                self.prefetched += 1;
             }
         }
-        self.fetched = self.fetched.saturating_sub(1);
+        self.prefetched = self.prefetched.saturating_sub(1);
         let next = self.ready.pop_front();
         self.after = next.unwrap_or(self.after);
         Ok(next)
@@ -173,9 +173,9 @@ impl<'a> Handles<'a> {
 }
 
 /// The result of checking one object: complete, or to be continued in the next page.
-enum Told {
-    Whole(Box<CheckedObject>),
-    CutOff(CheckPart),
+enum ObjectOutcome {
+    Complete(Box<CheckedObject>),
+    Partial(CheckPart),
     /// The object was removed during the walk.
     Gone,
 }
@@ -191,25 +191,25 @@ struct Pager<'a> {
 impl Pager<'_> {
     fn run(
         mut self,
-        mut source: Source<'_>,
+        mut source: GfidSource<'_>,
         mut cursor: CheckCursor,
     ) -> Result<CheckPage, BrickError> {
         let mut part = cursor.part.take();
         loop {
             let next = match &mut source {
-                Source::Handles(handles) => handles.next()?,
-                Source::List { gfids, next } => gfids.get(*next).copied(),
+                GfidSource::Handles(handles) => handles.next()?,
+                GfidSource::List { gfids, next } => gfids.get(*next).copied(),
             };
             let Some(gfid) = next else {
                 return Ok(self.page);
             };
             (cursor.bucket, cursor.gfid) = (handle_bucket(gfid), Some(gfid));
-            match self.tell(gfid, part.take()) {
-                Told::CutOff(rest) => cursor.part = Some(rest),
-                Told::Whole(object) => self.page.objects.push(*object),
-                Told::Gone => {}
+            match self.check_object(gfid, part.take()) {
+                ObjectOutcome::Partial(rest) => cursor.part = Some(rest),
+                ObjectOutcome::Complete(object) => self.page.objects.push(*object),
+                ObjectOutcome::Gone => {}
             }
-            if let (Source::List { next, .. }, None) = (&mut source, &cursor.part) {
+            if let (GfidSource::List { next, .. }, None) = (&mut source, &cursor.part) {
                 *next += 1;
                 cursor.index = *next as u32;
             }
@@ -226,46 +226,52 @@ impl Pager<'_> {
             || self.started.elapsed() >= PAGE_TIME
     }
 
-    fn tell(&mut self, gfid: Gfid, part: Option<CheckPart>) -> Told {
-        let told = self.try_to_tell(gfid, part.unwrap_or_default());
+    fn check_object(&mut self, gfid: Gfid, part: Option<CheckPart>) -> ObjectOutcome {
+        let outcome = self.try_check_object(gfid, part.unwrap_or_default());
         let some = matches!(self.ask, CheckAsk::CheckSome | CheckAsk::CheckExplain);
-        match told {
-            Ok(told) => told,
-            Err(error) if !is_absent(&error) => Told::Whole(Box::new(CheckedObject {
+        match outcome {
+            Ok(outcome) => outcome,
+            Err(error) if !is_absent(&error) => ObjectOutcome::Complete(Box::new(CheckedObject {
                 gfid: Some(gfid),
                 problem: error.to_string(),
                 ..CheckedObject::default()
             })),
             // A request for specific gfids needs to know that the object is missing.
-            Err(_) if some => Told::Whole(Box::new(CheckedObject {
+            Err(_) if some => ObjectOutcome::Complete(Box::new(CheckedObject {
                 gfid: Some(gfid),
                 ..CheckedObject::default()
             })),
-            Err(_) => Told::Gone,
+            Err(_) => ObjectOutcome::Gone,
         }
     }
 
-    fn try_to_tell(&mut self, gfid: Gfid, mut part: CheckPart) -> Result<Told, BrickError> {
+    fn try_check_object(
+        &mut self,
+        gfid: Gfid,
+        mut part: CheckPart,
+    ) -> Result<ObjectOutcome, BrickError> {
         let step = self.brick.heal_object(gfid)?;
-        self.page.pointers.extend(pointers::told_of(gfid, &step));
+        self.page
+            .pointers
+            .extend(pointers::pointer_record(gfid, &step));
         let mut checked = self.attributes(gfid, &step)?;
         let mode = step.object.as_ref().map_or(0, |object| object.mode) & libc::S_IFMT;
         let whole = match mode {
-            libc::S_IFDIR => self.names(gfid, &mut part, &mut checked)?,
+            libc::S_IFDIR => self.checksum_entries(gfid, &mut part, &mut checked)?,
             libc::S_IFREG if matches!(self.ask, CheckAsk::CheckWalk | CheckAsk::CheckSome) => {
                 let size = step.object.map_or(0, |object| object.size);
-                self.bytes(gfid, size, &mut part)?
+                self.checksum_content(gfid, size, &mut part)?
             }
             _ => true,
         };
         if !whole {
-            return Ok(Told::CutOff(part));
+            return Ok(ObjectOutcome::Partial(part));
         }
         checked.content = part.sum;
         if self.ask == CheckAsk::CheckExplain {
             checked.path = self.brick.path_of(gfid).unwrap_or_default();
         }
-        Ok(Told::Whole(Box::new(checked)))
+        Ok(ObjectOutcome::Complete(Box::new(checked)))
     }
 
     /// Builds the check record of an object without its content checksum. Omits fields that may
@@ -274,7 +280,7 @@ impl Pager<'_> {
         let with_labels = with_labels(self.brick, step.clone())?;
         let mut object = step.object.unwrap_or_default();
         (object.blocks, object.atime, object.presence) = (0, None, 0);
-        object.mtime = self.brick.settled_mtime(gfid).or(object.mtime);
+        object.mtime = self.brick.flushed_mtime(gfid).or(object.mtime);
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR;
         // The orphan flag is irrelevant for a file that is still linked.
         let marked = (is_dir || object.nlink == 0) && self.brick.is_marked_orphan(gfid);
@@ -309,7 +315,12 @@ impl Pager<'_> {
     /// before EOF.
     ///
     /// Holes are not read, and zeros count as holes, because replicas may differ in allocation.
-    fn bytes(&mut self, gfid: Gfid, size: u64, part: &mut CheckPart) -> Result<bool, BrickError> {
+    fn checksum_content(
+        &mut self,
+        gfid: Gfid,
+        size: u64,
+        part: &mut CheckPart,
+    ) -> Result<bool, BrickError> {
         while part.offset < size {
             if self.started.elapsed() >= PAGE_TIME {
                 return Ok(false);
@@ -329,7 +340,7 @@ impl Pager<'_> {
                 part.offset = part.offset.saturating_add(pieces * PIECE_BYTES);
                 continue;
             }
-            let sum = self.brick.sum(gfid, part.offset, piece)?;
+            let sum = self.brick.checksum(gfid, part.offset, piece)?;
             self.page.bytes += piece;
             if sum != sum_of_zeros(piece) {
                 part.sum = xxh3_64_with_seed(&sum.to_le_bytes(), part.sum ^ part.offset);
@@ -346,7 +357,7 @@ impl Pager<'_> {
 
     /// Checksums a directory's entries (name, gfid and type), resuming from `part`. Returns `false`
     /// if the page filled up before the end of the directory.
-    fn names(
+    fn checksum_entries(
         &mut self,
         gfid: Gfid,
         part: &mut CheckPart,
@@ -354,7 +365,7 @@ impl Pager<'_> {
     ) -> Result<bool, BrickError> {
         // A directory that holds pointers has the path of the directory that it belongs to.
         let path = gfid.is_pointer().then(|| self.brick.path_of(gfid));
-        let remote = path.flatten().and_then(|path| remote_above(&path));
+        let remote = path.flatten().and_then(|path| enclosing_remote_dir(&path));
         loop {
             let page = self.brick.read_dir(&ReadDir {
                 gfid: Some(gfid),
@@ -372,7 +383,7 @@ impl Pager<'_> {
                 part.sum = part.sum.wrapping_add(sum);
                 part.names += 1;
                 self.page.names.extend_from_slice(&leads_to.to_bytes());
-                if gfid == Gfid::AWAY {
+                if gfid == Gfid::REMOTE {
                     self.page.away.push(CheckedPointer {
                         object: entry.gfid,
                         away: entry.name.to_vec(),

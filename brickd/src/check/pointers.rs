@@ -21,7 +21,7 @@ const UNMATCHED_MAX: usize = 100_000;
 
 /// The key that a pointer and its remote target have in common.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Name {
+pub struct PointerKey {
     /// The gfid of the target object.
     pub object: Gfid,
     /// The home set of the target object.
@@ -30,23 +30,23 @@ pub struct Name {
     pub away: Vec<u8>,
 }
 
-impl Name {
+impl PointerKey {
     /// Builds the matching key of a pointer reported by a brick. If the pointer names no home set,
     /// `layout` determines it.
-    pub fn of_pointer(told: &CheckedPointer, layout: &Layout) -> Self {
-        let object = told.object.unwrap_or_default();
-        Name {
+    pub fn of_pointer(reported: &CheckedPointer, layout: &Layout) -> Self {
+        let object = reported.object.unwrap_or_default();
+        PointerKey {
             object,
-            home: SetIndex::of_home(told.home).unwrap_or_else(|| layout.home_of(object)),
-            away: told.away.clone(),
+            home: SetIndex::from_home(reported.home).unwrap_or_else(|| layout.home_of(object)),
+            away: reported.away.clone(),
         }
     }
 
-    fn of_object(told: &CheckedPointer, set: SetIndex) -> Self {
-        Name {
-            object: told.object.unwrap_or_default(),
+    fn of_object(reported: &CheckedPointer, set: SetIndex) -> Self {
+        PointerKey {
+            object: reported.object.unwrap_or_default(),
             home: set,
-            away: told.away.clone(),
+            away: reported.away.clone(),
         }
     }
 
@@ -62,14 +62,14 @@ impl Name {
 pub struct PointerSums {
     cells: Vec<u64>,
     /// Whether every page came from a brick that reports pointers.
-    is_told: bool,
+    all_report_pointers: bool,
 }
 
 impl Default for PointerSums {
     fn default() -> Self {
         PointerSums {
             cells: vec![0; CELLS],
-            is_told: true,
+            all_report_pointers: true,
         }
     }
 }
@@ -78,20 +78,20 @@ impl PointerSums {
     /// Adds the pointers and pointer targets in a check page from replica set `set` to the per-cell
     /// sums.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
-        self.is_told &= page.tells_pointers;
-        for told in &page.pointers {
-            let (cell, weight) = Name::of_pointer(told, layout).cell();
+        self.all_report_pointers &= page.tells_pointers;
+        for reported in &page.pointers {
+            let (cell, weight) = PointerKey::of_pointer(reported, layout).cell();
             self.cells[cell] = self.cells[cell].wrapping_add(weight);
         }
-        for told in &page.away {
-            let (cell, weight) = Name::of_object(told, set).cell();
+        for reported in &page.away {
+            let (cell, weight) = PointerKey::of_object(reported, set).cell();
             self.cells[cell] = self.cells[cell].wrapping_sub(weight);
         }
     }
 
     /// Merges in the per-cell sums of another replica set.
     pub fn join(&mut self, other: &PointerSums) {
-        self.is_told &= other.is_told;
+        self.all_report_pointers &= other.all_report_pointers;
         for (cell, other) in self.cells.iter_mut().zip(&other.cells) {
             *cell = cell.wrapping_add(*other);
         }
@@ -102,11 +102,11 @@ impl PointerSums {
     ///
     /// Returns `None` if all cells balance, or if a brick of an older release does not report
     /// pointers.
-    pub fn suspects(&self) -> Option<Unmatched> {
+    pub fn suspects(&self) -> Option<PointerMatcher> {
         let cells = self.cells.iter().enumerate();
         let cells: HashSet<usize> = cells.filter(|it| *it.1 != 0).map(|it| it.0).collect();
-        (self.is_told && !cells.is_empty()).then(|| Unmatched {
-            only: Only::Cells(cells),
+        (self.all_report_pointers && !cells.is_empty()).then(|| PointerMatcher {
+            only: Filter::Cells(cells),
             ends: BTreeMap::new(),
         })
     }
@@ -121,63 +121,66 @@ struct Ends {
 }
 
 #[derive(Debug)]
-enum Only {
+enum Filter {
     Cells(HashSet<usize>),
-    Names(HashSet<Name>),
+    Names(HashSet<PointerKey>),
 }
 
 /// Matches suspect pointers with their target objects individually.
 #[derive(Debug)]
-pub struct Unmatched {
-    only: Only,
-    ends: BTreeMap<Name, Ends>,
+pub struct PointerMatcher {
+    only: Filter,
+    ends: BTreeMap<PointerKey, Ends>,
 }
 
-impl Unmatched {
+impl PointerMatcher {
     /// Records the suspect pointers and pointer targets found in a check page from replica set
     /// `set`.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
-        for told in &page.pointers {
-            if let Some(ends) = self.ends(Name::of_pointer(told, layout)) {
-                ends.pointer = Some((set, told.pointer.unwrap_or_default()));
+        for reported in &page.pointers {
+            if let Some(ends) = self.ends(PointerKey::of_pointer(reported, layout)) {
+                ends.pointer = Some((set, reported.pointer.unwrap_or_default()));
             }
         }
-        for told in &page.away {
-            if let Some(ends) = self.ends(Name::of_object(told, set)) {
+        for reported in &page.away {
+            if let Some(ends) = self.ends(PointerKey::of_object(reported, set)) {
                 ends.object = true;
             }
         }
     }
 
-    fn ends(&mut self, name: Name) -> Option<&mut Ends> {
+    fn ends(&mut self, name: PointerKey) -> Option<&mut Ends> {
         let wanted = match &self.only {
-            Only::Cells(cells) => cells.contains(&name.cell().0),
-            Only::Names(names) => names.contains(&name),
+            Filter::Cells(cells) => cells.contains(&name.cell().0),
+            Filter::Names(names) => names.contains(&name),
         };
-        let room = self.ends.len() < UNMATCHED_MAX || self.ends.contains_key(&name);
-        (wanted && room).then(|| self.ends.entry(name).or_default())
+        let has_capacity = self.ends.len() < UNMATCHED_MAX || self.ends.contains_key(&name);
+        (wanted && has_capacity).then(|| self.ends.entry(name).or_default())
     }
 
     /// Returns an empty matcher for another pass over the pointers and targets that are still
     /// unmatched, or `None` if there are none.
-    pub fn again(&self) -> Option<Unmatched> {
-        let names = self.pointers().map(|(name, ..)| name).chain(self.objects());
-        let names: HashSet<Name> = names.cloned().collect();
-        (!names.is_empty()).then(|| Unmatched {
-            only: Only::Names(names),
+    pub fn next_pass(&self) -> Option<PointerMatcher> {
+        let names = self
+            .dangling_pointers()
+            .map(|(name, ..)| name)
+            .chain(self.unreferenced_objects());
+        let names: HashSet<PointerKey> = names.cloned().collect();
+        (!names.is_empty()).then(|| PointerMatcher {
+            only: Filter::Names(names),
             ends: BTreeMap::new(),
         })
     }
 
     /// Returns the target objects for which no pointer was found.
-    pub fn objects(&self) -> impl Iterator<Item = &Name> {
+    pub fn unreferenced_objects(&self) -> impl Iterator<Item = &PointerKey> {
         let alone = self.ends.iter().filter(|(_, ends)| ends.pointer.is_none());
         alone.map(|(name, _)| name)
     }
 
     /// Returns the pointers whose target was not found, each with the replica set that stores it
     /// and its own gfid.
-    pub fn pointers(&self) -> impl Iterator<Item = (&Name, SetIndex, Gfid)> {
+    pub fn dangling_pointers(&self) -> impl Iterator<Item = (&PointerKey, SetIndex, Gfid)> {
         let alone = self.ends.iter().filter(|(_, ends)| !ends.object);
         alone.filter_map(|(name, ends)| ends.pointer.map(|(set, id)| (name, set, id)))
     }
@@ -185,7 +188,7 @@ impl Unmatched {
 
 /// Builds the check record of a pointer from its on-disk attributes, or returns `None` if the
 /// object is not a valid pointer.
-pub(super) fn told_of(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointer> {
+pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointer> {
     if !gfid.is_pointer() || step.target.is_empty() {
         return None;
     }
@@ -193,13 +196,13 @@ pub(super) fn told_of(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointe
     let pointer = Pointer::from_text(&step.target)?;
     let home = |it: &&mortar_proto::data::Xattr| it.name == pointer::HOME_XATTR;
     let pointer = match step.xattrs.iter().find(home) {
-        Some(home) => pointer.moved(&home.value)?,
+        Some(home) => pointer.with_home_xattr(&home.value)?,
         None => pointer,
     };
     Some(CheckedPointer {
         object: Some(pointer.object),
         home: SetIndex::to_home(pointer.home),
-        away: pointer.away,
+        away: pointer.remote_name,
         pointer: Some(gfid),
         is_unseen: step.object.is_some_and(|object| object.nlink == 0),
     })
@@ -207,29 +210,29 @@ pub(super) fn told_of(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointe
 
 /// Returns the pointers among `ids` that currently exist on the brick, each with whether it is
 /// hidden from clients.
-pub(super) fn pointers_here(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, BrickError> {
+pub(super) fn lookup_pointers(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, BrickError> {
     let mut page = CheckPage {
         tells_pointers: true,
         ..CheckPage::default()
     };
     for &id in ids {
         let step = present(brick.heal_object(id))?;
-        let Some(mut told) = step.and_then(|step| told_of(id, &step)) else {
+        let Some(mut reported) = step.and_then(|step| pointer_record(id, &step)) else {
             continue;
         };
-        let object = told.object.unwrap_or_default();
+        let object = reported.object.unwrap_or_default();
         // A local target hides the pointer: it is being migrated to another set, or its migration
         // did not happen.
-        told.is_unseen |= present(brick.object(object))?.is_some()
-            || is_name_of(brick, Gfid::GIVEN, &object.to_string(), id)?
-            || is_name_of(brick, Gfid::ARRIVING, &id.to_string(), id)?;
-        page.pointers.push(told);
+        reported.is_unseen |= present(brick.object(object))?.is_some()
+            || is_name_of(brick, Gfid::FORWARDING, &object.to_string(), id)?
+            || is_name_of(brick, Gfid::STAGED_POINTERS, &id.to_string(), id)?;
+        page.pointers.push(reported);
     }
     Ok(page)
 }
 
-fn is_name_of(brick: &Brick, folder: Gfid, name: &str, id: Gfid) -> Result<bool, BrickError> {
-    let found = present(brick.lookup(folder, name.as_bytes()))?;
+fn is_name_of(brick: &Brick, dir: Gfid, name: &str, id: Gfid) -> Result<bool, BrickError> {
+    let found = present(brick.lookup(dir, name.as_bytes()))?;
     Ok(found.is_some_and(|found| found.gfid == Some(id)))
 }
 
@@ -281,7 +284,7 @@ mod tests {
         ]
     }
 
-    fn suspects(pages: &[CheckPage; 2]) -> Option<Unmatched> {
+    fn suspects(pages: &[CheckPage; 2]) -> Option<PointerMatcher> {
         let layout = Layout::even(2);
         let mut sums = PointerSums::default();
         for (page, set) in pages.iter().zip(SETS) {
@@ -292,35 +295,42 @@ mod tests {
         sums.suspects()
     }
 
-    fn alone(unmatched: &Unmatched) -> Vec<u64> {
-        let pointers = unmatched.pointers().map(|(name, ..)| name.object.lo);
+    fn dangling(unmatched: &PointerMatcher) -> Vec<u64> {
+        let pointers = unmatched
+            .dangling_pointers()
+            .map(|(name, ..)| name.object.lo);
         pointers.collect()
     }
 
     #[test]
-    fn a_name_without_its_object_is_found_among_many() {
+    fn dangling_pointer_is_found_among_many() {
         assert!(suspects(&pages(&[], &[])).is_none());
         let wrong = pages(&[7], &[3000, 4000]);
         let mut unmatched = suspects(&wrong).expect("sums differ");
-        let add = |unmatched: &mut Unmatched, pages: &[CheckPage; 2]| {
+        let add = |unmatched: &mut PointerMatcher, pages: &[CheckPage; 2]| {
             for (page, set) in pages.iter().zip(SETS) {
                 unmatched.add(page, set, &Layout::even(2));
             }
         };
         add(&mut unmatched, &wrong);
-        assert_eq!(alone(&unmatched), [3000, 4000]);
+        assert_eq!(dangling(&unmatched), [3000, 4000]);
         // One of them was an operation in flight. New mismatches are ignored.
-        let mut again = unmatched.again().expect("some ends are unmatched");
+        let mut again = unmatched.next_pass().expect("some ends are unmatched");
         add(&mut again, &pages(&[7], &[4000, 5000]));
-        assert_eq!(alone(&again), [4000]);
-        assert!(again.objects().map(|name| name.object.lo).eq([7]));
-        let mut again = again.again().expect("some ends are unmatched");
+        assert_eq!(dangling(&again), [4000]);
+        assert!(
+            again
+                .unreferenced_objects()
+                .map(|name| name.object.lo)
+                .eq([7])
+        );
+        let mut again = again.next_pass().expect("some ends are unmatched");
         add(&mut again, &pages(&[], &[]));
-        assert!(again.again().is_none());
+        assert!(again.next_pass().is_none());
     }
 
     #[test]
-    fn nothing_is_said_when_a_brick_does_not_tell() {
+    fn no_suspects_if_a_brick_does_not_report_pointers() {
         let mut pages = pages(&[7], &[]);
         pages[1].tells_pointers = false;
         assert!(suspects(&pages).is_none());

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::frame::{self, FrameError, Kind, MAGIC};
-use mortar_proto::wire::{self, Speaks};
+use mortar_proto::wire::{self, VersionSupport};
 use socket2::{SockRef, TcpKeepalive};
 use tracing::{debug, info};
 
-use super::connections::{ControlConnection, Open, Permit};
+use super::connection_limits::{ConnectionLimits, ControlConnection, Permit};
 use super::{HELLO_TIMEOUT, relay};
-use crate::host::{BrickHost, NotAdmitted};
+use crate::host::{AccessDenied, BrickHost};
 
 /// Delay after a failed accept. The likely cause is descriptor exhaustion, and no event signals
 /// when descriptors become available.
@@ -27,9 +27,9 @@ const PEEK_PAUSE: Duration = Duration::from_millis(1);
 /// Idle time before the first TCP keepalive probe, and the interval between probes.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Maximum number of accepted connections queued for the control plane.
-const GRPC_WAITING_MAX: usize = 64;
+const CONTROL_BACKLOG: usize = 64;
 /// Valid first four bytes of a connection: data protocol, gRPC, or an HTTP/1 request.
-const BEGINNINGS: [&[u8; 4]; 4] = [&MAGIC, GRPC, b"GET ", b"HEAD"];
+const PROTOCOL_PREFIXES: [&[u8; 4]; 4] = [&MAGIC, GRPC, b"GET ", b"HEAD"];
 const GRPC: &[u8; 4] = b"PRI ";
 /// Stack size of a thread that serves a data connection.
 const STACK_BYTES: usize = 512 << 10;
@@ -41,8 +41,8 @@ pub fn start(
     host: Arc<BrickHost>,
     stopping: Arc<AtomicBool>,
 ) -> io::Result<tokio::sync::mpsc::Receiver<ControlConnection>> {
-    let (grpc, connections) = tokio::sync::mpsc::channel(GRPC_WAITING_MAX);
-    let open = Arc::new(Open::default());
+    let (grpc, connections) = tokio::sync::mpsc::channel(CONTROL_BACKLOG);
+    let limits = Arc::new(ConnectionLimits::default());
     std::thread::Builder::new()
         .name("listen".to_owned())
         .spawn(move || {
@@ -51,9 +51,9 @@ pub fn start(
                     return;
                 }
                 match connection {
-                    Ok(connection) => accept(connection, &host, &grpc, &open),
+                    Ok(connection) => accept(connection, &host, &grpc, &limits),
                     Err(error) => {
-                        host.overload().refused(&error.to_string());
+                        host.overload().record_refusal(&error.to_string());
                         std::thread::sleep(ACCEPT_PAUSE);
                     }
                 }
@@ -64,11 +64,19 @@ pub fn start(
 
 type Grpc = tokio::sync::mpsc::Sender<ControlConnection>;
 
-fn accept(connection: TcpStream, host: &Arc<BrickHost>, grpc: &Grpc, open: &Arc<Open>) {
-    let Some((descriptor, thread)) = open.descriptor().zip(open.thread()) else {
-        return host.overload().refused("too many connections");
+fn accept(
+    connection: TcpStream,
+    host: &Arc<BrickHost>,
+    grpc: &Grpc,
+    limits: &Arc<ConnectionLimits>,
+) {
+    let Some((descriptor, thread)) = limits
+        .try_acquire_descriptor()
+        .zip(limits.try_acquire_thread())
+    else {
+        return host.overload().record_refusal("too many connections");
     };
-    let (served_by, grpc, open) = (Arc::clone(host), grpc.clone(), Arc::clone(open));
+    let (served_by, grpc, limits) = (Arc::clone(host), grpc.clone(), Arc::clone(limits));
     let spawned = std::thread::Builder::new()
         .name("data".to_owned())
         .stack_size(STACK_BYTES)
@@ -76,17 +84,22 @@ fn accept(connection: TcpStream, host: &Arc<BrickHost>, grpc: &Grpc, open: &Arc<
             let from = connection
                 .peer_addr()
                 .map_or_else(|_| "?".to_owned(), |a| a.to_string());
-            if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &open) {
+            if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &limits) {
                 match error {
                     FrameError::Closed => debug!(from, "connection closed by the remote end"),
-                    FrameError::Io(error) => debug!(from, %error, "connection ended with an I/O error"),
-                    malformed => info!(from, %malformed, "closing connection after a protocol error"),
+                    FrameError::Io(error) => {
+                        debug!(from, %error, "connection ended with an I/O error")
+                    }
+                    malformed => {
+                        info!(from, %malformed, "closing connection after a protocol error")
+                    }
                 }
             }
             drop(thread);
         });
     if let Err(error) = spawned {
-        host.overload().refused(&format!("cannot spawn a connection thread: {error}"));
+        host.overload()
+            .record_refusal(&format!("cannot spawn a connection thread: {error}"));
     }
 }
 
@@ -95,7 +108,7 @@ fn serve(
     descriptor: Permit,
     host: &Arc<BrickHost>,
     grpc: &Grpc,
-    open: &Open,
+    limits: &ConnectionLimits,
 ) -> Result<(), FrameError> {
     connection.set_nodelay(true)?;
     // A host that loses power never closes its connections. Without keepalive their threads would
@@ -106,18 +119,19 @@ fn serve(
         .with_retries(3);
     SockRef::from(&connection).set_tcp_keepalive(&alive)?;
     connection.set_read_timeout(Some(HELLO_TIMEOUT))?;
-    let first = first_bytes(&connection)?;
+    let first = peek_prefix(&connection)?;
     if first != MAGIC {
         connection.set_read_timeout(None)?;
         connection.set_nonblocking(true)?;
-        let page = match (&first != GRPC).then(|| open.page()) {
+        let page = match (&first != GRPC).then(|| limits.try_acquire_http()) {
             Some(None) => {
-                host.overload().refused("too many HTTP connections");
+                host.overload().record_refusal("too many HTTP connections");
                 return Ok(());
             }
             page => page.flatten(),
         };
-        let handed = host.on_control(|| ControlConnection::new(connection, descriptor, page))?;
+        let handed =
+            host.in_control_runtime(|| ControlConnection::new(connection, descriptor, page))?;
         return grpc.blocking_send(handed).map_err(|_| FrameError::Closed);
     }
     let frame = frame::receive(&mut connection)?;
@@ -126,22 +140,22 @@ fn serve(
     }
     let hello: Hello = frame.decode()?;
     connection.set_read_timeout(None)?;
-    let us = (host.name(), Speaks::ours());
+    let us = (host.name(), VersionSupport::ours());
     let address = connection.peer_addr()?.ip();
     let them = match hello.role() {
         Role::Client => format!("the client {address}"),
         _ => format!("the peer {address}"),
     };
-    if let Err(refusal) = wire::agree((&us.0, &us.1), (&them, &hello.speaks())) {
+    if let Err(refusal) = wire::negotiate((&us.0, &us.1), (&them, &hello.version_support())) {
         return refuse(&mut connection, host, refusal);
     }
     if let Err(refusal) = host.admit(&hello, &connection) {
         debug!(%refusal, "connection refused by access control");
-        let answer = Hello {
-            not_allowed: matches!(refusal, NotAdmitted::NotAllowed(_)),
-            ..greeting(host, refusal.to_string())
+        let reply = Hello {
+            not_allowed: matches!(refusal, AccessDenied::NotAllowed(_)),
+            ..hello_reply(host, refusal.to_string())
         };
-        return frame::send(&mut connection, Kind::Hello, &answer, &[]);
+        return frame::send(&mut connection, Kind::Hello, &reply, &[]);
     }
     dispatch(connection, hello, host)
 }
@@ -151,15 +165,15 @@ fn serve(
 ///
 /// A peek returns partial data immediately, so the socket's read timeout cannot bound the wait for
 /// the rest. An explicit deadline does.
-fn first_bytes(connection: &TcpStream) -> Result<[u8; 4], FrameError> {
-    let give_up = Instant::now() + HELLO_TIMEOUT;
+fn peek_prefix(connection: &TcpStream) -> Result<[u8; 4], FrameError> {
+    let deadline = Instant::now() + HELLO_TIMEOUT;
     let mut first = [0; 4];
     loop {
         let seen = connection.peek(&mut first)?;
         if seen == 0 {
             return Err(FrameError::Closed);
         }
-        if !BEGINNINGS
+        if !PROTOCOL_PREFIXES
             .iter()
             .any(|known| first[..seen] == known[..seen])
         {
@@ -168,7 +182,7 @@ fn first_bytes(connection: &TcpStream) -> Result<[u8; 4], FrameError> {
         if seen == first.len() {
             return Ok(first);
         }
-        if Instant::now() >= give_up {
+        if Instant::now() >= deadline {
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
         std::thread::sleep(PEEK_PAUSE);
@@ -184,7 +198,7 @@ fn dispatch(
         // Already rejected by access control.
         Role::Unspecified => Ok(()),
         Role::Link | Role::Watch => {
-            greet(&mut connection, host, String::new())?;
+            send_hello_reply(&mut connection, host, String::new())?;
             if hello.role() == Role::Link {
                 host.links().serve_link(connection)
             } else {
@@ -192,14 +206,14 @@ fn dispatch(
             }
         }
         Role::Stream | Role::Tail => match host.replica(&hello) {
-            Ok(replica) if hello.role() == Role::Tail => replica.give_tail(connection, &hello),
+            Ok(replica) if hello.role() == Role::Tail => replica.serve_tail(connection, &hello),
             Ok(replica) => replica.follow(connection, &hello),
             Err(refusal) => refuse(&mut connection, host, refusal),
         },
         Role::Client | Role::Peer => match host.replica(&hello) {
             Ok(replica) => replica.serve(connection, &hello),
-            Err(refusal) => match host.way_around(&hello) {
-                Some(hail) => match relay::open(&hello, &hail) {
+            Err(refusal) => match host.relay_target(&hello) {
+                Some(target) => match relay::open(&hello, &target) {
                     Ok(opened) => relay::serve(connection, opened),
                     Err(refusal) => refuse(&mut connection, host, refusal),
                 },
@@ -215,18 +229,18 @@ fn refuse(
     refusal: String,
 ) -> Result<(), FrameError> {
     debug!(refusal, "data connection refused");
-    greet(connection, host, refusal)
+    send_hello_reply(connection, host, refusal)
 }
 
-fn greet(
+fn send_hello_reply(
     connection: &mut TcpStream,
     host: &Arc<BrickHost>,
     refusal: String,
 ) -> Result<(), FrameError> {
-    frame::send(connection, Kind::Hello, &greeting(host, refusal), &[])
+    frame::send(connection, Kind::Hello, &hello_reply(host, refusal), &[])
 }
 
-fn greeting(host: &Arc<BrickHost>, refusal: String) -> Hello {
+fn hello_reply(host: &Arc<BrickHost>, refusal: String) -> Hello {
     Hello {
         from_peer: host.me().0,
         from_incarnation: host.links().process().0,

@@ -18,13 +18,13 @@ pub struct DataDirLock {
 
 /// Creates the data directory if needed, locks it exclusively and writes this process's PID to the
 /// lock file. Fails if another brickd holds the lock.
-pub fn take(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
+pub fn acquire(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
     let failed = |source| DaemonError::DataDir {
         path: data_dir.to_owned(),
         source,
     };
     private::directory(data_dir).map_err(failed)?;
-    restrict(data_dir).map_err(failed)?;
+    restrict_permissions(data_dir).map_err(failed)?;
     let mut file = private::file()
         .read(true)
         .truncate(false)
@@ -52,7 +52,7 @@ pub fn take(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
 /// Tightens the permissions of the data directory and of brickd's own files in it, which releases
 /// up to 0.2.0 left world-writable. Other files are not changed, because the directory can also
 /// hold bricks.
-fn restrict(data_dir: &Path) -> std::io::Result<()> {
+fn restrict_permissions(data_dir: &Path) -> std::io::Result<()> {
     private::restrict(data_dir)?;
     for name in registry::FILES.into_iter().chain([LOCK, host::ROOT_NAMES]) {
         private::restrict(&data_dir.join(name))?;

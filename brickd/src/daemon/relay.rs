@@ -12,7 +12,7 @@ use mortar_proto::data::Hello;
 use mortar_proto::frame::{self, FrameError, Kind};
 use tracing::{debug, info};
 
-use crate::link::{self, Hail};
+use crate::link::{self, ConnectTarget};
 
 /// Size of the copy buffer in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -24,12 +24,13 @@ const STACK_BYTES: usize = 256 << 10;
 ///
 /// # Errors
 /// Returns a message if the brick is unreachable from this host too.
-pub fn open(hello: &Hello, hail: &Hail) -> Result<(TcpStream, Hello), String> {
+pub fn open(hello: &Hello, target: &ConnectTarget) -> Result<(TcpStream, Hello), String> {
     let onward = Hello {
         relayed: true,
         ..hello.clone()
     };
-    link::open(hail, &onward).map_err(|error| format!("cannot relay the connection to {}: {error}", hail.host))
+    link::open(target, &onward)
+        .map_err(|error| format!("cannot relay the connection to {}: {error}", target.host))
 }
 
 /// Sends the brick's Hello reply to the client, then forwards bytes in both directions until either
@@ -39,10 +40,10 @@ pub fn open(hello: &Hello, hail: &Hail) -> Result<(TcpStream, Hello), String> {
 /// Fails if the reply cannot be sent or the forwarding thread cannot be spawned.
 pub fn serve(
     mut client: TcpStream,
-    (mut brick, answer): (TcpStream, Hello),
+    (mut brick, reply): (TcpStream, Hello),
 ) -> Result<(), FrameError> {
-    frame::send(&mut client, Kind::Hello, &answer, &[])?;
-    if !answer.refusal.is_empty() {
+    frame::send(&mut client, Kind::Hello, &reply, &[])?;
+    if !reply.refusal.is_empty() {
         return Ok(());
     }
     let client_address = client.peer_addr().map(|address| address.to_string());
@@ -56,8 +57,8 @@ pub fn serve(
     let back = std::thread::Builder::new()
         .name("relay".to_owned())
         .stack_size(STACK_BYTES)
-        .spawn(move || pass_on(&mut from_brick, &mut to_client))?;
-    pass_on(&mut client, &mut brick);
+        .spawn(move || forward(&mut from_brick, &mut to_client))?;
+    forward(&mut client, &mut brick);
     if back.join().is_err() {
         debug!("connection relay thread panicked");
     }
@@ -65,7 +66,7 @@ pub fn serve(
 }
 
 /// Copies bytes from `from` to `to` until EOF or an error, then shuts down both sockets.
-fn pass_on(from: &mut TcpStream, to: &mut TcpStream) {
+fn forward(from: &mut TcpStream, to: &mut TcpStream) {
     let mut buffer = vec![0; BUFFER_BYTES];
     let outcome: io::Result<()> = loop {
         match from.read(&mut buffer) {

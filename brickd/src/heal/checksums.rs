@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_file_is_split_and_joined_and_a_later_scrub_replaces_it() {
+    fn large_file_checksums_round_trip_and_a_later_scrub_replaces_them() {
         let large = scrubbed(1, 2 * SUMS_PER_RECORD as u64 + 1);
         let batches = batches(large.records(FILE).into_iter());
         assert_eq!(batches.len(), 3);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_need_the_mtime_and_until_a_repair_the_counter() {
+    fn checksums_require_the_same_mtime_and_unless_repaired_the_same_counter() {
         let version = |data_counter, secs| Version {
             data_counter,
             size: 5,

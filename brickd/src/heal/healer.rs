@@ -7,11 +7,11 @@
 //! and numbered while holding the conflict keys of what it touches, so the target applies it at the
 //! same position among client changes.
 
-mod bytes;
 mod compare;
-mod gone;
-mod names;
-mod room;
+mod deleted;
+mod entries;
+mod file_data;
+mod low_space;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -21,21 +21,21 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, Object, Op};
 
-use super::marks::MarkState;
-use super::partner::PartnerMarks;
-use super::port::{Gone, HealError, HealPort, Key};
+use super::dirty::DirtyState;
+use super::footprint::{END_OF_FILE, Footprint, StaleMetadata};
+use super::heal_log::HealLog;
+use super::port::{HealError, HealPort, Key, TargetLost};
 use super::progress::{HealControl, Progress};
-use super::query::{ask_stat, file_type, found, with_labels};
-use super::touch::{Lacks, TO_THE_END, Touch};
+use super::query::{file_type, if_exists, stat_query, with_labels};
 use compare::Walk;
 pub use compare::next_chunk;
 
 /// Number of dirty objects processed per batch.
 const BATCH_OBJECTS: usize = 2_048;
 /// Number of objects per stat request to the target.
-const STATS_PER_ASK: usize = 64;
+const STATS_PER_REQUEST: usize = 64;
 /// Capacity of the cache of objects known to exist on the target.
-const KNOWN_MAX: usize = 65_536;
+const TARGET_CACHE_MAX: usize = 65_536;
 /// The target is asked to sync after this many bytes.
 const SYNC_BYTES: u64 = 256 << 20;
 /// The target is asked to sync after this many heal changes.
@@ -50,34 +50,34 @@ const UNREADABLE_PAUSE: Duration = Duration::from_secs(15);
 
 /// The cached state of an object on the target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Seen {
+struct TargetObject {
     /// The `S_IFMT` bits of the mode.
     file_type: u32,
     origin: Origin,
     /// The target's file has no holes below this offset, so overwriting there needs no free space.
-    solid: u64,
+    allocated_end: u64,
 }
 
-impl Seen {
+impl TargetObject {
     /// Builds the cache entry for a pre-existing object from the attributes that the heal target
     /// reported.
-    fn found(object: &Object) -> Self {
-        let is_solid = object.blocks.saturating_mul(512) >= object.size;
-        Seen {
+    fn from_stat(object: &Object) -> Self {
+        let is_allocated = object.blocks.saturating_mul(512) >= object.size;
+        TargetObject {
             file_type: file_type(object),
-            origin: Origin::Found,
-            solid: if is_solid { object.size } else { 0 },
+            origin: Origin::Existing,
+            allocated_end: if is_allocated { object.size } else { 0 },
         }
     }
 }
 
 /// The outcome of healing an object's directory entries or data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Carried {
+enum TransferOutcome {
     /// Everything that can be sent now was sent.
-    AsFarAsPossible,
+    Done,
     /// Part of it waits for free space on the target.
-    WaitsForRoom,
+    WaitsForSpace,
     /// Part of it is unreadable on the source.
     Unreadable,
 }
@@ -86,13 +86,13 @@ enum Carried {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Origin {
     /// Created by this healer and not linked since, so nothing can conflict with linking it.
-    Made,
+    Created,
     /// Existed before this heal, or has since been linked or had an entry healed.
-    Found,
+    Existing,
 }
 
 /// The target's reply to a stat request for one object.
-struct Told {
+struct TargetStat {
     object: Object,
     /// The parent directory; set only for a directory that is linked.
     parent: Option<Gfid>,
@@ -104,9 +104,9 @@ pub struct Healer<'a> {
     port: &'a dyn HealPort,
     control: &'a HealControl,
     progress: &'a Progress,
-    known: HashMap<Gfid, Seen>,
+    target_cache: HashMap<Gfid, TargetObject>,
     /// Objects that exist only on the target. They are freed once all directory entries are healed.
-    doomed: BTreeSet<Gfid>,
+    to_free: BTreeSet<Gfid>,
     walk: Option<Walk>,
     last_sent: u64,
     changes_sent: u64,
@@ -115,9 +115,9 @@ pub struct Healer<'a> {
     /// Allows at most one full comparison caused by an unexplained difference.
     comparisons_left: u32,
     /// Whether work in the current batch was postponed because the target is out of space.
-    short: bool,
+    short_of_space: bool,
     /// Objects needed by the object being healed that the target lacks and has no free inode for.
-    unmade: HashSet<Gfid>,
+    lacking_inode: HashSet<Gfid>,
     /// Files with a bad block on the source, with the time of the last attempt.
     unreadable: HashMap<Gfid, Instant>,
     /// Number of blocks that this heal has recorded as lost on the target.
@@ -134,16 +134,16 @@ impl<'a> Healer<'a> {
             port,
             control,
             progress,
-            known: HashMap::new(),
-            doomed: BTreeSet::new(),
+            target_cache: HashMap::new(),
+            to_free: BTreeSet::new(),
             walk: None,
             last_sent: 0,
             changes_sent: 0,
             changes_unsynced: 0,
             bytes_unsynced: 0,
             comparisons_left: 1,
-            short: false,
-            unmade: HashSet::new(),
+            short_of_space: false,
+            lacking_inode: HashSet::new(),
             unreadable: HashMap::new(),
             lost_blocks: 0,
             verifies: false,
@@ -153,55 +153,59 @@ impl<'a> Healer<'a> {
     /// Runs the heal loop until it is stopped, the target is lost or an error occurs, and returns
     /// the reason.
     ///
-    /// Records that were sent but not confirmed stay dirty. Call [`PartnerMarks::lost`] before
+    /// Records that were sent but not confirmed stay dirty. Call [`HealLog::lost`] before
     /// resuming the heal.
     pub fn run(mut self) -> HealError {
         // Data that this healer finds identical must be durable on the target, not only in its page
         // cache.
-        if let Err(gone) = self.port.confirmed_sync(0) {
+        if let Err(gone) = self.port.sync_target(0) {
             return gone.into();
         }
         loop {
-            if let Err(error) = self.turn() {
+            if let Err(error) = self.run_once() {
                 return error;
             }
         }
     }
 
-    fn marks(&self) -> &'a PartnerMarks {
-        self.port.marks()
+    fn heal_log(&self) -> &'a HealLog {
+        self.port.heal_log()
     }
 
-    fn turn(&mut self) -> Result<(), HealError> {
+    fn run_once(&mut self) -> Result<(), HealError> {
         self.check_stopped()?;
-        self.forget_known();
+        self.trim_target_cache();
         if !self.control.wait_enabled(IDLE) {
             return Ok(());
         }
-        let everything = self.marks().look(|marks| marks.everything());
+        let everything = self
+            .heal_log()
+            .with_records(|marks| marks.comparison_generation());
         if let Some(generation) = everything {
             self.verifies = true;
-            self.compare_some(generation)?;
+            self.compare_next_batch(generation)?;
         }
-        let batch = self.marks().look(|marks| marks.oldest(BATCH_OBJECTS));
+        let batch = self
+            .heal_log()
+            .with_records(|marks| marks.oldest_pending(BATCH_OBJECTS));
         if !batch.is_empty() {
             let before = self.changes_sent;
-            self.short = false;
+            self.short_of_space = false;
             for gfid in batch {
                 self.check_stopped()?;
-                self.heal(gfid)?;
+                self.heal_dirty_object(gfid)?;
                 self.sync_if_due()?;
-                self.forget_known();
+                self.trim_target_cache();
             }
-            if self.short {
-                self.free_nameless()?;
+            if self.short_of_space {
+                self.free_unlinked()?;
             }
             // The whole batch was postponed: wait for something to change.
             if self.changes_sent == before && everything.is_none() {
-                if self.short {
-                    self.port.waits_for_room();
+                if self.short_of_space {
+                    self.port.report_waiting_for_space();
                 }
-                self.marks().wait(IDLE);
+                self.heal_log().wait(IDLE);
             }
             return Ok(());
         }
@@ -209,84 +213,91 @@ impl<'a> Healer<'a> {
             return Ok(());
         }
         self.verifies = false;
-        if !self.doomed.is_empty() {
-            self.free_doomed()?;
+        if !self.to_free.is_empty() {
+            self.free_deleted()?;
         }
         self.finish()
     }
 
     fn finish(&mut self) -> Result<(), HealError> {
-        if !self.marks().is_empty() {
-            let pending = self.marks().look(|marks| !marks.oldest(1).is_empty());
-            if !pending && self.doomed.is_empty() {
+        if !self.heal_log().is_empty() {
+            let pending = self
+                .heal_log()
+                .with_records(|marks| !marks.oldest_pending(1).is_empty());
+            if !pending && self.to_free.is_empty() {
                 self.sync()?;
             }
             return Ok(());
         }
-        self.port.quiet();
+        self.port.report_caught_up();
         self.check_stopped()?;
-        self.marks().wait(IDLE);
+        self.heal_log().wait(IDLE);
         Ok(())
     }
 
     /// Sends all pending attributes, directory entries and data of one object to the heal target.
     /// Postpones the object if the target is out of space or the source cannot read it.
-    fn heal(&mut self, gfid: Gfid) -> Result<(), HealError> {
-        let wanted = self.marks().look(|marks| marks.wanted(gfid));
-        if !wanted.any() {
+    fn heal_dirty_object(&mut self, gfid: Gfid) -> Result<(), HealError> {
+        let pending = self
+            .heal_log()
+            .with_records(|marks| marks.pending_parts(gfid));
+        if !pending.any() {
             return Ok(());
         }
-        if found(self.port.source().object(gfid))?.is_none() {
-            return self.heal_gone(gfid);
+        if if_exists(self.port.source().object(gfid))?.is_none() {
+            return self.heal_deleted(gfid);
         }
         self.unreadable
             .retain(|_, tried| tried.elapsed() < UNREADABLE_PAUSE);
         if self.unreadable.contains_key(&gfid) {
-            self.marks().carried(|marks| marks.put_off(gfid));
+            self.heal_log().edit_in_memory(|marks| marks.postpone(gfid));
             return Ok(());
         }
-        self.unmade.clear();
-        self.ensure(&[gfid])?;
-        if self.unmade.contains(&gfid) {
-            return self.put_off(gfid);
+        self.lacking_inode.clear();
+        self.ensure_on_target(&[gfid])?;
+        if self.lacking_inode.contains(&gfid) {
+            return self.postpone_for_space(gfid);
         }
-        let wanted = self.marks().look(|marks| marks.wanted(gfid));
-        if wanted.listing || wanted.names || wanted.bytes {
-            if wanted.attributes {
-                if self.send_object(gfid, MarkState::Owed)?.is_none() {
+        let pending = self
+            .heal_log()
+            .with_records(|marks| marks.pending_parts(gfid));
+        if pending.listing || pending.names || pending.bytes {
+            if pending.attributes {
+                if self.send_object(gfid, DirtyState::NeedsResend)?.is_none() {
                     return Ok(());
                 }
             } else {
-                self.marks()
-                    .carried(|marks| marks.carried_object(gfid, MarkState::Owed));
+                self.heal_log().edit_in_memory(|marks| {
+                    marks.set_attributes_sent(gfid, DirtyState::NeedsResend)
+                });
             }
-            if wanted.listing {
-                self.heal_listing(gfid)?;
+            if pending.listing {
+                self.resolve_dirty_directory(gfid)?;
             }
-            let named = self.heal_names(gfid)?;
-            match (named, self.heal_bytes(gfid)?) {
-                (Carried::WaitsForRoom, _) | (_, Carried::WaitsForRoom) => {
-                    return self.put_off(gfid);
+            let named = self.heal_entries(gfid)?;
+            match (named, self.heal_data(gfid)?) {
+                (TransferOutcome::WaitsForSpace, _) | (_, TransferOutcome::WaitsForSpace) => {
+                    return self.postpone_for_space(gfid);
                 }
-                (Carried::Unreadable, _) | (_, Carried::Unreadable) => {
+                (TransferOutcome::Unreadable, _) | (_, TransferOutcome::Unreadable) => {
                     self.unreadable.insert(gfid, Instant::now());
                     return Ok(());
                 }
-                (Carried::AsFarAsPossible, Carried::AsFarAsPossible) => {}
+                (TransferOutcome::Done, TransferOutcome::Done) => {}
             }
-            self.marks().carried(|marks| {
-                if marks.names_pending(gfid) > 0 {
-                    marks.put_off(gfid);
+            self.heal_log().edit_in_memory(|marks| {
+                if marks.pending_entry_count(gfid) > 0 {
+                    marks.postpone(gfid);
                 }
             });
         }
-        if !self.has_room_to_reserve(gfid)? {
-            return self.put_off(gfid);
+        if !self.try_reserve_preallocation(gfid)? {
+            return self.postpone_for_space(gfid);
         }
-        if self.send_object(gfid, MarkState::Carried(0))?.is_none() {
+        if self.send_object(gfid, DirtyState::Sent(0))?.is_none() {
             // The object was freed on the source meanwhile, and nothing else would resolve its
             // outstanding attribute resend.
-            return self.heal_gone(gfid);
+            return self.heal_deleted(gfid);
         }
         Ok(())
     }
@@ -294,33 +305,33 @@ impl<'a> Healer<'a> {
     /// Ensures that each of `gfids` exists on the heal target with the right file type. A missing
     /// object is marked entirely dirty and created; its content is healed later from those dirty
     /// records.
-    fn ensure(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
+    fn ensure_on_target(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
         let mut unknown: Vec<Gfid> = Vec::new();
         for gfid in gfids {
-            if !self.known.contains_key(gfid) && !unknown.contains(gfid) {
+            if !self.target_cache.contains_key(gfid) && !unknown.contains(gfid) {
                 unknown.push(*gfid);
             }
         }
-        for some in unknown.chunks(STATS_PER_ASK) {
-            for (gfid, told) in some.iter().zip(self.stat(some)?) {
-                if let Some(told) = told {
-                    self.know(*gfid, Seen::found(&told.object));
+        for some in unknown.chunks(STATS_PER_REQUEST) {
+            for (gfid, stat) in some.iter().zip(self.stat_on_target(some)?) {
+                if let Some(stat) = stat {
+                    self.cache_target_object(*gfid, TargetObject::from_stat(&stat.object));
                 }
             }
         }
         for gfid in gfids {
-            self.unmade.remove(gfid);
-            let there = self.known.get(gfid).map(|seen| seen.file_type);
-            let Some(object) = found(self.port.source().object(*gfid))? else {
+            self.lacking_inode.remove(gfid);
+            let there = self.target_cache.get(gfid).map(|seen| seen.file_type);
+            let Some(object) = if_exists(self.port.source().object(*gfid))? else {
                 continue;
             };
             if there != Some(file_type(&object)) {
-                if !self.has_inode() {
-                    self.unmade.insert(*gfid);
+                if !self.try_reserve_inode() {
+                    self.lacking_inode.insert(*gfid);
                     continue;
                 }
-                self.mark_whole(*gfid, &object)?;
-                self.send_object(*gfid, MarkState::Carried(0))?;
+                self.mark_fully_dirty(*gfid, &object)?;
+                self.send_object(*gfid, DirtyState::Sent(0))?;
             }
         }
         Ok(())
@@ -328,13 +339,13 @@ impl<'a> Healer<'a> {
 
     /// Marks an object's attributes and all of its entries or data dirty, because the heal target
     /// lacks the object entirely.
-    fn mark_whole(&self, gfid: Gfid, object: &Object) -> Result<(), HealError> {
-        self.marks().edit(|marks, record| {
-            marks.mark(Touch::Object(gfid, Lacks::Attributes), record);
+    fn mark_fully_dirty(&self, gfid: Gfid, object: &Object) -> Result<(), HealError> {
+        self.heal_log().edit(|marks, record| {
+            marks.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);
             match file_type(object) {
-                libc::S_IFDIR => marks.mark_listing(gfid, record),
+                libc::S_IFDIR => marks.mark_whole_dir(gfid, record),
                 libc::S_IFREG if object.size > 0 => {
-                    marks.mark(Touch::Bytes(gfid, 0..TO_THE_END), record);
+                    marks.mark(Footprint::Bytes(gfid, 0..END_OF_FILE), record);
                 }
                 _ => {}
             }
@@ -345,14 +356,14 @@ impl<'a> Healer<'a> {
     /// Sends an object's attributes and xattrs, but no entries or data, to the heal target. Returns
     /// `None` if the object no longer exists on the source.
     ///
-    /// `after` is the new state of the attributes' dirty record. With [`MarkState::Carried`] (its
+    /// `after` is the new state of the attributes' dirty record. With [`DirtyState::TransferOutcome`] (its
     /// number is ignored) the record may be dropped after the next sync.
-    fn send_object(&mut self, gfid: Gfid, after: MarkState) -> Result<Option<()>, HealError> {
-        let (port, marks) = (self.port, self.marks());
-        let seen = self.known.get(&gfid).copied();
-        self.port.make_room(SMALL_CHANGE)?;
+    fn send_object(&mut self, gfid: Gfid, after: DirtyState) -> Result<Option<()>, HealError> {
+        let (port, marks) = (self.port, self.heal_log());
+        let seen = self.target_cache.get(&gfid).copied();
+        self.port.wait_for_window(SMALL_CHANGE)?;
         let sent = with_keys(port, &[Key::Object(gfid)], || {
-            let Some(mut step) = found(port.source().heal_object(gfid))? else {
+            let Some(mut step) = if_exists(port.source().heal_object(gfid))? else {
                 return Ok(None);
             };
             step = with_labels(port.source(), step)?;
@@ -360,19 +371,20 @@ impl<'a> Healer<'a> {
             step.replace = seen.is_some_and(|seen| seen.file_type != file_type(&object));
             // Send preallocated ranges only after the data, because healing the data punches its
             // holes.
-            if after != MarkState::Owed && seen.is_some() && !step.replace {
-                step.reserved = found(port.source().reserved(gfid))?.unwrap_or_default();
+            if after != DirtyState::NeedsResend && seen.is_some() && !step.replace {
+                step.reserved =
+                    if_exists(port.source().preallocated_ranges(gfid))?.unwrap_or_default();
             }
             let number = port.send(Step::HealObject(step), Vec::new())?;
-            let state = if after == MarkState::Owed {
+            let state = if after == DirtyState::NeedsResend {
                 after
             } else {
-                MarkState::Carried(number)
+                DirtyState::Sent(number)
             };
-            marks.carried(|marks| {
-                marks.carried_object(gfid, state);
+            marks.edit_in_memory(|marks| {
+                marks.set_attributes_sent(gfid, state);
                 if file_type(&object) == libc::S_IFREG {
-                    marks.carried_bytes(gfid, object.size..TO_THE_END, number);
+                    marks.set_range_sent(gfid, object.size..END_OF_FILE, number);
                 }
             });
             Ok(Some((number, file_type(&object))))
@@ -382,12 +394,12 @@ impl<'a> Healer<'a> {
         };
         self.count_sent(number, 0);
         if seen.is_none_or(|seen| seen.file_type != file_type) {
-            self.know(
+            self.cache_target_object(
                 gfid,
-                Seen {
+                TargetObject {
                     file_type,
-                    origin: Origin::Made,
-                    solid: 0,
+                    origin: Origin::Created,
+                    allocated_end: 0,
                 },
             );
         }
@@ -396,21 +408,21 @@ impl<'a> Healer<'a> {
 
     /// Clears the cache of the target's objects if it is full. Call only between two objects, so
     /// that results just fetched are not lost.
-    fn forget_known(&mut self) {
-        if self.known.len() >= KNOWN_MAX {
-            self.known.clear();
+    fn trim_target_cache(&mut self) {
+        if self.target_cache.len() >= TARGET_CACHE_MAX {
+            self.target_cache.clear();
         }
     }
 
-    fn know(&mut self, gfid: Gfid, seen: Seen) {
-        self.known.insert(gfid, seen);
+    fn cache_target_object(&mut self, gfid: Gfid, seen: TargetObject) {
+        self.target_cache.insert(gfid, seen);
     }
 
     /// Queries the heal target for the attributes of `gfids`. An element is `None` if the target
     /// lacks that object.
-    fn stat(&self, gfids: &[Gfid]) -> Result<Vec<Option<Told>>, HealError> {
-        let answers = self.ask(gfids.iter().map(|gfid| ask_stat(*gfid)).collect())?;
-        let told = |answer: data::Result| {
+    fn stat_on_target(&self, gfids: &[Gfid]) -> Result<Vec<Option<TargetStat>>, HealError> {
+        let answers = self.query_target(gfids.iter().map(|gfid| stat_query(*gfid)).collect())?;
+        let stat = |answer: data::Result| {
             let sum = match answer.ok {
                 Some(Answer::Sum(sum)) => sum,
                 _ => 0,
@@ -418,29 +430,29 @@ impl<'a> Healer<'a> {
             let mut objects = answer.objects.into_iter();
             let object = objects.next()?;
             let parent = objects.next().and_then(|parent| parent.gfid);
-            Some(Told {
+            Some(TargetStat {
                 object,
                 parent,
                 sum,
             })
         };
-        Ok(answers.into_iter().map(told).collect())
+        Ok(answers.into_iter().map(stat).collect())
     }
 
     /// Sends queries to the heal target and returns exactly one reply per query. Fails if a reply
     /// is missing or carries an errno.
-    fn ask(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, HealError> {
+    fn query_target(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, HealError> {
         let asked = ops.len();
-        let answers = self.port.ask(ops)?;
+        let answers = self.port.query_target(ops)?;
         if let Some(failed) = answers.iter().find(|answer| answer.errno != 0) {
-            return Err(HealError::Nonsense(format!(
+            return Err(HealError::InvalidReply(format!(
                 "query failed with errno {}",
                 failed.errno
             )));
         }
         if answers.len() != asked {
             let got = answers.len();
-            return Err(HealError::Nonsense(format!(
+            return Err(HealError::InvalidReply(format!(
                 "{got} replies to {asked} queries"
             )));
         }
@@ -473,11 +485,11 @@ impl<'a> Healer<'a> {
     /// Makes the heal target sync all heal changes sent so far, then drops the dirty records that
     /// they cover.
     fn sync(&mut self) -> Result<(), HealError> {
-        self.port.confirmed_sync(self.last_sent)?;
+        self.port.sync_target(self.last_sent)?;
         self.changes_unsynced = 0;
         self.bytes_unsynced = 0;
-        let gone = self.marks().synced(self.last_sent)?;
-        self.progress.add_marks(gone as u64);
+        let gone = self.heal_log().drop_synced(self.last_sent)?;
+        self.progress.add_records(gone as u64);
         Ok(())
     }
 }
@@ -492,5 +504,5 @@ fn with_keys<T>(
     let mut work = Some(work);
     let mut result = None;
     port.with_keys(keys, &mut || result = work.take().map(|work| work()))?;
-    result.unwrap_or(Err(HealError::Gone(Gone)))
+    result.unwrap_or(Err(HealError::TargetLost(TargetLost)))
 }

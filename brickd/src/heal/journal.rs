@@ -2,7 +2,7 @@
 //!
 //! Dirty records are written to the page cache, so they survive a process crash but not a power
 //! failure. Only a brickd in the same boot and mount trusts them to be complete. Any other also
-//! compares the dirty time spans of both replicas (`touched.rs`).
+//! compares the dirty time spans of both replicas (`dirty_spans.rs`).
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -14,8 +14,8 @@ use mortar_proto::data::EpochRef;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::marks::{Marks, Scope};
-use super::record::{HeaderRecord, MarkRecord};
+use super::dirty::{CompareScope, DirtyRecords};
+use super::record::{DirtyBatch, HeaderRecord};
 use crate::brick::{BrickError, Store};
 
 /// Version of the record format.
@@ -31,25 +31,25 @@ const MNT_ID_UNIQUE: u32 = 0x4000;
 /// Identifies one lifetime of a page cache. Data that was written but not synced is trusted only
 /// while this identity is unchanged.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Writer {
+pub struct PageCacheId {
     /// The kernel's boot id.
     pub boot: String,
     /// Identifies the current mount of the brick's file system.
     pub mount: u64,
 }
 
-impl Writer {
-    /// Returns the current boot id and mount id for the brick directory `folder`.
+impl PageCacheId {
+    /// Returns the current boot id and mount id for the brick directory `dir`.
     ///
     /// # Errors
     /// Fails if /proc cannot be read or the directory cannot be stat'ed.
-    pub fn here(folder: &Path) -> io::Result<Self> {
+    pub fn current(dir: &Path) -> io::Result<Self> {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-        let mount = match mounted(folder)? {
+        let mount = match sysfs_mount_id(dir)? {
             Some(id) => id,
-            None => mount_id(folder)?,
+            None => mount_id(dir)?,
         };
-        Ok(Writer {
+        Ok(PageCacheId {
             boot: boot.trim().to_owned(),
             mount,
         })
@@ -62,63 +62,63 @@ impl Writer {
     }
 }
 
-/// Returns an id of the file system that holds `folder`, which changes with each mount but is the
+/// Returns an id of the file system that holds `dir`, which changes with each mount but is the
 /// same in every container that uses that mount.
 ///
 /// The id is the inode number of the file system's directory in `/sys/fs`. Only ext4 and XFS have
 /// one under the block device's name; for others this returns `None`.
-fn mounted(folder: &Path) -> io::Result<Option<u64>> {
-    let device = std::fs::metadata(folder)?.dev();
+fn sysfs_mount_id(dir: &Path) -> io::Result<Option<u64>> {
+    let device = std::fs::metadata(dir)?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let Ok(disk) = std::fs::read_link(format!("/sys/dev/block/{major}:{minor}")) else {
         return Ok(None);
     };
     let name = disk.file_name().unwrap_or_default();
-    let mut folders = ["ext4", "xfs"]
+    let mut sysfs_dirs = ["ext4", "xfs"]
         .map(|kind| Path::new("/sys/fs").join(kind).join(name))
         .into_iter();
-    Ok(folders
-        .find_map(|folder| std::fs::metadata(folder).ok())
+    Ok(sysfs_dirs
+        .find_map(|dir| std::fs::metadata(dir).ok())
         .map(|found| found.ino()))
 }
 
-/// Returns the `statx` mount id of `folder`. It changes when a container is restarted, even though
+/// Returns the `statx` mount id of `dir`. It changes when a container is restarted, even though
 /// the page cache survives.
-fn mount_id(folder: &Path) -> io::Result<u64> {
+fn mount_id(dir: &Path) -> io::Result<u64> {
     use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
     // Request an id that is unique within this boot. Kernels before 6.8 return the plain id.
     let flags = StatxFlags::MNT_ID | StatxFlags::from_bits_retain(MNT_ID_UNIQUE);
-    Ok(statx(CWD, folder, AtFlags::empty(), flags)?.stx_mnt_id)
+    Ok(statx(CWD, dir, AtFlags::empty(), flags)?.stx_mnt_id)
 }
 
 /// The epoch, incarnation and page cache of a partner replica when it was last in sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct WentOut {
+pub struct EvictionInfo {
     /// The epoch from which the partner was evicted.
     pub epoch: EpochRef,
     /// The incarnation that was evicted, if relevant.
-    pub life: Option<Incarnation>,
+    pub incarnation: Option<Incarnation>,
     /// The page cache id of that incarnation; 0 if unknown.
     pub page_cache: u64,
 }
 
-impl From<EpochRef> for WentOut {
+impl From<EpochRef> for EvictionInfo {
     fn from(epoch: EpochRef) -> Self {
-        WentOut {
+        EvictionInfo {
             epoch,
-            ..WentOut::default()
+            ..EvictionInfo::default()
         }
     }
 }
 
 /// Whether a heal log loaded at startup covers everything that the partner is missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Trust {
+pub enum LogTrust {
     /// The log is complete.
-    Fine,
+    Complete,
     /// The log may be incomplete, for the given reason. The dirty time spans must be compared as
     /// well.
-    Doubtful(String),
+    MaybeIncomplete(String),
 }
 
 /// Appends dirty records to a partner's heal log file, and compacts the file when most of it is
@@ -130,14 +130,14 @@ pub struct Journal {
     written: usize,
     /// Whether anything was appended since the last durable write.
     volatile: bool,
-    file: File,
+    file: FileState,
 }
 
 /// Whether the journal file still exists. Without this, an append that races with the removal would
 /// create a new file that is never removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum File {
-    Kept,
+enum FileState {
+    Present,
     Removed,
 }
 
@@ -152,21 +152,21 @@ impl Journal {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn begin(
+    pub fn create(
         store: Arc<dyn Store>,
         partner: BrickId,
-        went_out: WentOut,
-        writer: &Writer,
-        marks: &Marks,
+        eviction: EvictionInfo,
+        writer: &PageCacheId,
+        marks: &DirtyRecords,
     ) -> Result<Self, BrickError> {
         let header = HeaderRecord {
             version: FORMAT,
             partner: partner.0,
-            epoch: Some(went_out.epoch),
+            epoch: Some(eviction.epoch),
             boot: writer.boot.clone(),
             mount: writer.mount,
-            life: went_out.life.map_or(0, |life| life.0),
-            page_cache: went_out.page_cache,
+            life: eviction.incarnation.map_or(0, |life| life.0),
+            page_cache: eviction.page_cache,
         };
         let name = Self::file_name(partner);
         let mut journal = Journal {
@@ -175,7 +175,7 @@ impl Journal {
             header,
             written: 0,
             volatile: false,
-            file: File::Kept,
+            file: FileState::Present,
         };
         journal.rewrite(&[marks])?;
         Ok(journal)
@@ -193,29 +193,33 @@ impl Journal {
     pub fn load(
         store: Arc<dyn Store>,
         partner: BrickId,
-        writer: &Writer,
+        writer: &PageCacheId,
         last_in_sync: Option<EpochRef>,
-        in_doubt: Scope,
-    ) -> Result<Option<(Self, Marks, Trust)>, BrickError> {
+        in_doubt: CompareScope,
+    ) -> Result<Option<(Self, DirtyRecords, LogTrust)>, BrickError> {
         let name = Self::file_name(partner);
         let records = store.read_records(&name)?;
         let Some((first, rest)) = records.split_first() else {
             return Ok(None);
         };
-        let mut marks = Marks::new();
-        let mut trust = Trust::Fine;
+        let mut marks = DirtyRecords::new();
+        let mut trust = LogTrust::Complete;
         let header = HeaderRecord::decode(&first[..]).unwrap_or_default();
-        if let Some(reason) = doubt(&header, partner, writer, last_in_sync) {
-            trust = Trust::Doubtful(reason);
+        if let Some(reason) = distrust_reason(&header, partner, writer, last_in_sync) {
+            trust = LogTrust::MaybeIncomplete(reason);
         }
         let mut written = 0;
         for record in rest {
-            match MarkRecord::decode(&record[..]) {
+            match DirtyBatch::decode(&record[..]) {
                 Ok(record) => {
                     written += record.len();
                     marks.restore(&record);
                 }
-                Err(error) => trust = Trust::Doubtful(format!("a heal log record cannot be decoded: {error}")),
+                Err(error) => {
+                    trust = LogTrust::MaybeIncomplete(format!(
+                        "a heal log record cannot be decoded: {error}"
+                    ))
+                }
             }
         }
         let header = HeaderRecord {
@@ -233,17 +237,17 @@ impl Journal {
             header,
             written,
             volatile: true,
-            file: File::Kept,
+            file: FileState::Present,
         };
-        if trust != Trust::Fine {
-            marks.mark_everything(in_doubt, &mut MarkRecord::default());
+        if trust != LogTrust::Complete {
+            marks.require_comparison(in_doubt, &mut DirtyBatch::default());
             journal.rewrite(&[&marks])?;
         }
         Ok(Some((journal, marks, trust)))
     }
 
     /// Returns the partner replica's incarnation at the time of its eviction, if recorded.
-    pub fn life(&self) -> Option<Incarnation> {
+    pub fn incarnation(&self) -> Option<Incarnation> {
         (self.header.life != 0).then_some(Incarnation(self.header.life))
     }
 
@@ -263,8 +267,8 @@ impl Journal {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn append(&mut self, record: &MarkRecord) -> Result<(), BrickError> {
-        if record.is_empty() || self.file == File::Removed {
+    pub fn append(&mut self, record: &DirtyBatch) -> Result<(), BrickError> {
+        if record.is_empty() || self.file == FileState::Removed {
             return Ok(());
         }
         self.store
@@ -279,8 +283,8 @@ impl Journal {
     /// # Errors
     /// Fails on a disk error.
     pub fn make_durable(&mut self) -> Result<(), BrickError> {
-        if self.volatile && self.file == File::Kept {
-            let nothing = MarkRecord::default().encode_to_vec();
+        if self.volatile && self.file == FileState::Present {
+            let nothing = DirtyBatch::default().encode_to_vec();
             self.store.append_record(&self.name, &nothing, true)?;
             self.volatile = false;
         }
@@ -298,12 +302,12 @@ impl Journal {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn rewrite(&mut self, marks: &[&Marks]) -> Result<(), BrickError> {
-        if self.file == File::Removed {
+    pub fn rewrite(&mut self, marks: &[&DirtyRecords]) -> Result<(), BrickError> {
+        if self.file == FileState::Removed {
             return Ok(());
         }
         let mut records = vec![self.header.encode_to_vec()];
-        for record in marks.iter().flat_map(|marks| marks.records()) {
+        for record in marks.iter().flat_map(|marks| marks.to_batches()) {
             records.push(record.encode_to_vec());
         }
         self.store.replace_records(&self.name, &records)?;
@@ -318,25 +322,29 @@ impl Journal {
     /// # Errors
     /// Fails on a disk error.
     pub fn remove(&mut self) -> Result<(), BrickError> {
-        (self.written, self.file) = (0, File::Removed);
+        (self.written, self.file) = (0, FileState::Removed);
         self.store.replace_records(&self.name, &[])
     }
 }
 
-fn doubt(
+fn distrust_reason(
     header: &HeaderRecord,
     partner: BrickId,
-    writer: &Writer,
+    writer: &PageCacheId,
     last_in_sync: Option<EpochRef>,
 ) -> Option<String> {
     if header.version != FORMAT || header.partner != partner.0 {
-        return Some("the heal log header has an unknown format or belongs to another brick".to_owned());
+        return Some(
+            "the heal log header has an unknown format or belongs to another brick".to_owned(),
+        );
     }
     if header.boot != writer.boot {
         return Some("this host has rebooted since the heal log was written".to_owned());
     }
     if header.mount != writer.mount {
-        return Some("the brick's file system has been remounted since the heal log was written".to_owned());
+        return Some(
+            "the brick's file system has been remounted since the heal log was written".to_owned(),
+        );
     }
     if last_in_sync.is_some() && header.epoch != last_in_sync {
         return Some("the heal log was written for another epoch".to_owned());

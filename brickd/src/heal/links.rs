@@ -10,7 +10,7 @@ use mortar_common::Gfid;
 
 /// The objects that a dirty directory entry refers to on the target and on the source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Held {
+pub enum EntryBinding {
     /// Unknown: any object may be involved.
     Unknown,
     /// The entry's object before the first change that dirtied it, and after the last.
@@ -22,22 +22,22 @@ pub enum Held {
     },
 }
 
-impl Held {
+impl EntryBinding {
     /// Combines two successive changes of a directory entry, keeping the first `before` and the
     /// last `after`. The result is unknown if either is.
-    pub fn then(self, later: Held) -> Held {
+    pub fn then(self, later: EntryBinding) -> EntryBinding {
         match (self, later) {
-            (Held::Known { before, .. }, Held::Known { after, .. }) => {
-                Held::Known { before, after }
+            (EntryBinding::Known { before, .. }, EntryBinding::Known { after, .. }) => {
+                EntryBinding::Known { before, after }
             }
-            _ => Held::Unknown,
+            _ => EntryBinding::Unknown,
         }
     }
 
     fn objects(self) -> impl Iterator<Item = Gfid> {
         let (before, after) = match self {
-            Held::Unknown => (None, None),
-            Held::Known { before, after } => (before, after),
+            EntryBinding::Unknown => (None, None),
+            EntryBinding::Known { before, after } => (before, after),
         };
         before.into_iter().chain(after)
     }
@@ -45,25 +45,25 @@ impl Held {
 
 /// Counts the pending directory entries that involve each object.
 #[derive(Clone, Debug, Default)]
-pub struct Links {
+pub struct PendingLinks {
     objects: HashMap<Gfid, u32>,
     unknown: usize,
 }
 
-impl Links {
+impl PendingLinks {
     /// Counts a newly pending directory entry against the objects that it refers to on source and
     /// target.
-    pub fn add(&mut self, held: Held) {
-        self.unknown += usize::from(held == Held::Unknown);
-        for gfid in held.objects() {
+    pub fn add(&mut self, binding: EntryBinding) {
+        self.unknown += usize::from(binding == EntryBinding::Unknown);
+        for gfid in binding.objects() {
             *self.objects.entry(gfid).or_default() += 1;
         }
     }
 
     /// Removes a directory entry that is no longer pending from the per-object counts.
-    pub fn remove(&mut self, held: Held) {
-        self.unknown -= usize::from(held == Held::Unknown);
-        for gfid in held.objects() {
+    pub fn remove(&mut self, binding: EntryBinding) {
+        self.unknown -= usize::from(binding == EntryBinding::Unknown);
+        for gfid in binding.objects() {
             if let Some(count) = self.objects.get_mut(&gfid) {
                 *count -= 1;
                 if *count == 0 {
@@ -74,7 +74,7 @@ impl Links {
     }
 
     /// Returns whether the object's link count may differ between heal source and target.
-    pub fn differ(&self, gfid: Gfid) -> bool {
+    pub fn may_differ(&self, gfid: Gfid) -> bool {
         self.unknown > 0 || self.objects.contains_key(&gfid)
     }
 }

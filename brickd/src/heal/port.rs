@@ -5,7 +5,7 @@ use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, Op};
 
-use super::partner::PartnerMarks;
+use super::heal_log::HealLog;
 use crate::brick::{BrickError, HealSource};
 
 /// A conflict key: changes that share a key are applied in order.
@@ -20,14 +20,14 @@ pub enum Key {
 /// The heal target is unreachable, or this replica may no longer heal it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the replica being healed is no longer available")]
-pub struct Gone;
+pub struct TargetLost;
 
 /// The reason why a heal ended before the target was in sync.
 #[derive(Debug, thiserror::Error)]
 pub enum HealError {
     /// The target is no longer available.
     #[error(transparent)]
-    Gone(#[from] Gone),
+    TargetLost(#[from] TargetLost),
     /// The driver stopped the heal.
     #[error("the heal was stopped")]
     Stopped,
@@ -36,7 +36,7 @@ pub enum HealError {
     Source(#[from] BrickError),
     /// The target sent an invalid reply to a query.
     #[error("invalid reply from the replica being healed: {0}")]
-    Nonsense(String),
+    InvalidReply(String),
 }
 
 /// The replica set driver, as seen by the healer of one syncing replica (the target). Methods may
@@ -47,57 +47,57 @@ pub trait HealPort: Send + Sync {
 
     /// Returns the heal target's heal log, the same one that the driver consults for every client
     /// change.
-    fn marks(&self) -> &PartnerMarks;
+    fn heal_log(&self) -> &HealLog;
 
     /// Runs `work` once while holding the conflict keys `keys`. All changes already numbered under
     /// these keys have been applied locally, and no new one is numbered until `work` returns.
     /// `work` reads from the source and sends at most a few heal changes.
     ///
     /// # Errors
-    /// Returns [`Gone`] without having run `work`.
-    fn with_keys(&self, keys: &[Key], work: &mut dyn FnMut()) -> Result<(), Gone>;
+    /// Returns [`TargetLost`] without having run `work`.
+    fn with_keys(&self, keys: &[Key], work: &mut dyn FnMut()) -> Result<(), TargetLost>;
 
     /// Assigns the next change number to a heal step (`HealObject`, `HealData`, `HealName` or
     /// `Free`) and sends it to the target after all earlier changes. Returns the number without
     /// waiting for a reply.
     ///
     /// # Errors
-    /// Returns [`Gone`] if the target is no longer available.
-    fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, Gone>;
+    /// Returns [`TargetLost`] if the target is no longer available.
+    fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, TargetLost>;
 
     /// Blocks until a heal change of `bytes` bytes may be sent: the target has acknowledged enough
     /// in-flight data and the throttle allows it. Must be called without holding conflict keys.
     ///
     /// # Errors
-    /// Returns [`Gone`] if the target is no longer available.
-    fn make_room(&self, bytes: u64) -> Result<(), Gone>;
+    /// Returns [`TargetLost`] if the target is no longer available.
+    fn wait_for_window(&self, bytes: u64) -> Result<(), TargetLost>;
 
     /// Reserves `bytes` bytes and `objects` inodes on the heal target's disk. Returns `false` if
     /// that would cut into the disk's free space reserve. Does not block.
-    fn take_room(&self, bytes: u64, objects: u64) -> bool;
+    fn try_reserve_space(&self, bytes: u64, objects: u64) -> bool;
 
     /// Reports that all remaining heal work is waiting for free space on the target. Called
     /// repeatedly while that holds.
-    fn waits_for_room(&self);
+    fn report_waiting_for_space(&self);
 
     /// Sends queries to the heal target, which serves them with [`super::answer`] after applying
     /// every heal change sent before this call. Returns one result per operation, up to and
     /// including the first that fails.
     ///
     /// # Errors
-    /// Returns [`Gone`] if the target is no longer available.
-    fn ask(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, Gone>;
+    /// Returns [`TargetLost`] if the target is no longer available.
+    fn query_target(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, TargetLost>;
 
     /// Makes the heal target apply and sync all changes up to number `up_to` (0: all it has
     /// received), and waits for its confirmation.
     ///
     /// # Errors
-    /// Returns [`Gone`] if the target is no longer available or failed to apply a heal change.
-    fn confirmed_sync(&self, up_to: u64) -> Result<(), Gone>;
+    /// Returns [`TargetLost`] if the target is no longer available or failed to apply a heal change.
+    fn sync_target(&self, up_to: u64) -> Result<(), TargetLost>;
 
     /// Reports a file range that the heal source cannot read. The driver repairs it from a third
     /// replica or reports the damage. Called without holding conflict keys.
-    fn unreadable(&self, _gfid: Gfid, _range: std::ops::Range<u64>) {}
+    fn report_unreadable(&self, _gfid: Gfid, _range: std::ops::Range<u64>) {}
 
     /// Verifies a file range on the heal source before it is sent, and repairs silent corruption.
     /// Called without holding conflict keys.
@@ -118,5 +118,5 @@ pub trait HealPort: Send + Sync {
 
     /// Reports that no dirty records remain, so the driver can switch the target to in sync. Called
     /// repeatedly while that holds; must not block for long.
-    fn quiet(&self);
+    fn report_caught_up(&self);
 }

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 use mortar_common::{Gfid, Signal};
 use mortar_proto::control::{BrickHeal, HealEntry};
 
-use super::marks::{Scope, Summary};
-use super::partner::PartnerMarks;
-use super::touch::TO_THE_END;
+use super::dirty::{CompareScope, DirtySummary};
+use super::footprint::END_OF_FILE;
+use super::heal_log::HealLog;
 use crate::brick::HealSource;
 
 /// Maximum number of entries listed by path; the rest are only counted.
 const ENTRIES_LISTED: usize = 1_000;
 /// Maximum number of files whose size is looked up to compute the pending bytes.
-const SIZES_ASKED: usize = 10_000;
+const SIZE_LOOKUPS_MAX: usize = 10_000;
 /// Fixed cost of healing one dirty record, as the number of bytes that could be sent in that time.
-const MARK_COST_BYTES: u64 = 16 * 1024;
+const RECORD_COST_BYTES: u64 = 16 * 1024;
 
 /// The switch of `volume heal V enable|disable`, shared by all healers of a volume.
 #[derive(Debug, Default)]
@@ -46,10 +46,12 @@ impl HealControl {
         *self.lock() = Switch::Disabled;
     }
 
-    /// Blocks until healing is enabled or `time` elapses. Returns whether healing is enabled.
-    pub fn wait_enabled(&self, time: Duration) -> bool {
+    /// Blocks until healing is enabled or `timeout` elapses. Returns whether healing is enabled.
+    pub fn wait_enabled(&self, timeout: Duration) -> bool {
         let disabled = |switch: &mut Switch| *switch == Switch::Disabled;
-        let switch = self.changed.wait_timeout_while(self.lock(), time, disabled);
+        let switch = self
+            .changed
+            .wait_timeout_while(self.lock(), timeout, disabled);
         *switch == Switch::Enabled
     }
 
@@ -90,7 +92,7 @@ impl Progress {
     }
 
     /// Returns the number of dirty records healed and dropped so far.
-    pub fn marks_healed(&self) -> u64 {
+    pub fn records_healed(&self) -> u64 {
         self.marks.load(Ordering::Relaxed)
     }
 
@@ -103,7 +105,7 @@ impl Progress {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn add_marks(&self, marks: u64) {
+    pub(super) fn add_records(&self, marks: u64) {
         self.marks.fetch_add(marks, Ordering::Relaxed);
     }
 
@@ -114,8 +116,8 @@ impl Progress {
     /// Estimates the seconds needed to heal `bytes` more bytes and `marks` more dirty records at
     /// the average rate so far. Returns 0 if there is no progress to estimate from yet.
     fn seconds_left(&self, bytes: u64, marks: u64) -> u64 {
-        let work = |bytes: u64, marks: u64| bytes.saturating_add(marks * MARK_COST_BYTES) as f64;
-        let done = work(self.bytes_healed(), self.marks_healed());
+        let work = |bytes: u64, marks: u64| bytes.saturating_add(marks * RECORD_COST_BYTES) as f64;
+        let done = work(self.bytes_healed(), self.records_healed());
         if done == 0.0 {
             return 0;
         }
@@ -128,21 +130,21 @@ impl Progress {
 /// `partner`. `progress` is `Some` while the replica is being healed. The caller fills in host,
 /// path and status.
 pub fn report(
-    marks: &PartnerMarks,
+    marks: &HealLog,
     source: &dyn HealSource,
     progress: Option<&Progress>,
     partner: &str,
 ) -> BrickHeal {
-    let (summaries, total, count, everything) = marks.look(|marks| {
-        let scope = marks.everything().map(|_| marks.scope());
+    let (summaries, total, count, everything) = marks.with_records(|marks| {
+        let scope = marks.comparison_generation().map(|_| marks.scope());
         let summaries = marks.summaries(ENTRIES_LISTED);
         (summaries, marks.objects(), marks.len(), scope)
     });
     let mut entries: Vec<HealEntry> = Vec::with_capacity(summaries.len() + 1);
     if let Some(scope) = everything {
         let what = match scope {
-            Scope::All => "all files",
-            Scope::Touched => "recently changed files",
+            CompareScope::All => "all files",
+            CompareScope::DirtySpans => "recently changed files",
         };
         let compared = progress.map_or(0, Progress::compared);
         entries.push(HealEntry {
@@ -163,7 +165,7 @@ pub fn report(
         entries.push(HealEntry {
             path: path.unwrap_or_else(|| format!("<gfid:{gfid}>")),
             gfid,
-            why: why(summary, partner),
+            why: describe_dirty(summary, partner),
             split_brain: false,
             healing: progress.is_some(),
             damaged: false,
@@ -179,17 +181,17 @@ pub fn report(
         bytes_healed: progress.map_or(0, Progress::bytes_healed),
         seconds_left: progress.map_or(0, |p| p.seconds_left(bytes_pending, count as u64)),
         seconds: progress.map_or(0, |p| p.started.elapsed().as_secs()),
-        objects_healed: progress.map_or(0, |p| p.marks_healed().max(p.compared())),
+        objects_healed: progress.map_or(0, |p| p.records_healed().max(p.compared())),
         ..Default::default()
     }
 }
 
-fn bytes_pending(marks: &PartnerMarks, source: &dyn HealSource) -> u64 {
+fn bytes_pending(marks: &HealLog, source: &dyn HealSource) -> u64 {
     // Read the file sizes outside the heal log's lock, so that no client change waits for the disk.
     let mut open_ended = Vec::new();
-    marks.look(|marks| {
+    marks.with_records(|marks| {
         marks.bytes_pending(|gfid| {
-            if open_ended.len() < SIZES_ASKED {
+            if open_ended.len() < SIZE_LOOKUPS_MAX {
                 open_ended.push(gfid);
             }
             0
@@ -199,18 +201,21 @@ fn bytes_pending(marks: &PartnerMarks, source: &dyn HealSource) -> u64 {
         .into_iter()
         .filter_map(|gfid| source.object(gfid).ok().map(|object| (gfid, object.size)))
         .collect();
-    marks.look(|marks| marks.bytes_pending(|gfid| sizes.get(&gfid).copied().unwrap_or(0)))
+    marks.with_records(|marks| marks.bytes_pending(|gfid| sizes.get(&gfid).copied().unwrap_or(0)))
 }
 
-fn why(summary: &Summary, partner: &str) -> String {
+fn describe_dirty(summary: &DirtySummary, partner: &str) -> String {
     let mut parts = Vec::new();
     if summary.listing {
         parts.push("an unknown number of entries in the directory".to_owned());
     } else if summary.names > 0 {
-        parts.push(format!("{} in the directory", counted(summary.names, "name")));
+        parts.push(format!(
+            "{} in the directory",
+            pluralize(summary.names, "name")
+        ));
     }
     if !summary.ranges.is_empty() {
-        parts.push(bytes_in_words(&summary.ranges));
+        parts.push(describe_ranges(&summary.ranges));
     }
     if summary.attributes {
         parts.push("its attributes".to_owned());
@@ -223,8 +228,8 @@ fn why(summary: &Summary, partner: &str) -> String {
     }
 }
 
-fn bytes_in_words(ranges: &[Range<u64>]) -> String {
-    if ranges.iter().any(|range| range.end == TO_THE_END) {
+fn describe_ranges(ranges: &[Range<u64>]) -> String {
+    if ranges.iter().any(|range| range.end == END_OF_FILE) {
         let start = ranges.first().map_or(0, |range| range.start);
         return if start == 0 {
             "its content".to_owned()
@@ -233,10 +238,10 @@ fn bytes_in_words(ranges: &[Range<u64>]) -> String {
         };
     }
     let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
-    format!("{bytes} bytes in {}", counted(ranges.len(), "range"))
+    format!("{bytes} bytes in {}", pluralize(ranges.len(), "range"))
 }
 
-fn counted(count: usize, what: &str) -> String {
+fn pluralize(count: usize, what: &str) -> String {
     if count == 1 {
         format!("1 {what}")
     } else {

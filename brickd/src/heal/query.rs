@@ -12,11 +12,11 @@ use mortar_proto::data::{
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::touched::{Span, spans_of};
+use super::dirty_spans::{Span, read_dirty_spans};
 use crate::brick::{BrickError, HealSource};
 
 /// Maximum number of gfids in one reply to [`Orphans`].
-const ORPHANS_PER_ANSWER: usize = 4_096;
+const ORPHANS_PER_REPLY: usize = 4_096;
 
 /// The offset returned when a file has no more data.
 pub const NO_DATA: u64 = u64::MAX;
@@ -24,7 +24,7 @@ pub const NO_DATA: u64 = u64::MAX;
 /// Serves one heal or scrub query from the local brick. Returns `None` if `op` is not such a query.
 ///
 /// A stat of a missing object yields an empty result, not an error. Blocks on disk I/O.
-pub fn answer(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
+pub fn serve_query(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
     let answered = match op.op.as_ref()? {
         Ask::HealStat(ask) => stat(brick, ask),
         Ask::SumRange(ask) => sum_range(brick, ask),
@@ -34,9 +34,9 @@ pub fn answer(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
             ..Default::default()
         }),
         Ask::Orphans(ask) => orphans(brick, ask),
-        Ask::Touched(_) => touched(brick),
+        Ask::Touched(_) => dirty_spans(brick),
         Ask::StoreSums(sums) => {
-            brick.store_sums(sums);
+            brick.store_checksums(sums);
             Ok(data::Result::default())
         }
         _ => return None,
@@ -76,14 +76,14 @@ pub fn with_labels(
     mut step: HealObjectStep,
 ) -> Result<HealObjectStep, BrickError> {
     let gfid = step.object.and_then(|object| object.gfid);
-    let labels = found(brick.host_labels(gfid.unwrap_or_default()))?;
+    let labels = if_exists(brick.host_labels(gfid.unwrap_or_default()))?;
     step.xattrs.extend(labels.unwrap_or_default());
     Ok(step)
 }
 
 /// Returns a checksum of the metadata that must be identical on in-sync replicas. Excludes the
 /// counters, atime, ctime and a directory's mtime, which may lag on a replica that was killed.
-pub fn plain_sum(step: &HealObjectStep) -> u64 {
+pub fn scrub_sum(step: &HealObjectStep) -> u64 {
     let mut step = step.clone();
     if let Some(object) = &mut step.object {
         (object.data_counter, object.attr_counter) = (0, 0);
@@ -101,7 +101,7 @@ pub fn file_type(object: &Object) -> u32 {
 }
 
 /// Maps "not found", "stale" and "not a directory" errors to `None`. Other errors are passed on.
-pub fn found<T>(result: Result<T, BrickError>) -> Result<Option<T>, BrickError> {
+pub fn if_exists<T>(result: Result<T, BrickError>) -> Result<Option<T>, BrickError> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(BrickError::Refused {
@@ -113,7 +113,7 @@ pub fn found<T>(result: Result<T, BrickError>) -> Result<Option<T>, BrickError> 
 }
 
 /// Builds a query for an object's attributes and metadata checksum on the heal target.
-pub(super) fn ask_stat(gfid: Gfid) -> Op {
+pub(super) fn stat_query(gfid: Gfid) -> Op {
     Op {
         op: Some(Ask::HealStat(HealStat {
             gfid: Some(gfid),
@@ -123,9 +123,9 @@ pub(super) fn ask_stat(gfid: Gfid) -> Op {
     }
 }
 
-/// Builds a scrub query for an object's attributes and its [`plain_sum`] metadata checksum on an
+/// Builds a scrub query for an object's attributes and its [`scrub_sum`] metadata checksum on an
 /// in-sync replica.
-pub fn ask_plain_stat(gfid: Gfid) -> Op {
+pub fn scrub_stat_query(gfid: Gfid) -> Op {
     Op {
         op: Some(Ask::HealStat(HealStat {
             gfid: Some(gfid),
@@ -136,7 +136,7 @@ pub fn ask_plain_stat(gfid: Gfid) -> Op {
 }
 
 /// Builds a query for the checksum of a file range as stored on disk, bypassing cached pages.
-pub fn ask_sum_on_disk(gfid: Gfid, offset: u64, len: u64) -> Op {
+pub fn disk_sum_query(gfid: Gfid, offset: u64, len: u64) -> Op {
     Op {
         op: Some(Ask::SumRange(SumRange {
             gfid: Some(gfid),
@@ -148,7 +148,7 @@ pub fn ask_sum_on_disk(gfid: Gfid, offset: u64, len: u64) -> Op {
 }
 
 /// Builds a query for the checksum of a file range, which may be read from the page cache.
-pub fn ask_sum(gfid: Gfid, offset: u64, len: u64) -> Op {
+pub fn sum_query(gfid: Gfid, offset: u64, len: u64) -> Op {
     Op {
         op: Some(Ask::SumRange(SumRange {
             gfid: Some(gfid),
@@ -160,7 +160,7 @@ pub fn ask_sum(gfid: Gfid, offset: u64, len: u64) -> Op {
 }
 
 /// Builds a `SEEK_DATA` query for a file's first data at or after `offset`.
-pub fn ask_data_from(gfid: Gfid, offset: u64) -> Op {
+pub fn seek_data_query(gfid: Gfid, offset: u64) -> Op {
     Op {
         op: Some(Ask::Seek(Seek {
             gfid: Some(gfid),
@@ -170,9 +170,9 @@ pub fn ask_data_from(gfid: Gfid, offset: u64) -> Op {
     }
 }
 
-/// Extracts the offset from a reply to [`ask_data_from`]: [`NO_DATA`] if only holes follow, or
+/// Extracts the offset from a reply to [`seek_data_query`]: [`NO_DATA`] if only holes follow, or
 /// `None` if the reply has no offset.
-pub fn told_data_from(answer: &data::Result) -> Option<u64> {
+pub fn parse_seek_reply(answer: &data::Result) -> Option<u64> {
     match answer.ok {
         Some(Answer::Offset(at)) => Some(at),
         _ => None,
@@ -184,7 +184,7 @@ pub fn told_data_from(answer: &data::Result) -> Option<u64> {
 ///
 /// # Errors
 /// Fails on a disk error or if the file does not exist.
-fn data_from(brick: &dyn HealSource, gfid: Gfid, offset: u64) -> Result<u64, BrickError> {
+fn next_data_offset(brick: &dyn HealSource, gfid: Gfid, offset: u64) -> Result<u64, BrickError> {
     let mut at = offset;
     loop {
         match brick.next_extent(gfid, at)? {
@@ -204,7 +204,7 @@ fn data_from(brick: &dyn HealSource, gfid: Gfid, offset: u64) -> Result<u64, Bri
 ///
 /// # Errors
 /// Fails on a disk error or if `ask` fails.
-pub fn data_of_any<Error: From<BrickError>>(
+pub fn next_data_on_any_replica<Error: From<BrickError>>(
     brick: &dyn HealSource,
     gfid: Gfid,
     range: Range<u64>,
@@ -214,34 +214,34 @@ pub fn data_of_any<Error: From<BrickError>>(
     if range.is_empty() {
         return Ok(None);
     }
-    let mine = found(data_from(brick, gfid, range.start))?.unwrap_or(NO_DATA);
+    let mine = if_exists(next_data_offset(brick, gfid, range.start))?.unwrap_or(NO_DATA);
     if mine <= range.start {
         return Ok(Some(range.start));
     }
-    let told = ask(ask_data_from(gfid, range.start))?;
-    let told = told.into_iter().map(|at| at.unwrap_or(range.start));
-    let first = told.fold(mine, u64::min);
+    let offsets = ask(seek_data_query(gfid, range.start))?;
+    let offsets = offsets.into_iter().map(|at| at.unwrap_or(range.start));
+    let first = offsets.fold(mine, u64::min);
     let start = (first / step * step).max(range.start);
     Ok((start < range.end).then_some(start))
 }
 
 /// Builds a query for one page of a directory's entries.
-pub fn ask_read_dir(page: &ReadDir) -> Op {
+pub fn read_dir_query(page: &ReadDir) -> Op {
     Op {
         op: Some(Ask::Readdir(page.clone())),
     }
 }
 
 /// Builds a query for a replica's dirty time spans.
-pub(super) fn ask_touched() -> Op {
+pub(super) fn dirty_spans_query() -> Op {
     Op {
         op: Some(Ask::Touched(TouchedOp {})),
     }
 }
 
-/// Decodes the dirty time spans from a reply to [`ask_touched`]. Returns `None` if the replica has
+/// Decodes the dirty time spans from a reply to [`dirty_spans_query`]. Returns `None` if the replica has
 /// no span information.
-pub(super) fn touched_of(answer: &data::Result) -> Option<Vec<Span>> {
+pub(super) fn parse_dirty_spans(answer: &data::Result) -> Option<Vec<Span>> {
     let Some(Answer::Bytes(bytes)) = &answer.ok else {
         return None;
     };
@@ -251,7 +251,7 @@ pub(super) fn touched_of(answer: &data::Result) -> Option<Vec<Span>> {
 }
 
 /// Builds a query for a replica's orphans (unlinked objects) with gfids greater than `after`.
-pub(super) fn ask_orphans(after: Gfid) -> Op {
+pub(super) fn orphans_query(after: Gfid) -> Op {
     Op {
         op: Some(Ask::Orphans(Orphans { after: Some(after) })),
     }
@@ -259,14 +259,14 @@ pub(super) fn ask_orphans(after: Gfid) -> Op {
 
 fn stat(brick: &dyn HealSource, ask: &HealStat) -> Result<data::Result, BrickError> {
     let gfid = ask.gfid.unwrap_or_default();
-    let Some(mut step) = found(brick.heal_object(gfid))? else {
+    let Some(mut step) = if_exists(brick.heal_object(gfid))? else {
         return Ok(data::Result::default());
     };
     if !ask.without_labels {
         step = with_labels(brick, step)?;
     }
     let sum = match ask.plain {
-        true => plain_sum(&step),
+        true => scrub_sum(&step),
         false => object_sum(&step),
     };
     let mut objects: Vec<Object> = step.object.into_iter().collect();
@@ -291,9 +291,9 @@ fn stat(brick: &dyn HealSource, ask: &HealStat) -> Result<data::Result, BrickErr
 
 fn sum_range(brick: &dyn HealSource, ask: &SumRange) -> Result<data::Result, BrickError> {
     if ask.from_disk {
-        brick.forget_cached(ask.gfid.unwrap_or_default(), ask.offset, ask.len);
+        brick.drop_page_cache(ask.gfid.unwrap_or_default(), ask.offset, ask.len);
     }
-    let sum = brick.sum(ask.gfid.unwrap_or_default(), ask.offset, ask.len)?;
+    let sum = brick.checksum(ask.gfid.unwrap_or_default(), ask.offset, ask.len)?;
     Ok(data::Result {
         ok: Some(Answer::Sum(sum)),
         ..Default::default()
@@ -301,15 +301,15 @@ fn sum_range(brick: &dyn HealSource, ask: &SumRange) -> Result<data::Result, Bri
 }
 
 fn seek_data(brick: &dyn HealSource, ask: &Seek) -> Result<data::Result, BrickError> {
-    let at = data_from(brick, ask.gfid.unwrap_or_default(), ask.offset)?;
+    let at = next_data_offset(brick, ask.gfid.unwrap_or_default(), ask.offset)?;
     Ok(data::Result {
         ok: Some(Answer::Offset(at)),
         ..Default::default()
     })
 }
 
-fn touched(brick: &dyn HealSource) -> Result<data::Result, BrickError> {
-    let spans = spans_of(brick)?;
+fn dirty_spans(brick: &dyn HealSource) -> Result<data::Result, BrickError> {
+    let spans = read_dirty_spans(brick)?;
     let bytes = spans.map(|spans| {
         let codes = spans.iter().flat_map(|span| span.code().to_le_bytes());
         Answer::Bytes(Bytes::from(codes.collect::<Vec<u8>>()))
@@ -325,7 +325,7 @@ fn orphans(brick: &dyn HealSource, ask: &Orphans) -> Result<data::Result, BrickE
     let mut orphans = brick.orphans()?;
     orphans.retain(|gfid| *gfid > after);
     orphans.sort_unstable();
-    orphans.truncate(ORPHANS_PER_ANSWER);
+    orphans.truncate(ORPHANS_PER_REPLY);
     let bytes: Vec<u8> = orphans.iter().flat_map(|gfid| gfid.to_bytes()).collect();
     Ok(data::Result {
         ok: Some(Answer::Bytes(Bytes::from(bytes))),

@@ -39,11 +39,11 @@ impl<V: RangeValue> Ranges<V> {
             .spans
             .partition_point(|(span, _)| span.start < range.start);
         self.spans.insert(at, (range, value));
-        if at > 0 && self.touch(at - 1) {
+        if at > 0 && self.can_join(at - 1) {
             self.join(at - 1);
             at -= 1;
         }
-        if at + 1 < self.spans.len() && self.touch(at) {
+        if at + 1 < self.spans.len() && self.can_join(at) {
             self.join(at);
         }
         if self.spans.len() > RANGES_PER_FILE_MAX {
@@ -80,7 +80,7 @@ impl<V: RangeValue> Ranges<V> {
     }
 
     /// Iterates over the ranges that overlap `range`, in offset order and without clipping them.
-    pub fn within(&self, range: &Range<u64>) -> impl Iterator<Item = (&Range<u64>, V)> {
+    pub fn overlapping(&self, range: &Range<u64>) -> impl Iterator<Item = (&Range<u64>, V)> {
         let first = self
             .spans
             .partition_point(|(span, _)| span.end <= range.start);
@@ -96,7 +96,7 @@ impl<V: RangeValue> Ranges<V> {
     /// Returns whether every byte of `range` lies in some stored range.
     pub fn covers(&self, range: &Range<u64>) -> bool {
         let mut reached = range.start;
-        for (span, _) in self.within(range) {
+        for (span, _) in self.overlapping(range) {
             if span.start > reached {
                 return false;
             }
@@ -133,7 +133,7 @@ impl<V: RangeValue> Ranges<V> {
         self.spans.is_empty()
     }
 
-    fn touch(&self, at: usize) -> bool {
+    fn can_join(&self, at: usize) -> bool {
         let ((left, value), (right, other)) = (&self.spans[at], &self.spans[at + 1]);
         left.end == right.start && value.joins_neighbour(*other)
     }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_and_cutting_agree_with_single_bytes() {
+    fn set_and_cut_match_a_per_byte_model() {
         let mut random = 7u64;
         let mut next = |below: u64| {
             random = random
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_ranges_lose_nothing() {
+    fn merging_at_the_range_limit_keeps_all_bytes_covered() {
         let mut ranges = Ranges::default();
         for at in 0..10_000u64 {
             ranges.set(at * 10 * at..at * 10 * at + 3, 1u8);

@@ -5,16 +5,16 @@ use prost::Message;
 
 /// A batch of dirty records, stored as one journal record. Batches are cumulative.
 #[derive(Clone, PartialEq, Message)]
-pub struct MarkRecord {
+pub struct DirtyBatch {
     /// Objects whose attributes, xattrs or existence may differ.
     #[prost(message, repeated, tag = "1")]
     pub objects: Vec<Gfid>,
     /// Directory entries that may differ.
     #[prost(message, repeated, tag = "2")]
-    pub names: Vec<NameMark>,
+    pub names: Vec<DirtyEntry>,
     /// Byte ranges that may differ.
     #[prost(message, repeated, tag = "3")]
-    pub ranges: Vec<RangeMark>,
+    pub ranges: Vec<DirtyRange>,
     /// Directories in which any entry may differ.
     #[prost(message, repeated, tag = "4")]
     pub listings: Vec<Gfid>,
@@ -32,7 +32,7 @@ pub struct MarkRecord {
 
 /// A directory entry that may differ.
 #[derive(Clone, PartialEq, Message)]
-pub struct NameMark {
+pub struct DirtyEntry {
     /// The parent directory.
     #[prost(message, optional, tag = "1")]
     pub parent: Option<Gfid>,
@@ -43,7 +43,7 @@ pub struct NameMark {
 
 /// A byte range of a file that may differ.
 #[derive(Clone, PartialEq, Message)]
-pub struct RangeMark {
+pub struct DirtyRange {
     /// The gfid of the file.
     #[prost(message, optional, tag = "1")]
     pub gfid: Option<Gfid>,
@@ -55,7 +55,7 @@ pub struct RangeMark {
     pub end: u64,
 }
 
-impl MarkRecord {
+impl DirtyBatch {
     /// Returns the number of dirty records in the batch. The comparison flag and the checkpoint
     /// count as one each.
     pub fn len(&self) -> usize {

@@ -19,28 +19,28 @@ const FINDINGS_MAX: usize = 1_000;
 
 /// The result of a majority vote among replicas on one value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Judgement {
+pub enum VoteOutcome {
     /// All replicas have the same value.
     Equal,
     /// More than half have the same value as the replica at this index.
-    Right(usize),
+    Majority(usize),
     /// No value has a majority.
-    Nobody,
+    NoMajority,
 }
 
 /// Takes a strict majority vote over one value per replica, the local replica first.
-pub fn judge<T: PartialEq>(held: &[T]) -> Judgement {
-    let with = |one: &T| held.iter().filter(|other| *other == one).count();
-    match held.iter().position(|one| 2 * with(one) > held.len()) {
-        Some(at) if with(&held[at]) == held.len() => Judgement::Equal,
-        Some(at) => Judgement::Right(at),
-        None => Judgement::Nobody,
+pub fn majority_vote<T: PartialEq>(values: &[T]) -> VoteOutcome {
+    let with = |one: &T| values.iter().filter(|other| *other == one).count();
+    match values.iter().position(|one| 2 * with(one) > values.len()) {
+        Some(at) if with(&values[at]) == values.len() => VoteOutcome::Equal,
+        Some(at) => VoteOutcome::Majority(at),
+        None => VoteOutcome::NoMajority,
     }
 }
 
 /// Selects the objects that a scrub compares.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Extent {
+pub enum ScrubScope {
     /// All objects, as for `volume heal V full`.
     #[default]
     All,
@@ -51,7 +51,7 @@ pub enum Extent {
 
 /// The part of an object that differs between replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum What {
+pub enum Mismatch {
     /// Type, owner, mode, size, mtime or xattrs.
     Attributes,
     /// The directory entry with this name.
@@ -74,7 +74,7 @@ pub struct Finding {
 pub struct Scrub {
     /// The replicas that are compared with the local one.
     others: Vec<BrickId>,
-    extent: Extent,
+    extent: ScrubScope,
     compared: AtomicU64,
     repaired: AtomicU64,
     ended: AtomicBool,
@@ -93,7 +93,7 @@ struct Findings {
 impl Scrub {
     /// Creates the state of a scrub that compares the objects selected by `extent` with the
     /// replicas `others`.
-    pub fn with(others: Vec<BrickId>, extent: Extent) -> Self {
+    pub fn new(others: Vec<BrickId>, extent: ScrubScope) -> Self {
         Scrub {
             others,
             extent,
@@ -102,14 +102,14 @@ impl Scrub {
     }
 
     /// Returns whether the scrub covers all objects or only those that are due.
-    pub fn extent(&self) -> Extent {
+    pub fn extent(&self) -> ScrubScope {
         self.extent
     }
 
     /// Returns whether any replica that this scrub compared with is among `bricks`. If none is, the
     /// findings are obsolete, because a replica added later is filled from the local one.
-    pub fn concerns(&self, bricks: &[BrickId]) -> bool {
-        self.others.iter().any(|copy| bricks.contains(copy))
+    pub fn involves_any(&self, bricks: &[BrickId]) -> bool {
+        self.others.iter().any(|replica| bricks.contains(replica))
     }
 
     /// Adds `objects` to the count of objects compared.
@@ -160,7 +160,7 @@ impl Scrub {
 
     /// Records a difference that the administrator must resolve. Beyond the list limit it is only
     /// counted.
-    pub fn found(&self, finding: Finding) {
+    pub fn add_finding(&self, finding: Finding) {
         let mut findings = self.findings();
         findings.total += 1;
         if findings.listed.len() < FINDINGS_MAX {
@@ -169,7 +169,7 @@ impl Scrub {
     }
 
     /// Returns the number of differences found that the administrator must resolve.
-    pub fn differing(&self) -> u64 {
+    pub fn finding_count(&self) -> u64 {
         self.findings().total
     }
 
@@ -201,7 +201,7 @@ impl Scrub {
         };
         let mut entries: Vec<HealEntry> = findings.listed.iter().map(entry).collect();
         let mut total = findings.total;
-        if !self.has_ended() && self.extent == Extent::All {
+        if !self.has_ended() && self.extent == ScrubScope::All {
             let compared = self.compared.load(Ordering::Relaxed);
             let running = HealEntry {
                 path: "/".to_owned(),
@@ -228,14 +228,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_copies_never_outvote_each_other_and_two_of_three_do() {
-        assert_eq!(judge(&[1]), Judgement::Equal);
-        assert_eq!(judge(&[1, 1]), Judgement::Equal);
-        assert_eq!(judge(&[1, 2]), Judgement::Nobody);
-        assert_eq!(judge(&[1, 1, 1]), Judgement::Equal);
-        assert_eq!(judge(&[1, 2, 1]), Judgement::Right(0));
-        assert_eq!(judge(&[1, 2, 2]), Judgement::Right(1));
-        assert_eq!(judge(&[1, 2, 3]), Judgement::Nobody);
+    fn majority_needs_two_of_three_and_two_replicas_tie() {
+        assert_eq!(majority_vote(&[1]), VoteOutcome::Equal);
+        assert_eq!(majority_vote(&[1, 1]), VoteOutcome::Equal);
+        assert_eq!(majority_vote(&[1, 2]), VoteOutcome::NoMajority);
+        assert_eq!(majority_vote(&[1, 1, 1]), VoteOutcome::Equal);
+        assert_eq!(majority_vote(&[1, 2, 1]), VoteOutcome::Majority(0));
+        assert_eq!(majority_vote(&[1, 2, 2]), VoteOutcome::Majority(1));
+        assert_eq!(majority_vote(&[1, 2, 3]), VoteOutcome::NoMajority);
     }
 
     #[test]
@@ -248,19 +248,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_found_is_listed_and_beyond_the_bound_counted() {
+    fn findings_beyond_the_limit_are_only_counted() {
         let scrub = Scrub::default();
         for number in 0..FINDINGS_MAX as u64 + 5 {
             let gfid = Gfid { hi: 1, lo: number };
             let why = "differs".to_owned();
-            scrub.found(Finding { gfid, why });
+            scrub.add_finding(Finding { gfid, why });
         }
         let (entries, total) = scrub.entries("gfs02:/b", |_| HashMap::new());
         assert_eq!(
             (entries.len(), total),
             (FINDINGS_MAX + 1, FINDINGS_MAX as u64 + 6)
         );
-        assert!(entries[0].why.contains("comparing this replica with gfs02:/b"));
+        assert!(
+            entries[0]
+                .why
+                .contains("comparing this replica with gfs02:/b")
+        );
         scrub.end();
         let first = |gfids: &[Gfid]| HashMap::from([(gfids[0], "/f".to_owned())]);
         let (entries, total) = scrub.entries("gfs02:/b", first);

@@ -1,14 +1,14 @@
 //! Tests of healing between two bricks, mostly in memory.
 
-mod bricks;
-mod bytes;
 mod changes;
-pub(crate) mod double;
+mod dirty_ranges;
+mod dirty_records;
+mod disk_rig;
 mod every_change;
-mod kinds;
-mod marks;
+mod generators;
+mod low_space;
+pub(crate) mod mem_brick;
 mod model;
 mod rig;
-mod room;
 mod scenarios;
 pub(crate) mod tree;

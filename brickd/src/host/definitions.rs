@@ -18,10 +18,10 @@ use crate::replica::Replica;
 
 /// Interval between checks of the stored definitions. A new layout is stored immediately: see
 /// [`BrickHost::store_before_layout`].
-const STORE_EVERY: Duration = Duration::from_millis(500);
+const STORE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Result of comparing the registry's volume definition with the one stored in a brick.
-pub(super) enum Definition {
+pub(super) enum DefinitionStatus {
     Current,
     /// The brick's newer definition has just replaced the registry's. A new view will follow.
     Replaced,
@@ -30,10 +30,10 @@ pub(super) enum Definition {
 impl BrickHost {
     /// Keeps the volume definition stored in each running brick up to date, until shutdown. Runs on
     /// its own thread so that a slow disk cannot delay a failover.
-    pub(super) fn store_definitions(&self) {
+    pub(super) fn run_definition_writer(&self) {
         // Registry generation and index at which each brick was last found up to date.
         let mut checked: HashMap<BrickId, (u64, u64)> = HashMap::new();
-        while !self.stop.sleep(STORE_EVERY) {
+        while !self.stop.sleep(STORE_INTERVAL) {
             let view = self.registry.view();
             let stamp = (view.generation, view.index);
             checked.retain(|_, at| *at == stamp);
@@ -45,7 +45,9 @@ impl BrickHost {
                     }
                     match self.store_definition(&volume.name, brick) {
                         Ok(()) => drop(checked.insert(id, stamp)),
-                        Err(error) => debug!(brick.path, %error, "cannot store the volume definition in the brick"),
+                        Err(error) => {
+                            debug!(brick.path, %error, "cannot store the volume definition in the brick")
+                        }
                     }
                 }
             }
@@ -91,11 +93,11 @@ impl BrickHost {
     /// Updates the registry from the volume definition stored in `brick`, if the volume was
     /// restored from a backup and the brick's definition is newer. Must be called before the brick
     /// starts, because an outdated definition would hide files.
-    pub(super) fn check_definition(
+    pub(super) fn reconcile_definition(
         &self,
         volume: &Volume,
         brick: &reg::Brick,
-    ) -> Result<Definition, String> {
+    ) -> Result<DefinitionStatus, String> {
         let stored = match volume.restored.as_ref().map(|_| stored(brick)) {
             Some(Ok(stored)) if definition::is_later(&stored, volume) => stored,
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
@@ -105,7 +107,7 @@ impl BrickHost {
                     volume.name
                 ));
             }
-            None | Some(Ok(_) | Err(_)) => return Ok(Definition::Current),
+            None | Some(Ok(_) | Err(_)) => return Ok(DefinitionStatus::Current),
         };
         let what = Some(What::AdoptDefinition(stored));
         let outcome = self
@@ -113,14 +115,16 @@ impl BrickHost {
             .block_on(self.registry.propose(Command { what }));
         let refusal = outcome.map_or_else(|error| error.to_string(), |outcome| outcome.refusal);
         if !refusal.is_empty() {
-            return Err(format!("the registry is older than this brick and cannot be updated from the brick's \
-                 volume definition: {refusal}"));
+            return Err(format!(
+                "the registry is older than this brick and cannot be updated from the brick's \
+                 volume definition: {refusal}"
+            ));
         }
         info!(
             volume = volume.name,
             brick.path, "updated the restored volume from the newer definition stored in the brick"
         );
-        Ok(Definition::Replaced)
+        Ok(DefinitionStatus::Replaced)
     }
 }
 

@@ -25,7 +25,7 @@ struct Refusals {
 impl Overload {
     /// Counts one connection refused under overload, and logs the reason `why` at most once a
     /// minute.
-    pub fn refused(&self, why: &str) {
+    pub fn record_refusal(&self, why: &str) {
         let mut refusals = lock(&self.0);
         refusals.total += 1;
         refusals.last = Some(Instant::now());

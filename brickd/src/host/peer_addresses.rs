@@ -15,17 +15,17 @@ use tracing::warn;
 use super::lock;
 
 /// Maximum number of cached link source addresses. The cache is cleared when it is full.
-const HEARD_MAX: usize = 1024;
+const OBSERVED_MAX: usize = 1024;
 /// Maximum number of cached host names. The cache is cleared when it is full.
 const NAMES_MAX: usize = 4096;
 /// TTL of a cached DNS result.
-const RESOLVED_FOR: Duration = Duration::from_secs(10);
+const DNS_TTL: Duration = Duration::from_secs(10);
 
 /// Cache of the peers' source addresses, and of DNS results for peers and for hosts in access
 /// lists.
 #[derive(Clone, Default)]
 pub struct PeerAddresses {
-    heard: Arc<Mutex<HashMap<IpAddr, PeerId>>>,
+    observed: Arc<Mutex<HashMap<IpAddr, PeerId>>>,
     resolved: Arc<Mutex<HashMap<String, Resolved>>>,
 }
 
@@ -36,45 +36,45 @@ struct Resolved {
 
 impl PeerAddresses {
     /// Records `address` as the source address of a link from `peer`.
-    pub fn hear(&self, peer: PeerId, address: IpAddr) {
-        let mut heard = lock(&self.heard);
-        if heard.len() >= HEARD_MAX {
-            heard.clear();
+    pub fn record_link_source(&self, peer: PeerId, address: IpAddr) {
+        let mut observed = lock(&self.observed);
+        if observed.len() >= OBSERVED_MAX {
+            observed.clear();
         }
-        heard.insert(address.to_canonical(), peer);
+        observed.insert(address.to_canonical(), peer);
     }
 
     /// Returns whether `address` belongs to a peer in `view`, either as the source of its links or
     /// by DNS. May block on names that are not cached.
-    pub fn contain(&self, address: IpAddr, view: &View) -> bool {
+    pub fn is_peer_address(&self, address: IpAddr, view: &View) -> bool {
         let address = address.to_canonical();
-        let heard = lock(&self.heard).get(&address).copied();
-        if heard.is_some_and(|peer| view.peers.contains_key(&peer.0)) {
+        let observed = lock(&self.observed).get(&address).copied();
+        if observed.is_some_and(|peer| view.peers.contains_key(&peer.0)) {
             return true;
         }
         let peers = view.peers.values();
         let mut names = peers.flat_map(|peer| std::iter::once(&peer.host).chain(&peer.other_names));
-        names.any(|name| self.of_name(name).contains(&address))
+        names.any(|name| self.resolve_cached(name).contains(&address))
     }
 
     /// Resolves the host `name` through a cache. Only the first lookup blocks; expired entries are
     /// refreshed in the background, so clients can connect during a DNS outage.
-    pub fn of_name(&self, name: &str) -> Vec<IpAddr> {
+    pub fn resolve_cached(&self, name: &str) -> Vec<IpAddr> {
         if let Some(known) = lock(&self.resolved).get_mut(name) {
-            if known.at.elapsed() >= RESOLVED_FOR {
+            if known.at.elapsed() >= DNS_TTL {
                 known.at = Instant::now();
                 let (names, name) = (self.clone(), name.to_owned());
-                let looker = std::thread::Builder::new().name("names".to_owned());
-                if let Err(error) = looker.spawn(move || names.look_up(&name)) {
+                let resolver = std::thread::Builder::new().name("names".to_owned());
+                if let Err(error) = resolver.spawn(move || names.resolve_and_cache(&name)) {
                     warn!(%error, "cannot spawn the DNS refresh thread");
                 }
             }
             return known.addresses.clone();
         }
-        self.look_up(name)
+        self.resolve_and_cache(name)
     }
 
-    fn look_up(&self, name: &str) -> Vec<IpAddr> {
+    fn resolve_and_cache(&self, name: &str) -> Vec<IpAddr> {
         let found = (name, 0).to_socket_addrs().into_iter().flatten();
         let mut addresses: Vec<IpAddr> = found.map(|it| it.ip().to_canonical()).collect();
         let mut resolved = lock(&self.resolved);
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_known_by_their_names_and_by_their_links() {
+    fn peers_are_recognized_by_dns_and_by_link_source_address() {
         let [named, linked, other] =
             ["10.0.0.1", "10.9.0.1", "10.0.0.3"].map(|it| it.parse().unwrap());
         let peer = Peer {
@@ -115,26 +115,26 @@ mod tests {
             ..View::default()
         };
         let known = PeerAddresses::default();
-        assert!(known.contain(named, &view) && !known.contain(linked, &view));
-        known.hear(PeerId(1), linked);
-        assert!(known.contain(linked, &view) && !known.contain(other, &view));
+        assert!(known.is_peer_address(named, &view) && !known.is_peer_address(linked, &view));
+        known.record_link_source(PeerId(1), linked);
+        assert!(known.is_peer_address(linked, &view) && !known.is_peer_address(other, &view));
         view.peers.clear();
-        assert!(!known.contain(linked, &view) && !known.contain(named, &view));
+        assert!(!known.is_peer_address(linked, &view) && !known.is_peer_address(named, &view));
     }
 
     /// A host that was admitted before a DNS outage is still admitted during it.
     #[test]
-    fn a_name_that_cannot_be_looked_up_keeps_its_addresses() {
+    fn failed_dns_lookup_keeps_the_cached_addresses() {
         // A name with a space is invalid, so the lookup fails immediately.
         let (name, address) = ("gfs 01", "10.0.0.1".parse().unwrap());
         let known = PeerAddresses::default();
-        assert_eq!(known.of_name(name), Vec::<IpAddr>::new());
+        assert_eq!(known.resolve_cached(name), Vec::<IpAddr>::new());
         let before = Resolved {
-            at: Instant::now().checked_sub(RESOLVED_FOR * 2).unwrap(),
+            at: Instant::now().checked_sub(DNS_TTL * 2).unwrap(),
             addresses: vec![address],
         };
         lock(&known.resolved).insert(name.to_owned(), before);
-        assert_eq!(known.of_name(name), [address]);
-        assert_eq!(known.look_up(name), [address]);
+        assert_eq!(known.resolve_cached(name), [address]);
+        assert_eq!(known.resolve_and_cache(name), [address]);
     }
 }

@@ -17,10 +17,10 @@ use mortar_proto::registry::{
 use tracing::{debug, info};
 
 use super::BrickHost;
-use crate::link::{self, Hail};
+use crate::link::{self, ConnectTarget};
 use crate::options::merges_splits;
-use crate::replica::core::{Proposed, RegistryView, Siblings};
-use crate::replica::{Ports, Setting};
+use crate::replica::core::{ProposalOutcome, RegistryView, Siblings};
+use crate::replica::{Ports, ReplicaSettings};
 use mortar_common::StillWanted;
 
 /// Implementation of [`Ports`] for one local replica.
@@ -53,7 +53,7 @@ impl SetId {
 }
 
 impl SetPorts {
-    pub(super) fn new(host: &Arc<BrickHost>, setting: &Setting) -> Arc<Self> {
+    pub(super) fn new(host: &Arc<BrickHost>, setting: &ReplicaSettings) -> Arc<Self> {
         Arc::new(SetPorts {
             host: Arc::downgrade(host),
             volume: setting.volume_name.clone(),
@@ -76,7 +76,7 @@ impl SetPorts {
         view.peers.get(&brick.peer).cloned()
     }
 
-    fn present(&self) -> Option<RegistryView> {
+    fn current_set_view(&self) -> Option<RegistryView> {
         let host = self.host.upgrade()?;
         let view = host.registry.view();
         let volume = self.set.volume(&view, &self.volume)?;
@@ -91,9 +91,9 @@ impl Ports for SetPorts {
         next: &Epoch,
         lone: &[Epoch],
         wanted: StillWanted,
-    ) -> Proposed {
+    ) -> ProposalOutcome {
         let Some(host) = self.host.upgrade() else {
-            return Proposed::NoQuorum;
+            return ProposalOutcome::NoQuorum;
         };
         let command = Command {
             what: Some(What::ChangeEpoch(ChangeEpoch {
@@ -106,20 +106,20 @@ impl Ports for SetPorts {
             })),
         };
         match host.registry.propose_while(command, wanted) {
-            Ok(outcome) if outcome.refusal.is_empty() => Proposed::Committed,
+            Ok(outcome) if outcome.refusal.is_empty() => ProposalOutcome::Committed,
             Ok(outcome) => {
                 info!(
                     volume = self.volume,
                     outcome.refusal, "the registry rejected an epoch proposal"
                 );
                 match self.read_registry() {
-                    Some(view) => Proposed::Refused(view.epoch),
-                    None => Proposed::NoQuorum,
+                    Some(view) => ProposalOutcome::Refused(view.epoch),
+                    None => ProposalOutcome::NoQuorum,
                 }
             }
             Err(error) => {
                 debug!(volume = self.volume, %error, "cannot submit an epoch proposal to the registry");
-                Proposed::NoQuorum
+                ProposalOutcome::NoQuorum
             }
         }
     }
@@ -127,7 +127,7 @@ impl Ports for SetPorts {
     fn read_registry(&self) -> Option<RegistryView> {
         let host = self.host.upgrade()?;
         match host.registry.barrier_blocking() {
-            Ok(_) => self.present().map(|view| RegistryView {
+            Ok(_) => self.current_set_view().map(|view| RegistryView {
                 linearizable: true,
                 ..view
             }),
@@ -138,12 +138,12 @@ impl Ports for SetPorts {
         }
     }
 
-    fn level_of_others(&self) -> u32 {
+    fn min_peer_level(&self) -> u32 {
         let host = self.host.upgrade();
-        host.map_or(0, |host| host.registry.level_of_others())
+        host.map_or(0, |host| host.registry.min_peer_level())
     }
 
-    fn merges_splits(&self) -> bool {
+    fn auto_merges_split_brain(&self) -> bool {
         let Some(host) = self.host.upgrade() else {
             return false;
         };
@@ -163,29 +163,34 @@ impl Ports for SetPorts {
         })
     }
 
-    fn tell_siblings(&self) {
+    fn notify_siblings(&self) {
         let Some(host) = self.host.upgrade() else {
             return;
         };
         let view = host.registry.view();
         if let Some(volume) = self.set.volume(&view, &self.volume) {
-            host.tell_siblings(&view, volume, self.set.index);
+            host.notify_siblings(&view, volume, self.set.index);
         }
     }
 
     fn connect(&self, to: BrickId, mut hello: Hello) -> Result<(TcpStream, Hello), FrameError> {
-        let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("cannot find the peer that hosts brick {to}"));
+        let unknown = || {
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("cannot find the peer that hosts brick {to}"),
+            )
+        };
         let peer = self.peer_of(to).ok_or_else(unknown)?;
         let host = self.host.upgrade().ok_or_else(unknown)?;
         let me = host.me();
         hello.from_peer = me.0;
-        let hail = Hail {
+        let target = ConnectTarget {
             host: peer.host,
             port: peer.port,
             from_peer: me,
             from_process: host.links().process(),
         };
-        link::open(&hail, &hello)
+        link::open(&target, &hello)
     }
 
     fn send(&self, to: BrickId, message: link_message::What) {
@@ -193,7 +198,7 @@ impl Ports for SetPorts {
             return;
         };
         if PeerId(peer.id) == host.me() {
-            host.deliver(message);
+            host.deliver_link_message(message);
         } else {
             host.links().send(PeerId(peer.id), message);
         }
@@ -216,7 +221,8 @@ impl Ports for SetPorts {
     }
 
     fn bricks(&self) -> Vec<BrickId> {
-        self.present().map_or_else(Vec::new, |view| view.bricks)
+        self.current_set_view()
+            .map_or_else(Vec::new, |view| view.bricks)
     }
 
     fn name_of(&self, brick: BrickId) -> String {
@@ -257,7 +263,7 @@ impl Ports for SetPorts {
         }
     }
 
-    fn is_whole(&self, set: SetIndex) -> bool {
+    fn is_set_in_sync(&self, set: SetIndex) -> bool {
         let Some(host) = self.host.upgrade() else {
             return false;
         };
@@ -270,16 +276,16 @@ impl Ports for SetPorts {
         })
     }
 
-    fn ask_with(
+    fn request_set_with_payload(
         &self,
         set: SetIndex,
         ops: Vec<Op>,
         payload: &[u8],
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<Vec<data::Result>> {
         let volume = (self.set.volume, &*self.volume);
         let host = self.host.upgrade()?;
-        host.ask_set(volume, set, (ops, payload), patience)
+        host.call_replica_set(volume, set, (ops, payload), timeout)
     }
 }
 
@@ -288,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_is_found_by_what_it_is_and_not_by_its_place() {
+    fn set_is_found_by_volume_id_and_index_not_by_position() {
         let set = |index| ReplicaSet {
             index,
             ..ReplicaSet::default()
@@ -311,6 +317,10 @@ mod tests {
         assert_eq!(find(7, 2, "v01"), Some(2));
         assert_eq!(find(7, 1, "v01"), None);
         assert_eq!(find(7, 0, "v02"), None);
-        assert_eq!(find(8, 0, "v01"), None, "same volume name, different volume ID");
+        assert_eq!(
+            find(8, 0, "v01"),
+            None,
+            "same volume name, different volume ID"
+        );
     }
 }

@@ -7,7 +7,7 @@ use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{PrepareBrickReply, PrepareBrickRequest, PrepareStep};
 use tracing::info;
 
-use super::{BrickHost, reserve_by};
+use super::{BrickHost, reserve_from_options};
 use crate::brick::{Brick, BrickIdentity, Reserve};
 use crate::options::Options;
 
@@ -17,7 +17,10 @@ const UNFINISHED_AFTER: Duration = Duration::from_secs(120);
 impl BrickHost {
     /// Executes the brick provisioning step in `request` on a local directory: validate it,
     /// initialize it as a brick, undo that, or report its newest gfid timestamp.
-    pub(super) fn prepare_folder(&self, request: &PrepareBrickRequest) -> PrepareBrickReply {
+    pub(super) fn prepare_brick_directory(
+        &self,
+        request: &PrepareBrickRequest,
+    ) -> PrepareBrickReply {
         let path = Path::new(&request.path);
         let Some(volume) = VolumeId::from_slice(&request.volume_id) else {
             return PrepareBrickReply {
@@ -32,15 +35,17 @@ impl BrickHost {
             set: request.set,
         };
         if request.step() == PrepareStep::PrepareCheck {
-            self.free_unfinished(path);
+            self.reclaim_incomplete_brick(path);
         }
         let done = match request.step() {
             PrepareStep::PrepareCheck => Brick::check(path, request.force).and_then(|limits| {
                 let beside = (!request.beside.is_empty()).then(|| Path::new(&request.beside));
-                beside.map_or(Ok(()), |beside| Brick::check_beside(path, beside))?;
+                beside.map_or(Ok(()), |beside| Brick::check_same_file_system(path, beside))?;
                 Ok(Some(limits))
             }),
-            PrepareStep::PrepareMake => Brick::make(path, &identity, request.force).map(|()| None),
+            PrepareStep::PrepareMake => {
+                Brick::initialize(path, &identity, request.force).map(|()| None)
+            }
             PrepareStep::PrepareNewest => {
                 let newest_us = self.newest_gfid_us(request);
                 return PrepareBrickReply {
@@ -50,12 +55,14 @@ impl BrickHost {
                 };
             }
             PrepareStep::PrepareUndo => {
-                self.wait_for_end_of(identity.brick);
-                Brick::unmake(path, &identity, request.force).map(|()| None)
+                self.wait_for_brick_to_close(identity.brick);
+                Brick::deinitialize(path, &identity, request.force).map(|()| None)
             }
         };
-        let room = match request.step() {
-            PrepareStep::PrepareCheck => Brick::room(path, self.reserve_of(&request.volume)),
+        let free_space = match request.step() {
+            PrepareStep::PrepareCheck => {
+                Brick::free_space_at(path, self.reserve_of(&request.volume))
+            }
             PrepareStep::PrepareMake | PrepareStep::PrepareUndo | PrepareStep::PrepareNewest => {
                 None
             }
@@ -67,15 +74,15 @@ impl BrickHost {
         PrepareBrickReply {
             refusal,
             limits,
-            room,
+            room: free_space,
             newest_us: None,
         }
     }
 
     /// Removes the brick metadata at `path` if an interrupted command left it there and no volume
     /// uses the brick, so that the directory can be reused.
-    fn free_unfinished(&self, path: &Path) {
-        let Some(made) = Brick::unused(path, UNFINISHED_AFTER) else {
+    fn reclaim_incomplete_brick(&self, path: &Path) {
+        let Some(made) = Brick::identity_if_unused(path, UNFINISHED_AFTER) else {
             return;
         };
         let view = self.registry.view();
@@ -83,10 +90,14 @@ impl BrickHost {
         if bricks.any(|brick| brick.id == made.brick.0) {
             return;
         }
-        match Brick::unmake(path, &made, false) {
-            Ok(()) => info!(path = %path.display(), "removed the metadata of an incompletely created brick; the directory can be \
-                 reused"),
-            Err(failure) => info!(%failure, "cannot remove the metadata of an incompletely created brick"),
+        match Brick::deinitialize(path, &made, false) {
+            Ok(()) => {
+                info!(path = %path.display(), "removed the metadata of an incompletely created brick; the directory can be \
+                 reused")
+            }
+            Err(failure) => {
+                info!(%failure, "cannot remove the metadata of an incompletely created brick")
+            }
         }
     }
 
@@ -95,6 +106,8 @@ impl BrickHost {
     fn reserve_of(&self, volume: &str) -> Reserve {
         let view = self.registry.view();
         let volume = view.volumes.get(volume);
-        volume.map_or_else(Reserve::default, |volume| reserve_by(&Options::of(volume)))
+        volume.map_or_else(Reserve::default, |volume| {
+            reserve_from_options(&Options::of(volume))
+        })
     }
 }

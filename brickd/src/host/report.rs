@@ -11,14 +11,14 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::{self as reg, View, Volume};
 
-use super::{BrickHost, reserve_by};
+use super::{BrickHost, reserve_from_options};
 use crate::options::Options;
-use crate::registry::Standing;
+use crate::registry::GenerationStatus;
 use crate::replica::core::Role;
-use crate::replica::{ClosedFor, Replica};
+use crate::replica::{Replica, SelfFenceReason};
 
 /// Maximum time to wait for the local registry view to catch up with the requesting host's.
-const NEWER_VIEW_WITHIN: Duration = Duration::from_secs(1);
+const VIEW_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn states(host: &BrickHost, volume: &str) -> Vec<BrickState> {
     let view = host.registry.view();
@@ -47,30 +47,30 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
         ..BrickState::default()
     };
     describe_disk(&mut state, Path::new(&brick.path));
-    let reserve = reserve_by(&Options::of(volume));
+    let reserve = reserve_from_options(&Options::of(volume));
     state.bytes_reserved = reserve.bytes_of(state.bytes_total);
     let running = host.lock_running().get(&BrickId(brick.id)).cloned();
     match running {
         Some(replica) => {
             describe_replica(&mut state, &replica);
-            if replica.is_closed_by_a_split()
-                && let Some(why) = host.why_unmerged(volume, BrickId(brick.id))
+            if replica.is_fenced_by_split_brain()
+                && let Some(why) = host.split_brain_status_note(volume, BrickId(brick.id))
             {
                 state.detail = format!("{}; {why}", state.detail);
             }
         }
-        None if let Standing::LeftBehind(newer) = host.registry.standing() => {
+        None if let GenerationStatus::Superseded(newer) = host.registry.generation_status() => {
             state.set_role(CopyRole::CopyWaiting);
             state.detail = newer.advice(&me.host);
         }
         None => {
             state.set_role(CopyRole::CopyDown);
-            let problems = host.lock_problems();
+            let problems = host.lock_start_failures();
             if let Some(problem) = problems.get(&BrickId(brick.id)) {
-                state.detail = problem.words.clone();
+                state.detail = problem.message.clone();
             }
             drop(problems);
-            if host.still_ends(BrickId(brick.id)) {
+            if host.is_brick_still_open(BrickId(brick.id)) {
                 state.set_reason(CopyReason::ReasonStopping);
                 state.detail = "writes back what it has before it ends".to_owned();
             }
@@ -85,7 +85,7 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
     state.incarnation = replica.setting().incarnation.0;
     state.online = true;
     if role == Role::Primary {
-        state.relocations = Some(replica.relocations());
+        state.relocations = Some(replica.rebalance_progress());
         state.quarantined = replica.quarantined();
     }
     let (shown, detail) = match role {
@@ -94,7 +94,7 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
             "determining the current epoch of the replica set".to_owned(),
         ),
         Role::Waiting(awaited) => {
-            let (reason, words) = replica.why_it_waits(awaited);
+            let (reason, words) = replica.describe_wait(awaited);
             state.set_reason(reason);
             (CopyRole::CopyWaiting, words)
         }
@@ -102,10 +102,10 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
             CopyRole::CopyOut,
             "not in sync; waiting to be healed".to_owned(),
         ),
-        Role::Syncing => (CopyRole::CopySyncing, heals(replica)),
+        Role::Syncing => (CopyRole::CopySyncing, heal_status_note(replica)),
         Role::Backup => (CopyRole::CopyBackup, String::new()),
         Role::Recovering => (CopyRole::CopyPrimary, "taking over as primary".to_owned()),
-        Role::Primary => (CopyRole::CopyPrimary, serves(replica)),
+        Role::Primary => (CopyRole::CopyPrimary, primary_status_note(replica)),
         Role::Split => {
             state.set_reason(CopyReason::ReasonSplit);
             let words = "split-brain: both replicas continued standalone; this replica is fenced and its \
@@ -119,12 +119,16 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
                 true => " (the disk is mounted read-only)",
                 false => "",
             };
-            let again = match replica.closed_for() {
-                Some(ClosedFor::Room) => {
-                    format!("{words}; the brick will restart and be healed automatically once its \
-                         disk has free space")
+            let again = match replica.self_fence_reason() {
+                Some(SelfFenceReason::DiskFull) => {
+                    format!(
+                        "{words}; the brick will restart and be healed automatically once its \
+                         disk has free space"
+                    )
                 }
-                Some(ClosedFor::LostNames) => format!("{words}; the brick will restart and be healed automatically"),
+                Some(SelfFenceReason::MissingFiles) => {
+                    format!("{words}; the brick will restart and be healed automatically")
+                }
                 None => format!(
                     "{words}{read_only}; after fixing the cause, run 'mortar volume start \
                      {volume} force' to restart and heal the brick"
@@ -143,16 +147,20 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
 
 /// Returns the `volume status` note for a primary: a message if changes are blocked because its
 /// disk is full, otherwise an empty string.
-fn serves(replica: &Replica) -> String {
-    replica.waits_to_apply().map_or_else(String::new, |why| {
-        format!("changes are blocked until the disk has free space, because no other replica is in \
-             sync: {why}")
-    })
+fn primary_status_note(replica: &Replica) -> String {
+    replica
+        .blocked_change_error()
+        .map_or_else(String::new, |why| {
+            format!(
+                "changes are blocked until the disk has free space, because no other replica is in \
+             sync: {why}"
+            )
+        })
 }
 
 /// Returns the `volume status` note for a replica that is being healed, including whether the heal
 /// is disabled or blocked by a full disk.
-fn heals(replica: &Replica) -> String {
+fn heal_status_note(replica: &Replica) -> String {
     if !replica.is_heal_enabled() {
         let volume = &replica.setting().volume_name;
         return format!(
@@ -160,14 +168,16 @@ fn heals(replica: &Replica) -> String {
              enable it"
         );
     }
-    if let Some(what) = replica.lacks_room() {
+    if let Some(what) = replica.missing_heal_resource() {
         return format!(
             "heal is waiting for {what}: the disk is full up to its reserve (storage.reserve); \
              remove files from the volume or enlarge the disk"
         );
     }
-    match replica.refused_for_room() {
-        Some(why) => format!("heal in progress, but the disk has too little free space to apply a change: {why}"),
+    match replica.recent_no_space_error() {
+        Some(why) => format!(
+            "heal in progress, but the disk has too little free space to apply a change: {why}"
+        ),
         None => "heal in progress".to_owned(),
     }
 }
@@ -207,7 +217,7 @@ fn describe_disk(state: &mut BrickState, path: &Path) {
 }
 
 pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealReply {
-    let view = view_as_new_as(host, request.view_index);
+    let view = wait_for_view(host, request.view_index);
     let Some(volume) = view.volumes.get(&request.volume) else {
         let message = format!("Volume {} does not exist", request.volume);
         return VolumeHealReply {
@@ -219,16 +229,16 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
         };
     };
     let mut bricks = Vec::new();
-    if decides(request.action()) {
-        return host.decide(request);
+    if is_file_resolution(request.action()) {
+        return host.resolve_split_brain(request);
     }
-    let trusted = trusted(host, volume, request.brick_id);
+    let trusted = authoritative_bricks(host, volume, request.brick_id);
     for replica in local_replicas(host, volume) {
         match request.action() {
             HealAction::HealLaunch => replica.launch_heal(false),
             HealAction::HealFull => {
                 replica.launch_heal(true);
-                host.scrub(&replica, crate::heal::scrub::Extent::All);
+                host.scrub(&replica, crate::heal::scrub::ScrubScope::All);
             }
             // These set a volume option, which the bricks pick up from the registry.
             HealAction::HealEnable | HealAction::HealDisable => {}
@@ -237,7 +247,7 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
             | HealAction::HealInfoSplitBrain
             | HealAction::HealCount => bricks.push(report(host, volume, &replica)),
             HealAction::HealSplitTrust if trusted.contains(&replica.setting().me.0) => {
-                replica.trust();
+                replica.choose_as_survivor();
             }
             HealAction::HealSplitTrust => {}
             HealAction::HealSplitLatestMtime
@@ -253,19 +263,19 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
 
 /// Returns the local registry view after waiting briefly for it to reach log `index`; on timeout
 /// the view may be older. An older view can lack a brick that was just replaced.
-fn view_as_new_as(host: &BrickHost, index: u64) -> Arc<View> {
+fn wait_for_view(host: &BrickHost, index: u64) -> Arc<View> {
     let mut views = host.registry.subscribe();
     host.control.block_on(async {
         let is_new = |view: &Arc<View>| view.index >= index;
         // On timeout, use the current view.
-        let _ = tokio::time::timeout(NEWER_VIEW_WITHIN, views.wait_for(is_new)).await;
+        let _ = tokio::time::timeout(VIEW_CATCH_UP_TIMEOUT, views.wait_for(is_new)).await;
     });
     host.registry.view()
 }
 
 /// Returns whether `action` resolves split-brain for individual files, which does not require a
 /// local brick.
-fn decides(action: HealAction) -> bool {
+fn is_file_resolution(action: HealAction) -> bool {
     matches!(
         action,
         HealAction::HealSplitLatestMtime
@@ -278,14 +288,16 @@ fn decides(action: HealAction) -> bool {
 /// as the split-brain source. If `brick` is standalone, fenced or the only in-sync replica, these
 /// are all such bricks of the volume on this host, because all replica sets must keep the same
 /// host's data. Otherwise it is only `brick`.
-fn trusted(host: &BrickHost, volume: &Volume, brick: u64) -> Vec<u64> {
-    let is_a_side = |copy: &Replica| copy.pairing().is_a_side();
-    let copies = local_replicas(host, volume);
-    let named = copies.iter().find(|copy| copy.setting().me.0 == brick);
+fn authoritative_bricks(host: &BrickHost, volume: &Volume, brick: u64) -> Vec<u64> {
+    let is_a_side = |replica: &Replica| replica.pairing().is_split_brain_candidate();
+    let replicas = local_replicas(host, volume);
+    let named = replicas
+        .iter()
+        .find(|replica| replica.setting().me.0 == brick);
     match named.is_some_and(|named| is_a_side(named)) {
         true => {
-            let side = copies.iter().filter(|copy| is_a_side(copy));
-            side.map(|copy| copy.setting().me.0).collect()
+            let side = replicas.iter().filter(|replica| is_a_side(replica));
+            side.map(|replica| replica.setting().me.0).collect()
         }
         false => vec![brick],
     }
@@ -314,7 +326,7 @@ fn report(host: &BrickHost, volume: &Volume, replica: &Arc<Replica>) -> BrickHea
     report.split_brain = split.len() as u64;
     report.entries.splice(0..0, split);
     report.status = "Connected".to_owned();
-    report.closed = replica.is_closed_by_a_split();
+    report.closed = replica.is_fenced_by_split_brain();
     report.not_in_sync = match replica.role().0 {
         Role::Primary | Role::Backup | Role::Recovering => false,
         Role::Starting

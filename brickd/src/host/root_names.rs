@@ -28,80 +28,80 @@ use tracing::{debug, warn};
 use super::{BrickHost, layout_of, lock};
 
 /// Interval at which the root directory is polled for changes.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After reading a listing, wait this many times as long as the read took. Limits the share of time
 /// spent reading.
-const REST: u32 = 20;
+const BACKOFF_FACTOR: u32 = 20;
 /// Timeout of a request to the root's replica set.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of cached entries. For a larger root only subdirectories are cached, so its files
 /// are not reachable through the cache.
 const NAMES_MAX: usize = 20_000;
 const PAGE_BYTES: u32 = 64 << 10;
 /// Subdirectory of the data directory that holds one cached root listing per volume.
-pub const FOLDER: &str = "root-names";
+pub const DIRECTORY: &str = "root-names";
 
 /// Cached root directory listings, by volume.
-pub(super) struct KnownRoots {
-    folder: PathBuf,
-    known: Mutex<HashMap<VolumeId, Known>>,
+pub(super) struct RootListingCache {
+    directory: PathBuf,
+    listings: Mutex<HashMap<VolumeId, CachedListing>>,
 }
 
-struct Known {
+struct CachedListing {
     names: Arc<RootNames>,
     /// Earliest time at which the listing may be read again.
-    rests_until: Instant,
+    next_refresh: Instant,
 }
 
-impl KnownRoots {
+impl RootListingCache {
     pub fn new(data_dir: &Path) -> Self {
-        KnownRoots {
-            folder: data_dir.join(FOLDER),
-            known: Mutex::default(),
+        RootListingCache {
+            directory: data_dir.join(DIRECTORY),
+            listings: Mutex::default(),
         }
     }
 
     /// Returns the cached root directory listing of `volume`, loading it from disk on first use.
     /// The listing is empty if none is cached.
-    pub fn names(&self, volume: VolumeId) -> Arc<RootNames> {
-        let known = |known: &Known| known.names.clone();
-        if let Some(names) = lock(&self.known).get(&volume).map(known) {
+    pub fn listing(&self, volume: VolumeId) -> Arc<RootNames> {
+        let known = |known: &CachedListing| known.names.clone();
+        if let Some(names) = lock(&self.listings).get(&volume).map(known) {
             return names;
         }
-        let stored = Known {
-            names: Arc::new(self.stored(volume)),
-            rests_until: Instant::now(),
+        let stored = CachedListing {
+            names: Arc::new(self.load(volume)),
+            next_refresh: Instant::now(),
         };
         // An entry inserted in the meantime is newer.
-        known(lock(&self.known).entry(volume).or_insert(stored))
+        known(lock(&self.listings).entry(volume).or_insert(stored))
     }
 
-    fn may_be_read(&self, volume: VolumeId) -> bool {
-        let known = lock(&self.known);
+    fn is_refresh_due(&self, volume: VolumeId) -> bool {
+        let known = lock(&self.listings);
         known
             .get(&volume)
-            .is_none_or(|it| it.rests_until <= Instant::now())
+            .is_none_or(|it| it.next_refresh <= Instant::now())
     }
 
-    fn learn(&self, volume: VolumeId, names: RootNames, took: Duration) -> io::Result<()> {
+    fn update(&self, volume: VolumeId, names: RootNames, took: Duration) -> io::Result<()> {
         let stored = self.store(volume, &names);
-        let known = Known {
+        let known = CachedListing {
             names: Arc::new(names),
-            rests_until: Instant::now() + took * REST,
+            next_refresh: Instant::now() + took * BACKOFF_FACTOR,
         };
-        lock(&self.known).insert(volume, known);
+        lock(&self.listings).insert(volume, known);
         stored
     }
 
     /// Removes the cached listings, in memory and on disk, of volumes that are not in `view`.
-    fn keep(&self, view: &View) {
+    fn remove_deleted_volumes(&self, view: &View) {
         let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
         let gone: Vec<VolumeId> = {
-            let known = lock(&self.known);
+            let known = lock(&self.listings);
             known.keys().filter(|id| !is_there(id)).copied().collect()
         };
         for id in gone {
-            lock(&self.known).remove(&id);
+            lock(&self.listings).remove(&id);
             if let Err(error) = fs::remove_file(self.file(id))
                 && error.kind() != io::ErrorKind::NotFound
             {
@@ -111,18 +111,18 @@ impl KnownRoots {
     }
 
     fn file(&self, volume: VolumeId) -> PathBuf {
-        self.folder.join(volume.to_string())
+        self.directory.join(volume.to_string())
     }
 
     /// Loads the cached root listing of `volume` from disk. Returns an empty listing if the file is
     /// unreadable; the listing is then fetched again from the root's replica set.
-    fn stored(&self, volume: VolumeId) -> RootNames {
+    fn load(&self, volume: VolumeId) -> RootNames {
         let bytes = fs::read(self.file(volume)).unwrap_or_default();
         RootNames::decode(&bytes[..]).unwrap_or_default()
     }
 
     fn store(&self, volume: VolumeId, names: &RootNames) -> io::Result<()> {
-        private::directory(&self.folder)?;
+        private::directory(&self.directory)?;
         let file = self.file(volume);
         let new = file.with_extension("new");
         let mut written = private::file().truncate(true).open(&new)?;
@@ -135,10 +135,10 @@ impl KnownRoots {
 impl BrickHost {
     /// Refreshes the cached root directory listings once per second until shutdown, for started
     /// volumes that have several replica sets and a brick on this host.
-    pub(super) fn follow_roots(&self) {
-        while !self.stop.sleep(EVERY) {
+    pub(super) fn run_root_listing_refresh(&self) {
+        while !self.stop.sleep(POLL_INTERVAL) {
             let view = self.registry.view();
-            self.roots.keep(&view);
+            self.roots.remove_deleted_volumes(&view);
             let me = self.me();
             for volume in view.volumes.values() {
                 let is_ours = volume.bricks.iter().any(|brick| brick.peer == me.0);
@@ -148,17 +148,17 @@ impl BrickHost {
                     layout_of(volume),
                     VolumeId::from_slice(&volume.id),
                 ) {
-                    self.look_at_root(volume, id, &layout);
+                    self.refresh_root_listing(volume, id, &layout);
                 }
             }
         }
     }
 
-    fn look_at_root(&self, volume: &Volume, id: VolumeId, layout: &Layout) {
-        if !self.roots.may_be_read(id) {
+    fn refresh_root_listing(&self, volume: &Volume, id: VolumeId, layout: &Layout) {
+        if !self.roots.is_refresh_due(id) {
             return;
         }
-        let root = Root {
+        let root = RootReader {
             host: self,
             volume: (id, &volume.name),
             set: layout.home_of(Gfid::ROOT),
@@ -168,34 +168,34 @@ impl BrickHost {
             return;
         };
         let counters = |it: &Object| (it.data_counter, it.attr_counter);
-        if self.roots.names(id).root.as_ref().map(counters) == Some(counters(&seen)) {
+        if self.roots.listing(id).root.as_ref().map(counters) == Some(counters(&seen)) {
             return;
         }
-        let Some(names) = root.names(seen) else {
+        let Some(names) = root.read_listing(seen) else {
             return debug!(
                 volume = volume.name,
                 "cannot read the root directory of the volume to refresh its cached listing"
             );
         };
-        if let Err(error) = self.roots.learn(id, names, began.elapsed()) {
+        if let Err(error) = self.roots.update(id, names, began.elapsed()) {
             warn!(volume = volume.name, %error, "cannot write the cached listing of the root directory to disk");
         }
     }
 }
 
 /// Reads a volume's root directory from its home set.
-struct Root<'a> {
+struct RootReader<'a> {
     host: &'a BrickHost,
     volume: (VolumeId, &'a str),
     set: SetIndex,
 }
 
-impl Root<'_> {
-    fn ask(&self, op: OpKind) -> Option<data::Result> {
+impl RootReader<'_> {
+    fn call(&self, op: OpKind) -> Option<data::Result> {
         let ops = vec![Op { op: Some(op) }];
-        let results = self
-            .host
-            .ask_set(self.volume, self.set, (ops, &[]), PATIENCE)?;
+        let results =
+            self.host
+                .call_replica_set(self.volume, self.set, (ops, &[]), REQUEST_TIMEOUT)?;
         results.into_iter().next()
     }
 
@@ -204,13 +204,13 @@ impl Root<'_> {
             gfid: Some(Gfid::ROOT),
             ..GetAttr::default()
         };
-        self.ask(OpKind::Getattr(get))?.objects.first().copied()
+        self.call(OpKind::Getattr(get))?.objects.first().copied()
     }
 
     /// Reads the entries and ACLs of the root directory and returns them with its attributes
     /// `root`, or `None` if a request fails. `root` must be fetched first, so that a concurrent
     /// change triggers another refresh.
-    fn names(&self, root: Object) -> Option<RootNames> {
+    fn read_listing(&self, root: Object) -> Option<RootNames> {
         let mut entries = self.entries()?;
         let partial = entries.len() > NAMES_MAX;
         if partial {
@@ -235,7 +235,7 @@ impl Root<'_> {
             gfid: Some(Gfid::ROOT),
             name: Bytes::from_static(name.as_bytes()),
         };
-        match self.ask(OpKind::Getxattr(get))?.ok {
+        match self.call(OpKind::Getxattr(get))?.ok {
             Some(result::Ok::Bytes(value)) => Some(value),
             _ => None,
         }
@@ -249,7 +249,7 @@ impl Root<'_> {
             ..ReadDir::default()
         };
         loop {
-            let Some(result::Ok::Readdir(listed)) = self.ask(OpKind::Readdir(page.clone()))?.ok
+            let Some(result::Ok::Readdir(listed)) = self.call(OpKind::Readdir(page.clone()))?.ok
             else {
                 return None;
             };

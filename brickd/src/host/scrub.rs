@@ -9,33 +9,33 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mortar_common::ids::GfidMaker;
+use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::name_slot;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::{Object, RenameMode, SplitWork};
 use tracing::{info, warn};
 
 use super::BrickHost;
-use crate::heal::scrub::Extent;
+use crate::heal::scrub::ScrubScope;
 use crate::replica::Replica;
 use crate::replica::core::Role;
-use crate::replica::primary::scrub::{Differing, KeepVersions, ScrubError, Scrubber};
-use crate::split::base::{Hands, Place, SessionBase};
-use crate::split::stage::set_all;
+use crate::replica::primary::scrub::{DataMismatch, KeepVersions, ScrubError, Scrubber};
+use crate::split::stage::apply_metadata;
+use crate::split::survivor::{Dentry, RemoteSurvivor, SurvivorOps};
 use crate::split::version::{PATH_XATTR, Version};
 
 /// Index of the replica whose version is saved. The scrub compares only that replica and the
 /// primary.
-const OTHER_COPY: usize = 1;
+const OTHER_REPLICA: usize = 1;
 /// Bytes copied per request when saving a version.
-const PIECE_BYTES: u64 = 512 << 10;
+const CHUNK_BYTES: u64 = 512 << 10;
 /// Maximum number of attempts to copy a file that changes during the copy.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// Interval between scheduled scrub passes. A pass compares the objects that are new or due.
-const PASS_EVERY: Duration = Duration::from_secs(86_400);
+const PASS_INTERVAL: Duration = Duration::from_secs(86_400);
 /// Delay of the first pass after a brickd start or a failover, when heals need the disks.
-const FIRST_PASS_AFTER: Duration = Duration::from_secs(3_600);
+const FIRST_PASS_DELAY: Duration = Duration::from_secs(3_600);
 /// Minimum number of passes per scrub interval, which matters for short intervals.
 const PASSES_PER_INTERVAL: u32 = 6;
 
@@ -58,17 +58,17 @@ impl BrickHost {
         let (since, wait) = *schedule
             .0
             .entry(me)
-            .or_insert((Instant::now(), FIRST_PASS_AFTER));
+            .or_insert((Instant::now(), FIRST_PASS_DELAY));
         if since.elapsed() >= wait.min(interval / PASSES_PER_INTERVAL) {
-            schedule.0.insert(me, (Instant::now(), PASS_EVERY));
+            schedule.0.insert(me, (Instant::now(), PASS_INTERVAL));
             drop(schedule);
-            self.scrub(replica, Extent::Due(interval));
+            self.scrub(replica, ScrubScope::Due(interval));
         }
     }
 
     /// Spawns a thread that scrubs the replica set whose primary is `replica`. `extent` selects all
     /// objects or only those that are due.
-    pub(super) fn scrub(&self, replica: &Arc<Replica>, extent: Extent) {
+    pub(super) fn scrub(&self, replica: &Arc<Replica>, extent: ScrubScope) {
         let Some(host) = self.this.upgrade() else {
             return;
         };
@@ -87,129 +87,136 @@ impl BrickHost {
 }
 
 impl KeepVersions for BrickHost {
-    fn keep(&self, scrubber: &Scrubber<'_>, differing: &Differing) -> Result<(), ScrubError> {
+    fn keep(&self, scrubber: &Scrubber<'_>, differing: &DataMismatch) -> Result<(), ScrubError> {
         // Only the set that holds the versions directory tracks conflicts.
         if scrubber.replica().setting().set != 0 {
             return Err(ScrubError::NoVersions);
         }
         let volume = &scrubber.replica().setting().volume_name;
-        let session = self.session(volume).map_err(|error| {
-            warn!(volume, error, "scrub cannot open a session to the volume to record a conflict");
+        let session = self.open_session(volume).map_err(|error| {
+            warn!(
+                volume,
+                error, "scrub cannot open a session to the volume to record a conflict"
+            );
             ScrubError::Changed
         })?;
-        let base = SessionBase(Arc::clone(&session));
+        let ops = RemoteSurvivor(Arc::clone(&session));
         let kept = keep(
             scrubber,
-            Hands::new(&base, SplitWork::SplitResolve),
+            SurvivorOps::new(&ops, SplitWork::SplitResolve),
             differing,
         );
         session.close();
         kept?;
         // The file now returns EIO, so no client can modify it while the replicas are made
         // identical.
-        scrubber.give_mine(differing)
+        scrubber.overwrite_from_primary(differing)
     }
 }
 
 /// Saves the other replica's version of a file that failed the scrub comparison in the versions
 /// directory (`/.split-brain`), which marks the file as in conflict. The version gets its final
 /// name only when it is complete and durable.
-fn keep(scrubber: &Scrubber<'_>, base: Hands<'_>, differing: &Differing) -> Result<(), ScrubError> {
+fn keep(
+    scrubber: &Scrubber<'_>,
+    ops: SurvivorOps<'_>,
+    differing: &DataMismatch,
+) -> Result<(), ScrubError> {
     let gfid = differing.gfid;
     let brick = scrubber.others().first().copied().unwrap_or(BrickId(0));
     let version = Version {
-        base: gfid,
+        survivor: gfid,
         brick,
         other: gfid,
     };
-    let (place, part) = (
-        Place::version(version.name()),
-        Place::version(version.part_name()),
+    let (dentry, temp_dentry) = (
+        Dentry::in_versions_dir(version.name()),
+        Dentry::in_versions_dir(version.temp_name()),
     );
-    if base.lookup(&place)?.is_some() {
+    if ops.lookup(&dentry)?.is_some() {
         return Ok(()); // Already saved by an interrupted scrub.
     }
     // Check before writing: a version that does not fit would use up the space that clients need.
-    scrubber.check_room(OTHER_COPY, gfid)?;
-    base.ensure_versions()?;
-    let brought = bring(scrubber, base, gfid, (&place, &part));
-    if brought.is_err()
-        && let Err(error) = take_back(base, &part)
+    scrubber.check_free_space(OTHER_REPLICA, gfid)?;
+    ops.ensure_versions_dir()?;
+    let copied = copy_version(scrubber, ops, gfid, (&dentry, &temp_dentry));
+    if copied.is_err()
+        && let Err(error) = discard_partial_version(ops, &temp_dentry)
     {
         info!(%gfid, %error, "cannot remove a partially copied conflict version; it remains until the next scrub");
     }
-    brought
+    copied
 }
 
-fn bring(
+fn copy_version(
     scrubber: &Scrubber<'_>,
-    base: Hands<'_>,
+    ops: SurvivorOps<'_>,
     gfid: Gfid,
-    (place, part): (&Place, &Place),
+    (dentry, temp_dentry): (&Dentry, &Dentry),
 ) -> Result<(), ScrubError> {
     let store = scrubber.replica().store();
     for _ in 0..ATTEMPTS_MAX {
-        unlink_left(base, part)?;
+        unlink_if_exists(ops, temp_dentry)?;
         let whole = store.heal_object(gfid)?;
         let object = whole.object.unwrap_or_default();
-        let made = id_beside(part);
-        base.make(part, made, &object, &Bytes::new())?;
-        bring_content(scrubber, base, &object, made)?;
-        set_all(base, made, &whole)?;
+        let target = new_gfid_for(temp_dentry);
+        ops.create(temp_dentry, target, &object, &Bytes::new())?;
+        copy_version_data(scrubber, ops, &object, target)?;
+        apply_metadata(ops, target, &whole)?;
         let path = store.path_of(gfid).unwrap_or_default();
-        base.set_xattr(made, PATH_XATTR, &Bytes::from(path.into_bytes()))?;
-        base.sync(made)?;
-        base.rename(part, made, place, RenameMode::RenameNoreplace)?;
-        base.sync(Gfid::SPLIT)?;
+        ops.set_xattr(target, PATH_XATTR, &Bytes::from(path.into_bytes()))?;
+        ops.sync(target)?;
+        ops.rename(temp_dentry, target, dentry, RenameMode::RenameNoreplace)?;
+        ops.sync(Gfid::SPLIT)?;
         let now = store.object(gfid)?;
         if (now.data_counter, now.size) == (object.data_counter, object.size) {
             return Ok(());
         }
         // The file changed during the copy, so the saved version is stale.
-        base.unlink(place, made)?;
+        ops.unlink(dentry, target)?;
     }
     Err(FsError::Again.into())
 }
 
 /// Copies the other replica's data of the file `object` into the newly created file, skipping
 /// holes.
-fn bring_content(
+fn copy_version_data(
     scrubber: &Scrubber<'_>,
-    base: Hands<'_>,
+    ops: SurvivorOps<'_>,
     object: &Object,
-    made: Gfid,
+    target: Gfid,
 ) -> Result<(), ScrubError> {
     let gfid = object.gfid.unwrap_or_default();
     let mut at = 0;
     while at < object.size {
-        let start = scrubber.data_of(OTHER_COPY, gfid, at)?;
+        let start = scrubber.seek_data(OTHER_REPLICA, gfid, at)?;
         if start >= object.size {
             break;
         }
-        let piece = start..(start + PIECE_BYTES).min(object.size);
-        let bytes = scrubber.read(OTHER_COPY, gfid, &piece)?;
+        let chunk = start..(start + CHUNK_BYTES).min(object.size);
+        let bytes = scrubber.read(OTHER_REPLICA, gfid, &chunk)?;
         if !bytes.is_empty() {
-            base.write(made, start, &bytes)?;
+            ops.write(target, start, &bytes)?;
         }
-        at = piece.end;
+        at = chunk.end;
     }
     Ok(())
 }
 
-fn take_back(base: Hands<'_>, part: &Place) -> Result<(), FsError> {
-    unlink_left(base, part)?;
-    base.remove_empty_versions()
+fn discard_partial_version(ops: SurvivorOps<'_>, temp_dentry: &Dentry) -> Result<(), FsError> {
+    unlink_if_exists(ops, temp_dentry)?;
+    ops.remove_versions_dir_if_empty()
 }
 
-fn unlink_left(base: Hands<'_>, part: &Place) -> Result<(), FsError> {
-    match base.lookup(part)?.and_then(|left| left.gfid) {
-        Some(left) => base.unlink(part, left),
+fn unlink_if_exists(ops: SurvivorOps<'_>, temp_dentry: &Dentry) -> Result<(), FsError> {
+    match ops.lookup(temp_dentry)?.and_then(|left| left.gfid) {
+        Some(left) => ops.unlink(temp_dentry, left),
         None => Ok(()),
     }
 }
 
 /// Generates a new gfid whose placement slot matches the directory entry under which the object
 /// will be created.
-fn id_beside(place: &Place) -> Gfid {
-    GfidMaker::default().make(name_slot(place.parent, &place.name))
+fn new_gfid_for(dentry: &Dentry) -> Gfid {
+    GfidGenerator::default().generate(name_slot(dentry.parent, &dentry.name))
 }

@@ -13,7 +13,7 @@ use mortar_proto::registry::{Command, Epoch, ReplicaSet, SetSoleSync, SoleSync, 
 
 use super::BrickHost;
 use crate::replica::Replica;
-use crate::replica::core::{RegistryView, Role, Votes};
+use crate::replica::core::{RegistryView, Role, VotingMode};
 
 impl BrickHost {
     /// Builds the state of replica set `set` (epoch, history, members) as presented to the replica
@@ -74,11 +74,11 @@ impl BrickHost {
 
     /// Returns the registry's voting mode: `Two` if the pool has exactly two peers or two voters,
     /// otherwise majority quorum.
-    pub(super) fn votes(&self, view: &View) -> Votes {
+    pub(super) fn votes(&self, view: &View) -> VotingMode {
         // A lost peer that has not been probed again is still in the view but has no vote.
         match view.peers.len() == 2 || self.registry.voters() == 2 {
-            true => Votes::Two,
-            false => Votes::Quorum,
+            true => VotingMode::Two,
+            false => VotingMode::Quorum,
         }
     }
 }
@@ -87,34 +87,34 @@ impl BrickHost {
 /// first. Omits epochs that included `brick` and were abandoned by a forced start, unless they have
 /// since been merged or discarded.
 fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
-    let mut ways_out: Vec<&Epoch> = Vec::new();
-    let mut line: Vec<&Epoch> = Vec::new();
+    let mut abandoned: Vec<&Epoch> = Vec::new();
+    let mut lineage: Vec<&Epoch> = Vec::new();
     let epochs = set.history.iter().chain(&set.epoch);
     for epoch in epochs.filter(|epoch| !epoch.in_sync.is_empty()) {
-        while let Some(last) = line.pop_if(|last| is_given_up_by(last, epoch)) {
-            ways_out.push(last);
+        while let Some(last) = lineage.pop_if(|last| is_abandoned_by(last, epoch)) {
+            abandoned.push(last);
         }
-        line.push(epoch);
+        lineage.push(epoch);
     }
     // A branch that was later merged or explicitly discarded appears again, with no replicas.
-    let is_settled = |way: &Epoch| {
+    let is_settled = |branch: &Epoch| {
         let mut named = set.history.iter().filter(|epoch| epoch.in_sync.is_empty());
-        named.any(|epoch| reference(epoch) == reference(way))
+        named.any(|epoch| epoch_ref(epoch) == epoch_ref(branch))
     };
-    ways_out.retain(|way| way.lists(brick) && !is_settled(way));
-    let history = set.history.iter().map(reference);
+    abandoned.retain(|branch| branch.lists(brick) && !is_settled(branch));
+    let history = set.history.iter().map(epoch_ref);
     history
-        .filter(|epoch| !ways_out.iter().any(|way| reference(way) == *epoch))
+        .filter(|epoch| !abandoned.iter().any(|branch| epoch_ref(branch) == *epoch))
         .collect()
 }
 
 /// Returns whether the epoch `next` abandons the epoch `last`, that is, includes none of its
 /// in-sync replicas.
-fn is_given_up_by(last: &Epoch, next: &Epoch) -> bool {
-    !last.in_sync.iter().any(|copy| next.lists(copy.brick))
+fn is_abandoned_by(last: &Epoch, next: &Epoch) -> bool {
+    !last.in_sync.iter().any(|member| next.lists(member.brick))
 }
 
-fn reference(epoch: &Epoch) -> EpochRef {
+fn epoch_ref(epoch: &Epoch) -> EpochRef {
     EpochRef {
         number: epoch.number,
         id: epoch.id,
@@ -131,19 +131,19 @@ mod tests {
     const B: u64 = 2;
 
     fn epoch(number: u64, bricks: &[u64]) -> Epoch {
-        let copy = |brick: &u64| Copy {
+        let member = |brick: &u64| Copy {
             brick: *brick,
             incarnation: number,
         };
         Epoch {
             number,
             id: 100 + number,
-            in_sync: bricks.iter().map(copy).collect(),
+            in_sync: bricks.iter().map(member).collect(),
             primary: bricks.first().copied().unwrap_or(0),
         }
     }
 
-    fn told(brick: u64, epochs: &[Epoch]) -> Vec<u64> {
+    fn history_numbers(brick: u64, epochs: &[Epoch]) -> Vec<u64> {
         let (epoch, history) = epochs.split_last().unwrap();
         let set = ReplicaSet {
             epoch: Some(epoch.clone()),
@@ -155,43 +155,47 @@ mod tests {
     }
 
     #[test]
-    fn copies_that_went_and_came_are_one_line() {
-        let line = [
+    fn replicas_leaving_and_rejoining_keep_a_linear_history() {
+        let lineage = [
             epoch(1, &[A, B]),
             epoch(2, &[A]),
             epoch(3, &[A, B]),
             epoch(4, &[B]),
         ];
-        assert_eq!(told(A, &line), [1, 2, 3]);
-        assert_eq!(told(B, &line), [1, 2, 3]);
+        assert_eq!(history_numbers(A, &lineage), [1, 2, 3]);
+        assert_eq!(history_numbers(B, &lineage), [1, 2, 3]);
     }
 
     #[test]
-    fn who_was_passed_over_by_force_is_told_another_way() {
+    fn replica_bypassed_by_a_forced_start_sees_a_divergent_history() {
         let forced = [
             epoch(1, &[A, B]),
             epoch(2, &[A]),
             epoch(3, &[A]),
             epoch(4, &[B]),
         ];
-        assert_eq!(told(A, &forced), [1]);
-        assert_eq!(told(B, &forced), [1, 2, 3], "B has no changes from the skipped epochs");
+        assert_eq!(history_numbers(A, &forced), [1]);
+        assert_eq!(
+            history_numbers(B, &forced),
+            [1, 2, 3],
+            "B has no changes from the skipped epochs"
+        );
         // The same holds after the forced replica has moved on and the other brick was replaced.
         let later = [&forced[..], &[epoch(5, &[B, 3]), epoch(6, &[3])]].concat();
-        assert_eq!(told(A, &later), [1, 4, 5]);
+        assert_eq!(history_numbers(A, &later), [1, 4, 5]);
     }
 
     #[test]
-    fn what_was_merged_since_is_an_ancestor_again() {
+    fn merged_epoch_is_an_ancestor_again() {
         let mut merged = epoch(2, &[]);
         merged.primary = 0;
-        let line = [
+        let lineage = [
             epoch(1, &[A, B]),
             epoch(2, &[A]),
             epoch(3, &[B]),
             merged,
             epoch(4, &[B]),
         ];
-        assert_eq!(told(A, &line), [1, 2, 3, 2]);
+        assert_eq!(history_numbers(A, &lineage), [1, 2, 3, 2]);
     }
 }

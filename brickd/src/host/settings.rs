@@ -7,8 +7,8 @@ use tracing::error;
 
 use crate::brick::{BrickIdentity, Reserve};
 use crate::options::Options;
-use crate::replica::Moves;
-use crate::replica::primary::relocations::Rebalance;
+use crate::replica::BrickMove;
+use crate::replica::primary::rebalance::Rebalance;
 
 /// Returns the volume's layout (the mapping of slots to replica sets), or `None` if the volume has
 /// only one set or the layout is corrupt.
@@ -35,23 +35,23 @@ pub(super) fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
 
 /// Returns the destination bricks and pace of the migration of replica set `set` to new bricks, or
 /// `None` if the set is not being moved.
-pub(super) fn moves_of(volume: &Volume, set: u32) -> Option<Moves> {
+pub(super) fn set_migration_of(volume: &Volume, set: u32) -> Option<BrickMove> {
     let set = volume.sets.iter().find(|it| it.index == set)?;
-    let (_, new) = volume.old_and_new(set);
-    (!new.is_empty()).then(|| Moves {
+    let (_, new) = volume.old_and_new_bricks(set);
+    (!new.is_empty()).then(|| BrickMove {
         to: new.iter().copied().map(BrickId).collect(),
         pace: Options::of(volume).rebalance_pace,
     })
 }
 
-pub(super) fn reserve_by(options: &Options) -> Reserve {
+pub(super) fn reserve_from_options(options: &Options) -> Reserve {
     Reserve {
         percent: options.reserve_percent.min(100) as u8,
         ..Reserve::default()
     }
 }
 
-pub(super) fn identity(volume: &Volume, brick: &reg::Brick, set: u32) -> BrickIdentity {
+pub(super) fn brick_identity(volume: &Volume, brick: &reg::Brick, set: u32) -> BrickIdentity {
     BrickIdentity {
         volume: VolumeId::from_slice(&volume.id).unwrap_or(VolumeId([0; 16])),
         volume_name: volume.name.clone(),

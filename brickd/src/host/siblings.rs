@@ -8,59 +8,66 @@ use mortar_proto::registry::{BrickStatus, ReplicaSet, View, Volume};
 
 use super::BrickHost;
 use crate::replica::Replica;
-use crate::replica::core::{AloneWork, Pairing, Siblings, Votes};
+use crate::replica::core::{Pairing, Siblings, StandaloneChanges, VotingMode};
 
 impl BrickHost {
     /// Returns the state of the volume's other local replicas, which the replica of set `index`
     /// uses to decide whether to continue standalone (without quorum). Returns `Siblings::None` if
     /// the sets need no coordination.
     pub(super) fn siblings(&self, view: &View, volume: &Volume, index: u32) -> Siblings {
-        if !decides_together(volume, self.votes(view)) {
+        if !needs_joint_decision(volume, self.votes(view)) {
             return Siblings::None;
         }
         let me = self.me();
         let pairing = |set: &ReplicaSet| {
-            let copy = self.copy_here(volume, set, me);
-            copy.map_or_else(
-                || self.pairing_of_absent(volume, set, me),
-                |copy| copy.pairing(),
+            let replica = self.local_replica_of_set(volume, set, me);
+            replica.map_or_else(
+                || self.pairing_of_offline_replica(volume, set, me),
+                |replica| replica.pairing(),
             )
         };
-        siblings_of(volume, index, pairing, || self.alone_work(volume))
+        siblings_of(volume, index, pairing, || self.standalone_changes(volume))
     }
 
     /// Notifies the local replicas of the volume's other sets to re-evaluate whether to continue
     /// standalone. Does nothing unless set `index` is the lead set, which decides for all.
-    pub(super) fn tell_siblings(&self, view: &View, volume: &Volume, index: u32) {
-        let decides = |set: &ReplicaSet| set.index == index;
-        if !decides_together(volume, self.votes(view)) || !lead(volume).is_some_and(decides) {
+    pub(super) fn notify_siblings(&self, view: &View, volume: &Volume, index: u32) {
+        let is_this_set = |set: &ReplicaSet| set.index == index;
+        if !needs_joint_decision(volume, self.votes(view))
+            || !lead_set(volume).is_some_and(is_this_set)
+        {
             return;
         }
         let me = self.me();
-        let others = volume.sets.iter().filter(|set| !decides(set));
-        for copy in others.filter_map(|set| self.copy_here(volume, set, me)) {
-            copy.look_at_siblings();
+        let others = volume.sets.iter().filter(|set| !is_this_set(set));
+        for replica in others.filter_map(|set| self.local_replica_of_set(volume, set, me)) {
+            replica.refresh_siblings();
         }
     }
 
     /// Returns the state to report for a set whose local replica is not running: `Starting` if its
-    /// brick is about to start, otherwise `Away`. A starting brick may have run standalone before,
+    /// brick is about to start, otherwise `Unavailable`. A starting brick may have run standalone before,
     /// so the other sets wait for it.
-    fn pairing_of_absent(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Pairing {
+    fn pairing_of_offline_replica(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Pairing {
         let mut bricks = volume.bricks.iter();
         let here = bricks.find(|brick| brick.peer == me.0 && set.bricks.contains(&brick.id));
         let starts = here.is_some_and(|brick| {
             brick.status() == BrickStatus::BrickUp
-                && !self.lock_problems().contains_key(&BrickId(brick.id))
+                && !self.lock_start_failures().contains_key(&BrickId(brick.id))
         });
         match starts {
             true => Pairing::Starting,
-            false => Pairing::Away,
+            false => Pairing::Unavailable,
         }
     }
 
     /// Returns the running replica of `set` on this host (peer `me`), if any.
-    fn copy_here(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Option<Arc<Replica>> {
+    fn local_replica_of_set(
+        &self,
+        volume: &Volume,
+        set: &ReplicaSet,
+        me: PeerId,
+    ) -> Option<Arc<Replica>> {
         let here = |brick: &&u64| peer_of(volume, **brick) == Some(me.0);
         let brick = set.bricks.iter().find(here)?;
         self.lock_running().get(&BrickId(*brick)).cloned()
@@ -70,17 +77,17 @@ impl BrickHost {
 /// Returns whether a host's replicas of `volume` must all continue standalone together or not at
 /// all. This applies with two voters and several replica sets, at least one of which spans both
 /// hosts.
-fn decides_together(volume: &Volume, votes: Votes) -> bool {
-    volume.sets.len() > 1 && votes == Votes::Two && lead(volume).is_some()
+fn needs_joint_decision(volume: &Volume, votes: VotingMode) -> bool {
+    volume.sets.len() > 1 && votes == VotingMode::Two && lead_set(volume).is_some()
 }
 
 /// Returns the lead set, which decides for the whole volume whether a host continues standalone:
 /// the first replica set that spans two hosts.
-fn lead(volume: &Volume) -> Option<&ReplicaSet> {
-    volume.sets.iter().find(|set| is_on_two_hosts(volume, set))
+fn lead_set(volume: &Volume) -> Option<&ReplicaSet> {
+    volume.sets.iter().find(|set| spans_two_hosts(volume, set))
 }
 
-fn is_on_two_hosts(volume: &Volume, set: &ReplicaSet) -> bool {
+fn spans_two_hosts(volume: &Volume, set: &ReplicaSet) -> bool {
     let mut peers = set.bricks.iter().map(|brick| peer_of(volume, *brick));
     let first = peers.next();
     peers.any(|peer| Some(peer) != first)
@@ -93,21 +100,21 @@ fn peer_of(volume: &Volume, brick: u64) -> Option<u64> {
 
 /// Computes the input for the decision of set `index` to continue standalone: the lead set gets a
 /// summary of the other sets, and any other set that spans two hosts follows the lead set.
-/// `pairing` returns the state of a set's local replica; `alone_work` returns whether this host has
+/// `pairing` returns the state of a set's local replica; `standalone_changes` returns whether this host has
 /// standalone changes.
 fn siblings_of(
     volume: &Volume,
     index: u32,
     pairing: impl Fn(&ReplicaSet) -> Pairing,
-    alone_work: impl FnOnce() -> AloneWork,
+    alone_work: impl FnOnce() -> StandaloneChanges,
 ) -> Siblings {
-    let Some(lead) = lead(volume) else {
+    let Some(lead) = lead_set(volume) else {
         return Siblings::None;
     };
     if lead.index != index {
         let set = volume.sets.iter().find(|set| set.index == index);
         // A set on a single host loses both replicas or neither, so it needs no coordination.
-        return match set.is_some_and(|set| is_on_two_hosts(volume, set)) {
+        return match set.is_some_and(|set| spans_two_hosts(volume, set)) {
             true => Siblings::Follow(pairing(lead)),
             false => Siblings::None,
         };
@@ -115,8 +122,8 @@ fn siblings_of(
     let others = volume.sets.iter().filter(|set| set.index != index);
     let others = others.map(|set| match pairing(set) {
         // A network partition between the hosts does not separate this set's replicas.
-        Pairing::Paired if !is_on_two_hosts(volume, set) => Pairing::Sole,
+        Pairing::Paired if !spans_two_hosts(volume, set) => Pairing::Sole,
         pairing => pairing,
     });
-    Siblings::to_lead(others, alone_work())
+    Siblings::for_lead(others, alone_work())
 }

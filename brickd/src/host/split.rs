@@ -3,12 +3,12 @@
 //!
 //! A volume with several replica sets is not merged file by file: the administrator chooses one
 //! host. The fenced host's bricks are healed automatically only if it changed nothing while
-//! standalone (`alone_work`).
+//! standalone (`standalone_changes`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use mortar_client::session::{Mounted, Session};
+use mortar_client::session::{MountInfo, Session};
 use mortar_client::view::{Host, ViewWatch};
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, FsError, Gfid};
@@ -19,40 +19,42 @@ use mortar_proto::registry::Volume;
 use tracing::{info, warn};
 
 use super::{BrickHost, lock};
-use crate::heal::Marks;
-use crate::heal::record::MarkRecord;
+use crate::heal::DirtyRecords;
+use crate::heal::record::DirtyBatch;
 use crate::options::{Options, merges_splits};
 use crate::replica::Replica;
-use crate::replica::core::{AloneWork, Pairing};
-use crate::split::base::{Base, SessionBase};
-use crate::split::merge::{MergeError, Merger, Report, Side};
-use crate::split::resolve::{Choice, resolve, resolve_all};
+use crate::replica::core::{Pairing, StandaloneChanges};
+use crate::split::merge::{MergeError, MergeParams, MergeStats, Merger};
+use crate::split::resolve::{ResolutionPolicy, resolve, resolve_all};
+use crate::split::survivor::{RemoteSurvivor, Survivor};
 
 /// I/O timeout for the requests of a merge or a conflict resolution.
-const PATIENCE: Duration = Duration::from_secs(30);
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reason why a split-brain merge did not complete.
 #[derive(Debug, thiserror::Error)]
-enum NotMerged {
+enum MergeFailure {
     #[error("{0}")]
-    NoVolume(String),
+    VolumeUnavailable(String),
     #[error("brick {0} did not answer the incarnation query")]
-    NoAnswer(BrickId),
+    NoReply(BrickId),
     #[error(transparent)]
     Merge(#[from] MergeError),
 }
 
-impl NotMerged {
+impl MergeFailure {
     /// Returns the `volume status` note that explains why the split-brain merge is stalled and, if
     /// the volume is full, how to fix that.
-    fn advice(&self) -> String {
+    fn status_note(&self) -> String {
         match self {
-            NotMerged::Merge(MergeError::Base(FsError::NoSpace | FsError::Quota)) => {
+            MergeFailure::Merge(MergeError::Survivor(FsError::NoSpace | FsError::Quota)) => {
                 "the volume has too little free space to merge this replica's changes: remove \
                  files or enlarge the disks, and the merge resumes automatically"
                     .to_owned()
             }
-            NotMerged::Merge(_) | NotMerged::NoVolume(_) | NotMerged::NoAnswer(_) => {
+            MergeFailure::Merge(_)
+            | MergeFailure::VolumeUnavailable(_)
+            | MergeFailure::NoReply(_) => {
                 format!("the merge will be retried: {self}")
             }
         }
@@ -63,9 +65,13 @@ impl BrickHost {
     /// Returns a `volume status` note on why the split-brain of the fenced `brick` is unresolved:
     /// the last merge error, or the command to run if the volume is not merged automatically.
     /// Returns `None` if no merge has failed.
-    pub(super) fn why_unmerged(&self, volume: &Volume, brick: BrickId) -> Option<String> {
+    pub(super) fn split_brain_status_note(
+        &self,
+        volume: &Volume,
+        brick: BrickId,
+    ) -> Option<String> {
         if merges_splits(volume) {
-            return lock(&self.unmerged).get(&brick).cloned();
+            return lock(&self.merge_failures).get(&brick).cloned();
         }
         let all = match volume.sets.len() {
             0 | 1 => "",
@@ -81,13 +87,17 @@ impl BrickHost {
     /// Spawns a thread that merges the standalone changes of `replica` into the surviving replica,
     /// if `replica` is fenced after a split-brain, can be merged automatically, and no merge is
     /// already running.
-    pub(super) fn look_after_split(self: &Arc<Self>, volume: &Volume, replica: &Arc<Replica>) {
+    pub(super) fn spawn_split_brain_merge(
+        self: &Arc<Self>,
+        volume: &Volume,
+        replica: &Arc<Replica>,
+    ) {
         let me = replica.setting().me;
         let Some(partner) = partner_of(volume, me) else {
             return;
         };
-        let merges = replica.is_closed_by_a_split()
-            && (merges_splits(volume) || self.is_closed_in_vain(volume));
+        let merges = replica.is_fenced_by_split_brain()
+            && (merges_splits(volume) || self.is_fenced_without_changes(volume));
         if !merges || !lock(&self.merging).insert(me) {
             return;
         }
@@ -106,11 +116,11 @@ impl BrickHost {
                             "split-brain merge complete: this brick's standalone changes were \
                              applied to the surviving replica"
                         );
-                        lock(&host.unmerged).remove(&me);
+                        lock(&host.merge_failures).remove(&me);
                     }
                     Err(error) => {
                         info!(volume = volume.name, %error, "split-brain merge failed and will be retried");
-                        lock(&host.unmerged).insert(me, error.advice());
+                        lock(&host.merge_failures).insert(me, error.status_note());
                     }
                 }
                 lock(&host.merging).remove(&me);
@@ -124,39 +134,39 @@ impl BrickHost {
     /// Returns whether the split-brain of a volume with several replica sets can be resolved
     /// without the administrator: no local replica is still standalone or starting, and none has
     /// changes that the other host lacks.
-    fn is_closed_in_vain(&self, volume: &Volume) -> bool {
-        let on_their_way = |copy: &Arc<Replica>| {
-            let pairing = copy.pairing();
-            matches!(pairing, Pairing::Alone | Pairing::Starting)
+    fn is_fenced_without_changes(&self, volume: &Volume) -> bool {
+        let is_unsettled = |replica: &Arc<Replica>| {
+            let pairing = replica.pairing();
+            matches!(pairing, Pairing::Standalone | Pairing::Starting)
         };
         volume.sets.len() > 1
-            && !self.copies_of(volume).iter().any(on_their_way)
-            && self.alone_work(volume) == AloneWork::None
+            && !self.local_replicas_of(volume).iter().any(is_unsettled)
+            && self.standalone_changes(volume) == StandaloneChanges::None
     }
 
     /// Reports whether any standalone or fenced local replica of `volume` has changes that the
     /// other host lacks.
-    pub(super) fn alone_work(&self, volume: &Volume) -> AloneWork {
-        let changed_nothing = |copy: &Arc<Replica>| {
-            let partner = partner_of(volume, copy.setting().me);
-            let alone = partner.map(|partner| copy.changed_alone(partner));
+    pub(super) fn standalone_changes(&self, volume: &Volume) -> StandaloneChanges {
+        let changed_nothing = |replica: &Arc<Replica>| {
+            let partner = partner_of(volume, replica.setting().me);
+            let changes = partner.map(|partner| replica.standalone_log(partner));
             // Without a heal log, assume that everything changed.
-            let alone = alone.and_then(Result::ok).flatten();
-            alone.is_some_and(|alone| alone.has_nothing())
+            let changes = changes.and_then(Result::ok).flatten();
+            changes.is_some_and(|changes| changes.has_no_dirty_or_sent())
         };
-        let copies = self.copies_of(volume).into_iter();
-        let mut apart = copies.filter(|copy| match copy.pairing() {
-            Pairing::Closed | Pairing::Alone => true,
-            Pairing::Paired | Pairing::Sole | Pairing::Starting | Pairing::Away => false,
+        let replicas = self.local_replicas_of(volume).into_iter();
+        let mut diverged = replicas.filter(|replica| match replica.pairing() {
+            Pairing::Fenced | Pairing::Standalone => true,
+            Pairing::Paired | Pairing::Sole | Pairing::Starting | Pairing::Unavailable => false,
         });
-        match apart.all(|copy| changed_nothing(&copy)) {
-            true => AloneWork::None,
-            false => AloneWork::Some,
+        match diverged.all(|replica| changed_nothing(&replica)) {
+            true => StandaloneChanges::None,
+            false => StandaloneChanges::Some,
         }
     }
 
     /// Returns all running replicas of `volume` on this host.
-    fn copies_of(&self, volume: &Volume) -> Vec<Arc<Replica>> {
+    fn local_replicas_of(&self, volume: &Volume) -> Vec<Arc<Replica>> {
         let running = self.lock_running();
         let ids = volume.bricks.iter().map(|brick| BrickId(brick.id));
         ids.filter_map(|id| running.get(&id).cloned()).collect()
@@ -167,43 +177,46 @@ impl BrickHost {
         volume: &Volume,
         replica: &Replica,
         partner: BrickId,
-    ) -> Result<Report, NotMerged> {
-        let Some(life) = replica.meet(partner).map_err(MergeError::from)? else {
-            return Err(NotMerged::NoAnswer(partner));
+    ) -> Result<MergeStats, MergeFailure> {
+        let Some(incarnation) = replica
+            .query_partner_before_merge(partner)
+            .map_err(MergeError::from)?
+        else {
+            return Err(MergeFailure::NoReply(partner));
         };
-        replica.begins_to_merge();
-        let alone = match replica.changed_alone(partner).map_err(MergeError::from)? {
-            Some(alone) => alone.look(Marks::clone),
+        replica.on_merge_read_started();
+        let changes = match replica.standalone_log(partner).map_err(MergeError::from)? {
+            Some(changes) => changes.with_records(DirtyRecords::clone),
             None => {
-                let mut all = Marks::new();
-                all.mark_everything(crate::heal::Scope::All, &mut MarkRecord::default());
+                let mut all = DirtyRecords::new();
+                all.require_comparison(crate::heal::CompareScope::All, &mut DirtyBatch::default());
                 all
             }
         };
         let epoch = replica.role().1;
-        let side = Side {
+        let side = MergeParams {
             brick: replica.setting().me,
             epoch: EpochRef {
                 number: epoch.number,
                 id: epoch.id,
             },
-            favorite: Options::of(volume).favorite_child,
+            policy: Options::of(volume).favorite_child,
         };
         let set = SetIndex(replica.setting().set);
-        let session = self.session_of(&volume.name, set);
-        let session = session.map_err(NotMerged::NoVolume)?;
-        let base = SessionBase(Arc::clone(&session));
+        let session = self.open_session_to_set(&volume.name, set);
+        let session = session.map_err(MergeFailure::VolumeUnavailable)?;
+        let survivor = RemoteSurvivor(Arc::clone(&session));
         let is_open = |gfid| replica.may_be_open(gfid);
-        let merged = Merger::new(&**replica.store(), alone, &base, side)
-            .with_open(&is_open)
+        let merged = Merger::new(&**replica.store(), changes, &survivor, side)
+            .with_open_files(&is_open)
             .run()
             .and_then(|report| {
                 let end = MergeEnd {
                     brick: side.brick.0,
                     epoch: Some(side.epoch),
-                    incarnation: life.0,
+                    incarnation: incarnation.0,
                 };
-                base.call(SplitWork::SplitMerge, OpKind::MergeEnd(end), &[])?;
+                survivor.call(SplitWork::SplitMerge, OpKind::MergeEnd(end), &[])?;
                 Ok(report)
             });
         session.close();
@@ -211,23 +224,23 @@ impl BrickHost {
     }
 
     /// Opens an ordinary client session to the first replica set of `volume`.
-    pub(super) fn session(&self, volume: &str) -> Result<Arc<Session>, String> {
-        self.session_of(volume, SetIndex::default())
+    pub(super) fn open_session(&self, volume: &str) -> Result<Arc<Session>, String> {
+        self.open_session_to_set(volume, SetIndex::default())
     }
 
-    fn session_of(&self, volume: &str, set: SetIndex) -> Result<Arc<Session>, String> {
+    fn open_session_to_set(&self, volume: &str, set: SetIndex) -> Result<Arc<Session>, String> {
         let local = self.registry.local();
         let own = Host {
             name: local.host.clone(),
             port: local.port as u16,
         };
         let view = ViewWatch::start(volume, vec![own]).map_err(|error| error.to_string())?;
-        view.first()?;
-        let mounted = Mounted {
+        view.wait_first()?;
+        let mounted = MountInfo {
             host: local.host,
             mount_point: "split-brain".to_owned(),
-            io_timeout: Some(PATIENCE),
-            held: Arc::default(),
+            io_timeout: Some(IO_TIMEOUT),
+            open_table: Arc::default(),
             latencies: Arc::default(),
         };
         Session::open(Arc::new(view), set, mounted)
@@ -235,8 +248,8 @@ impl BrickHost {
 
     /// Executes `volume heal V split-brain …`: resolves the conflict of the named file, or of all
     /// files if none is named, by the policy in `request`.
-    pub(super) fn decide(&self, request: &VolumeHealRequest) -> VolumeHealReply {
-        let done = match self.try_decide(request) {
+    pub(super) fn resolve_split_brain(&self, request: &VolumeHealRequest) -> VolumeHealReply {
+        let done = match self.try_resolve_split_brain(request) {
             Ok(message) => Done {
                 failed: false,
                 message,
@@ -252,27 +265,27 @@ impl BrickHost {
         }
     }
 
-    fn try_decide(&self, request: &VolumeHealRequest) -> Result<String, String> {
+    fn try_resolve_split_brain(&self, request: &VolumeHealRequest) -> Result<String, String> {
         let (file, brick) = (&request.argument, BrickId(request.brick_id));
         let choice = match request.action() {
-            HealAction::HealSplitLatestMtime => Choice::LatestMtime,
-            HealAction::HealSplitBiggerFile => Choice::BiggerFile,
-            _ => Choice::Brick(brick),
+            HealAction::HealSplitLatestMtime => ResolutionPolicy::LatestMtime,
+            HealAction::HealSplitBiggerFile => ResolutionPolicy::BiggerFile,
+            _ => ResolutionPolicy::Brick(brick),
         };
         let view = self.registry.view();
-        let copies = view.volumes.get(&request.volume);
-        let copies = copies.map(|volume| self.copies_of(volume));
-        let where_is = |gfid: Gfid| {
-            let mut copies = copies.iter().flatten();
-            copies.find_map(|copy| copy.store().paths_of(&[gfid]).remove(&gfid))
+        let replicas = view.volumes.get(&request.volume);
+        let replicas = replicas.map(|volume| self.local_replicas_of(volume));
+        let path_resolver = |gfid: Gfid| {
+            let mut replicas = replicas.iter().flatten();
+            replicas.find_map(|replica| replica.store().paths_of(&[gfid]).remove(&gfid))
         };
-        let session = self.session(&request.volume)?;
-        let base = SessionBase(Arc::clone(&session));
+        let session = self.open_session(&request.volume)?;
+        let survivor = RemoteSurvivor(Arc::clone(&session));
         let decided = if file.is_empty() {
-            resolve_all(&base, &where_is, brick)
+            resolve_all(&survivor, &path_resolver, brick)
                 .map(|healed| format!("Number of healed entries: {healed}"))
         } else {
-            resolve(&base, &where_is, file, choice).map(|()| format!("Healed {file}."))
+            resolve(&survivor, &path_resolver, file, choice).map(|()| format!("Healed {file}."))
         };
         session.close();
         decided.map_err(|error| match file.is_empty() {

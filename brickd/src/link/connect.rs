@@ -15,7 +15,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Address of a remote peer, and the local identity to present to it.
 #[derive(Clone, Debug)]
-pub struct Hail {
+pub struct ConnectTarget {
     /// Host name or IP address of the remote peer.
     pub host: String,
     /// TCP port of the remote peer.
@@ -26,7 +26,7 @@ pub struct Hail {
     pub from_process: Incarnation,
 }
 
-impl Hail {
+impl ConnectTarget {
     /// Builds a Hello with the local peer's identity for a connection with `role`. The caller fills
     /// in the role-specific fields.
     pub fn hello(&self, role: Role) -> Hello {
@@ -45,21 +45,24 @@ impl Hail {
 /// [`FrameError::Io`] with `ConnectionRefused` only if the host reports that nothing listens on the
 /// port. A refusal by the remote brickd is part of the reply, not an error. [`FrameError::Release`]
 /// if the two releases are incompatible.
-pub fn open(hail: &Hail, hello: &Hello) -> Result<(TcpStream, Hello), FrameError> {
+pub fn open(target: &ConnectTarget, hello: &Hello) -> Result<(TcpStream, Hello), FrameError> {
     let mut last = io::Error::new(
         io::ErrorKind::NotFound,
-        format!("host {} does not resolve to any address", hail.host),
+        format!("host {} does not resolve to any address", target.host),
     );
-    for address in resolve(&hail.host, hail.port)? {
+    for address in resolve(&target.host, target.port)? {
         match open_at(address, hello) {
-            Ok((connection, answer)) => {
+            Ok((connection, reply)) => {
                 let us = match hello.role() {
                     Role::Client => "the client",
                     _ => "this host",
                 };
-                wire::agree((us, &hello.speaks()), (&hail.host, &answer.speaks()))
-                    .map_err(FrameError::Release)?;
-                return Ok((connection, answer));
+                wire::negotiate(
+                    (us, &hello.version_support()),
+                    (&target.host, &reply.version_support()),
+                )
+                .map_err(FrameError::Release)?;
+                return Ok((connection, reply));
             }
             Err(FrameError::Io(error)) => last = error,
             Err(other) => return Err(other),
@@ -79,11 +82,11 @@ pub fn open_at(address: SocketAddr, hello: &Hello) -> Result<(TcpStream, Hello),
     connection.set_read_timeout(Some(CONNECT_TIMEOUT))?;
     connection.set_write_timeout(Some(CONNECT_TIMEOUT))?;
     frame::send(&mut connection, Kind::Hello, hello, &[])?;
-    let answer = frame::receive(&mut connection)?;
-    let answer = answer.decode()?;
+    let reply = frame::receive(&mut connection)?;
+    let reply = reply.decode()?;
     connection.set_read_timeout(None)?;
     connection.set_write_timeout(None)?;
-    Ok((connection, answer))
+    Ok((connection, reply))
 }
 
 fn resolve(host: &str, port: u32) -> io::Result<Vec<SocketAddr>> {
@@ -94,12 +97,12 @@ fn resolve(host: &str, port: u32) -> io::Result<Vec<SocketAddr>> {
 
 /// Stop flag with an interruptible sleep.
 #[derive(Default)]
-pub struct Stop {
+pub struct StopFlag {
     stopped: Mutex<bool>,
     woken: Condvar,
 }
 
-impl Stop {
+impl StopFlag {
     /// Sets the stop flag and wakes all sleeping threads.
     pub fn stop(&self) {
         *self.stopped.lock().unwrap_or_else(PoisonError::into_inner) = true;

@@ -10,51 +10,53 @@ use mortar_proto::frame::{self, Kind};
 use socket2::SockRef;
 use tracing::debug;
 
-use super::SILENCE_MS;
-use super::connect::{CONNECT_TIMEOUT, Hail, Stop, open};
+use super::UNREACHABLE_AFTER_MS;
+use super::connect::{CONNECT_TIMEOUT, ConnectTarget, StopFlag, open};
 
 /// Minimum delay before retrying a failed connect.
 const RETRY: Duration = Duration::from_millis(100);
 /// TCP user timeout: a link with data unacknowledged for this long is closed and reopened.
 /// Otherwise, with the kernel's retransmission backoff, a one-minute network outage would stall the
 /// link for another minute.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(SILENCE_MS);
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(UNREACHABLE_AFTER_MS);
 /// Interval at which an idle thread checks the stop flag.
-const IDLE: Duration = Duration::from_millis(500);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) fn start(hail: Hail, messages: Receiver<LinkMessage>, stop: Arc<Stop>) {
+pub(super) fn start(target: ConnectTarget, messages: Receiver<LinkMessage>, stop: Arc<StopFlag>) {
     std::thread::Builder::new()
-        .name(format!("link-{}", hail.host))
+        .name(format!("link-{}", target.host))
         .stack_size(256 << 10)
-        .spawn(move || run(&hail, &messages, &stop))
+        .spawn(move || run(&target, &messages, &stop))
         .map(drop)
-        .unwrap_or_else(|error| tracing::error!(%error, "cannot spawn the sender thread of a peer link"));
+        .unwrap_or_else(
+            |error| tracing::error!(%error, "cannot spawn the sender thread of a peer link"),
+        );
 }
 
-fn run(hail: &Hail, messages: &Receiver<LinkMessage>, stop: &Stop) {
+fn run(target: &ConnectTarget, messages: &Receiver<LinkMessage>, stop: &StopFlag) {
     let mut connection: Option<TcpStream> = None;
     let mut failed_at: Option<Instant> = None;
     while !stop.is_stopped() {
-        let message = match messages.recv_timeout(IDLE) {
+        let message = match messages.recv_timeout(STOP_POLL_INTERVAL) {
             Ok(message) => message,
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => return,
         };
         if connection.is_none() && failed_at.is_none_or(|at| at.elapsed() >= RETRY) {
-            connection = connect(hail);
+            connection = connect(target);
             failed_at = connection.is_none().then(Instant::now);
         }
         if let Some(open) = &mut connection
             && let Err(error) = frame::send(open, Kind::Link, &message, &[])
         {
-            debug!(host = hail.host, %error, "send on a peer link failed; dropping the connection");
+            debug!(host = target.host, %error, "send on a peer link failed; dropping the connection");
             connection = None;
         }
     }
 }
 
-fn connect(hail: &Hail) -> Option<TcpStream> {
-    match open(hail, &hail.hello(Role::Link)) {
+fn connect(target: &ConnectTarget) -> Option<TcpStream> {
+    match open(target, &target.hello(Role::Link)) {
         Ok((connection, answer)) if answer.refusal.is_empty() => {
             connection.set_write_timeout(Some(CONNECT_TIMEOUT)).ok()?;
             let socket = SockRef::from(&connection);
@@ -62,11 +64,14 @@ fn connect(hail: &Hail) -> Option<TcpStream> {
             Some(connection)
         }
         Ok((_, answer)) => {
-            debug!(host = hail.host, answer.refusal, "the peer refused the link connection");
+            debug!(
+                host = target.host,
+                answer.refusal, "the peer refused the link connection"
+            );
             None
         }
         Err(error) => {
-            debug!(host = hail.host, %error, "cannot open the link connection to a peer");
+            debug!(host = target.host, %error, "cannot open the link connection to a peer");
             None
         }
     }

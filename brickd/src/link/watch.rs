@@ -10,8 +10,8 @@ use mortar_proto::data::Role;
 use mortar_proto::frame::FrameError;
 use tracing::{debug, warn};
 
-use super::connect::{Hail, Stop, open};
-use super::{Events, HEARTBEAT_MS, SILENCE_MS};
+use super::connect::{ConnectTarget, StopFlag, open};
+use super::{Events, HEARTBEAT_MS, UNREACHABLE_AFTER_MS};
 
 /// Delay before reopening a watch connection.
 const RETRY: Duration = Duration::from_millis(100);
@@ -27,11 +27,16 @@ pub(super) fn serve(mut connection: TcpStream) -> Result<(), FrameError> {
     }
 }
 
-pub(super) fn start(id: PeerId, hail: Hail, events: Arc<dyn Events>, stop: Arc<Stop>) {
-    let name = format!("watch-{}", hail.host);
+pub(super) fn start(
+    id: PeerId,
+    target: ConnectTarget,
+    events: Arc<dyn Events>,
+    stop: Arc<StopFlag>,
+) {
+    let name = format!("watch-{}", target.host);
     let watcher = Watcher {
         id,
-        hail,
+        target,
         events,
         stop,
     };
@@ -40,18 +45,20 @@ pub(super) fn start(id: PeerId, hail: Hail, events: Arc<dyn Events>, stop: Arc<S
         .stack_size(256 << 10)
         .spawn(move || watcher.run())
         .map(drop)
-        .unwrap_or_else(|error| tracing::error!(%error, "cannot spawn the failure detector thread for a peer"));
+        .unwrap_or_else(
+            |error| tracing::error!(%error, "cannot spawn the failure detector thread for a peer"),
+        );
 }
 
 struct Watcher {
     id: PeerId,
-    hail: Hail,
+    target: ConnectTarget,
     events: Arc<dyn Events>,
-    stop: Arc<Stop>,
+    stop: Arc<StopFlag>,
 }
 
 /// Reason why a watch connection ended.
-enum Ended {
+enum WatchEnd {
     Fin,
     Broken,
     Silent,
@@ -60,8 +67,8 @@ enum Ended {
 impl Watcher {
     fn run(&self) {
         let mut known: Option<Incarnation> = None;
-        let mut said_unreachable = false;
-        let mut said_too_old = false;
+        let mut reported_unreachable = false;
+        let mut reported_incompatible = false;
         while !self.stop.is_stopped() {
             match self.open() {
                 Ok((connection, process)) => {
@@ -69,24 +76,26 @@ impl Watcher {
                         self.events.died(self.id, old, true);
                     }
                     known = Some(process);
-                    said_unreachable = false;
-                    said_too_old = false;
+                    reported_unreachable = false;
+                    reported_incompatible = false;
                     self.events.reachable(self.id, process);
-                    let ended = self.listen(connection);
-                    if matches!(ended, Ended::Fin) && self.refused() {
+                    let ended = self.receive_heartbeats(connection);
+                    if matches!(ended, WatchEnd::Fin) && self.is_connect_refused() {
                         self.events.died(self.id, process, false);
                         known = None;
-                        said_unreachable = true;
+                        reported_unreachable = true;
                     }
                 }
-                Err(FrameError::Release(sentence)) if !said_too_old => {
-                    said_too_old = true;
+                Err(FrameError::Release(sentence)) if !reported_incompatible => {
+                    reported_incompatible = true;
                     warn!("{sentence}");
                 }
-                Err(error) => debug!(host = self.hail.host, %error, "cannot open the failure detection (watch) connection to a peer"),
+                Err(error) => {
+                    debug!(host = self.target.host, %error, "cannot open the failure detection (watch) connection to a peer")
+                }
             }
-            if !said_unreachable {
-                said_unreachable = true;
+            if !reported_unreachable {
+                reported_unreachable = true;
                 self.events.unreachable(self.id);
             }
             if self.stop.sleep(RETRY) {
@@ -96,38 +105,38 @@ impl Watcher {
     }
 
     fn open(&self) -> Result<(TcpStream, Incarnation), FrameError> {
-        let (connection, answer) = open(&self.hail, &self.hail.hello(Role::Watch))?;
-        if !answer.refusal.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, answer.refusal).into());
+        let (connection, reply) = open(&self.target, &self.target.hello(Role::Watch))?;
+        if !reply.refusal.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reply.refusal).into());
         }
-        Ok((connection, Incarnation(answer.from_incarnation)))
+        Ok((connection, Incarnation(reply.from_incarnation)))
     }
 
-    fn listen(&self, mut connection: TcpStream) -> Ended {
+    fn receive_heartbeats(&self, mut connection: TcpStream) -> WatchEnd {
         let mut beats = [0; 64];
-        let mut heard_at = Instant::now();
+        let mut last_heartbeat = Instant::now();
         let poll = Duration::from_millis(HEARTBEAT_MS);
         if connection.set_read_timeout(Some(poll)).is_err() {
-            return Ended::Broken;
+            return WatchEnd::Broken;
         }
         while !self.stop.is_stopped() {
             match connection.read(&mut beats) {
-                Ok(0) => return Ended::Fin,
-                Ok(_) => heard_at = Instant::now(),
+                Ok(0) => return WatchEnd::Fin,
+                Ok(_) => last_heartbeat = Instant::now(),
                 Err(error) if is_timeout(&error) => {
-                    if heard_at.elapsed() > Duration::from_millis(SILENCE_MS) {
-                        return Ended::Silent;
+                    if last_heartbeat.elapsed() > Duration::from_millis(UNREACHABLE_AFTER_MS) {
+                        return WatchEnd::Silent;
                     }
                 }
-                Err(_) => return Ended::Broken,
+                Err(_) => return WatchEnd::Broken,
             }
         }
-        Ended::Broken
+        WatchEnd::Broken
     }
 
     /// Reconnects to the peer after a FIN and returns whether the connect is refused, which proves
     /// that its brickd has died.
-    fn refused(&self) -> bool {
+    fn is_connect_refused(&self) -> bool {
         for _ in 0..PROOF_TRIES {
             match self.open() {
                 Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {

@@ -6,10 +6,10 @@ use std::str::FromStr;
 
 use mortar_proto::registry::Volume;
 
-use super::{AUTH_ALLOW, AUTH_REJECT, InvalidOption, OF_ACCESS, Spec};
+use super::{ACCESS_KEYS, AUTH_ALLOW, AUTH_REJECT, InvalidOption, Spec};
 
 /// A description of the host list syntax, for help and error messages.
-pub const WORDS: &str = "*, none, or a comma-separated list of addresses (10.0.0.7), networks (10.0.0.0/24, \
+pub const SYNTAX: &str = "*, none, or a comma-separated list of addresses (10.0.0.7), networks (10.0.0.0/24, \
      10.0.0.*) and host names";
 /// Maximum number of entries in a list.
 const ENTRIES_MAX: usize = 1000;
@@ -31,7 +31,7 @@ enum Entry {
         prefix_bits: u32,
     },
     /// A wildcard pattern: the text before the `*`, including the final dot or colon.
-    Beginning(String),
+    Prefix(String),
     Name(String),
 }
 
@@ -46,13 +46,13 @@ impl HostList {
     ///
     /// # Errors
     /// Fails with a message that names the invalid entry.
-    pub fn typed(text: &str) -> Result<Self, InvalidOption> {
+    pub fn parse_strict(text: &str) -> Result<Self, InvalidOption> {
         let list: HostList = text.parse()?;
-        let never_matches = list.patterns_without_match().next().map(str::to_owned);
+        let never_matches = list.unmatchable_patterns().next().map(str::to_owned);
         match never_matches {
             None => Ok(list),
-            Some(beginning) => Err(InvalidOption(format!(
-                "'{beginning}*' cannot match any address: use CIDR notation, such as 10.0.0.0/24 \
+            Some(text_prefix) => Err(InvalidOption(format!(
+                "'{text_prefix}*' cannot match any address: use CIDR notation, such as 10.0.0.0/24 \
                  or fd00::/64"
             ))),
         }
@@ -60,18 +60,18 @@ impl HostList {
 
     /// Returns the wildcard prefixes in the list (without the `*`) that no IP address in canonical
     /// text form can start with.
-    pub fn patterns_without_match(&self) -> impl Iterator<Item = &str> {
-        let can_match = |beginning: &str| {
+    pub fn unmatchable_patterns(&self) -> impl Iterator<Item = &str> {
+        let can_match = |text_prefix: &str| {
             let endings = ["1", "1.1", "1.1.1", ":1", "1::1"].into_iter();
-            let mut texts = endings.map(|ending| format!("{beginning}{ending}"));
+            let mut texts = endings.map(|ending| format!("{text_prefix}{ending}"));
             texts.any(|text| {
                 let address = text.parse::<IpAddr>();
                 address.is_ok_and(|address| address.to_canonical().to_string() == text)
             })
         };
         self.0.iter().filter_map(move |entry| match entry {
-            Entry::Beginning(beginning) if !can_match(beginning) => Some(beginning.as_str()),
-            Entry::All | Entry::Network { .. } | Entry::Beginning(_) | Entry::Name(_) => None,
+            Entry::Prefix(text_prefix) if !can_match(text_prefix) => Some(text_prefix.as_str()),
+            Entry::All | Entry::Network { .. } | Entry::Prefix(_) | Entry::Name(_) => None,
         })
     }
 
@@ -79,7 +79,7 @@ impl HostList {
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(|entry| match entry {
             Entry::Name(name) => Some(name.as_str()),
-            Entry::All | Entry::Network { .. } | Entry::Beginning(_) => None,
+            Entry::All | Entry::Network { .. } | Entry::Prefix(_) => None,
         })
     }
 
@@ -92,7 +92,7 @@ impl HostList {
                 address: network,
                 prefix_bits,
             } => same_network(*network, address, *prefix_bits),
-            Entry::Beginning(beginning) => address.to_string().starts_with(beginning),
+            Entry::Prefix(text_prefix) => address.to_string().starts_with(text_prefix),
             Entry::Name(name) => resolve(name).contains(&address),
         })
     }
@@ -113,9 +113,9 @@ impl FromStr for HostList {
             )));
         }
         let entries = entries.into_iter().map(|entry| {
-            Entry::read(entry.trim()).ok_or_else(|| {
+            Entry::parse(entry.trim()).ok_or_else(|| {
                 InvalidOption(format!(
-                    "'{}' is not a valid host: expected {WORDS}",
+                    "'{}' is not a valid host: expected {SYNTAX}",
                     entry.escape_debug()
                 ))
             })
@@ -125,14 +125,14 @@ impl FromStr for HostList {
 }
 
 impl Entry {
-    fn read(text: &str) -> Option<Entry> {
+    fn parse(text: &str) -> Option<Entry> {
         if text == "*" || text.eq_ignore_ascii_case("all") {
             return Some(Entry::All);
         }
-        if let Some(beginning) = text.strip_suffix('*') {
+        if let Some(text_prefix) = text.strip_suffix('*') {
             let is_part = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
-            let is_whole = beginning.ends_with(['.', ':']) && beginning.chars().all(is_part);
-            return is_whole.then(|| Entry::Beginning(beginning.to_ascii_lowercase()));
+            let is_whole = text_prefix.ends_with(['.', ':']) && text_prefix.chars().all(is_part);
+            return is_whole.then(|| Entry::Prefix(text_prefix.to_ascii_lowercase()));
         }
         let (address, prefix) = match text.split_once('/') {
             Some((address, prefix)) => (address, Some(prefix)),
@@ -177,7 +177,7 @@ impl fmt::Display for HostList {
                 (IpAddr::V4(_), 32) | (IpAddr::V6(_), 128) => address.to_string(),
                 (address, bits) => format!("{address}/{bits}"),
             },
-            Entry::Beginning(beginning) => format!("{beginning}*"),
+            Entry::Prefix(text_prefix) => format!("{text_prefix}*"),
             Entry::Name(name) => name.clone(),
         });
         match self.0.is_empty() {
@@ -192,24 +192,24 @@ fn same_network(one: IpAddr, other: IpAddr, prefix_bits: u32) -> bool {
         IpAddr::V4(address) => u128::from(u32::from(address)) << 96,
         IpAddr::V6(address) => u128::from(address),
     };
-    let unlike = bits(one) ^ bits(other);
-    one.is_ipv4() == other.is_ipv4() && unlike.leading_zeros() >= prefix_bits
+    let differing_bits = bits(one) ^ bits(other);
+    one.is_ipv4() == other.is_ipv4() && differing_bits.leading_zeros() >= prefix_bits
 }
 
 /// The access lists that control which hosts may mount a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Clients {
+pub struct MountAccess {
     /// `auth.allow`.
     pub allow: HostList,
     /// `auth.reject`.
     pub reject: HostList,
 }
 
-impl Clients {
+impl MountAccess {
     /// Returns the `auth.allow` and `auth.reject` lists of `volume`, or `None` if neither is set
     /// and all hosts may mount it.
     pub fn of(volume: &Volume) -> Option<Self> {
-        if !OF_ACCESS
+        if !ACCESS_KEYS
             .iter()
             .any(|key| volume.options.contains_key(*key))
         {
@@ -223,7 +223,7 @@ impl Clients {
                 .map_or(spec.default, String::as_str);
             text.parse().unwrap_or(unreadable)
         };
-        Some(Clients {
+        Some(MountAccess {
             allow: list(&AUTH_ALLOW, HostList::default()),
             reject: list(&AUTH_REJECT, HostList::all()),
         })
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_known_by_address_network_and_name() {
+    fn hosts_match_by_address_network_and_name() {
         for (list, inside, outside) in [
             ("10.0.0.7", "10.0.0.7", "10.0.0.70"),
             ("10.0.0.0/24, 192.168.1.9", "10.0.0.255", "10.0.1.0"),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_host_is_refused() {
+    fn invalid_entries_are_rejected() {
         for bad in [
             "",
             ",",
@@ -278,8 +278,8 @@ mod tests {
             "x/24",
             "10.0.0.256",
         ] {
-            let said = bad.parse::<HostList>().unwrap_err().0;
-            assert!(said.contains("is not a valid host"), "{bad}: {said}");
+            let message = bad.parse::<HostList>().unwrap_err().0;
+            assert!(message.contains("is not a valid host"), "{bad}: {message}");
         }
     }
 
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_matches_the_hosts_that_it_means() {
+    fn entries_are_normalized_and_unmatchable_patterns_rejected() {
         for (text, address) in [
             ("all", "10.0.0.7"),
             ("::ffff:10.0.0.7", "10.0.0.7"),
@@ -304,12 +304,12 @@ mod tests {
             ("FD00:*", "fd00::7"),
             ("10.*", "10.0.0.7"),
         ] {
-            let list = HostList::typed(text).unwrap();
+            let list = HostList::parse_strict(text).unwrap();
             let matches = list.contains(address.parse().unwrap(), &|_| Vec::new());
             assert!(matches, "{text}");
         }
         for text in ["10.0.0.7.*", "010.*", "300.*", "fd00:0001:*", "::ffff:10.*"] {
-            assert!(HostList::typed(text).is_err(), "{text}");
+            assert!(HostList::parse_strict(text).is_err(), "{text}");
             assert!(text.parse::<HostList>().is_ok(), "{text} may be stored");
         }
     }

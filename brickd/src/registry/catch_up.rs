@@ -15,7 +15,7 @@ use super::transport::MESSAGE_BYTES_MAX;
 use super::{Inner, Registry};
 
 /// Minimum interval between fetches, and the timeout of each.
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time of the last fetch, and the newest view received from another peer.
 #[derive(Default)]
@@ -27,14 +27,14 @@ impl Registry {
     pub fn newer_view(&self) -> Option<Arc<View>> {
         let own = self.view();
         let catch_up = self.inner.catch_up.0.lock();
-        let (asked, newest) = &mut *catch_up.unwrap_or_else(PoisonError::into_inner);
-        if asked.is_none_or(|asked| asked.elapsed() >= ASK_EVERY) {
-            *asked = Some(Instant::now());
+        let (fetched_at, newest) = &mut *catch_up.unwrap_or_else(PoisonError::into_inner);
+        if fetched_at.is_none_or(|fetched_at| fetched_at.elapsed() >= FETCH_INTERVAL) {
+            *fetched_at = Some(Instant::now());
             let handle = self.handle().ok()?;
             for peer in own.peers.values() {
                 let (inner, peer) = (Arc::clone(&self.inner), peer.clone());
                 handle.spawn(async move {
-                    tokio::time::timeout(ASK_EVERY, inner.fetch_view(&peer)).await
+                    tokio::time::timeout(FETCH_INTERVAL, inner.fetch_view(&peer)).await
                 });
             }
         }
@@ -48,7 +48,7 @@ impl Inner {
         let mut client = PoolClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let views = client.watch_view(WatchViewRequest::default()).await.ok()?;
         let view = views.into_inner().message().await.ok()??;
-        let own = self.life().applied.view();
+        let own = self.instance().applied.view();
         let catch_up = self.catch_up.0.lock();
         let (_, newest) = &mut *catch_up.unwrap_or_else(PoisonError::into_inner);
         let known = newest.as_deref().filter(|known| is_later(known, &own));

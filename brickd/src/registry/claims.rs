@@ -14,7 +14,7 @@
 //! therefore confirms renewals from its local state, so a service survives the loss of the other
 //! host. No lock changes hands until both are up.
 
-mod heard;
+mod renewals;
 mod serve;
 
 use std::sync::{Arc, Weak};
@@ -28,57 +28,61 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Inner;
 use super::error::RegistryError;
-use super::newer::Standing;
+use super::generations::GenerationStatus;
 use super::node::Node;
-use super::propose::{LOOK_MS, forwarded, leads};
+use super::propose::{LEADER_POLL_MS, confirm_leadership, forwarded_request};
 use super::types::Change;
-pub use heard::Heard;
+pub use renewals::RenewalTracker;
 pub use serve::ClaimsService;
 
 /// Interval at which the leader checks for expired claims, in milliseconds.
-const OVERDUE_LOOK_MS: u64 = 250;
+const EXPIRY_CHECK_MS: u64 = 250;
 /// Timeout for confirming leadership or committing an expiry, in milliseconds.
 const END_MS: u64 = 500;
 /// Timeout for a leader to accept a renewal, in milliseconds. The holder then tries another peer.
 pub(super) const RENEW_MS: u64 = 500;
 /// Extra grace period after the two voters of a pool reconnect, in milliseconds. Longer than a
 /// renewal takes.
-const REUNION_MS: u64 = 5000;
+const RECONNECT_GRACE_MS: u64 = 5000;
 
 /// Returns whether `command` is a claim expiry that a leader decided in a term other than `term`,
 /// and so must be ignored.
-pub fn is_late(command: &Command, term: u64) -> bool {
+pub fn is_stale_expiry(command: &Command, term: u64) -> bool {
     matches!(&command.what, Some(What::EndClaim(end)) if end.term != 0 && end.term != term)
 }
 
 /// Periodically ends expired claims while this peer is the leader. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
     loop {
-        tokio::time::sleep(Duration::from_millis(OVERDUE_LOOK_MS)).await;
+        tokio::time::sleep(Duration::from_millis(EXPIRY_CHECK_MS)).await;
         let Some(inner) = inner.upgrade() else { return };
         if *inner.stopping.borrow() {
             return;
         }
         if let Some(node) = inner.node() {
-            inner.end_overdue(&node).await;
+            inner.expire_claims(&node).await;
         }
     }
 }
 
 impl Inner {
-    async fn end_overdue(&self, node: &Node) {
-        let claims = self.life().applied.state().view.claims.clone();
+    async fn expire_claims(&self, node: &Node) {
+        let claims = self.instance().applied.state().view.claims.clone();
         let until = || Instant::now() + Duration::from_millis(END_MS);
         let is_leader = node.metrics().current_leader == Some(node.pool.peer);
-        if claims.is_empty() || !is_leader || !leads(node, until()).await {
-            node.heard().forget();
+        if claims.is_empty() || !is_leader || !confirm_leadership(node, until()).await {
+            node.renewals().clear_renewals();
             return;
         }
         let term = node.metrics().current_term;
-        let more_ms = if node.voters() == 2 { REUNION_MS } else { 0 };
-        let more = Duration::from_millis(more_ms);
+        let grace_ms = if node.voters() == 2 {
+            RECONNECT_GRACE_MS
+        } else {
+            0
+        };
+        let grace = Duration::from_millis(grace_ms);
         let now = std::time::Instant::now();
-        let overdue = node.heard().overdue(term, &claims, now, more);
+        let overdue = node.renewals().expire(term, &claims, now, grace);
         for id in overdue {
             let change = Change {
                 id: random_id(),
@@ -86,7 +90,7 @@ impl Inner {
                     what: Some(What::EndClaim(EndClaim { id, term })),
                 },
             };
-            let ended = self.lead(node, &change, until()).await;
+            let ended = self.commit_as_leader(node, &change, until()).await;
             if let Some(claim) = claims.iter().find(|claim| claim.id == id) {
                 tracing::info!(
                     name = claim.name,
@@ -106,9 +110,9 @@ impl Inner {
             if let Some(reply) = self.try_to_renew(id, deadline).await? {
                 return Ok(reply);
             }
-            let next = Instant::now() + Duration::from_millis(LOOK_MS);
+            let next = Instant::now() + Duration::from_millis(LEADER_POLL_MS);
             if next >= deadline {
-                return self.confirm_alone(id).await;
+                return self.confirm_without_quorum(id).await;
             }
             sleep_until(next).await;
         }
@@ -128,39 +132,42 @@ impl Inner {
             return Ok(None);
         };
         if leader == node.pool.peer {
-            return Ok(self.lead_renewal(&node, id, until).await);
+            return Ok(self.renew_as_leader(&node, id, until).await);
         }
         let channel = self.peer(leader).map(|it| self.connections.channel(&it));
         let Some(Ok(channel)) = channel else {
             return Ok(None);
         };
-        let request = forwarded(ClaimId { id }, &node, id);
+        let request = forwarded_request(ClaimId { id }, &node, id);
         let answer = timeout_at(until, ClaimsClient::new(channel).renew(request)).await;
         Ok(answer.ok().and_then(Result::ok).map(|it| it.into_inner()))
     }
 
     /// Handles a renewal of claim `id` as the leader. Returns `None` if this peer's leadership is
     /// not confirmed by `until`.
-    async fn lead_renewal(&self, node: &Node, id: u64, until: Instant) -> Option<ClaimReply> {
-        if !node.is_founded() || !leads(node, until).await {
+    async fn renew_as_leader(&self, node: &Node, id: u64, until: Instant) -> Option<ClaimReply> {
+        if !node.is_bootstrapped() || !confirm_leadership(node, until).await {
             return None;
         }
         let term = node.metrics().current_term;
-        let is_there = self.has_claim(id);
-        let held = is_there && node.heard().renew(term, id, std::time::Instant::now());
+        let exists = self.has_claim(id);
+        let held = exists && node.renewals().renew(term, id, std::time::Instant::now());
         Some(reply(held))
     }
 
     /// Confirms claim `id` from the local log when the other of two voters is unreachable, since
     /// the claim cannot be ended without this peer. Returns an error in any other case.
-    async fn confirm_alone(self: &Arc<Self>, id: u64) -> Result<ClaimReply, RegistryError> {
+    async fn confirm_without_quorum(
+        self: &Arc<Self>,
+        id: u64,
+    ) -> Result<ClaimReply, RegistryError> {
         let (reachable, voters) = self.count_voters().await;
-        let standing = self.node().map(|node| node.standing.get());
-        if let Some(Standing::LeftBehind(newer)) = standing {
+        let standing = self.node().map(|node| node.generation_tracker.get());
+        if let Some(GenerationStatus::Superseded(newer)) = standing {
             return Err(RegistryError::Refused(newer.advice(&self.local().host)));
         }
         let newest = self.node().map(|node| {
-            let state = node.newest_state(&self.life().applied);
+            let state = node.state_with_uncommitted(&self.instance().applied);
             state.view.claims.iter().any(|claim| claim.id == id)
         });
         match (reachable, voters, newest) {
@@ -177,7 +184,7 @@ impl Inner {
     }
 
     fn has_claim(&self, id: u64) -> bool {
-        let life = self.life();
+        let life = self.instance();
         let state = life.applied.state();
         state.view.claims.iter().any(|claim| claim.id == id)
     }

@@ -31,11 +31,11 @@ const PING_TIMEOUT_MS: u64 = 2000;
 #[derive(Clone)]
 pub struct Connections {
     runtime: Handle,
-    channels: Arc<Mutex<VecDeque<Kept>>>,
+    channels: Arc<Mutex<VecDeque<CachedChannel>>>,
     age_max: Option<Duration>,
 }
 
-struct Kept {
+struct CachedChannel {
     address: String,
     channel: Channel,
     since: Instant,
@@ -53,7 +53,7 @@ impl Connections {
 
     /// Creates an empty cache whose channels never expire by age, so that Raft heartbeats do not
     /// wait for needless reconnects.
-    pub fn for_ever(runtime: Handle) -> Self {
+    pub fn without_expiry(runtime: Handle) -> Self {
         Connections {
             age_max: None,
             ..Self::new(runtime)
@@ -64,7 +64,7 @@ impl Connections {
     ///
     /// # Errors
     /// A message if the peer's host and port are not a valid address.
-    pub fn open_new(&self, peer: &Peer) -> Result<Channel, String> {
+    pub fn open_uncached(&self, peer: &Peer) -> Result<Channel, String> {
         self.open(&address(peer))
     }
 
@@ -76,19 +76,19 @@ impl Connections {
             .http2_keep_alive_interval(Duration::from_millis(PING_EVERY_MS))
             .keep_alive_timeout(Duration::from_millis(PING_TIMEOUT_MS))
             .keep_alive_while_idle(true);
-        let _on_the_registrys_threads = self.runtime.enter();
+        let _runtime_guard = self.runtime.enter();
         Ok(endpoint.connect_lazy())
     }
 
     /// Reports that an unexpected peer replied at `address`. Drops the cached channel, unless it is
     /// very recent, so that the host name is resolved again.
-    pub fn is_wrong(&self, address: &str) {
+    pub fn report_wrong_peer(&self, address: &str) {
         let limit = Duration::from_millis(WRONG_AGE_MAX_MS);
         self.lock()
-            .retain(|kept| kept.address != address || kept.since.elapsed() < limit);
+            .retain(|cached| cached.address != address || cached.since.elapsed() < limit);
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Kept>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<CachedChannel>> {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -115,7 +115,7 @@ impl Connections {
     /// A message if the address is invalid.
     pub fn to_address(&self, address: &str) -> Result<Channel, String> {
         let mut channels = self.lock();
-        if let Some(at) = channels.iter().position(|kept| kept.address == address)
+        if let Some(at) = channels.iter().position(|cached| cached.address == address)
             && let Some(found) = channels.remove(at)
             && self.age_max.is_none_or(|most| found.since.elapsed() < most)
         {
@@ -127,7 +127,7 @@ impl Connections {
         if channels.len() >= CHANNELS_MAX {
             channels.pop_front();
         }
-        channels.push_back(Kept {
+        channels.push_back(CachedChannel {
             address: address.to_owned(),
             channel: channel.clone(),
             since: Instant::now(),

@@ -16,8 +16,8 @@ use std::time::Duration;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableError};
 use tokio::sync::oneshot;
 
-use super::newer::Newer;
-use super::recall::Position;
+use super::generations::NewerGeneration;
+use super::rollback_detection::Position;
 use super::types::{Entry, IoFlushed, LogId, PoolMeta, SnapshotMeta, Vote};
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -30,9 +30,9 @@ const BATCH_MAX: usize = 512;
 /// How long a lazy write may stay in memory, in milliseconds.
 const LAZY_MS: u64 = 50;
 /// Disk space preallocated at startup. Compaction keeps the file far smaller.
-const ROOM_BYTES: u64 = 32 << 20;
+const PREALLOCATED_BYTES: u64 = 32 << 20;
 /// Number of preallocation attempts.
-const KEEP_TRIES: u32 = 3;
+const PREALLOCATE_ATTEMPTS: u32 = 3;
 /// Size of redb's page cache. Small, because the file is only read at startup.
 const CACHE_BYTES: usize = 1 << 20;
 
@@ -81,7 +81,7 @@ impl Key {
 }
 
 /// How the completion of a write is reported.
-pub enum Then {
+pub enum Completion {
     /// Not reported. The write is flushed with the next one, or after a short delay.
     Lazy,
     /// Through Raft's flush callback for log entries.
@@ -90,25 +90,25 @@ pub enum Then {
     Done(oneshot::Sender<io::Result<()>>),
 }
 
-impl Then {
-    fn tell(self, result: &io::Result<()>) {
+impl Completion {
+    fn complete(self, result: &io::Result<()>) {
         let result = || match result {
             Ok(()) => Ok(()),
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
         };
         match self {
-            Then::Lazy => {}
-            Then::Flushed(flushed) => flushed.io_completed(result()),
+            Completion::Lazy => {}
+            Completion::Flushed(flushed) => flushed.io_completed(result()),
             // The caller may have been cancelled.
-            Then::Done(done) => drop(done.send(result())),
+            Completion::Done(done) => drop(done.send(result())),
         }
     }
 }
 
 struct Write {
-    life: u64,
+    instance: u64,
     puts: Vec<Put>,
-    then: Then,
+    then: Completion,
 }
 
 /// The database contents loaded at startup.
@@ -122,7 +122,7 @@ pub struct Stored {
     pub snapshot: Option<(SnapshotMeta, Vec<u8>)>,
     pub seen: BTreeMap<u64, Position>,
     pub levels: BTreeMap<u64, u32>,
-    pub left_behind: Option<Newer>,
+    pub left_behind: Option<NewerGeneration>,
 }
 
 /// Handle to the writer thread.
@@ -133,13 +133,13 @@ pub struct Stored {
 #[derive(Clone)]
 pub struct Disk {
     shared: Arc<Shared>,
-    life: u64,
+    instance: u64,
 }
 
 struct Shared {
     queue: Mutex<Option<SyncSender<Write>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
-    life: Arc<AtomicU64>,
+    instance: Arc<AtomicU64>,
 }
 
 impl Disk {
@@ -151,24 +151,24 @@ impl Disk {
             .set_cache_size(CACHE_BYTES)
             .create_file(file.map_err(|error| error.to_string())?)
             .map_err(|error| error.to_string())?;
-        keep_room(path);
+        preallocate(path);
         let stored = read(&database)?;
         let (queue, writes) = sync_channel(QUEUE_MAX);
-        let life = Arc::new(AtomicU64::new(1));
-        let current = Arc::clone(&life);
+        let instance = Arc::new(AtomicU64::new(1));
+        let current = Arc::clone(&instance);
         let thread = std::thread::Builder::new()
             .name("registry-disk".to_owned())
-            .spawn(move || write_all(database, writes, &current))
+            .spawn(move || run_writer(database, writes, &current))
             .map_err(|error| error.to_string())?;
         let shared = Shared {
             queue: Mutex::new(Some(queue)),
             thread: Mutex::new(Some(thread)),
-            life,
+            instance,
         };
         Ok((
             Disk {
                 shared: Arc::new(shared),
-                life: 1,
+                instance: 1,
             },
             stored,
         ))
@@ -176,10 +176,10 @@ impl Disk {
 
     /// Queues `puts` for the writer thread. `then` is notified when they are durable or have
     /// failed.
-    pub fn write(&self, puts: Vec<Put>, then: Then) {
+    pub fn write(&self, puts: Vec<Put>, then: Completion) {
         let queue = lock(&self.shared.queue).clone();
         let write = Write {
-            life: self.life,
+            instance: self.instance,
             puts,
             then,
         };
@@ -190,25 +190,26 @@ impl Disk {
         if let Some(write) = left {
             write
                 .then
-                .tell(&Err(io::Error::other("the registry database is closed")));
+                .complete(&Err(io::Error::other("the registry database is closed")));
         }
     }
 
     /// Writes `puts` and waits until they are durable.
     pub async fn write_durable(&self, puts: Vec<Put>) -> io::Result<()> {
-        let (done, told) = oneshot::channel();
-        self.write(puts, Then::Done(done));
-        told.await
+        let (done, completion) = oneshot::channel();
+        self.write(puts, Completion::Done(done));
+        completion
+            .await
             .unwrap_or_else(|_| Err(io::Error::other("the registry database is closed")))
     }
 
     /// Wipes the database, stores `pool` if given, and returns a handle for the next Raft instance.
     /// Writes through earlier handles fail from then on.
-    pub async fn begin_life(&self, pool: Option<&PoolMeta>) -> io::Result<Self> {
-        let life = self.shared.life.fetch_add(1, Ordering::SeqCst) + 1;
+    pub async fn reset(&self, pool: Option<&PoolMeta>) -> io::Result<Self> {
+        let instance = self.shared.instance.fetch_add(1, Ordering::SeqCst) + 1;
         let disk = Disk {
             shared: Arc::clone(&self.shared),
-            life,
+            instance,
         };
         let mut puts = vec![Put::Clear];
         if let Some(pool) = pool {
@@ -233,23 +234,23 @@ impl Disk {
 ///
 /// The previous process released the space on exit, but a full file system can reuse it only after
 /// a sync. Hence the `syncfs` and retry on `ENOSPC`.
-fn keep_room(path: &Path) {
+fn preallocate(path: &Path) {
     let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
-    let kept = std::fs::OpenOptions::new()
+    let allocated = std::fs::OpenOptions::new()
         .write(true)
         .open(path)
         .and_then(|file| {
-            let mut kept = rustix::fs::fallocate(&file, flags, 0, ROOM_BYTES);
-            for _ in 1..KEEP_TRIES {
-                if kept != Err(rustix::io::Errno::NOSPC) {
+            let mut allocated = rustix::fs::fallocate(&file, flags, 0, PREALLOCATED_BYTES);
+            for _ in 1..PREALLOCATE_ATTEMPTS {
+                if allocated != Err(rustix::io::Errno::NOSPC) {
                     break;
                 }
                 rustix::fs::syncfs(&file)?;
-                kept = rustix::fs::fallocate(&file, flags, 0, ROOM_BYTES);
+                allocated = rustix::fs::fallocate(&file, flags, 0, PREALLOCATED_BYTES);
             }
-            Ok(kept?)
+            Ok(allocated?)
         });
-    if let Err(error) = kept {
+    if let Err(error) = allocated {
         tracing::info!("cannot preallocate space for the registry database: {error}");
     }
 }
@@ -269,13 +270,13 @@ pub fn from_json<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> io::Result<T> 
 }
 
 fn read(database: &Database) -> Result<Stored, String> {
-    let words = |error: &dyn std::fmt::Display| error.to_string();
-    let transaction = database.begin_read().map_err(|error| words(&error))?;
+    let describe = |error: &dyn std::fmt::Display| error.to_string();
+    let transaction = database.begin_read().map_err(|error| describe(&error))?;
     let mut stored = Stored::default();
     let meta = match transaction.open_table(META) {
         Ok(meta) => meta,
         Err(TableError::TableDoesNotExist(_)) => return Ok(stored),
-        Err(error) => return Err(words(&error)),
+        Err(error) => return Err(describe(&error)),
     };
     fn get<T: serde::de::DeserializeOwned>(
         meta: &impl ReadableTable<&'static str, &'static [u8]>,
@@ -297,7 +298,7 @@ fn read(database: &Database) -> Result<Stored, String> {
     if let Some(of) = get(&meta, Key::SnapshotMeta)? {
         let bytes = meta
             .get(Key::Snapshot.name())
-            .map_err(|error| words(&error))?;
+            .map_err(|error| describe(&error))?;
         let bytes = bytes
             .ok_or("snapshot metadata exists but the snapshot is missing")?
             .value()
@@ -307,10 +308,10 @@ fn read(database: &Database) -> Result<Stored, String> {
     let log = match transaction.open_table(LOG) {
         Ok(log) => log,
         Err(TableError::TableDoesNotExist(_)) => return Ok(stored),
-        Err(error) => return Err(words(&error)),
+        Err(error) => return Err(describe(&error)),
     };
-    for row in log.iter().map_err(|error| words(&error))? {
-        let (index, bytes) = row.map_err(|error| words(&error))?;
+    for row in log.iter().map_err(|error| describe(&error))? {
+        let (index, bytes) = row.map_err(|error| describe(&error))?;
         let entry = from_json(bytes.value())
             .map_err(|error| format!("log entry {} is corrupt: {error}", index.value()))?;
         stored.entries.insert(index.value(), entry);
@@ -320,7 +321,7 @@ fn read(database: &Database) -> Result<Stored, String> {
 
 /// Runs the writer thread: commits queued writes in batches, one transaction each, and reports the
 /// results. Rejects writes whose instance number is not the current one.
-fn write_all(database: Database, writes: Receiver<Write>, life: &AtomicU64) {
+fn run_writer(database: Database, writes: Receiver<Write>, instance: &AtomicU64) {
     // After a failed write the file lags behind Raft's state, so all later writes must fail too.
     let mut failed: Option<io::Error> = None;
     let mut lazy: Vec<Write> = Vec::new();
@@ -338,16 +339,19 @@ fn write_all(database: Database, writes: Receiver<Write>, life: &AtomicU64) {
         {
             lazy.push(write);
         }
-        let urgent = lazy.iter().any(|write| !matches!(write.then, Then::Lazy));
+        let urgent = lazy
+            .iter()
+            .any(|write| !matches!(write.then, Completion::Lazy));
         if urgent || waited_out || lazy.len() >= BATCH_MAX {
             let batch = std::mem::take(&mut lazy);
-            let current = life.load(Ordering::SeqCst);
-            let (batch, stale): (Vec<_>, Vec<_>) =
-                batch.into_iter().partition(|write| write.life == current);
+            let current = instance.load(Ordering::SeqCst);
+            let (batch, stale): (Vec<_>, Vec<_>) = batch
+                .into_iter()
+                .partition(|write| write.instance == current);
             for write in stale {
                 write
                     .then
-                    .tell(&Err(io::Error::other("this peer has left that pool")));
+                    .complete(&Err(io::Error::other("this peer has left that pool")));
             }
             let result = match &failed {
                 None => commit(&database, &batch),
@@ -358,7 +362,7 @@ fn write_all(database: Database, writes: Receiver<Write>, life: &AtomicU64) {
                 failed = Some(io::Error::new(error.kind(), error.to_string()));
             }
             for write in batch {
-                write.then.tell(&result);
+                write.then.complete(&result);
             }
         }
         if !open {

@@ -34,7 +34,7 @@ pub enum RegistryError {
     },
     /// The caller cancelled the proposal before it reached a leader. Nothing was changed.
     #[error("the registry change was cancelled")]
-    NotWanted,
+    Cancelled,
     /// The request was rejected; the message gives the reason and the remedy. Nothing was changed.
     #[error("{0}")]
     Refused(String),

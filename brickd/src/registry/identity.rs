@@ -27,11 +27,12 @@ pub struct Identity {
 
 impl Identity {
     /// Loads the identity from `data_dir`, or creates and persists one if the file is missing.
-    pub fn load_or_make(data_dir: &Path) -> Result<Self, RegistryError> {
+    pub fn load_or_create(data_dir: &Path) -> Result<Self, RegistryError> {
         let path = data_dir.join(FILE);
         match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes)
-                .map_err(|error| RegistryError::storage(&path, format!("cannot parse the peer identity: {error}"))),
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
+                RegistryError::storage(&path, format!("cannot parse the peer identity: {error}"))
+            }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Self::renew(data_dir),
             Err(error) => Err(RegistryError::storage(&path, error)),
         }
@@ -77,19 +78,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_lives_as_long_as_its_folder() {
+    fn an_identity_persists_until_its_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Identity::load_or_make(dir.path()).unwrap();
-        assert_eq!(Identity::load_or_make(dir.path()).unwrap(), first);
+        let first = Identity::load_or_create(dir.path()).unwrap();
+        assert_eq!(Identity::load_or_create(dir.path()).unwrap(), first);
         fs::remove_file(dir.path().join(FILE)).unwrap();
-        assert_ne!(Identity::load_or_make(dir.path()).unwrap().peer, first.peer);
+        assert_ne!(
+            Identity::load_or_create(dir.path()).unwrap().peer,
+            first.peer
+        );
     }
 
     #[test]
     fn a_damaged_identity_is_an_error_and_not_a_new_peer() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), b"{").unwrap();
-        let error = Identity::load_or_make(dir.path()).unwrap_err().to_string();
+        let error = Identity::load_or_create(dir.path())
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("cannot parse the peer identity"), "{error}");
     }
 }

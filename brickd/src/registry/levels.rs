@@ -19,9 +19,9 @@ use std::time::Duration;
 use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::registry::{Command, Peer, SetOptions, command::What};
-use mortar_proto::wire::{self, Speaks};
+use mortar_proto::wire::{self, VersionSupport};
 
-use super::disk::{Disk, Key, Put, Stored, Then, to_json};
+use super::disk::{Completion, Disk, Key, Put, Stored, to_json};
 use super::error::RegistryError;
 use super::network::address;
 use super::node::Node;
@@ -29,11 +29,11 @@ use super::{Inner, Registry};
 use crate::options;
 
 /// Timeout of a level query, in milliseconds.
-const ASK_MS: u64 = 500;
+const QUERY_TIMEOUT_MS: u64 = 500;
 /// Interval for polling members whose level is below this peer's, in milliseconds.
-const AGAIN_MS: u64 = 5000;
+const POLL_MS: u64 = 5000;
 /// Polling interval while some member's level is unknown, in milliseconds.
-const FIRST_AGAIN_MS: u64 = 500;
+const UNKNOWN_POLL_MS: u64 = 500;
 /// Maximum number of peers whose level is recorded; a pool has fewer.
 const KNOWN_MAX: usize = 256;
 
@@ -77,7 +77,7 @@ pub fn level_of(command: &Command) -> u32 {
 }
 
 fn sets_access(command: &SetOptions) -> bool {
-    options::OF_ACCESS
+    options::ACCESS_KEYS
         .iter()
         .any(|key| command.options.contains_key(*key))
 }
@@ -99,7 +99,7 @@ impl Levels {
         }
     }
 
-    fn note(&self, peer: u64, level: u32) {
+    fn record(&self, peer: u64, level: u32) {
         let mut known = self.known();
         let old = known.get(&peer).copied();
         if old == Some(level) || old.is_none() && known.len() >= KNOWN_MAX {
@@ -110,15 +110,15 @@ impl Levels {
         // never written after a newer one.
         if let Ok(written) = to_json(&*known) {
             self.disk
-                .write(vec![Put::Meta(Key::Levels, written)], Then::Lazy);
+                .write(vec![Put::Meta(Key::Levels, written)], Completion::Lazy);
         }
     }
 
     /// Returns the level that `peer` last reported, or else the one it joined with. `None` if
     /// unknown.
     fn of(&self, peer: &Peer) -> Option<u32> {
-        let said = self.known().get(&peer.id).copied();
-        said.or((peer.level > 0).then_some(peer.level))
+        let reported = self.known().get(&peer.id).copied();
+        reported.or((peer.level > 0).then_some(peer.level))
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<u64, u32>> {
@@ -129,9 +129,9 @@ impl Levels {
 impl Registry {
     /// Returns the lowest level among the other pool members, counting an unknown level as 0.
     /// Returns this release's level if there are no other members.
-    pub fn level_of_others(&self) -> u32 {
+    pub fn min_peer_level(&self) -> u32 {
         let others = self.inner.node().map(|node| {
-            let others = self.inner.others(&node).into_iter();
+            let others = self.inner.other_members(&node).into_iter();
             others.map(|peer| node.levels.of(&peer).unwrap_or(0)).min()
         });
         others.flatten().unwrap_or(wire::LEVEL)
@@ -161,21 +161,21 @@ impl Inner {
         let Some(node) = self.node() else {
             return Ok(());
         };
-        if level <= self.life().applied.state().view.level {
+        if level <= self.instance().applied.state().view.level {
             return Ok(());
         }
-        let others = self.others(&node);
-        self.ask_levels(&node, &others).await;
+        let others = self.other_members(&node);
+        self.query_levels(&node, &others).await;
         match refusal(level, &others, |peer| node.levels.of(peer)) {
-            Some(sentence) => Err(RegistryError::Refused(sentence)),
+            Some(message) => Err(RegistryError::Refused(message)),
             None => Ok(()),
         }
     }
 
     /// Returns an error message if the level that `host` advertises in `speaks` is below the pool
     /// level, so that it cannot join.
-    pub(super) fn refusal_of_level(&self, host: &str, speaks: &Speaks) -> Option<String> {
-        let used = self.life().applied.state().view.level;
+    pub(super) fn level_rejection(&self, host: &str, speaks: &VersionSupport) -> Option<String> {
+        let used = self.instance().applied.state().view.level;
         (speaks.level < used).then(|| {
             format!(
                 "{host} runs Mortar {}, which does not support all features that this pool uses: \
@@ -196,34 +196,37 @@ impl Inner {
     }
 
     /// Records the levels in the member list that this peer received on joining a pool.
-    pub(super) fn note_levels(&self, members: &[Peer]) {
+    pub(super) fn record_levels(&self, members: &[Peer]) {
         let Some(node) = self.node() else { return };
         let told = members.iter().filter(|peer| peer.level > 0);
-        told.for_each(|peer| node.levels.note(peer.id, peer.level));
+        told.for_each(|peer| node.levels.record(peer.id, peer.level));
     }
 
     /// Returns the records of all pool members except this peer.
-    fn others(&self, node: &Node) -> Vec<Peer> {
-        let life = self.life();
+    fn other_members(&self, node: &Node) -> Vec<Peer> {
+        let life = self.instance();
         let state = life.applied.state();
         let others = state.members.iter().filter(|id| **id != node.pool.peer);
         let others = others.filter_map(|id| state.view.peers.get(id));
         others.cloned().collect()
     }
 
-    async fn ask_levels(&self, node: &Node, peers: &[Peer]) {
-        let asks = peers.iter().map(|peer| async move {
+    async fn query_levels(&self, node: &Node, peers: &[Peer]) {
+        let queries = peers.iter().map(|peer| async move {
             let channel = self.connections.channel(peer).ok()?;
-            let limit = Duration::from_millis(ASK_MS);
+            let limit = Duration::from_millis(QUERY_TIMEOUT_MS);
             let mut client = PoolClient::new(channel);
             let answer = tokio::time::timeout(limit, client.identify(Empty {})).await;
             let greeting = answer.ok()?.ok()?.into_inner();
             if greeting.peer != peer.id {
-                self.connections.is_wrong(&address(peer));
+                self.connections.report_wrong_peer(&address(peer));
             }
-            (greeting.peer == peer.id).then(|| node.levels.note(peer.id, greeting.speaks().level))
+            (greeting.peer == peer.id).then(|| {
+                node.levels
+                    .record(peer.id, greeting.version_support().level)
+            })
         });
-        futures::future::join_all(asks).await;
+        futures::future::join_all(queries).await;
     }
 }
 
@@ -231,22 +234,22 @@ impl Inner {
 /// stops.
 pub async fn run(inner: Weak<Inner>) {
     loop {
-        let mut pause_ms = AGAIN_MS;
+        let mut pause_ms = POLL_MS;
         {
             let Some(inner) = inner.upgrade() else { return };
             if *inner.stopping.borrow() {
                 return;
             }
             if let Some(node) = inner.node() {
-                let mut others = inner.others(&node);
+                let mut others = inner.other_members(&node);
                 others.retain(|peer| node.levels.of(peer) < Some(wire::LEVEL));
-                inner.ask_levels(&node, &others).await;
+                inner.query_levels(&node, &others).await;
                 let is_unknown = |peer: &Peer| node.levels.of(peer).is_none();
                 if others.iter().any(is_unknown) {
-                    pause_ms = FIRST_AGAIN_MS;
+                    pause_ms = UNKNOWN_POLL_MS;
                 }
             } else {
-                pause_ms = FIRST_AGAIN_MS;
+                pause_ms = UNKNOWN_POLL_MS;
             }
         }
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
@@ -279,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_has_to_have_the_level() {
+    fn every_member_must_support_the_required_level() {
         let peer = |id, host: &str| Peer {
             id,
             host: host.to_owned(),
@@ -293,7 +296,10 @@ mod tests {
         let old = told([Some(1), Some(2), Some(0)]);
         assert!(old.ends_with("upgrade Mortar on gfs01, gfs03"), "{old}");
         let unknown = told([Some(2), None, Some(2)]);
-        assert!(unknown.contains("whether gfs02 supports this feature"), "{unknown}");
+        assert!(
+            unknown.contains("whether gfs02 supports this feature"),
+            "{unknown}"
+        );
         assert_eq!(refusal(2, &[], |_| None), None);
     }
 }

@@ -11,18 +11,18 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
-use super::disk::{Disk, Key, Put, Stored, Then, to_json};
+use super::disk::{Completion, Disk, Key, Put, Stored, to_json};
 use super::types::{Entry, IoFlushed, LogId, Types, Vote};
 
 /// The log of one Raft node. Clones share the same log.
 #[derive(Clone)]
 pub struct Log {
     disk: Disk,
-    memory: Arc<Mutex<Memory>>,
+    memory: Arc<Mutex<InMemoryLog>>,
 }
 
 #[derive(Default)]
-struct Memory {
+struct InMemoryLog {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -32,7 +32,7 @@ struct Memory {
 impl Log {
     /// Restores the Raft log and vote from `stored`, moving the entries out of it.
     pub fn new(disk: Disk, stored: &mut Stored) -> Self {
-        let memory = Memory {
+        let memory = InMemoryLog {
             vote: stored.vote,
             committed: stored.committed,
             purged: stored.purged,
@@ -45,13 +45,13 @@ impl Log {
     }
 
     /// Returns all log entries after `index`, committed or not.
-    pub fn behind(&self, index: u64) -> Vec<Entry> {
+    pub fn entries_after(&self, index: u64) -> Vec<Entry> {
         let memory = self.memory();
         let entries = memory.entries.range(index + 1..);
         entries.map(|(_, entry)| entry.clone()).collect()
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, InMemoryLog> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -109,7 +109,7 @@ impl RaftLogStorage<Types> for Log {
         // Written lazily: this only affects how soon a restarted peer shows its latest state.
         self.disk.write(
             vec![Put::Meta(Key::Committed, to_json(&committed)?)],
-            Then::Lazy,
+            Completion::Lazy,
         );
         Ok(())
     }
@@ -132,7 +132,7 @@ impl RaftLogStorage<Types> for Log {
                 memory.entries.insert(index, entry);
             }
         }
-        self.disk.write(puts, Then::Flushed(callback));
+        self.disk.write(puts, Completion::Flushed(callback));
         Ok(())
     }
 
@@ -153,7 +153,7 @@ impl RaftLogStorage<Types> for Log {
             Put::Meta(Key::Purged, to_json(&upto)?),
             Put::DropUpTo(upto.index),
         ];
-        self.disk.write(puts, Then::Lazy);
+        self.disk.write(puts, Completion::Lazy);
         Ok(())
     }
 }

@@ -18,8 +18,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::disk::{from_json, to_json};
-use super::machine::Applied;
-use super::recall::{Position, Seen};
+use super::rollback_detection::{PeerPositions, Position};
+use super::state_machine::AppliedState;
 use super::types::{Snapshot, SnapshotMeta, Types, Vote};
 
 /// Retry delay after a failed RPC, in milliseconds. Short, so that a returning peer catches up at
@@ -28,7 +28,7 @@ const RETRY_MS: u64 = 100;
 
 /// Minimum timeout for an append that carries entries, which may be many and go to a slow disk.
 /// With the heartbeat timeout, the same entries would be resent forever and nothing would commit.
-const ENTRIES_WITHIN: Duration = Duration::from_secs(2);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The type of a Raft RPC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,17 +83,17 @@ pub struct SnapshotMessage {
 }
 
 /// Creates the per-peer RPC clients of one Raft node.
-pub struct Links {
+pub struct PeerClientFactory {
     pub transport: Arc<dyn Transport>,
-    pub applied: Applied,
-    pub seen: Seen,
+    pub applied: AppliedState,
+    pub seen: PeerPositions,
 }
 
-impl RaftNetworkFactory<Types> for Links {
-    type Network = Link;
+impl RaftNetworkFactory<Types> for PeerClientFactory {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &BasicNode) -> Link {
-        Link {
+    async fn new_client(&mut self, target: u64, node: &BasicNode) -> PeerClient {
+        PeerClient {
             target,
             first_address: node.addr.clone(),
             transport: Arc::clone(&self.transport),
@@ -104,19 +104,19 @@ impl RaftNetworkFactory<Types> for Links {
 }
 
 /// Raft RPC client for one peer.
-pub struct Link {
+pub struct PeerClient {
     target: u64,
     first_address: String,
     transport: Arc<dyn Transport>,
-    applied: Applied,
-    seen: Seen,
+    applied: AppliedState,
+    seen: PeerPositions,
 }
 
-impl Link {
+impl PeerClient {
     async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         rpc: Rpc,
-        question: &Q,
+        request: &Q,
         timeout: Duration,
     ) -> Result<A, RPCError<Types>> {
         // Prefer the view, which has the current address. A newly added peer is not in it yet.
@@ -128,19 +128,19 @@ impl Link {
             .get(&self.target)
             .map(address);
         let address = known.unwrap_or_else(|| self.first_address.clone());
-        let body = to_json(question).map_err(|error| NetworkError::new(&error))?;
+        let body = to_json(request).map_err(|error| NetworkError::new(&error))?;
         let target = Target {
             id: self.target,
             address,
         };
-        let answer = self.transport.call(target, rpc, body, timeout).await;
-        let answer = answer.map_err(|error| Unreachable::new(&error))?;
-        Ok(from_json(&answer).map_err(|error| NetworkError::new(&error))?)
+        let reply = self.transport.call(target, rpc, body, timeout).await;
+        let reply = reply.map_err(|error| Unreachable::new(&error))?;
+        Ok(from_json(&reply).map_err(|error| NetworkError::new(&error))?)
     }
 }
 
 /// Returns the log position and vote term that a follower has once it accepts `request`.
-fn position_of(request: &AppendEntriesRequest<Types>) -> Position {
+fn position_after(request: &AppendEntriesRequest<Types>) -> Position {
     let last = request.entries.last().map(|entry| entry.log_id());
     Position::new(last.max(request.prev_log_id), Some(request.vote))
 }
@@ -159,7 +159,7 @@ pub fn host_port(host: &str, port: u32) -> String {
     }
 }
 
-impl RaftNetworkV2<Types> for Link {
+impl RaftNetworkV2<Types> for PeerClient {
     type SnapshotData = Vec<u8>;
 
     async fn append_entries(
@@ -169,13 +169,13 @@ impl RaftNetworkV2<Types> for Link {
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let timeout = match rpc.entries.is_empty() {
             true => option.hard_ttl(),
-            false => option.hard_ttl().max(ENTRIES_WITHIN),
+            false => option.hard_ttl().max(APPEND_TIMEOUT),
         };
-        let answer: AppendEntriesResponse<Types> = self.call(Rpc::Append, &rpc, timeout).await?;
-        if answer.is_success() {
-            self.seen.note(self.target, position_of(&rpc));
+        let reply: AppendEntriesResponse<Types> = self.call(Rpc::Append, &rpc, timeout).await?;
+        if reply.is_success() {
+            self.seen.record(self.target, position_after(&rpc));
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     async fn vote(
@@ -183,12 +183,12 @@ impl RaftNetworkV2<Types> for Link {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let answer: VoteResponse<Types> = self.call(Rpc::Vote, &rpc, option.hard_ttl()).await?;
-        if answer.vote_granted {
-            let position = Position::new(None, Some(answer.vote));
-            self.seen.note(self.target, position);
+        let reply: VoteResponse<Types> = self.call(Rpc::Vote, &rpc, option.hard_ttl()).await?;
+        if reply.vote_granted {
+            let position = Position::new(None, Some(reply.vote));
+            self.seen.record(self.target, position);
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     // Overrides the default, which grants the pre-vote: an unreachable peer must not count as a
@@ -215,15 +215,15 @@ impl RaftNetworkV2<Types> for Link {
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            answer = self.call(Rpc::Snapshot, &message, option.hard_ttl()) => {
-                let answer: SnapshotResponse<Types> = answer?;
+            reply = self.call(Rpc::Snapshot, &message, option.hard_ttl()) => {
+                let reply: SnapshotResponse<Types> = reply?;
                 // A peer that has voted for a newer leader replies with that vote and installs
                 // nothing.
-                if answer.vote == message.vote {
+                if reply.vote == message.vote {
                     self.seen
-                        .note(self.target, Position::new(message.meta.last_log_id, None));
+                        .record(self.target, Position::new(message.meta.last_log_id, None));
                 }
-                Ok(answer)
+                Ok(reply)
             }
         }
     }

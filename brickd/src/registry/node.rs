@@ -8,16 +8,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{BasicNode, Config, EntryPayload, SnapshotPolicy};
 
-use super::claims::Heard;
-use super::cleared::Cleared;
+use super::claims::RenewalTracker;
 use super::disk::{Disk, Stored, from_json, to_json};
+use super::generations::{GenerationStatus, GenerationTracker};
 use super::levels::Levels;
 use super::log::Log;
-use super::machine::{Applied, Machine};
-use super::network::{Links, Rpc, SnapshotMessage, Transport};
-use super::newer::{Standing, Stands};
-use super::recall::Seen;
+use super::network::{PeerClientFactory, Rpc, SnapshotMessage, Transport};
+use super::rollback_detection::PeerPositions;
+use super::rollback_gate::RollbackGate;
 use super::state::State;
+use super::state_machine::{AppliedState, StateMachine};
 use super::types::{Metrics, PoolMeta, Raft, Snapshot};
 
 /// Raft timeouts, in milliseconds, and compaction thresholds, in log entries.
@@ -63,18 +63,18 @@ pub struct Node {
     /// The pool and generation that this node belongs to.
     pub pool: PoolMeta,
     /// The positions that other peers have acknowledged.
-    pub seen: Seen,
+    pub peer_positions: PeerPositions,
     /// The levels that other peers have reported.
     pub levels: Levels,
     /// Keeps the node out of Raft until the rollback check has passed.
-    pub cleared: Cleared,
+    pub rollback_gate: RollbackGate,
     /// Whether this generation has been superseded.
-    pub standing: Stands,
+    pub generation_tracker: GenerationTracker,
     log: Log,
     /// Whether the generation's bootstrap commands are in the log.
-    founded: AtomicBool,
+    bootstrapped: AtomicBool,
     /// Claim renewal times, tracked while this peer is the leader.
-    heard: Mutex<Heard>,
+    renewals: Mutex<RenewalTracker>,
 }
 
 impl Node {
@@ -85,9 +85,9 @@ impl Node {
         timing: &Timing,
         disk: Disk,
         mut stored: Stored,
-        applied: Applied,
+        applied: AppliedState,
         transport: Arc<dyn Transport>,
-        cleared: Cleared,
+        rollback_gate: RollbackGate,
     ) -> Result<Self, String> {
         let config = Config {
             cluster_name: format!("{:016x}", pool.generation_id),
@@ -108,39 +108,39 @@ impl Node {
         };
         let config = Arc::new(config.validate().map_err(|error| error.to_string())?);
         let log = Log::new(disk.clone(), &mut stored);
-        let seen = Seen::new(disk.clone(), &mut stored);
+        let peer_positions = PeerPositions::new(disk.clone(), &mut stored);
         let levels = Levels::new(disk.clone(), &mut stored);
-        let machine = Machine::new(disk, applied.clone(), &mut stored)
+        let machine = StateMachine::new(disk, applied.clone(), &mut stored)
             .map_err(|error| format!("the snapshot is corrupt: {error}"))?;
-        let links = Links {
+        let clients = PeerClientFactory {
             transport,
             applied,
-            seen: seen.clone(),
+            seen: peer_positions.clone(),
         };
-        let raft = Raft::new(pool.peer, config, links, log.clone(), machine)
+        let raft = Raft::new(pool.peer, config, clients, log.clone(), machine)
             .await
             .map_err(|error| error.to_string())?;
-        let standing = match cleared.is_of_new_life() {
-            true => Stands::default(),
-            false => Stands::after(stored.left_behind.take()),
+        let generation_tracker = match rollback_gate.is_fresh_start() {
+            true => GenerationTracker::default(),
+            false => GenerationTracker::for_restart(stored.left_behind.take()),
         };
-        let founded = AtomicBool::new(pool.founding.is_empty());
+        let bootstrapped = AtomicBool::new(pool.founding.is_empty());
         Ok(Node {
             raft,
             pool,
-            seen,
+            peer_positions,
             levels,
-            cleared,
-            standing,
+            rollback_gate,
+            generation_tracker,
             log,
-            founded,
-            heard: Mutex::default(),
+            bootstrapped,
+            renewals: Mutex::default(),
         })
     }
 
     /// Locks the leader's record of claim renewals. Hold the guard only briefly.
-    pub fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn renewals(&self) -> MutexGuard<'_, RenewalTracker> {
+        self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Initializes a new Raft cluster with this peer, at `address`, as the only voter. Does nothing
@@ -162,7 +162,7 @@ impl Node {
     }
 
     /// Handles a Raft RPC from another peer and returns the serialized reply.
-    pub async fn answer(&self, rpc: Rpc, body: &[u8]) -> io::Result<Vec<u8>> {
+    pub async fn handle_rpc(&self, rpc: Rpc, body: &[u8]) -> io::Result<Vec<u8>> {
         let raft = &self.raft;
         match rpc {
             Rpc::Vote => to_json(
@@ -189,12 +189,12 @@ impl Node {
                     meta,
                     snapshot: bytes,
                 };
-                let answer = raft.install_full_snapshot(vote, snapshot).await;
-                to_json(&answer.map_err(io::Error::other)?)
+                let reply = raft.install_full_snapshot(vote, snapshot).await;
+                to_json(&reply.map_err(io::Error::other)?)
             }
             Rpc::TransferLeader => {
-                let answer = raft.handle_transfer_leader(from_json(body)?).await;
-                to_json(&answer.map_err(io::Error::other)?)
+                let reply = raft.handle_transfer_leader(from_json(body)?).await;
+                to_json(&reply.map_err(io::Error::other)?)
             }
         }
     }
@@ -202,10 +202,10 @@ impl Node {
     /// Returns a copy of the applied state with all remaining local log entries applied, committed
     /// or not. A follower learns that an acknowledged entry is committed only from the leader's
     /// next message, which may never arrive.
-    pub fn newest_state(&self, applied: &Applied) -> State {
+    pub fn state_with_uncommitted(&self, applied: &AppliedState) -> State {
         let mut state = applied.state().clone();
         let last = self.metrics().last_applied.map_or(0, |log_id| log_id.index);
-        for entry in self.log.behind(last) {
+        for entry in self.log.entries_after(last) {
             if let EntryPayload::Normal(change) = &entry.payload {
                 state.apply(entry.log_id.index, change);
             }
@@ -215,13 +215,13 @@ impl Node {
 
     /// Returns whether the generation's bootstrap commands have been applied. No other change is
     /// accepted before then, because the generation's initial state would overwrite it.
-    pub fn is_founded(&self) -> bool {
-        self.founded.load(Ordering::SeqCst)
+    pub fn is_bootstrapped(&self) -> bool {
+        self.bootstrapped.load(Ordering::SeqCst)
     }
 
     /// Records that the generation's bootstrap commands have been applied.
-    pub fn set_founded(&self) {
-        self.founded.store(true, Ordering::SeqCst);
+    pub fn set_bootstrapped(&self) {
+        self.bootstrapped.store(true, Ordering::SeqCst);
     }
 
     /// Returns the latest Raft metrics.
@@ -244,13 +244,14 @@ impl Node {
 
     /// Returns whether this pool generation is active as far as this peer knows: it has a leader
     /// and is not superseded.
-    pub fn goes_on(&self) -> bool {
-        self.standing.get() == Standing::Newest && self.metrics().current_leader.is_some()
+    pub fn is_generation_active(&self) -> bool {
+        self.generation_tracker.get() == GenerationStatus::Current
+            && self.metrics().current_leader.is_some()
     }
 
     /// Returns whether this peer is in generation `generation_id` and considers itself the leader.
     /// Does not confirm leadership with a quorum.
-    pub fn leads_in(&self, generation_id: u64) -> bool {
+    pub fn is_leader_of(&self, generation_id: u64) -> bool {
         self.pool.generation_id == generation_id
             && self.raft.metrics().borrow_watched().current_leader == Some(self.pool.peer)
     }

@@ -7,7 +7,7 @@
 mod invite;
 mod restore;
 
-pub use invite::Invited;
+pub use invite::ProbeOutcome;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,25 +17,25 @@ use mortar_proto::control::{Done, JoinReply, JoinRequest, LeaveRequest};
 use mortar_proto::registry::{
     Command, FoundPool, NewGeneration, Peer, PutPeer, View, VolumeStatus, command::What,
 };
-use mortar_proto::wire::{self, Speaks};
+use mortar_proto::wire::{self, VersionSupport};
 use tokio::time::Instant;
 
 use super::disk::{Key, Put, to_json};
 use super::error::RegistryError;
+use super::generations::{GenerationStatus, NewerGeneration};
 use super::identity::Identity;
 use super::network::address;
-use super::newer::{Newer, Standing};
 use super::propose::Attempt;
 use super::state::State;
 use super::types::{Change, PoolMeta};
 use super::{Inner, Registry};
 
 /// Polling interval while waiting for a condition, in milliseconds.
-const LOOK_MS: u64 = 20;
+const POLL_MS: u64 = 20;
 /// Timeout for committing a generation's bootstrap commands, in milliseconds.
-const FOUND_MS: u64 = 5000;
+const BOOTSTRAP_TIMEOUT_MS: u64 = 5000;
 /// Delay between bootstrap attempts, in milliseconds.
-const FOUND_AGAIN_MS: u64 = 500;
+const BOOTSTRAP_RETRY_MS: u64 = 500;
 
 impl Registry {
     /// Handles another peer's request that this peer join its pool. A rejection is reported in the
@@ -72,16 +72,16 @@ impl Registry {
     }
 }
 
-fn refused<T>(sentence: impl Into<String>) -> Result<T, RegistryError> {
-    Err(RegistryError::Refused(sentence.into()))
+fn refused<T>(message: impl Into<String>) -> Result<T, RegistryError> {
+    Err(RegistryError::Refused(message.into()))
 }
 
 fn put_peer(peer: Peer) -> Command {
-    put_peer_for(peer, 0)
+    put_peer_replacing(peer, 0)
 }
 
 /// Builds the command that adds `peer` in place of the peer with id `replaces` (0 = none).
-fn put_peer_for(peer: Peer, replaces: u64) -> Command {
+fn put_peer_replacing(peer: Peer, replaces: u64) -> Command {
     let put = PutPeer {
         peer: Some(peer),
         replaces,
@@ -100,15 +100,15 @@ impl Inner {
     }
 
     /// Creates a single-peer pool if this peer is not in a pool yet.
-    pub(super) async fn found_if_alone(self: &Arc<Self>) -> Result<(), RegistryError> {
+    pub(super) async fn ensure_pool(self: &Arc<Self>) -> Result<(), RegistryError> {
         if self.node().is_some() {
             return Ok(());
         }
-        let _one_at_a_time = self.pool_lock.lock().await;
-        self.found_locked().await
+        let _pool_guard = self.pool_lock.lock().await;
+        self.ensure_pool_locked().await
     }
 
-    async fn found_locked(self: &Arc<Self>) -> Result<(), RegistryError> {
+    async fn ensure_pool_locked(self: &Arc<Self>) -> Result<(), RegistryError> {
         self.check_running()?;
         if self.node().is_some() {
             return Ok(());
@@ -127,24 +127,24 @@ impl Inner {
                 put_peer(self.local()),
             ],
         };
-        self.found(meta, State::default()).await?;
+        self.bootstrap(meta, State::default()).await?;
         tracing::info!("created a new pool with this peer as its only member");
         Ok(())
     }
 
     /// Initializes Raft and commits the generation's bootstrap commands. Idempotent, so it can be
     /// repeated after a crash.
-    async fn finish_founding(self: &Arc<Self>) -> Result<(), RegistryError> {
+    async fn finish_bootstrap(self: &Arc<Self>) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
             return Ok(());
         };
-        if node.is_founded() {
+        if node.is_bootstrapped() {
             return Ok(());
         }
         node.initialize(address(&self.local()))
             .await
             .map_err(RegistryError::stopped)?;
-        let deadline = Instant::now() + Duration::from_millis(FOUND_MS);
+        let deadline = Instant::now() + Duration::from_millis(BOOTSTRAP_TIMEOUT_MS);
         for command in &node.pool.founding {
             let change = Change {
                 id: 0,
@@ -152,7 +152,7 @@ impl Inner {
             };
             while !matches!(
                 self.commit(&node, &change, deadline).await?,
-                Attempt::Answered(_)
+                Attempt::Decided(_)
             ) {
                 if Instant::now() >= deadline {
                     return Err(RegistryError::NoLeader {
@@ -160,17 +160,17 @@ impl Inner {
                         voters: 1,
                     });
                 }
-                tokio::time::sleep(Duration::from_millis(LOOK_MS)).await;
+                tokio::time::sleep(Duration::from_millis(POLL_MS)).await;
             }
         }
-        node.set_founded();
+        node.set_bootstrapped();
         let done = PoolMeta {
             founding: Vec::new(),
             ..node.pool.clone()
         };
         let bytes = to_json(&done).map_err(RegistryError::stopped)?;
         let written = self
-            .life()
+            .instance()
             .disk
             .write_durable(vec![Put::Meta(Key::Pool, bytes)])
             .await;
@@ -179,17 +179,19 @@ impl Inner {
 
     /// Spawns a task that retries an interrupted or timed-out pool bootstrap until it completes. No
     /// other change is accepted before then.
-    pub(super) fn finish_founding_later(self: &Arc<Self>) {
+    pub(super) fn spawn_finish_bootstrap(self: &Arc<Self>) {
         let inner = Arc::downgrade(self);
         tokio::spawn(async move {
             while let Some(inner) = inner.upgrade() {
-                match inner.finish_founding().await {
+                match inner.finish_bootstrap().await {
                     Ok(()) => return,
                     Err(_) if *inner.stopping.borrow() => return,
-                    Err(error) => tracing::info!("pool bootstrap is incomplete and will be retried: {error}"),
+                    Err(error) => {
+                        tracing::info!("pool bootstrap is incomplete and will be retried: {error}")
+                    }
                 }
                 drop(inner);
-                tokio::time::sleep(Duration::from_millis(FOUND_AGAIN_MS)).await;
+                tokio::time::sleep(Duration::from_millis(BOOTSTRAP_RETRY_MS)).await;
             }
         });
     }
@@ -201,55 +203,55 @@ impl Inner {
     }
 
     async fn join(self: &Arc<Self>, request: JoinRequest) -> Result<(Peer, String), RegistryError> {
-        let Ok(_one_at_a_time) = self.pool_lock.try_lock() else {
+        let Ok(_pool_guard) = self.pool_lock.try_lock() else {
             return refused("another peer command is running on that host: try again later");
         };
         self.check_running()?;
         let identity = self.identity();
-        let asked = request.you.clone().unwrap_or_default();
+        let invitee = request.you.clone().unwrap_or_default();
         let inviter = request.inviter.as_ref();
         let inviter = inviter.map_or("the inviting peer", |inviter| inviter.host.as_str());
-        let us = (asked.host.as_str(), &Speaks::ours());
-        if let Err(sentence) = wire::agree(us, (inviter, &request.speaks())) {
-            return refused(sentence);
+        let us = (invitee.host.as_str(), &VersionSupport::ours());
+        if let Err(message) = wire::negotiate(us, (inviter, &request.version_support())) {
+            return refused(message);
         }
         let names_a_pool = request.pool != 0 && (request.generation_id != 0 || request.asks_only);
-        if asked.id != identity.peer || !names_a_pool {
+        if invitee.id != identity.peer || !names_a_pool {
             return refused(format!(
                 "the peer identity of {} changed during the probe: probe again",
-                asked.host
+                invitee.host
             ));
         }
-        let joined = self.may_join(&request, &asked.host)?;
+        let joined = self.check_join(&request, &invitee.host)?;
         if request.asks_only {
-            return Ok((asked, String::new()));
+            return Ok((invitee, String::new()));
         }
-        let note = self.note_on_join(&request, &asked.host);
+        let note = self.join_notice(&request, &invitee.host);
         let identity = match joined {
-            Joining::Again => identity,
-            Joining::AsIs => {
-                self.enter(&request, identity.clone()).await?;
+            JoinMode::AlreadyJoined => identity,
+            JoinMode::KeepIdentity => {
+                self.enter_pool(&request, identity.clone()).await?;
                 identity
             }
-            Joining::Renewed => {
+            JoinMode::NewIdentity => {
                 let renewed = self.renew_identity()?;
-                self.enter(&request, renewed.clone()).await?;
+                self.enter_pool(&request, renewed.clone()).await?;
                 renewed
             }
         };
         let peer = Peer {
             id: identity.peer,
             uuid: identity.uuid,
-            ..asked
+            ..invitee
         };
         Ok((peer, note))
     }
 
     /// Returns a notice for the administrator on how joining the pool affects the bricks and
     /// volumes of this host, `me`. Empty if it does not.
-    fn note_on_join(&self, request: &JoinRequest, me: &str) -> String {
+    fn join_notice(&self, request: &JoinRequest, me: &str) -> String {
         let mut notes = Vec::new();
-        let left = self.bricks_left_out(request);
+        let left = self.bricks_unknown_to_inviter(request);
         if !left.is_empty() {
             notes.push(format!(
                 "{me} has bricks that no longer belong to this pool: {}. They are left untouched \
@@ -257,7 +259,7 @@ impl Inner {
                 left.join(", ")
             ));
         }
-        let applied = self.life().applied;
+        let applied = self.instance().applied;
         let state = applied.state();
         let is_started = |name: &&String| {
             let volume = state.view.volumes.get(*name);
@@ -274,12 +276,12 @@ impl Inner {
 
     /// Lists, as "PATH of volume NAME", the local bricks that the inviting pool does not have. That
     /// pool was recovered without this host, and has replaced those bricks or never knew them.
-    fn bricks_left_out(&self, request: &JoinRequest) -> Vec<String> {
+    fn bricks_unknown_to_inviter(&self, request: &JoinRequest) -> Vec<String> {
         let (Some(node), Some(known)) = (self.node(), &request.bricks) else {
             return Vec::new();
         };
         let me = node.pool.peer;
-        let applied = self.life().applied;
+        let applied = self.instance().applied;
         let state = applied.state();
         let volumes = state.view.volumes.values();
         let bricks = volumes.flat_map(|volume| volume.bricks.iter().map(move |it| (volume, it)));
@@ -289,7 +291,7 @@ impl Inner {
             .collect()
     }
 
-    async fn enter(
+    async fn enter_pool(
         self: &Arc<Self>,
         request: &JoinRequest,
         identity: Identity,
@@ -302,8 +304,8 @@ impl Inner {
             joined_at: request.index,
             founding: Vec::new(),
         };
-        self.begin_life(Some(meta), State::default()).await?;
-        self.note_levels(&request.members);
+        self.reset_instance(Some(meta), State::default()).await?;
+        self.record_levels(&request.members);
         let inviter = request
             .inviter
             .as_ref()
@@ -314,18 +316,18 @@ impl Inner {
 
     /// Decides whether this peer may discard its registry state to join the inviting pool, and
     /// under which identity. `host` names this peer in error messages.
-    fn may_join(&self, request: &JoinRequest, host: &str) -> Result<Joining, RegistryError> {
+    fn check_join(&self, request: &JoinRequest, host: &str) -> Result<JoinMode, RegistryError> {
         let Some(node) = self.node() else {
-            return Ok(Joining::AsIs);
+            return Ok(JoinMode::KeepIdentity);
         };
         let mine = &node.pool;
         if mine.generation_id == request.generation_id {
             let applied = self.log_applied();
             let listed = request.members.iter().any(|member| member.id == mine.peer);
             return if applied == 0 && request.index >= mine.joined_at {
-                Ok(Joining::Again)
+                Ok(JoinMode::AlreadyJoined)
             } else if request.index > applied.max(mine.joined_at) && !listed {
-                Ok(Joining::Renewed)
+                Ok(JoinMode::NewIdentity)
             } else {
                 refused(format!("{host} is already in the pool"))
             };
@@ -333,16 +335,16 @@ impl Inner {
         if mine.pool == request.pool {
             let metrics = node.metrics();
             let members = metrics.membership_config.membership().nodes().count();
-            let serves_alone = members == 1;
-            if serves_alone && let [left, ..] = &self.bricks_left_out(request)[..] {
+            let is_sole_member = members == 1;
+            if is_sole_member && let [left, ..] = &self.bricks_unknown_to_inviter(request)[..] {
                 return refused(format!(
                     "{host} serves {left}, which this pool does not have: its data would become \
                      inaccessible. Copy the data from a mount of {host}, delete the volume there, \
                      and probe again"
                 ));
             }
-            return if request.generation > mine.generation || serves_alone {
-                Ok(Joining::AsIs)
+            return if request.generation > mine.generation || is_sole_member {
+                Ok(JoinMode::KeepIdentity)
             } else if request.generation == mine.generation {
                 refused(format!(
                     "{host} was also recovered and has other peers: run 'mortar peer detach \
@@ -356,14 +358,14 @@ impl Inner {
                 ))
             };
         }
-        let applied = self.life().applied;
+        let applied = self.instance().applied;
         let state = applied.state();
         if state.view.peers.len() > 1 || !state.view.volumes.is_empty() {
             return refused(format!(
                 "{host} is either already part of another cluster or having volumes configured"
             ));
         }
-        Ok(Joining::AsIs)
+        Ok(JoinMode::KeepIdentity)
     }
 
     pub(super) fn renew_identity(&self) -> Result<Identity, RegistryError> {
@@ -382,28 +384,28 @@ impl Inner {
         self: &Arc<Self>,
         request: &LeaveRequest,
     ) -> Result<Done, RegistryError> {
-        let _one_at_a_time = self.pool_lock.lock().await;
-        let stays = Done {
+        let _pool_guard = self.pool_lock.lock().await;
+        let ignored = Done {
             failed: true,
             message: "the leave request does not match this peer's current membership".to_owned(),
         };
         let Some(node) = self.node() else {
-            return Ok(stays);
+            return Ok(ignored);
         };
         if node.pool.generation_id != request.generation_id || request.index <= node.pool.joined_at
         {
-            return Ok(stays);
+            return Ok(ignored);
         }
         self.check_running()?;
         self.renew_identity()?;
-        self.begin_life(None, State::default()).await?;
+        self.reset_instance(None, State::default()).await?;
         tracing::info!("this peer was detached from the pool {:016x}", request.pool);
         Ok(Done::default())
     }
 
     /// Leaves `pool` in the background, after a member reported that this peer was detached at log
     /// index `at`.
-    pub(super) fn hear_of_detachment(self: &Arc<Self>, pool: &PoolMeta, at: u64) {
+    pub(super) fn handle_detachment(self: &Arc<Self>, pool: &PoolMeta, at: u64) {
         let request = LeaveRequest {
             pool: pool.pool,
             generation_id: pool.generation_id,
@@ -428,20 +430,23 @@ impl Inner {
                  them are lost. Use --force if quorum cannot be restored",
             );
         }
-        if let Standing::LeftBehind(newer) = self.look_for_newer(&node, 0).await {
-            self.check_lost(&newer).await?;
+        if let GenerationStatus::Superseded(newer) = self.poll_generations(&node, 0).await {
+            self.check_generation_unreachable(&newer).await?;
         } else if self.barrier().await.is_ok() {
             return refused("the registry has a quorum: there is nothing to recover");
         }
-        let _one_at_a_time = self.pool_lock.lock().await;
+        let _pool_guard = self.pool_lock.lock().await;
         self.check_running()?;
-        self.begin_generation(0).await
+        self.start_generation(0).await
     }
 
     /// Rejects a recovery if the peer that reported the newer generation `newer` is still running
     /// it.
-    async fn check_lost(&self, newer: &Newer) -> Result<(), RegistryError> {
-        if !self.is_met(newer).await {
+    async fn check_generation_unreachable(
+        &self,
+        newer: &NewerGeneration,
+    ) -> Result<(), RegistryError> {
+        if !self.is_generation_reachable(newer).await {
             return Ok(());
         }
         let (host, me) = (&newer.host, self.local().host);
@@ -455,27 +460,27 @@ impl Inner {
 
     /// Starts a new pool generation from this peer's entire log, with this peer as the only member.
     /// Its number exceeds `after` and every generation known locally.
-    pub(super) async fn begin_generation(
+    pub(super) async fn start_generation(
         self: &Arc<Self>,
         after: u64,
     ) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
             return Err(RegistryError::stopped("this peer left its pool"));
         };
-        let view = node.newest_state(&self.life().applied).view;
-        let heard = match node.standing.get() {
-            Standing::LeftBehind(newer) => newer.generation,
-            Standing::Newest | Standing::Unknown => 0,
+        let view = node.state_with_uncommitted(&self.instance().applied).view;
+        let reported = match node.generation_tracker.get() {
+            GenerationStatus::Superseded(newer) => newer.generation,
+            GenerationStatus::Current | GenerationStatus::Unknown => 0,
         };
-        let known = [after, heard, node.pool.generation, view.generation];
+        let known = [after, reported, node.pool.generation, view.generation];
         let generation = known.into_iter().max().unwrap_or_default() + 1;
-        self.found_generation((node.pool.pool, generation), view, self.local(), 0)
+        self.bootstrap_generation((node.pool.pool, generation), view, self.local(), 0)
             .await
     }
 
     /// Bootstraps the given pool generation from `view`, with `me` as its only member. `me` takes
     /// the place of the peer with id `replaces`, unless that is 0.
-    async fn found_generation(
+    async fn bootstrap_generation(
         self: &Arc<Self>,
         (pool, generation): (u64, u64),
         view: View,
@@ -496,31 +501,35 @@ impl Inner {
                 Command {
                     what: Some(What::NewGeneration(next)),
                 },
-                put_peer_for(me, replaces),
+                put_peer_replacing(me, replaces),
             ],
         };
-        self.found(meta, State::showing(view)).await?;
+        self.bootstrap(meta, State::from_view(view)).await?;
         tracing::info!("started generation {generation} of pool {pool:016x}");
         Ok(())
     }
 
-    async fn found(self: &Arc<Self>, meta: PoolMeta, state: State) -> Result<(), RegistryError> {
-        self.begin_life(Some(meta), state).await?;
-        let founded = self.finish_founding().await;
-        if founded.is_err() {
-            self.finish_founding_later();
+    async fn bootstrap(
+        self: &Arc<Self>,
+        meta: PoolMeta,
+        state: State,
+    ) -> Result<(), RegistryError> {
+        self.reset_instance(Some(meta), state).await?;
+        let result = self.finish_bootstrap().await;
+        if result.is_err() {
+            self.spawn_finish_bootstrap();
         }
-        founded
+        result
     }
 }
 
 /// How a peer joins the inviting pool.
-enum Joining {
+enum JoinMode {
     /// It has already accepted this or another invitation and is waiting for the leader's first
     /// message.
-    Again,
+    AlreadyJoined,
     /// With its current id.
-    AsIs,
+    KeepIdentity,
     /// With a new id, because it was a member and was detached.
-    Renewed,
+    NewIdentity,
 }

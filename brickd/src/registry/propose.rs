@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::StillWanted;
+use mortar_common::cancellation::always;
 use mortar_common::ids::random_id;
-use mortar_common::wanted::always;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, RegistryStatusReply};
 use mortar_proto::registry::{Command, Outcome, Peer, View, command::What};
@@ -35,7 +35,7 @@ const ATTEMPT_MS: u64 = 700;
 /// [`ATTEMPT_MS`], so that the sender learns that its change was not accepted.
 const CONFIRM_MS: u64 = 500;
 /// Interval between leader lookups, in milliseconds.
-pub const LOOK_MS: u64 = 20;
+pub const LEADER_POLL_MS: u64 = 20;
 /// Timeout of a voter reachability check, in milliseconds.
 const COUNT_MS: u64 = 500;
 /// gRPC metadata key for the id of a forwarded proposal. Such a request is not forwarded again.
@@ -44,15 +44,15 @@ pub const CHANGE_ID: &str = "mortar-change-id";
 /// must neither modify the new generation nor mistake its reads for current ones.
 pub const GENERATION_ID: &str = "mortar-generation-id";
 /// gRPC metadata key that marks an error as having had no effect, so another peer may be tried.
-pub const NOT_TAKEN: &str = "mortar-not-taken";
+pub const NOT_ACCEPTED: &str = "mortar-not-taken";
 
 /// The result of one attempt to commit a change.
 #[derive(Debug)]
 pub enum Attempt {
     /// The change was applied or definitively rejected.
-    Answered(Outcome),
+    Decided(Outcome),
     /// The attempt had no effect: there is no leader, or the leader has changed.
-    NotTaken,
+    NotAccepted,
     /// The change may have been applied, or may be applied later.
     Unknown,
 }
@@ -63,7 +63,7 @@ impl Inner {
         command: Command,
         wanted: StillWanted,
     ) -> Result<Outcome, RegistryError> {
-        self.found_if_alone().await?;
+        self.ensure_pool().await?;
         let change = Change {
             id: random_id(),
             command,
@@ -90,19 +90,19 @@ impl Inner {
         let mut unknown = false;
         loop {
             if !unknown && !wanted() {
-                return Err(RegistryError::NotWanted);
+                return Err(RegistryError::Cancelled);
             }
             let attempt_ms = if detaches { DETACH_MS } else { ATTEMPT_MS };
             let until = deadline.min(Instant::now() + Duration::from_millis(attempt_ms));
             match self.attempt(&change, until).await? {
-                Attempt::Answered(outcome) => {
-                    self.catch_up(outcome.index, deadline).await;
+                Attempt::Decided(outcome) => {
+                    self.wait_for_index(outcome.index, deadline).await;
                     return Ok(outcome);
                 }
-                Attempt::NotTaken => {}
+                Attempt::NotAccepted => {}
                 Attempt::Unknown => unknown = true,
             }
-            let next = Instant::now() + Duration::from_millis(LOOK_MS);
+            let next = Instant::now() + Duration::from_millis(LEADER_POLL_MS);
             if next >= deadline {
                 let (reachable, voters) = self.count_voters().await;
                 let is_slow = unknown && 2 * reachable > voters;
@@ -129,25 +129,27 @@ impl Inner {
             .ok_or_else(|| RegistryError::stopped("this peer left its pool"))?;
         let leader = node.metrics().current_leader;
         match leader {
-            None => Ok(Attempt::NotTaken),
-            Some(leader) if leader == node.pool.peer => self.lead(&node, change, until).await,
+            None => Ok(Attempt::NotAccepted),
+            Some(leader) if leader == node.pool.peer => {
+                self.commit_as_leader(&node, change, until).await
+            }
             Some(leader) => Ok(match self.peer(leader) {
                 Some(peer) => self.forward(&node, &peer, change, until).await,
-                None => Attempt::NotTaken,
+                None => Attempt::NotAccepted,
             }),
         }
     }
 
     /// Commits `change` as the leader. Does not accept it until the generation is bootstrapped.
-    pub(super) async fn lead(
+    pub(super) async fn commit_as_leader(
         &self,
         node: &Node,
         change: &Change,
         until: Instant,
     ) -> Result<Attempt, RegistryError> {
-        match node.is_founded() {
+        match node.is_bootstrapped() {
             true => self.commit(node, change, until).await,
-            false => Ok(Attempt::NotTaken),
+            false => Ok(Attempt::NotAccepted),
         }
     }
 
@@ -160,23 +162,23 @@ impl Inner {
         until: Instant,
     ) -> Result<Attempt, RegistryError> {
         if let Some(What::RemovePeer(removal)) = &change.command.what {
-            match timeout_at(until, self.dismiss(node, removal.id, change)).await {
+            match timeout_at(until, self.remove_from_raft(node, removal.id, change)).await {
                 Ok(Ok(None)) => {}
                 Ok(Ok(Some(attempt))) => return Ok(attempt),
                 Ok(Err(error)) => return Err(error),
-                Err(_late) => return Ok(Attempt::Unknown),
+                Err(_elapsed) => return Ok(Attempt::Unknown),
             }
         }
         // A leader that has lost its followers still accepts changes until its lease expires, and
         // their fate would be unknown. Confirm the quorum first.
         let confirmed = until.min(Instant::now() + Duration::from_millis(CONFIRM_MS));
-        if !leads(node, confirmed).await {
-            return Ok(Attempt::NotTaken);
+        if !confirm_leadership(node, confirmed).await {
+            return Ok(Attempt::NotAccepted);
         }
         match timeout_at(until, node.raft.client_write(change.clone())).await {
-            Ok(Ok(answer)) => Ok(Attempt::Answered(answer.data)),
+            Ok(Ok(reply)) => Ok(Attempt::Decided(reply.data)),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                Ok(Attempt::NotTaken)
+                Ok(Attempt::NotAccepted)
             }
             Ok(Err(RaftError::Fatal(error))) => Err(RegistryError::stopped(error)),
             Ok(Err(RaftError::APIError(_))) | Err(_) => Ok(Attempt::Unknown),
@@ -191,29 +193,29 @@ impl Inner {
         until: Instant,
     ) -> Attempt {
         let Ok(channel) = self.connections.channel(leader) else {
-            return Attempt::NotTaken;
+            return Attempt::NotAccepted;
         };
-        let request = forwarded(change.command.clone(), node, change.id);
+        let request = forwarded_request(change.command.clone(), node, change.id);
         match timeout_at(until, PoolClient::new(channel).propose(request)).await {
-            Ok(Ok(outcome)) => Attempt::Answered(outcome.into_inner()),
-            Ok(Err(status)) if surely_not_taken(&status) => Attempt::NotTaken,
+            Ok(Ok(outcome)) => Attempt::Decided(outcome.into_inner()),
+            Ok(Err(status)) if is_definitely_not_accepted(&status) => Attempt::NotAccepted,
             Ok(Err(_)) | Err(_) => Attempt::Unknown,
         }
     }
 
     pub(super) async fn barrier(self: &Arc<Self>) -> Result<Arc<View>, RegistryError> {
         if self.node().is_none() {
-            return Ok(self.life().applied.view());
+            return Ok(self.instance().applied.view());
         }
         let deadline = Instant::now() + Duration::from_millis(PROPOSE_MS);
         loop {
             let until = deadline.min(Instant::now() + Duration::from_millis(ATTEMPT_MS));
             if let Some(index) = self.read_index(until).await?
-                && self.catch_up(index, deadline).await
+                && self.wait_for_index(index, deadline).await
             {
-                return Ok(self.life().applied.view());
+                return Ok(self.instance().applied.view());
             }
-            let next = Instant::now() + Duration::from_millis(LOOK_MS);
+            let next = Instant::now() + Duration::from_millis(LEADER_POLL_MS);
             if next >= deadline {
                 let (reachable, voters) = self.count_voters().await;
                 return Err(no_leader(reachable, voters));
@@ -232,7 +234,7 @@ impl Inner {
             return Ok(None);
         };
         if leader == node.pool.peer {
-            return Ok(self.lead_read(&node, until).await);
+            return Ok(self.read_index_as_leader(&node, until).await);
         }
         let Some(peer) = self.peer(leader) else {
             return Ok(None);
@@ -240,7 +242,7 @@ impl Inner {
         let Ok(channel) = self.connections.channel(&peer) else {
             return Ok(None);
         };
-        let request = forwarded(Empty {}, &node, 0);
+        let request = forwarded_request(Empty {}, &node, 0);
         let answer = timeout_at(until, PoolClient::new(channel).barrier(request)).await;
         Ok(match answer {
             Ok(Ok(reply)) if reply.get_ref().refusal.is_empty() => Some(reply.get_ref().index),
@@ -250,14 +252,14 @@ impl Inner {
 
     /// Confirms leadership and returns the view index that a linearizable read must wait for.
     /// Returns `None` if leadership is not confirmed by `until` or bootstrap is incomplete.
-    pub(super) async fn lead_read(&self, node: &Node, until: Instant) -> Option<u64> {
-        let leads = node.is_founded() && leads(node, until).await;
-        leads.then(|| self.life().applied.state().view.index)
+    pub(super) async fn read_index_as_leader(&self, node: &Node, until: Instant) -> Option<u64> {
+        let is_leader = node.is_bootstrapped() && confirm_leadership(node, until).await;
+        is_leader.then(|| self.instance().applied.state().view.index)
     }
 
     /// Waits until the local view has reached `index`. Returns false on timeout.
-    async fn catch_up(&self, index: u64, deadline: Instant) -> bool {
-        let mut views = self.life().applied.subscribe();
+    async fn wait_for_index(&self, index: u64, deadline: Instant) -> bool {
+        let mut views = self.instance().applied.subscribe();
         let caught_up = views.wait_for(|view| view.index >= index);
         timeout_at(deadline, caught_up)
             .await
@@ -265,7 +267,7 @@ impl Inner {
     }
 
     pub(super) fn peer(&self, id: u64) -> Option<Peer> {
-        self.life().applied.state().view.peers.get(&id).cloned()
+        self.instance().applied.state().view.peers.get(&id).cloned()
     }
 
     /// Contacts every voter and returns `(reachable, total)`. This peer counts as reachable.
@@ -275,7 +277,7 @@ impl Inner {
         };
         let voters: Vec<u64> = node.metrics().membership_config.voter_ids().collect();
         let answers = voters.iter().map(|voter| async {
-            *voter == node.pool.peer || self.ask_status(*voter).await.is_some()
+            *voter == node.pool.peer || self.query_status(*voter).await.is_some()
         });
         let answers = futures::future::join_all(answers).await;
         (
@@ -286,7 +288,7 @@ impl Inner {
 
     /// Queries the registry status of `peer`. Returns `None` if it is unreachable, or replies with
     /// another peer id or pool generation.
-    pub(super) async fn ask_status(&self, peer: u64) -> Option<RegistryStatusReply> {
+    pub(super) async fn query_status(&self, peer: u64) -> Option<RegistryStatusReply> {
         let channel = self.connections.channel(&self.peer(peer)?).ok()?;
         let limit = Duration::from_millis(COUNT_MS);
         let answer = tokio::time::timeout(limit, PoolClient::new(channel).status(Empty {})).await;
@@ -298,7 +300,7 @@ impl Inner {
 
 /// Returns whether a quorum confirms this peer's leadership by `until` (Raft ReadIndex). On
 /// success, everything committed so far has been applied locally.
-pub async fn leads(node: &Node, until: Instant) -> bool {
+pub async fn confirm_leadership(node: &Node, until: Instant) -> bool {
     let read = async {
         let linearizer = node.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         linearizer.ok()?.await_ready(&node.raft).await.ok()
@@ -308,7 +310,7 @@ pub async fn leads(node: &Node, until: Instant) -> bool {
 
 /// Wraps `message` in a gRPC request marked as forwarded, with the change `id` and this peer's
 /// generation id as metadata.
-pub fn forwarded<T>(message: T, node: &Node, id: u64) -> Request<T> {
+pub fn forwarded_request<T>(message: T, node: &Node, id: u64) -> Request<T> {
     let mut request = Request::new(message);
     for (key, value) in [(CHANGE_ID, id), (GENERATION_ID, node.pool.generation_id)] {
         // Hex digits are always valid metadata.
@@ -329,8 +331,8 @@ fn no_leader(reachable: usize, voters: usize) -> RegistryError {
 
 /// Returns whether a failed RPC definitely had no effect: the peer marked it as not accepted, or no
 /// connection was established.
-fn surely_not_taken(status: &Status) -> bool {
-    if status.metadata().contains_key(NOT_TAKEN) {
+fn is_definitely_not_accepted(status: &Status) -> bool {
+    if status.metadata().contains_key(NOT_ACCEPTED) {
         return true;
     }
     let mut cause = status.source();

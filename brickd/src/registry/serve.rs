@@ -23,14 +23,14 @@ use tonic::{Request, Response, Status};
 use super::error::RegistryError;
 use super::network::Rpc;
 use super::node::Node;
-use super::propose::{Attempt, CHANGE_ID, GENERATION_ID, NOT_TAKEN, PROPOSE_MS};
-use super::transport::{DETACHED, MESSAGE_BYTES_MAX, NOT_CLEARED};
+use super::propose::{Attempt, CHANGE_ID, GENERATION_ID, NOT_ACCEPTED, PROPOSE_MS};
+use super::transport::{DETACHED, MESSAGE_BYTES_MAX, ROLLBACK_CHECK_PENDING};
 use super::types::Change;
 use super::{LocalBricks, Registry};
 
 /// Maximum number of concurrent heal reports, each of which walks the brick. Further requests
 /// queue, and cost nothing if they are cancelled while queued.
-const REPORTS_AT_ONCE: usize = 2;
+const CONCURRENT_REPORTS_MAX: usize = 2;
 
 /// Creates the `Raft` and `Pool` services to add to this peer's gRPC server.
 pub fn services(
@@ -45,7 +45,7 @@ pub fn services(
     let pool = RegistryService {
         registry: registry.clone(),
         bricks,
-        reports: Arc::new(Semaphore::new(REPORTS_AT_ONCE)),
+        reports: Arc::new(Semaphore::new(CONCURRENT_REPORTS_MAX)),
     };
     (
         raft,
@@ -61,22 +61,22 @@ pub struct RaftService {
 impl RaftService {
     /// Runs the rollback query against the sender of a Raft RPC, at `address`. The query runs on
     /// the registry's runtime, so it completes even if the sender cancels the RPC.
-    async fn ask_sender(&self, node: &Arc<Node>, address: String) -> Result<(), Status> {
+    async fn query_sender(&self, node: &Arc<Node>, address: String) -> Result<(), Status> {
         let node = Arc::clone(node);
-        let asked = self.registry.run(move |inner| async move {
-            inner.ask_to_recall(&node, &address).await;
+        let query = self.registry.run(move |inner| async move {
+            inner.query_acknowledged_position(&node, &address).await;
             Ok(())
         });
-        asked.await.map_err(status)
+        query.await.map_err(status)
     }
 
-    async fn answer(
+    async fn handle_rpc(
         &self,
         rpc: Rpc,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
         let message = request.into_inner();
-        let life = self.registry.inner.life();
+        let life = self.registry.inner.instance();
         let Some(node) = life.node else {
             return Err(Status::failed_precondition("this peer is in no pool"));
         };
@@ -85,19 +85,21 @@ impl RaftService {
             return Err(Status::failed_precondition("this peer is in another pool"));
         }
         if message.to != pool.peer {
-            return Err(Status::failed_precondition("the message is addressed to a different peer id"));
+            return Err(Status::failed_precondition(
+                "the message is addressed to a different peer id",
+            ));
         }
         let detached = life.applied.state().detached_at(message.from);
         if let Some(at) = detached {
             return Err(detached_status(at));
         }
-        if !node.cleared.has_asked(message.from) {
-            self.ask_sender(&node, message.address).await?;
+        if !node.rollback_gate.has_reply_from(message.from) {
+            self.query_sender(&node, message.address).await?;
         }
-        if !(node.cleared.is() && node.cleared.has_asked(message.from)) {
-            return Err(Status::unavailable(NOT_CLEARED));
+        if !(node.rollback_gate.is_open() && node.rollback_gate.has_reply_from(message.from)) {
+            return Err(Status::unavailable(ROLLBACK_CHECK_PENDING));
         }
-        let body = node.answer(rpc, &message.body).await;
+        let body = node.handle_rpc(rpc, &message.body).await;
         let body = body.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(RaftMessage {
             body,
@@ -115,39 +117,39 @@ fn detached_status(at: u64) -> Status {
     if let Ok(at) = at.to_string().parse() {
         metadata.insert(DETACHED, at);
     }
-    let words = "this peer was detached from the pool";
-    Status::with_metadata(tonic::Code::FailedPrecondition, words, metadata)
+    let message = "this peer was detached from the pool";
+    Status::with_metadata(tonic::Code::FailedPrecondition, message, metadata)
 }
 
 #[tonic::async_trait]
 impl Raft for RaftService {
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.answer(Rpc::Vote, request).await
+        self.handle_rpc(Rpc::Vote, request).await
     }
 
     async fn pre_vote(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.answer(Rpc::PreVote, request).await
+        self.handle_rpc(Rpc::PreVote, request).await
     }
 
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.answer(Rpc::Append, request).await
+        self.handle_rpc(Rpc::Append, request).await
     }
 
     async fn snapshot(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.answer(Rpc::Snapshot, request).await
+        self.handle_rpc(Rpc::Snapshot, request).await
     }
 
     async fn transfer_leader(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.answer(Rpc::TransferLeader, request).await
+        self.handle_rpc(Rpc::TransferLeader, request).await
     }
 }
 
@@ -160,13 +162,13 @@ pub struct RegistryService {
 
 impl RegistryService {
     /// Calls `ask` with this host's bricks on a blocking thread, since it may wait for disk I/O.
-    async fn ask_bricks<T: Send + 'static>(
+    async fn with_bricks<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&dyn LocalBricks) -> T + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let bricks = Arc::clone(&self.bricks);
-        let answer = tokio::task::spawn_blocking(move || ask(&*bricks)).await;
-        answer
+        let result = tokio::task::spawn_blocking(move || ask(&*bricks)).await;
+        result
             .map(Response::new)
             .map_err(|error| Status::internal(error.to_string()))
     }
@@ -206,7 +208,7 @@ impl Pool for RegistryService {
     }
 
     async fn propose(&self, request: Request<Command>) -> Result<Response<Outcome>, Status> {
-        let Some(forwarded) = forwarded(request.metadata()) else {
+        let Some(forwarded) = parse_forwarded(request.metadata()) else {
             let outcome = self.registry.propose(request.into_inner()).await;
             return outcome.map(Response::new).map_err(status);
         };
@@ -219,15 +221,15 @@ impl Pool for RegistryService {
         let until = Instant::now() + 5 * Duration::from_millis(PROPOSE_MS);
         let attempt = self.registry.run(move |inner| async move {
             match inner.node() {
-                Some(node) if node.leads_in(generation_id) => {
-                    inner.lead(&node, &change, until).await
+                Some(node) if node.is_leader_of(generation_id) => {
+                    inner.commit_as_leader(&node, &change, until).await
                 }
-                _ => Ok(Attempt::NotTaken),
+                _ => Ok(Attempt::NotAccepted),
             }
         });
         match attempt.await.map_err(status)? {
-            Attempt::Answered(outcome) => Ok(Response::new(outcome)),
-            Attempt::NotTaken => Err(not_taken()),
+            Attempt::Decided(outcome) => Ok(Response::new(outcome)),
+            Attempt::NotAccepted => Err(not_accepted()),
             Attempt::Unknown => Err(Status::unknown(
                 "the registry change may or may not have been applied",
             )),
@@ -235,14 +237,14 @@ impl Pool for RegistryService {
     }
 
     async fn barrier(&self, request: Request<Empty>) -> Result<Response<BarrierReply>, Status> {
-        let forwarded = forwarded(request.metadata()).transpose()?;
+        let forwarded = parse_forwarded(request.metadata()).transpose()?;
         let reply = |index, refusal: &str| BarrierReply {
             index,
             refusal: refusal.to_owned(),
         };
         let Some(Forwarded { generation_id, .. }) = forwarded else {
-            let answer = self.registry.barrier().await;
-            return Ok(Response::new(match answer {
+            let result = self.registry.barrier().await;
+            return Ok(Response::new(match result {
                 Ok(view) => reply(view.index, ""),
                 Err(error) => reply(0, &error.to_string()),
             }));
@@ -250,8 +252,8 @@ impl Pool for RegistryService {
         let until = Instant::now() + Duration::from_millis(PROPOSE_MS);
         let index = self.registry.run(move |inner| async move {
             match inner.node() {
-                Some(node) if node.leads_in(generation_id) => {
-                    Ok(inner.lead_read(&node, until).await)
+                Some(node) if node.is_leader_of(generation_id) => {
+                    Ok(inner.read_index_as_leader(&node, until).await)
                 }
                 _ => Ok(None),
             }
@@ -267,7 +269,7 @@ impl Pool for RegistryService {
         request: Request<VolumeName>,
     ) -> Result<Response<LocalBricksReply>, Status> {
         let volume = request.into_inner().volume;
-        self.ask_bricks(move |bricks| LocalBricksReply {
+        self.with_bricks(move |bricks| LocalBricksReply {
             bricks: bricks.states(&volume),
         })
         .await
@@ -278,7 +280,7 @@ impl Pool for RegistryService {
         request: Request<PrepareBrickRequest>,
     ) -> Result<Response<PrepareBrickReply>, Status> {
         let request = request.into_inner();
-        self.ask_bricks(move |bricks| bricks.prepare(&request))
+        self.with_bricks(move |bricks| bricks.prepare(&request))
             .await
     }
 
@@ -287,7 +289,7 @@ impl Pool for RegistryService {
         request: Request<VolumeHealRequest>,
     ) -> Result<Response<VolumeHealReply>, Status> {
         let request = request.into_inner();
-        let turn = match request.action() {
+        let permit = match request.action() {
             HealAction::HealInfo
             | HealAction::HealInfoSummary
             | HealAction::HealInfoSplitBrain
@@ -301,9 +303,9 @@ impl Pool for RegistryService {
             | HealAction::HealSplitSourceBrick
             | HealAction::HealSplitTrust => None,
         };
-        self.ask_bricks(move |bricks| {
+        self.with_bricks(move |bricks| {
             let reply = bricks.heal(&request);
-            drop(turn);
+            drop(permit);
             reply
         })
         .await
@@ -314,7 +316,7 @@ impl Pool for RegistryService {
         request: Request<CheckRequest>,
     ) -> Result<Response<CheckPage>, Status> {
         let request = request.into_inner();
-        self.ask_bricks(move |bricks| bricks.check(&request)).await
+        self.with_bricks(move |bricks| bricks.check(&request)).await
     }
 
     async fn get_root_names(
@@ -324,13 +326,13 @@ impl Pool for RegistryService {
         let ends = request.remote_addr().zip(request.local_addr());
         let ends = ends.map(|(theirs, ours)| (theirs.ip(), ours.ip()));
         let request = request.into_inner();
-        self.ask_bricks(move |bricks| bricks.root_names(&request, ends))
+        self.with_bricks(move |bricks| bricks.root_names(&request, ends))
             .await
     }
 
     async fn identify(&self, _request: Request<Empty>) -> Result<Response<Identity>, Status> {
         let inner = &self.registry.inner;
-        let (identity, life) = (inner.identity(), inner.life());
+        let (identity, life) = (inner.identity(), inner.instance());
         let state = life.applied.state();
         let pool = life.node.as_ref().map(|node| &node.pool);
         Ok(Response::new(Identity {
@@ -346,7 +348,10 @@ impl Pool for RegistryService {
             generation_id: pool.map_or(0, |pool| pool.generation_id),
             process: inner.process,
             overloaded: self.bricks.refused_connections().is_recent,
-            goes_on: life.node.as_ref().is_some_and(|node| node.goes_on()),
+            goes_on: life
+                .node
+                .as_ref()
+                .is_some_and(|node| node.is_generation_active()),
         }))
     }
 
@@ -354,7 +359,7 @@ impl Pool for RegistryService {
         &self,
         _request: Request<Empty>,
     ) -> Result<Response<RegistryStatusReply>, Status> {
-        Ok(Response::new(self.registry.inner.own_status()))
+        Ok(Response::new(self.registry.inner.local_status()))
     }
 
     async fn examine(&self, _request: Request<Empty>) -> Result<Response<Examined>, Status> {
@@ -365,7 +370,7 @@ impl Pool for RegistryService {
         &self,
         request: Request<RecallRequest>,
     ) -> Result<Response<RecallReply>, Status> {
-        let recalled = self.registry.inner.recall(request.get_ref());
+        let recalled = self.registry.inner.handle_recall(request.get_ref());
         recalled.map(Response::new).map_err(detached_status)
     }
 }
@@ -402,7 +407,7 @@ pub struct Forwarded {
 }
 
 /// Parses the forwarding metadata of a request. Returns `None` if the request was not forwarded.
-pub fn forwarded(metadata: &MetadataMap) -> Option<Result<Forwarded, Status>> {
+pub fn parse_forwarded(metadata: &MetadataMap) -> Option<Result<Forwarded, Status>> {
     let number = |key| {
         let digits = metadata.get(key)?.to_str().ok()?;
         u64::from_str_radix(digits, 16).ok()
@@ -410,13 +415,18 @@ pub fn forwarded(metadata: &MetadataMap) -> Option<Result<Forwarded, Status>> {
     metadata.get(CHANGE_ID)?;
     let read = number(CHANGE_ID).zip(number(GENERATION_ID));
     let read = read.map(|(id, generation_id)| Forwarded { id, generation_id });
-    Some(read.ok_or_else(|| Status::invalid_argument("invalid forwarding metadata: ids must be 16 hex digits")))
+    Some(read.ok_or_else(|| {
+        Status::invalid_argument("invalid forwarding metadata: ids must be 16 hex digits")
+    }))
 }
 
 /// Returns the gRPC error for a request that had no effect because this peer is not the leader.
-pub fn not_taken() -> Status {
+pub fn not_accepted() -> Status {
     let mut metadata = MetadataMap::new();
-    metadata.insert(NOT_TAKEN, tonic::metadata::MetadataValue::from_static("1"));
+    metadata.insert(
+        NOT_ACCEPTED,
+        tonic::metadata::MetadataValue::from_static("1"),
+    );
     Status::with_metadata(
         tonic::Code::Unavailable,
         "this peer is not the registry leader",

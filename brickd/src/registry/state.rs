@@ -3,14 +3,14 @@
 //! nothing.
 
 mod claims;
-mod copies;
 pub mod definition;
 mod replace;
+mod replicas;
 mod sets;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use mortar_common::name::volume_name_refusal;
+use mortar_common::name::volume_name_error;
 use mortar_proto::registry::{
     Brick, ChangeEpoch, Command, CreateVolume, Epoch, NewGeneration, Outcome, Peer, PutPeer,
     RemovePeer, ReplicaSet, SetBrickStatus, SetVolumeStatus, View, Volume, VolumeStatus,
@@ -18,10 +18,10 @@ use mortar_proto::registry::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::host_names::same_host;
 use super::levels::level_of;
-use super::names::same_host;
 use super::types::Change;
-use replace::Data;
+use replace::SetData;
 
 /// Maximum number of past epochs kept per replica set; the oldest is dropped first.
 pub const HISTORY_MAX: usize = 64;
@@ -34,7 +34,7 @@ pub const BRICKS_MAX: usize = 1024;
 /// Maximum number of claims (locks and group memberships) in a pool.
 pub const CLAIMS_MAX: usize = 1024;
 /// Size of the reply cache that deduplicates retried proposals.
-const ANSWERS_MAX: usize = 1024;
+const REPLY_CACHE_MAX: usize = 1024;
 /// Number of detached peers remembered in order to reject their delayed messages.
 const DETACHED_MAX: usize = 1024;
 
@@ -54,7 +54,7 @@ pub struct State {
 
 impl State {
     /// Creates a state that holds `view`, with no members, detached peers or cached replies.
-    pub fn showing(view: View) -> Self {
+    pub fn from_view(view: View) -> Self {
         State {
             view,
             ..State::default()
@@ -69,7 +69,7 @@ impl State {
         {
             return outcome.clone();
         }
-        let outcome = match self.name_clash(&change.command) {
+        let outcome = match self.address_conflict(&change.command) {
             Some(refusal) => Outcome {
                 refusal,
                 index: self.view.index,
@@ -77,11 +77,11 @@ impl State {
             None => apply(&mut self.view, &change.command),
         };
         if outcome.refusal.is_empty() {
-            self.follow(log_index, &change.command);
+            self.update_membership(log_index, &change.command);
         }
         if change.id != 0 {
             self.answers.push_back((change.id, outcome.clone()));
-            if self.answers.len() > ANSWERS_MAX {
+            if self.answers.len() > REPLY_CACHE_MAX {
                 self.answers.pop_front();
             }
         }
@@ -98,7 +98,7 @@ impl State {
 
     /// Updates the member set and the list of detached peers after `command` was applied to the
     /// view.
-    fn follow(&mut self, log_index: u64, command: &Command) {
+    fn update_membership(&mut self, log_index: u64, command: &Command) {
         match &command.what {
             Some(What::PutPeer(PutPeer {
                 peer: Some(peer),
@@ -130,7 +130,7 @@ impl State {
     /// Returns an error message if `command` adds a peer at the host and port of another member. A
     /// host that lost its data directory is a new peer: it must replace the old one or wait for its
     /// detach.
-    fn name_clash(&self, command: &Command) -> Option<String> {
+    fn address_conflict(&self, command: &Command) -> Option<String> {
         let Some(What::PutPeer(PutPeer {
             peer: Some(peer),
             replaces,
@@ -157,7 +157,7 @@ impl State {
 /// command leaves the view unchanged. An already applied command is reported as successful where it
 /// can be recognized.
 pub fn apply(view: &mut View, command: &Command) -> Outcome {
-    match change(view, command) {
+    match apply_command(view, command) {
         Ok(()) => {
             view.index += 1;
             view.level = view.level.max(level_of(command));
@@ -173,7 +173,7 @@ pub fn apply(view: &mut View, command: &Command) -> Outcome {
     }
 }
 
-fn change(view: &mut View, command: &Command) -> Result<(), String> {
+fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
     match command
         .what
         .as_ref()
@@ -181,13 +181,17 @@ fn change(view: &mut View, command: &Command) -> Result<(), String> {
     {
         What::PutPeer(PutPeer { peer, replaces }) => put_peer(
             view,
-            peer.as_ref().ok_or("malformed command: the peer record is missing")?,
+            peer.as_ref()
+                .ok_or("malformed command: the peer record is missing")?,
             *replaces,
         ),
         What::RemovePeer(RemovePeer { id }) => remove_peer(view, *id),
-        What::CreateVolume(CreateVolume { volume }) => {
-            create_volume(view, volume.as_ref().ok_or("malformed command: the volume definition is missing")?)
-        }
+        What::CreateVolume(CreateVolume { volume }) => create_volume(
+            view,
+            volume
+                .as_ref()
+                .ok_or("malformed command: the volume definition is missing")?,
+        ),
         What::SetVolumeStatus(command) => set_volume_status(view, command),
         What::DeleteVolume(command) => delete_volume(view, &command.volume),
         What::SetOptions(command) => {
@@ -204,11 +208,11 @@ fn change(view: &mut View, command: &Command) -> Result<(), String> {
         }
         What::ChangeEpoch(command) => change_epoch(view, command),
         What::SetBrickStatus(command) => set_brick_status(view, command),
-        What::ReplaceBrick(command) => replace::replace_brick(view, command, Data::Kept),
-        What::GiveUpSet(command) => replace::replace_brick(view, command, Data::Lost),
+        What::ReplaceBrick(command) => replace::replace_brick(view, command, SetData::Kept),
+        What::GiveUpSet(command) => replace::replace_brick(view, command, SetData::Lost),
         What::AdoptDefinition(stored) => definition::adopt(view, stored),
-        What::ChangeCopies(command) => copies::change_copies(view, command),
-        What::MoveSet(command) => copies::move_set(view, command),
+        What::ChangeCopies(command) => replicas::change_replicas(view, command),
+        What::MoveSet(command) => replicas::move_set(view, command),
         What::AddSets(command) => sets::add_sets(view, command),
         What::AddMisplaced(command) => sets::add_misplaced(view, command),
         What::SetSoleSync(command) => sets::set_sole_sync(view, command),
@@ -254,8 +258,8 @@ fn put_peer(view: &mut View, peer: &Peer, replaces: u64) -> Result<(), String> {
         return Err("a peer needs an id and a host".to_owned());
     }
     if let Some(old) = view.peers.get(&replaces) {
-        let is_there = same_host(&old.host, &peer.host) && old.port == peer.port;
-        if !is_there || old.id == peer.id {
+        let same_address = same_host(&old.host, &peer.host) && old.port == peer.port;
+        if !same_address || old.id == peer.id {
             return Err(format!(
                 "{} is not the host of the peer being replaced",
                 peer.host
@@ -300,7 +304,7 @@ fn remove_peer(view: &mut View, id: u64) -> Result<(), String> {
 
 fn create_volume(view: &mut View, volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
-    if let Some(refusal) = volume_name_refusal(name) {
+    if let Some(refusal) = volume_name_error(name) {
         return Err(refusal);
     }
     if let Some(old) = view.volumes.get(name) {
@@ -509,14 +513,14 @@ fn check_epoch(set: &ReplicaSet, now: &Epoch, next: &Epoch) -> Result<(), String
     if next.in_sync.is_empty() || next.primary != 0 && !next.lists(next.primary) {
         return Err("an epoch must list the in-sync replicas, including its primary".to_owned());
     }
-    if let Some(copy) = next
+    if let Some(replica) = next
         .in_sync
         .iter()
-        .find(|copy| !set.bricks.contains(&copy.brick))
+        .find(|replica| !set.bricks.contains(&replica.brick))
     {
         return Err(format!(
             "brick {:016x} is not part of set {}",
-            copy.brick, set.index
+            replica.brick, set.index
         ));
     }
     Ok(())

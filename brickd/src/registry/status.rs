@@ -7,11 +7,12 @@ use super::error::RegistryError;
 use super::{Inner, Registry};
 
 /// Status text of a peer whose startup rollback check has not passed yet.
-const WAITS: &str = "waiting for a majority of the voters to reply before rejoining the registry";
+const AWAITING_ROLLBACK_CHECK: &str =
+    "waiting for a majority of the voters to reply before rejoining the registry";
 
 /// Returns the status text of a peer whose data directory was rolled back. `why` is the error that
 /// keeps it from resetting its identity, or empty.
-fn put_back(why: &str) -> String {
+fn rolled_back_status(why: &str) -> String {
     let state = "was rolled back to an older state and is inactive until it is reset to a new peer \
          identity";
     match why {
@@ -34,22 +35,22 @@ impl Registry {
 
 impl Inner {
     async fn status(&self) -> RegistryStatusReply {
-        let mut status = self.own_status();
+        let mut status = self.local_status();
         let local = status.local;
-        let asked = status.members.iter().filter(|member| member.id != local);
-        let answers =
-            futures::future::join_all(asked.map(|member| self.ask_status(member.id))).await;
-        let answers: Vec<_> = answers.into_iter().flatten().collect();
-        let newest = answers
+        let others = status.members.iter().filter(|member| member.id != local);
+        let replies =
+            futures::future::join_all(others.map(|member| self.query_status(member.id))).await;
+        let replies: Vec<_> = replies.into_iter().flatten().collect();
+        let newest = replies
             .iter()
-            .map(|answer| answer.applied)
+            .map(|reply| reply.applied)
             .fold(status.applied, u64::max);
         let (applied, last_log) = (status.applied, status.last_log);
         for member in &mut status.members {
-            let answer = answers.iter().find(|answer| answer.local == member.id);
-            member.reachable = member.id == local || answer.is_some();
-            let (has, applied) = match answer {
-                Some(answer) => (answer.last_log, answer.applied),
+            let reply = replies.iter().find(|reply| reply.local == member.id);
+            member.reachable = member.id == local || reply.is_some();
+            let (has, applied) = match reply {
+                Some(reply) => (reply.last_log, reply.applied),
                 None if member.id == local => (last_log, applied),
                 None => continue,
             };
@@ -61,7 +62,7 @@ impl Inner {
 
     /// Returns the Raft status from local state only. Each member's `reachable`, `matched` and
     /// `lag` are left unset.
-    pub(super) fn own_status(&self) -> RegistryStatusReply {
+    pub(super) fn local_status(&self) -> RegistryStatusReply {
         let local = self.identity().peer;
         let Some(node) = self.node() else {
             return RegistryStatusReply {
@@ -89,8 +90,10 @@ impl Inner {
             last_log: metrics.last_log_index.unwrap_or(0),
             members: membership.nodes().map(member).collect(),
             state: match (&metrics.running_state, metrics.state) {
-                (Ok(()), _) if node.cleared.behind().is_some() => put_back(&node.cleared.failure()),
-                (Ok(()), _) if !node.cleared.is() => WAITS.to_owned(),
+                (Ok(()), _) if node.rollback_gate.detected_rollback().is_some() => {
+                    rolled_back_status(&node.rollback_gate.failure())
+                }
+                (Ok(()), _) if !node.rollback_gate.is_open() => AWAITING_ROLLBACK_CHECK.to_owned(),
                 (Err(error), _) => format!("failed: {error}"),
                 (Ok(()), ServerState::Learner) => "learner".to_owned(),
                 (Ok(()), ServerState::Follower) => "follower".to_owned(),

@@ -1,7 +1,7 @@
 //! Raft tests on the real storage layer and a partitionable fake network.
 
-mod papers;
-mod seen;
+mod peer_positions;
+mod raft_scenarios;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,15 +16,15 @@ use mortar_proto::registry::{Command, FoundPool, Outcome, Peer, PutPeer, command
 use openraft::BasicNode;
 use tempfile::TempDir;
 
-use super::cleared::Cleared;
 use super::disk::{Disk, Stored};
-use super::machine::Applied;
 use super::network::{Rpc, Target, Transport, TransportError};
 use super::node::{Node, Timing};
+use super::rollback_gate::RollbackGate;
+use super::state_machine::AppliedState;
 use super::types::{Change, PoolMeta};
 
 /// Timeout for any condition that a test waits for.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns slower timings than the default, to avoid spurious elections on a busy machine.
 fn slow() -> Timing {
@@ -40,43 +40,43 @@ fn slow() -> Timing {
 #[derive(Default)]
 struct Network {
     nodes: Mutex<BTreeMap<u64, Arc<Node>>>,
-    cut: Mutex<BTreeSet<(u64, u64)>>,
+    partition: Mutex<BTreeSet<(u64, u64)>>,
     appends: AtomicUsize,
     snapshots: AtomicUsize,
     /// Number of vote requests dropped by a partition.
-    votes_cut: AtomicUsize,
-    quiet: AtomicBool,
+    votes_dropped: AtomicUsize,
+    elections_disabled: AtomicBool,
     /// Simulated time for a peer to persist log entries.
-    entries_take_ms: AtomicU64,
+    append_delay_ms: AtomicU64,
 }
 
 impl Network {
-    fn cut(&self, one: u64, others: &[u64]) {
+    fn partition(&self, one: u64, others: &[u64]) {
         let links = others
             .iter()
             .flat_map(|other| [(one, *other), (*other, one)]);
-        self.cut
+        self.partition
             .lock()
             .unwrap()
             .extend(links.filter(|(a, b)| a != b));
     }
 
-    fn mend(&self) {
-        self.cut.lock().unwrap().clear();
+    fn heal(&self) {
+        self.partition.lock().unwrap().clear();
     }
 
-    fn is_cut(&self, from: u64, to: u64) -> bool {
-        self.cut.lock().unwrap().contains(&(from, to))
+    fn is_partitioned(&self, from: u64, to: u64) -> bool {
+        self.partition.lock().unwrap().contains(&(from, to))
     }
 }
 
 /// One node's transport over the fake network.
-struct Wire {
+struct FakeTransport {
     from: u64,
     network: Arc<Network>,
 }
 
-impl Transport for Wire {
+impl Transport for FakeTransport {
     fn call(
         &self,
         to: Target,
@@ -93,47 +93,47 @@ impl Transport for Wire {
                 _ => 0,
             };
             let node = network.nodes.lock().unwrap().get(&to.id).cloned();
-            if network.is_cut(from, to.id) {
+            if network.is_partitioned(from, to.id) {
                 let votes = usize::from(rpc == Rpc::Vote);
-                network.votes_cut.fetch_add(votes, Ordering::Relaxed);
+                network.votes_dropped.fetch_add(votes, Ordering::Relaxed);
                 return Err(failed("cut"));
             }
             let Some(node) = node else {
                 return Err(failed("gone"));
             };
             let has_entries = !String::from_utf8_lossy(&body).contains("\"entries\":[]");
-            let takes_ms = match rpc {
-                Rpc::Append if has_entries => network.entries_take_ms.load(Ordering::Relaxed),
+            let delay_ms = match rpc {
+                Rpc::Append if has_entries => network.append_delay_ms.load(Ordering::Relaxed),
                 _ => 0,
             };
-            let answer = async {
-                let answer = node.answer(rpc, &body).await;
-                tokio::time::sleep(Duration::from_millis(takes_ms)).await;
-                answer
+            let reply = async {
+                let reply = node.handle_rpc(rpc, &body).await;
+                tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+                reply
             };
-            let answer = tokio::time::timeout(timeout, answer).await;
-            let answer = answer.map_err(|_| failed("late"))?;
+            let reply = tokio::time::timeout(timeout, reply).await;
+            let reply = reply.map_err(|_| failed("late"))?;
             // A partition that began during the call drops the reply too.
-            if network.is_cut(from, to.id) {
+            if network.is_partitioned(from, to.id) {
                 return Err(failed("cut"));
             }
-            answer.map_err(|error| failed(&error.to_string()))
+            reply.map_err(|error| failed(&error.to_string()))
         }
         .boxed()
     }
 }
 
 /// Storage and applied state of one peer in a [`Cluster`].
-struct Place {
+struct PeerStorage {
     dir: TempDir,
-    applied: Applied,
+    applied: AppliedState,
     disk: Disk,
 }
 
 /// Peers 1 to n of one pool, all voters.
 struct Cluster {
     network: Arc<Network>,
-    places: BTreeMap<u64, Place>,
+    storage: BTreeMap<u64, PeerStorage>,
     timing: Timing,
 }
 
@@ -141,10 +141,10 @@ impl Cluster {
     /// Starts a cluster of `peers` voters. `elect` enables automatic elections from the start.
     async fn start(peers: u64, timing: Timing, elect: bool) -> Self {
         let network = Arc::<Network>::default();
-        network.quiet.store(!elect, Ordering::Relaxed);
+        network.elections_disabled.store(!elect, Ordering::Relaxed);
         let mut cluster = Cluster {
             network,
-            places: BTreeMap::new(),
+            storage: BTreeMap::new(),
             timing,
         };
         for id in 1..=peers {
@@ -156,7 +156,8 @@ impl Cluster {
         // Initialize all nodes with the same members while partitioned, so that no vote gets
         // through.
         let all: Vec<u64> = (1..=peers).collect();
-        all.iter().for_each(|id| cluster.network.cut(*id, &all));
+        all.iter()
+            .for_each(|id| cluster.network.partition(*id, &all));
         for id in 1..=peers {
             cluster
                 .node(id)
@@ -168,34 +169,34 @@ impl Cluster {
         // Each node requests votes immediately. A request delivered after the partition heals could
         // elect a leader, whose log would then be longer than the others'.
         wait("the initial vote requests to be dropped", || async {
-            let asked = cluster.network.votes_cut.load(Ordering::Relaxed);
+            let asked = cluster.network.votes_dropped.load(Ordering::Relaxed);
             (asked as u64 >= peers * (peers - 1)).then_some(())
         })
         .await;
-        cluster.network.mend();
+        cluster.network.heal();
         cluster
     }
 
     async fn open(&mut self, id: u64, dir: TempDir) {
         let (disk, stored) = Disk::open(&dir.path().join("registry.redb")).unwrap();
-        let applied = Applied::default();
+        let applied = AppliedState::default();
         let node = self.raft(id, disk.clone(), stored, applied.clone()).await;
         self.network
             .nodes
             .lock()
             .unwrap()
             .insert(id, Arc::new(node));
-        self.places.insert(id, Place { dir, applied, disk });
+        self.storage.insert(id, PeerStorage { dir, applied, disk });
     }
 
-    async fn raft(&self, id: u64, disk: Disk, stored: Stored, applied: Applied) -> Node {
+    async fn raft(&self, id: u64, disk: Disk, stored: Stored, applied: AppliedState) -> Node {
         let pool = PoolMeta {
             peer: id,
             pool: 1,
             generation: 1,
             ..PoolMeta::default()
         };
-        let wire = Arc::new(Wire {
+        let wire = Arc::new(FakeTransport {
             from: id,
             network: Arc::clone(&self.network),
         });
@@ -206,13 +207,13 @@ impl Cluster {
             stored,
             applied,
             wire,
-            Cleared::at_once(),
+            RollbackGate::open(),
         )
         .await
         .unwrap();
         node.raft
             .runtime_config()
-            .elect(!self.network.quiet.load(Ordering::Relaxed));
+            .elect(!self.network.elections_disabled.load(Ordering::Relaxed));
         node
     }
 
@@ -221,7 +222,7 @@ impl Cluster {
     async fn stop(&mut self, id: u64) -> TempDir {
         let node = self.network.nodes.lock().unwrap().remove(&id).unwrap();
         node.raft.shutdown().await.unwrap();
-        let place = self.places.remove(&id).unwrap();
+        let place = self.storage.remove(&id).unwrap();
         place.disk.close();
         place.dir
     }
@@ -230,8 +231,10 @@ impl Cluster {
         Arc::clone(&self.network.nodes.lock().unwrap()[&id])
     }
 
-    fn let_all_stand(&self) {
-        self.network.quiet.store(false, Ordering::Relaxed);
+    fn enable_elections(&self) {
+        self.network
+            .elections_disabled
+            .store(false, Ordering::Relaxed);
         for node in self.network.nodes.lock().unwrap().values() {
             node.raft.runtime_config().elect(true);
         }
@@ -269,11 +272,11 @@ impl Cluster {
     }
 
     fn view_index(&self, id: u64) -> u64 {
-        self.places[&id].applied.view().index
+        self.storage[&id].applied.view().index
     }
 
-    async fn end(mut self) {
-        let ids: Vec<u64> = self.places.keys().copied().collect();
+    async fn shutdown(mut self) {
+        let ids: Vec<u64> = self.storage.keys().copied().collect();
         for id in ids {
             self.stop(id).await;
         }
@@ -287,12 +290,12 @@ async fn wait<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnMut
         if let Some(found) = look().await {
             return found;
         }
-        assert!(begin.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
+        assert!(begin.elapsed() < TIMEOUT, "waited {TIMEOUT:?} for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-fn found(pool: u64) -> Command {
+fn create_pool(pool: u64) -> Command {
     Command {
         what: Some(What::FoundPool(FoundPool { pool })),
     }

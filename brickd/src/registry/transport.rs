@@ -11,15 +11,16 @@ use tonic::Code;
 use tonic::metadata::MetadataMap;
 
 use super::Inner;
-use super::cleared::Cleared;
 use super::connect::Connections;
 use super::network::{Rpc, Target, Transport, TransportError, address};
+use super::rollback_gate::RollbackGate;
 use super::types::PoolMeta;
 
 /// Maximum size of a message between registries. A snapshot of a full registry fits.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Error text of a peer whose startup rollback check has not passed yet.
-pub const NOT_CLEARED: &str = "this peer is still verifying with other peers that its Raft state was not rolled back";
+pub const ROLLBACK_CHECK_PENDING: &str =
+    "this peer is still verifying with other peers that its Raft state was not rolled back";
 /// gRPC metadata key of a rejection: the log index at which the sender was detached.
 pub const DETACHED: &str = "mortar-detached";
 
@@ -28,16 +29,20 @@ pub struct GrpcTransport {
     registry: Weak<Inner>,
     connections: Connections,
     pool: PoolMeta,
-    cleared: Cleared,
+    rollback_gate: RollbackGate,
 }
 
 impl GrpcTransport {
-    pub(super) fn new(registry: &Arc<Inner>, pool: &PoolMeta, cleared: &Cleared) -> Self {
+    pub(super) fn new(
+        registry: &Arc<Inner>,
+        pool: &PoolMeta,
+        rollback_gate: &RollbackGate,
+    ) -> Self {
         GrpcTransport {
             registry: Arc::downgrade(registry),
             connections: registry.raft_connections.clone(),
             pool: pool.clone(),
-            cleared: cleared.clone(),
+            rollback_gate: rollback_gate.clone(),
         }
     }
 }
@@ -61,11 +66,11 @@ impl Transport for GrpcTransport {
             generation_id: self.pool.generation_id,
         };
         let channel = self.connections.to_address(&to.address);
-        let (pool, cleared) = (self.pool.clone(), self.cleared.clone());
+        let (pool, rollback_gate) = (self.pool.clone(), self.rollback_gate.clone());
         let connections = self.connections.clone();
         async move {
-            if !cleared.is() {
-                return Err(TransportError::Failed(NOT_CLEARED.to_owned()));
+            if !rollback_gate.is_open() {
+                return Err(TransportError::Failed(ROLLBACK_CHECK_PENDING.to_owned()));
             }
             let mut client = RaftClient::new(channel.map_err(TransportError::Failed)?)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -79,19 +84,19 @@ impl Transport for GrpcTransport {
                     Rpc::TransferLeader => client.transfer_leader(message).await,
                 }
             };
-            let answer = tokio::time::timeout(timeout, call).await.map_err(|_| {
+            let reply = tokio::time::timeout(timeout, call).await.map_err(|_| {
                 TransportError::Failed(format!("no reply in {} ms", timeout.as_millis()))
             })?;
-            match answer {
-                Ok(answer) => Ok(answer.into_inner().body),
+            match reply {
+                Ok(reply) => Ok(reply.into_inner().body),
                 Err(status) => {
                     if status.code() == Code::FailedPrecondition {
-                        connections.is_wrong(&to.address);
+                        connections.report_wrong_peer(&to.address);
                     }
                     if let Some(at) = detached_at(status.metadata())
                         && let Some(registry) = registry.upgrade()
                     {
-                        registry.hear_of_detachment(&pool, at);
+                        registry.handle_detachment(&pool, at);
                     }
                     Err(TransportError::Failed(status.message().to_owned()))
                 }

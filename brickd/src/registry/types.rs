@@ -39,7 +39,7 @@ pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 pub type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Vec<u8>>;
 pub type IoFlushed = openraft::storage::IOFlushed<Types>;
 pub type Metrics = openraft::RaftMetrics<Types>;
-pub type Raft = openraft::Raft<Types, super::machine::Machine>;
+pub type Raft = openraft::Raft<Types, super::state_machine::StateMachine>;
 
 /// Identifies the pool and generation that a Raft log belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -8,16 +8,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::Replica;
 
-type Does<With> = Box<dyn FnOnce(&With) + Send>;
-type Work = Does<Arc<Replica>>;
+type Task<With> = Box<dyn FnOnce(&With) + Send>;
+type ReplicaTask = Task<Arc<Replica>>;
 
 /// Tasks for which no thread could be spawned yet. Bounded by the core's outstanding commands: one
 /// stream and one heal per partner replica, and one task of each other kind.
 #[derive(Default)]
-pub struct Postponed(Mutex<Vec<(String, Work)>>);
+pub struct PostponedTasks(Mutex<Vec<(String, ReplicaTask)>>);
 
-impl Postponed {
-    fn lock(&self) -> MutexGuard<'_, Vec<(String, Work)>> {
+impl PostponedTasks {
+    fn lock(&self) -> MutexGuard<'_, Vec<(String, ReplicaTask)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -30,28 +30,28 @@ impl Replica {
         name: &str,
         work: impl FnOnce(&Arc<Replica>) + Send + 'static,
     ) {
-        if let Some(error) = self.begin(name.to_owned(), Box::new(work)) {
+        if let Some(error) = self.spawn_or_postpone(name.to_owned(), Box::new(work)) {
             // A temporary shortage on the host is no reason to evict this replica.
             tracing::warn!(%error, name, "cannot spawn a thread for a background task; will retry");
         }
     }
 
     /// Retries spawning a thread for each postponed background task.
-    pub(super) fn begin_postponed(self: &Arc<Self>) {
+    pub(super) fn spawn_postponed(self: &Arc<Self>) {
         for (name, work) in std::mem::take(&mut *self.postponed.lock()) {
-            self.begin(name, work);
+            self.spawn_or_postpone(name, work);
         }
     }
 
     /// Spawns a thread called `name` for `work`. On failure, queues the task for a retry and
     /// returns the spawn error.
-    fn begin(self: &Arc<Self>, name: String, work: Work) -> Option<io::Error> {
+    fn spawn_or_postpone(self: &Arc<Self>, name: String, work: ReplicaTask) -> Option<io::Error> {
         let replica = Arc::clone(self);
         let spawn = |body: Box<dyn FnOnce() + Send>| {
             let builder = std::thread::Builder::new().name(name.clone());
             builder.spawn(body).map(drop)
         };
-        let (error, work) = hand_over(spawn, work, replica).err()?;
+        let (error, work) = try_spawn(spawn, work, replica).err()?;
         self.postponed.lock().push((name, work));
         Some(error)
     }
@@ -59,11 +59,11 @@ impl Replica {
 
 /// Runs `work(&with)` on a thread started by `spawn`. If spawning fails, returns the error together
 /// with the unexecuted task.
-fn hand_over<With: Send + 'static>(
+fn try_spawn<With: Send + 'static>(
     spawn: impl FnOnce(Box<dyn FnOnce() + Send>) -> io::Result<()>,
-    work: Does<With>,
+    work: Task<With>,
     with: With,
-) -> Result<(), (io::Error, Does<With>)> {
+) -> Result<(), (io::Error, Task<With>)> {
     // A failed spawn drops the closure and its captures, so the closure holds only a shared
     // reference to the task.
     let shared = Arc::new(Mutex::new(Some(work)));
@@ -93,14 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_that_gets_no_thread_is_given_back_and_done_once() {
+    fn task_is_returned_after_a_failed_spawn_and_runs_once() {
         let done = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&done);
         let work = Box::new(move |by: &u32| {
             counted.fetch_add(*by, Ordering::Relaxed);
         });
         let none = |_| Err(io::Error::from(io::ErrorKind::WouldBlock));
-        let Err((_, work)) = hand_over(none, work, 1) else {
+        let Err((_, work)) = try_spawn(none, work, 1) else {
             panic!("the spawn should have failed");
         };
         assert_eq!(done.load(Ordering::Relaxed), 0);
@@ -108,7 +108,7 @@ mod tests {
             body();
             Ok(())
         };
-        assert!(hand_over(at_once, work, 3).is_ok());
+        assert!(try_spawn(at_once, work, 3).is_ok());
         assert_eq!(done.load(Ordering::Relaxed), 3);
     }
 }

@@ -1,9 +1,9 @@
 //! A replica's state about clients: their connections, and the sessions, opens, locks and reply
-//! cache in [`memory`], which are identical on every replica.
+//! cache in [`session_state`], which are identical on every replica.
 
 pub mod connections;
-pub mod lost_names;
-pub mod memory;
+pub mod invalidated_dentries;
 pub mod page_caches;
-pub mod table;
+pub mod session_state;
+pub mod state_transfer;
 pub mod usage;

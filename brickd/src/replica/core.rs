@@ -17,22 +17,22 @@
 //!   epoch.
 
 mod awaited;
+#[cfg(test)]
+mod divergence_tests;
 mod epoch;
+mod failures;
 mod history;
 mod join;
 mod lease;
 mod order;
-mod out;
+mod reconfiguration;
 #[cfg(test)]
 mod scenarios;
 mod siblings;
 mod start;
 #[cfg(test)]
-mod surplus;
-#[cfg(test)]
 mod testing;
 pub mod types;
-mod wishes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,7 @@ use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
 pub use awaited::Awaited;
-pub use siblings::{AloneWork, Pairing, Siblings};
+pub use siblings::{Pairing, Siblings, StandaloneChanges};
 pub use types::*;
 
 /// Change numbers that a new primary skips, so that no number is assigned to two changes.
@@ -62,15 +62,15 @@ pub struct Core {
     /// Ancestors of the current epoch, newest last.
     history: Vec<EpochRef>,
     /// The current epoch was created standalone, and the registry has not confirmed it.
-    alone: bool,
+    standalone: bool,
     /// The registry holds, or must be assumed to hold, an epoch older than the current one.
-    unseen: bool,
+    unregistered: bool,
     /// Ancestors of the current epoch that the registry has not seen, oldest first.
-    lone: Vec<Epoch>,
+    unregistered_ancestors: Vec<Epoch>,
     /// A newer epoch of which only the number and id are known.
     newer: Option<EpochRef>,
     /// The epoch that is being written to disk.
-    storing: Option<Storing>,
+    storing: Option<StoringEpoch>,
     proposal: Option<Proposal>,
 
     view: Option<RegistryView>,
@@ -86,7 +86,7 @@ pub struct Core {
     /// The disk has lost changes that this replica once reported as synced.
     rolled_back: bool,
     /// A linearizable registry read has succeeded since startup.
-    fresh: bool,
+    registry_read_done: bool,
     started_ms: u64,
     ticked_ms: u64,
     entered_ms: u64,
@@ -94,15 +94,15 @@ pub struct Core {
     quorum_ms: Option<u64>,
     next_read_ms: u64,
     next_query_ms: u64,
-    next_beacon_ms: u64,
+    next_heartbeat_ms: u64,
     next_open_ms: u64,
     /// Brick incarnations that are known to have ended.
     dead: BTreeMap<(BrickId, Incarnation), Death>,
     /// For each brick, the latest of its processes known to have ended. Kept because a brick
     /// incarnation in that process may become known only later.
-    ended: BTreeMap<BrickId, (Incarnation, Death)>,
+    ended_processes: BTreeMap<BrickId, (Incarnation, Death)>,
     /// The latest state reported by each other replica.
-    states: BTreeMap<BrickId, Seen>,
+    states: BTreeMap<BrickId, ReportedState>,
     /// When this restarted member of the epoch became eligible to take over.
     eligible_ms: Option<u64>,
 
@@ -110,40 +110,40 @@ pub struct Core {
     complete: u64,
 
     // Used as primary.
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingChange>,
     links: BTreeMap<BrickId, Link>,
     syncing: BTreeMap<BrickId, Syncing>,
-    switch: Option<Switch>,
+    join: Option<PendingJoin>,
     /// The disk failed while other replicas were in sync: one of them must be made primary.
     hand_over: bool,
     /// This replica was chosen as the survivor, and the epoch for that is not proposed yet.
-    trust: Option<Trust>,
+    survivor_choice: Option<SurvivorChoice>,
 
     // Used as backup or syncing replica.
-    last_beacon_ms: u64,
+    last_heartbeat_ms: u64,
     /// The longest lease duration that any primary has announced.
     longest_lease_ms: u64,
-    /// When the primary was last heard from. Unlike `last_beacon_ms`, not reset after a pause.
+    /// When the primary was last heard from. Unlike `last_heartbeat_ms`, not reset after a pause.
     primary_heard_ms: u64,
     client_heard_ms: Option<u64>,
     /// When a client with a session last sent a request to this replica as primary.
-    client_here_ms: Option<u64>,
-    incoming: Option<Incoming>,
+    client_request_ms: Option<u64>,
+    incoming: Option<IncomingStream>,
     /// Numbers of received changes that are not known to be applied on all in-sync replicas.
     received: BTreeSet<u64>,
     /// The primary from which a change that it ordered itself has arrived. Such a change follows
     /// the whole tail that it inherited from its predecessor.
-    heard_order_of: Option<(BrickId, Incarnation)>,
+    tail_received_from: Option<(BrickId, Incarnation)>,
 }
 
 /// An epoch that is being written to disk, with the state that takes effect once it is durable.
 #[derive(Clone, Debug)]
-struct Storing {
+struct StoringEpoch {
     epoch: Epoch,
     history: Vec<EpochRef>,
-    alone: bool,
-    unseen: bool,
-    lone: Vec<Epoch>,
+    standalone: bool,
+    unregistered: bool,
+    unregistered_ancestors: Vec<Epoch>,
 }
 
 /// An epoch proposal: a compare-and-set in the registry whose outcome is not known yet.
@@ -151,17 +151,17 @@ struct Storing {
 struct Proposal {
     expect: EpochRef,
     next: Epoch,
-    lone: Vec<Epoch>,
+    unregistered_ancestors: Vec<Epoch>,
     sent_ms: u64,
     /// The registry reported that it has no quorum.
     no_quorum: bool,
     /// Set if an override replaces the evidence that a takeover normally needs.
-    trusted_by: Option<TrustedBy>,
+    chosen_by: Option<ChosenBy>,
 }
 
 /// The authority by which a replica was chosen as the survivor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum TrustedBy {
+enum ChosenBy {
     /// The administrator chose it, regardless of the changes on other replicas.
     Operator,
     /// The other replica's standalone changes are merged here, up to its last reported epoch.
@@ -169,21 +169,21 @@ enum TrustedBy {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Trust {
-    by: TrustedBy,
+struct SurvivorChoice {
+    by: ChosenBy,
     since_ms: u64,
 }
 
 /// How and when an incarnation ended.
 #[derive(Clone, Copy, Debug)]
 struct Death {
-    how: Gone,
+    how: DeathCause,
     at_ms: u64,
 }
 
 /// The state that another replica reported, and when it arrived.
 #[derive(Clone, Debug)]
-struct Seen {
+struct ReportedState {
     state: PartnerState,
     at_ms: u64,
 }
@@ -198,17 +198,17 @@ struct Link {
     /// When the replica was last heard from, or its silence timer was last reset.
     heard_ms: u64,
     /// When the replica was last heard from.
-    answered_ms: u64,
+    replied_ms: u64,
     /// Send time of the newest heartbeat that the replica acknowledged in this epoch.
     lease_ms: Option<u64>,
     /// The last change inherited from the previous primary. No read is served until the replica has
     /// acknowledged it.
-    behind: Option<Behind>,
+    unacked_tail: Option<InheritedTail>,
     failed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Behind {
+struct InheritedTail {
     number: u64,
     since_ms: u64,
 }
@@ -219,42 +219,42 @@ struct Syncing {
     incarnation: Incarnation,
     up: bool,
     /// Unacknowledged changes: change number to send time.
-    unanswered: BTreeMap<u64, u64>,
+    unacked: BTreeMap<u64, u64>,
     /// Earliest time at which the stream may be reopened.
     not_before_ms: u64,
     /// No dirty records remain for the replica.
-    quiet: bool,
+    clean: bool,
 }
 
 /// A healed replica's join into the epoch. Ordering of new changes is paused meanwhile.
 #[derive(Clone, Copy, Debug)]
-struct Switch {
+struct PendingJoin {
     brick: BrickId,
     since_ms: u64,
-    stage: Stage,
+    stage: JoinStage,
 }
 
 /// Progress of a join.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum JoinStage {
     /// Waiting for the changes in flight to be acknowledged.
     Draining,
     /// The session state was sent and is not acknowledged yet.
-    Table,
+    SendingSessionState,
     /// The replica's acks are required, and the epoch that includes it is proposed.
     Proposed,
 }
 
 /// The replication stream that a primary has opened to this replica.
 #[derive(Clone, Copy, Debug)]
-struct Incoming {
+struct IncomingStream {
     from: BrickId,
     incarnation: Incarnation,
 }
 
 /// An ordered change that has not been replied to yet.
 #[derive(Clone, Debug)]
-struct Pending {
+struct PendingChange {
     ordered_ms: u64,
     /// In-sync replicas that have not acknowledged receipt yet.
     to_hold: BTreeSet<BrickId>,
@@ -263,7 +263,7 @@ struct Pending {
     /// When the local apply was requested.
     apply_ms: Option<u64>,
     /// The local disk was full when the change was to be applied.
-    waits_for_room: bool,
+    waits_for_space: bool,
     applied_here: bool,
 }
 
@@ -280,7 +280,7 @@ impl Core {
 
     /// Returns the number and id of the current epoch.
     pub fn epoch_ref(&self) -> EpochRef {
-        history::reference(&self.epoch)
+        history::epoch_ref(&self.epoch)
     }
 
     /// Returns the ancestors of the current epoch, newest last.
@@ -290,7 +290,7 @@ impl Core {
 
     /// Returns whether this replica is fenced after a split-brain and is the only member of its
     /// epoch.
-    pub fn was_closed_alone(&self) -> bool {
+    pub fn is_fenced_sole_member(&self) -> bool {
         self.role == Role::Split && self.epoch.in_sync.len() == 1
     }
 
@@ -299,15 +299,15 @@ impl Core {
     ///
     /// For an epoch in which a client was served, this means that the other replica of a
     /// split-brain served the client, and its changes are not merged yet.
-    pub fn goes_on_without(&self, epoch: EpochRef) -> bool {
+    pub fn is_primary_without_epoch(&self, epoch: EpochRef) -> bool {
         let here = self.epoch_ref();
-        epoch != here && self.is_primary() && !history::came_by(here, &self.history, epoch)
+        epoch != here && self.is_primary() && !history::descends_from(here, &self.history, epoch)
     }
 
     /// Returns whether the current epoch was created standalone (without quorum) and the registry
     /// has not confirmed it yet.
-    pub fn alone(&self) -> bool {
-        self.alone
+    pub fn standalone(&self) -> bool {
+        self.standalone
     }
 
     /// Returns the primary of the current epoch, or `None` if there is none or a newer epoch is
@@ -318,7 +318,7 @@ impl Core {
 
     /// Returns the in-sync replicas of the current epoch, including this replica if it is in sync.
     pub fn in_sync(&self) -> Vec<(BrickId, Incarnation)> {
-        self.epoch.in_sync.iter().map(history::pair).collect()
+        self.epoch.in_sync.iter().map(history::member_ids).collect()
     }
 
     /// Returns the number up to which all changes are applied on every in-sync replica.
@@ -341,7 +341,7 @@ impl Core {
 
     /// Returns whether this replica is still proposing to replace epoch `expect` with the epoch
     /// whose id is `id`.
-    pub fn proposes(&self, expect: EpochRef, id: u64) -> bool {
+    pub fn is_proposing(&self, expect: EpochRef, id: u64) -> bool {
         self.proposal
             .as_ref()
             .is_some_and(|proposal| proposal.expect == expect && proposal.next.id == id)
@@ -349,7 +349,7 @@ impl Core {
 
     /// Returns the replicas whose acks this primary requires: the in-sync backups and any replica
     /// that is joining the epoch.
-    pub fn required(&self) -> Vec<BrickId> {
+    pub fn required_replicas(&self) -> Vec<BrickId> {
         self.links.keys().copied().collect()
     }
 
@@ -357,7 +357,7 @@ impl Core {
     pub fn syncing(&self) -> Vec<BrickId> {
         self.syncing
             .iter()
-            .filter(|(_, copy)| copy.up)
+            .filter(|(_, replica)| replica.up)
             .map(|(brick, _)| *brick)
             .collect()
     }
@@ -375,8 +375,10 @@ impl Core {
 
     /// Returns the registry's voting mode, assuming a normal quorum until the first registry view
     /// arrives.
-    pub fn votes(&self) -> Votes {
-        self.view.as_ref().map_or(Votes::Quorum, |view| view.votes)
+    pub fn votes(&self) -> VotingMode {
+        self.view
+            .as_ref()
+            .map_or(VotingMode::Quorum, |view| view.votes)
     }
 
     fn is_primary(&self) -> bool {

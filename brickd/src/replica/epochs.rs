@@ -7,19 +7,24 @@ use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
 use super::Replica;
-use super::core::{Proposed, Role};
+use super::core::{ProposalOutcome, Role};
 
 impl Replica {
     /// Durably stores `epoch` with its history and standalone flag, then notifies the state
     /// machine. Does nothing if a newer epoch is already stored.
-    pub(super) fn store_epoch(self: &Arc<Self>, epoch: Epoch, history: Vec<EpochRef>, alone: bool) {
+    pub(super) fn store_epoch(
+        self: &Arc<Self>,
+        epoch: Epoch,
+        history: Vec<EpochRef>,
+        standalone: bool,
+    ) {
         let reference = EpochRef {
             number: epoch.number,
             id: epoch.id,
         };
         // The replica cannot act in an epoch until it is stored. On a full disk, wait: stopping the
         // replica would not free any space.
-        let stored = self.note_when_there_is_room(|| {
+        let stored = self.retry_while_disk_full(|| {
             let mut newest = self
                 .stored_epoch
                 .lock()
@@ -30,14 +35,14 @@ impl Replica {
             *newest = epoch.number;
             let mut state = self.store.stored_state();
             state.history = history.clone();
-            state.alone = alone.then_some(reference);
+            state.alone = standalone.then_some(reference);
             state.epoch = Some(epoch.clone());
             state.last_number = state.last_number.max(self.lock_core().last_number());
             self.store.store_state(&state).map(|()| true)
         });
         match stored {
             Ok(false) => {}
-            Ok(true) => self.event(|core, now| core.stored(reference, now)),
+            Ok(true) => self.event(|core, now| core.on_epoch_stored(reference, now)),
             Err(error) => self.disk_failed(&error),
         }
     }
@@ -53,7 +58,7 @@ impl Replica {
         let mut state = self.store.stored_state();
         state.synced = state.synced.max(up_to);
         state.copied &= !is_in_sync;
-        state.recorded = self.absent.recorded_syncs();
+        state.recorded = self.heal_tracker.recorded_syncs();
         state.last_number = state.last_number.max(self.lock_core().last_number());
         self.store.store_state(&state)?;
         self.recorded_sync.store(state.synced, Ordering::Relaxed);
@@ -68,11 +73,11 @@ impl Replica {
     /// Stores the other replicas' sync progress if it has changed, so that a later rollback of one
     /// of them can be detected.
     pub(super) fn store_recorded_syncs(self: &Arc<Self>) {
-        if self.store.stored_state().recorded == self.absent.recorded_syncs() {
+        if self.store.stored_state().recorded == self.heal_tracker.recorded_syncs() {
             return;
         }
         if let Err(failure) = self.store_synced(0)
-            && !failure.is_for_room()
+            && !failure.is_out_of_resources()
         {
             self.disk_failed(&failure);
         }
@@ -86,14 +91,15 @@ impl Replica {
         self: &Arc<Self>,
         expect: EpochRef,
         next: &Epoch,
-        lone: &[Epoch],
-    ) -> Proposed {
+        unregistered_ancestors: &[Epoch],
+    ) -> ProposalOutcome {
         let replica = Arc::downgrade(self);
         let id = next.id;
         let wanted = move || {
             let replica = replica.upgrade();
-            replica.is_some_and(|replica| replica.lock_core().proposes(expect, id))
+            replica.is_some_and(|replica| replica.lock_core().is_proposing(expect, id))
         };
-        self.ports.propose(expect, next, lone, Arc::new(wanted))
+        self.ports
+            .propose(expect, next, unregistered_ancestors, Arc::new(wanted))
     }
 }

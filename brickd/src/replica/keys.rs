@@ -43,7 +43,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Change, Op};
 
-use crate::steps::{Effect, facts};
+use crate::steps::{Effect, step_info};
 
 pub use queue::KeyQueue;
 
@@ -94,7 +94,7 @@ impl Mode {
 
     /// Returns whether a holder of a key in this mode blocks a later request for that key in mode
     /// `later`.
-    pub fn holds_up(self, later: Mode) -> bool {
+    pub fn blocks(self, later: Mode) -> bool {
         match self {
             Mode::Sync => later == Mode::Remove,
             Mode::Use => later != Mode::Use,
@@ -128,9 +128,9 @@ impl Keys {
     }
 
     /// Returns the conflict keys needed to change the entry `name` in directory `parent`.
-    pub fn of_name(parent: Gfid, name: &[u8]) -> Self {
+    pub fn for_entry(parent: Gfid, name: &[u8]) -> Self {
         let mut keys = Keys::none();
-        keys.name(Some(parent), name);
+        keys.add_entry(Some(parent), name);
         keys
     }
 
@@ -169,7 +169,7 @@ impl Keys {
         self.0.is_empty()
     }
 
-    fn object(&mut self, gfid: Option<Gfid>, mode: Mode) {
+    fn add_object(&mut self, gfid: Option<Gfid>, mode: Mode) {
         if let Some(gfid) = gfid {
             self.add(Key::Object(gfid), mode);
         }
@@ -177,7 +177,7 @@ impl Keys {
 
     /// Adds the keys for changing the entry `name` in `parent`: the entry exclusively and the
     /// directory shared. Does nothing if `parent` is `None`.
-    fn name(&mut self, parent: Option<Gfid>, name: &[u8]) {
+    fn add_entry(&mut self, parent: Option<Gfid>, name: &[u8]) {
         if let Some(parent) = parent {
             self.add(Key::Name(parent, name_hash(parent, name)), Mode::Change);
             self.add(Key::Object(parent), Mode::Use);
@@ -186,34 +186,34 @@ impl Keys {
 
     /// Adds the keys for creating the entry `name` in `parent`. An empty name means an unnamed
     /// object, which needs only the shared directory key.
-    fn new_name(&mut self, parent: Option<Gfid>, name: &[u8]) {
+    fn add_new_entry(&mut self, parent: Option<Gfid>, name: &[u8]) {
         if name.is_empty() {
-            self.object(parent, Mode::Use);
+            self.add_object(parent, Mode::Use);
         } else {
-            self.name(parent, name);
+            self.add_entry(parent, name);
         }
     }
 
-    fn opens(&mut self, session: SessionId, gfid: Option<Gfid>) {
-        self.object(gfid, Mode::Use);
+    fn add_opens(&mut self, session: SessionId, gfid: Option<Gfid>) {
+        self.add_object(gfid, Mode::Use);
         if let Some(gfid) = gfid {
             self.add(Key::Opens(gfid), Mode::Change);
         }
-        self.session(session, Mode::Use);
+        self.add_session(session, Mode::Use);
     }
 
-    fn locks(&mut self, gfid: Option<Gfid>) {
+    fn add_locks(&mut self, gfid: Option<Gfid>) {
         if let Some(gfid) = gfid {
             self.add(Key::Locks(gfid), Mode::Change);
         }
     }
 
-    fn session_locks(&mut self, session: SessionId, gfid: Option<Gfid>) {
-        self.locks(gfid);
-        self.session(session, Mode::Use);
+    fn add_session_locks(&mut self, session: SessionId, gfid: Option<Gfid>) {
+        self.add_locks(gfid);
+        self.add_session(session, Mode::Use);
     }
 
-    fn session(&mut self, session: SessionId, mode: Mode) {
+    fn add_session(&mut self, session: SessionId, mode: Mode) {
         self.add(Key::Session(session), mode);
     }
 }
@@ -228,55 +228,55 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
     let Some(op) = &op.op else { return keys };
     match op {
         OpKind::Create(op) => {
-            keys.new_name(op.parent.or(previous), &op.name);
-            keys.object(op.gfid, Mode::Change);
+            keys.add_new_entry(op.parent.or(previous), &op.name);
+            keys.add_object(op.gfid, Mode::Change);
             if op.open {
-                keys.session(session, Mode::Use);
+                keys.add_session(session, Mode::Use);
             }
         }
         OpKind::Link(op) => {
-            keys.name(op.parent.or(previous), &op.name);
-            keys.object(op.gfid.or(previous), Mode::Change);
+            keys.add_entry(op.parent.or(previous), &op.name);
+            keys.add_object(op.gfid.or(previous), Mode::Change);
         }
         OpKind::Unlink(op) => {
-            keys.name(op.parent.or(previous), &op.name);
-            keys.object(op.gfid, Mode::Remove);
+            keys.add_entry(op.parent.or(previous), &op.name);
+            keys.add_object(op.gfid, Mode::Remove);
         }
         OpKind::Rmdir(op) => {
-            keys.name(op.parent.or(previous), &op.name);
-            keys.object(op.gfid, Mode::Remove);
+            keys.add_entry(op.parent.or(previous), &op.name);
+            keys.add_object(op.gfid, Mode::Remove);
         }
         OpKind::Rename(op) => {
-            keys.name(op.from_parent.or(previous), &op.from_name);
-            keys.name(op.to_parent.or(previous), &op.to_name);
-            keys.object(op.gfid, Mode::Change);
-            keys.object(op.whiteout, Mode::Change);
+            keys.add_entry(op.from_parent.or(previous), &op.from_name);
+            keys.add_entry(op.to_parent.or(previous), &op.to_name);
+            keys.add_object(op.gfid, Mode::Change);
+            keys.add_object(op.whiteout, Mode::Change);
         }
         OpKind::CopyRange(op) => {
-            keys.object(op.from.or(previous), Mode::Use);
-            keys.object(op.to.or(previous), Mode::Change);
+            keys.add_object(op.from.or(previous), Mode::Use);
+            keys.add_object(op.to.or(previous), Mode::Change);
         }
-        OpKind::Setattr(op) => keys.object(op.gfid.or(previous), Mode::Change),
-        OpKind::Write(op) => keys.object(op.gfid.or(previous), Mode::Change),
-        OpKind::Fallocate(op) => keys.object(op.gfid.or(previous), Mode::Change),
-        OpKind::Setxattr(op) => keys.object(op.gfid.or(previous), Mode::Change),
-        OpKind::Removexattr(op) => keys.object(op.gfid.or(previous), Mode::Change),
-        OpKind::Fsync(op) => keys.object(op.gfid.or(previous), Mode::Sync),
-        OpKind::SessionOpen(_) | OpKind::SessionClose(_) => keys.session(session, Mode::Change),
+        OpKind::Setattr(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
+        OpKind::Write(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
+        OpKind::Fallocate(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
+        OpKind::Setxattr(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
+        OpKind::Removexattr(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
+        OpKind::Fsync(op) => keys.add_object(op.gfid.or(previous), Mode::Sync),
+        OpKind::SessionOpen(_) | OpKind::SessionClose(_) => keys.add_session(session, Mode::Change),
         OpKind::Open(op) => {
             if op.truncate {
-                keys.object(op.gfid.or(previous), Mode::Change);
-                keys.session(session, Mode::Use);
+                keys.add_object(op.gfid.or(previous), Mode::Change);
+                keys.add_session(session, Mode::Use);
             } else {
-                keys.opens(session, op.gfid.or(previous));
+                keys.add_opens(session, op.gfid.or(previous));
             }
         }
         OpKind::Release(op) => {
-            keys.opens(session, op.gfid.or(previous));
-            keys.locks(op.gfid.or(previous));
+            keys.add_opens(session, op.gfid.or(previous));
+            keys.add_locks(op.gfid.or(previous));
         }
-        OpKind::Setlock(op) => keys.session_locks(session, op.gfid.or(previous)),
-        OpKind::ReleaseOwner(op) => keys.session_locks(session, op.gfid.or(previous)),
+        OpKind::Setlock(op) => keys.add_session_locks(session, op.gfid.or(previous)),
+        OpKind::ReleaseOwner(op) => keys.add_session_locks(session, op.gfid.or(previous)),
         OpKind::Keepalive(_)
         | OpKind::Lookup(_)
         | OpKind::Getattr(_)
@@ -297,23 +297,23 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
         | OpKind::LeaveAway(_)
         | OpKind::MergeEnd(_) => {}
         OpKind::Arrive(op) => {
-            keys.name(op.parent, &op.name);
-            keys.object(op.pointer, Mode::Change);
+            keys.add_entry(op.parent, &op.name);
+            keys.add_object(op.pointer, Mode::Change);
         }
-        OpKind::Repoint(op) => keys.object(op.pointer, Mode::Change),
+        OpKind::Repoint(op) => keys.add_object(op.pointer, Mode::Change),
         // Its keys are known only after planning.
         OpKind::EndMove(_) => {}
         OpKind::Relocate(op) => {
-            keys.name(op.parent, &op.name);
-            keys.object(op.gfid, Mode::Remove);
-            keys.locks(op.gfid);
+            keys.add_entry(op.parent, &op.name);
+            keys.add_object(op.gfid, Mode::Remove);
+            keys.add_locks(op.gfid);
         }
         OpKind::TakeOver(op) => {
             let object = op.object.as_ref().and_then(|step| step.object);
-            keys.object(object.and_then(|object| object.gfid), Mode::Change);
+            keys.add_object(object.and_then(|object| object.gfid), Mode::Change);
         }
         OpKind::MakeAway(op) => {
-            keys.object(op.step.as_ref().and_then(|step| step.gfid), Mode::Change);
+            keys.add_object(op.step.as_ref().and_then(|step| step.gfid), Mode::Change);
         }
     }
     keys
@@ -334,10 +334,10 @@ pub fn keys_of_step(change: &Change) -> Keys {
 /// the session of the request.
 pub fn keys_of(step: &Step, session: SessionId) -> Keys {
     let mut keys = Keys::none();
-    for effect in facts(step).effects() {
+    for effect in step_info(step).effects() {
         match effect {
-            Effect::Name { parent, name, .. } => keys.name(Some(*parent), name),
-            Effect::Makes(gfid) | Effect::Changes(gfid) | Effect::Renames(gfid) => {
+            Effect::Name { parent, name, .. } => keys.add_entry(Some(*parent), name),
+            Effect::Creates(gfid) | Effect::Changes(gfid) | Effect::Renames(gfid) => {
                 keys.add(Key::Object(*gfid), Mode::Change);
             }
             Effect::Unlinks(gfid) | Effect::Removes(gfid) => {
@@ -345,23 +345,23 @@ pub fn keys_of(step: &Step, session: SessionId) -> Keys {
             }
             Effect::Frees(gfid) => {
                 keys.add(Key::Object(*gfid), Mode::Remove);
-                keys.locks(Some(*gfid));
+                keys.add_locks(Some(*gfid));
             }
             // Always accompanied by a change of the object, which takes the key.
             Effect::Writes(..) => {}
-            Effect::Reads(gfid, _) | Effect::Needs(gfid) | Effect::Shows(gfid) => {
+            Effect::Reads(gfid, _) | Effect::Needs(gfid) | Effect::TouchesVisibleParent(gfid) => {
                 keys.add(Key::Object(*gfid), Mode::Use);
             }
             Effect::Syncs(gfid) => keys.add(Key::Object(*gfid), Mode::Sync),
             Effect::MovesDirectory => keys.add(Key::Tree, Mode::Change),
-            Effect::Opens(session, gfid) => keys.opens(*session, Some(*gfid)),
-            Effect::OpensForItself => keys.session(session, Mode::Use),
+            Effect::Opens(session, gfid) => keys.add_opens(*session, Some(*gfid)),
+            Effect::OpensForRequester => keys.add_session(session, Mode::Use),
             Effect::Closes(session, gfid) => {
-                keys.opens(*session, Some(*gfid));
-                keys.locks(Some(*gfid));
+                keys.add_opens(*session, Some(*gfid));
+                keys.add_locks(Some(*gfid));
             }
-            Effect::Locks(session, gfid) => keys.session_locks(*session, Some(*gfid)),
-            Effect::Session(session) => keys.session(*session, Mode::Change),
+            Effect::Locks(session, gfid) => keys.add_session_locks(*session, Some(*gfid)),
+            Effect::Session(session) => keys.add_session(*session, Mode::Change),
         }
     }
     keys

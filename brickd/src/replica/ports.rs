@@ -9,21 +9,21 @@ use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::Epoch;
 
-use super::core::{Proposed, RegistryView, Siblings};
+use super::core::{ProposalOutcome, RegistryView, Siblings};
 
 /// A replica's access to the registry, its partner replicas and the volume's other replica sets.
 /// Calls that need a reply block.
 pub trait Ports: Send + Sync {
     /// Replaces the replica set's epoch in the registry with `next` if it is still `expect`
-    /// (compare-and-set). `lone` lists the standalone ancestors of `next` that are not registered
+    /// (compare-and-set). `unregistered_ancestors` lists the standalone ancestors of `next` that are not registered
     /// yet. No attempt is started once `wanted` returns `false`.
     fn propose(
         &self,
         expect: EpochRef,
         next: &Epoch,
-        lone: &[Epoch],
+        unregistered_ancestors: &[Epoch],
         wanted: StillWanted,
-    ) -> Proposed;
+    ) -> ProposalOutcome;
     /// Reads the replica set's state from the registry linearizably. Returns `None` without quorum.
     fn read_registry(&self) -> Option<RegistryView>;
     /// Opens a data connection to the peer that hosts brick `to`, and returns it with that peer's
@@ -42,34 +42,39 @@ pub trait Ports: Send + Sync {
     fn name_of(&self, brick: BrickId) -> String;
     /// Returns whether the registry lists every replica of the volume's replica set `set` as in
     /// sync.
-    fn is_whole(&self, set: SetIndex) -> bool;
+    fn is_set_in_sync(&self, set: SetIndex) -> bool;
     /// Records in the registry that the objects `gfids` are stored in this replica set, although
     /// layout `layout_version` maps them to another. Returns the registry's reason if it refuses.
     fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String>;
     /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting
     /// an unknown level as 0. See `LEVEL` in `proto/src/wire.rs`.
-    fn level_of_others(&self) -> u32;
+    fn min_peer_level(&self) -> u32;
     /// Returns whether the volume merges the two replicas of a split-brain automatically.
-    fn merges_splits(&self) -> bool;
+    fn auto_merges_split_brain(&self) -> bool;
     /// Returns the pairing state of this host's replicas of the volume's other replica sets, by
     /// which all sets pick the same side of a network partition.
     fn siblings(&self) -> Siblings;
     /// Makes this host's replicas of the volume's other replica sets re-read their siblings'
     /// pairing state.
-    fn tell_siblings(&self);
+    fn notify_siblings(&self);
     /// Executes `ops` on another replica set of the volume, and returns one result per operation up
-    /// to the first failure. Returns `None` if the set does not reply within `patience`.
-    fn ask(&self, set: SetIndex, ops: Vec<Op>, patience: Duration) -> Option<Vec<data::Result>> {
-        self.ask_with(set, ops, &[], patience)
+    /// to the first failure. Returns `None` if the set does not reply within `timeout`.
+    fn request_set(
+        &self,
+        set: SetIndex,
+        ops: Vec<Op>,
+        timeout: Duration,
+    ) -> Option<Vec<data::Result>> {
+        self.request_set_with_payload(set, ops, &[], timeout)
     }
     /// Executes `ops` on another replica set of the volume, with `payload` as the data of their
     /// writes. Returns one result per operation up to the first failure, or `None` if the set does
-    /// not reply within `patience`.
-    fn ask_with(
+    /// not reply within `timeout`.
+    fn request_set_with_payload(
         &self,
         set: SetIndex,
         ops: Vec<Op>,
         payload: &[u8],
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<Vec<data::Result>>;
 }

@@ -5,7 +5,7 @@
 //!
 //! 1. [`serve`] reads the request. The session must be known and the lease valid. A duplicate
 //!    request is served from the reply cache.
-//! 2. [`gate`] blocks the request until it holds the conflict keys of its operation.
+//! 2. [`conflict_scheduler`] blocks the request until it holds the conflict keys of its operation.
 //! 3. [`plan`] inspects the disk and resolves everything that could differ between replicas, such
 //!    as the offset of an append or the clearing of setuid bits. A change for which a replica lacks
 //!    free space is rejected here ([`space`]). A read needs no keys and is served at this point.
@@ -16,24 +16,24 @@
 //! 6. Once all in-sync replicas have applied the change, the reply is sent with the current
 //!    attributes of the objects. An open does not wait for other replicas.
 //!
-//! [`partners`] opens the replication streams, [`healing`] and [`scrub`] repair replicas, and
-//! [`recover`] promotes a replica to primary. [`begins`] gives clients placement hints for new
-//! objects, and [`relocations`] migrates files to other replica sets.
+//! [`replication`] opens the replication streams, [`heal_driver`] and [`scrub`] repair replicas, and
+//! [`recover`] promotes a replica to primary. [`placement_hints`] gives clients placement hints for new
+//! objects, and [`rebalance`] migrates files to other replica sets.
 
-pub mod answers;
-mod asker;
-pub mod begins;
-pub mod debts;
-pub mod foresight;
-pub mod gate;
-pub mod healing;
+pub mod ack_reader;
+pub mod conflict_scheduler;
+pub mod deferred_unlinks;
+pub mod heal_driver;
 pub mod order;
-pub mod partners;
 pub mod pending;
+pub mod placement_hints;
 pub mod plan;
+pub mod prefetch;
 pub mod quarantine;
+pub mod rebalance;
 pub mod recover;
-pub mod relocations;
+mod replica_client;
+pub mod replication;
 pub mod scrub;
 pub mod serve;
 pub mod sessions;

@@ -1,7 +1,7 @@
 //! A replica's part in resolving a split-brain: admitting the fenced replica's merge requests,
 //! tracking the files in conflict, and reporting its own standalone changes.
 
-mod returning;
+mod merge_wait;
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -20,19 +20,19 @@ use tracing::info;
 
 use super::{Replica, lock, now_ms};
 use crate::brick::{BrickError, Store};
-use crate::heal::marks::Link;
+use crate::heal::dirty::Link;
 use crate::replica::primary::plan::{Planned, Work};
 use crate::split::version::{self, PATH_XATTR, Version};
-use crate::steps::{Effect, facts};
-pub use returning::Returning;
+use crate::steps::{Effect, step_info};
+pub use merge_wait::MergeWait;
 
 /// Timeout for a partner's reply to the incarnation query. The query is repeated at the next merge
 /// attempt.
-const MEET_WITHIN_MS: u64 = 5_000;
+const INCARNATION_QUERY_TIMEOUT_MS: u64 = 5_000;
 /// Interval at which the reply to the incarnation query is polled.
-const MEET_POLL: Duration = Duration::from_millis(20);
+const INCARNATION_QUERY_POLL: Duration = Duration::from_millis(20);
 /// Maximum number of entries that one replica lists in a split-brain report.
-const ENTRIES_LISTED: usize = 1_000;
+const REPORT_ENTRIES_MAX: usize = 1_000;
 
 /// A cache of the files in conflict: those for which the `.split-brain` directory holds the fenced
 /// replica's version. That directory is the only record of conflicts, and is replicated like any
@@ -45,16 +45,16 @@ pub struct Conflicts {
 
 impl Conflicts {
     /// Invalidates the cached set of files in conflict, so that the next query reloads it.
-    pub fn forget(&self) {
+    pub fn invalidate(&self) {
         *self.lock() = None;
     }
 
     /// Invalidates the cached set of files in conflict if the applied `change` modifies entries of
     /// the `.split-brain` directory.
-    pub fn applied(&self, change: &Change) {
-        let of_folder = |step: &Step| facts(step).names_in(Gfid::SPLIT);
-        if change.step.as_ref().is_some_and(of_folder) {
-            self.forget();
+    pub fn on_change_applied(&self, change: &Change) {
+        let in_split_dir = |step: &Step| step_info(step).changes_entry_in(Gfid::SPLIT);
+        if change.step.as_ref().is_some_and(in_split_dir) {
+            self.invalidate();
         }
     }
 
@@ -63,13 +63,13 @@ impl Conflicts {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn holds(&self, store: &dyn Store, gfid: Gfid) -> Result<bool, BrickError> {
+    pub fn contains(&self, store: &dyn Store, gfid: Gfid) -> Result<bool, BrickError> {
         let mut known = self.lock();
         let conflicts = match &mut *known {
             Some(conflicts) => conflicts,
             unknown => {
                 let versions = versions(store)?;
-                unknown.insert(versions.iter().map(|version| version.base).collect())
+                unknown.insert(versions.iter().map(|version| version.survivor).collect())
             }
         };
         Ok(conflicts.contains(&gfid))
@@ -98,15 +98,18 @@ impl Replica {
     /// served by the fenced replica. Only applies if merging is automatic, and until the wait times
     /// out.
     pub(super) fn waits_for_merge(&self, request: &Request) -> bool {
-        let Some(served) = request.epoch.filter(|_| !merges(request)) else {
+        let Some(served) = request.epoch.filter(|_| !is_merge_or_resolution(request)) else {
             return false;
         };
         let core = self.lock_core();
-        let (comes_back, epoch) = (core.goes_on_without(served), core.epoch_ref().number);
+        let (served_by_fenced, epoch) = (
+            core.is_primary_without_epoch(served),
+            core.epoch_ref().number,
+        );
         drop(core);
-        comes_back
-            && self.ports.merges_splits()
-            && lock(&self.returning).is_to_wait(epoch, now_ms())
+        served_by_fenced
+            && self.ports.auto_merges_split_brain()
+            && lock(&self.merge_wait).must_wait(epoch, now_ms())
     }
 
     /// Handles the split-brain merge protocol for `request`: registers a new merge session, whose
@@ -114,22 +117,25 @@ impl Replica {
     ///
     /// Returns the result if the request is handled here (EAGAIN if a partner did not reply to the
     /// incarnation query), or `None` if it must be executed normally.
-    pub(super) fn split_request(
+    pub(super) fn handle_merge_request(
         self: &std::sync::Arc<Self>,
         request: &Request,
     ) -> Result<Option<data::Result>, BrickError> {
-        if merges(request) {
-            lock(&self.returning).merge_goes_on(now_ms());
+        if is_merge_or_resolution(request) {
+            lock(&self.merge_wait).on_merge_progress(now_ms());
         }
-        if request.split_work() == SplitWork::SplitMerge && !self.absent.is_merging(request.session)
+        if request.split_work() == SplitWork::SplitMerge
+            && !self.heal_tracker.is_merge_session(request.session)
         {
-            for brick in self.others() {
-                if self.meet(brick)?.is_none() {
-                    return Ok(Some(crate::replica::primary::plan::refused(FsError::Again)));
+            for brick in self.partner_bricks() {
+                if self.query_partner_before_merge(brick)?.is_none() {
+                    return Ok(Some(crate::replica::primary::plan::error_reply(
+                        FsError::Again,
+                    )));
                 }
             }
-            self.absent.merges(request.session);
-            lock(&self.returning).merge_begins();
+            self.heal_tracker.register_merge_session(request.session);
+            lock(&self.merge_wait).on_merge_started();
         }
         match &request.ops[..] {
             [
@@ -147,30 +153,37 @@ impl Replica {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn meet(&self, brick: BrickId) -> Result<Option<Incarnation>, BrickError> {
+    pub fn query_partner_before_merge(
+        &self,
+        brick: BrickId,
+    ) -> Result<Option<Incarnation>, BrickError> {
         let mut since_ms = now_ms();
-        let until_ms = since_ms + MEET_WITHIN_MS;
-        self.ports.send(brick, self.query(brick));
+        let until_ms = since_ms + INCARNATION_QUERY_TIMEOUT_MS;
+        self.ports.send(brick, self.build_state_query(brick));
         while now_ms() < until_ms && !self.is_stopped() {
             // The reply's id is the time at which the query was sent.
-            let told = self.lock_core().state_of(brick).cloned();
-            let told = told.filter(|state| state.id >= since_ms);
-            if told.as_ref().is_some_and(|state| state.applying) {
+            let reply = self.lock_core().state_of(brick).cloned();
+            let reply = reply.filter(|state| state.id >= since_ms);
+            if reply.as_ref().is_some_and(|state| state.applying) {
                 since_ms = now_ms();
-                self.ports.send(brick, self.query(brick));
-            } else if let Some(state) = told {
-                let life = Incarnation(state.incarnation);
-                self.absent
-                    .partner_lives_as(brick, life, state.page_cache, &state.made)?;
-                return Ok(Some(life));
+                self.ports.send(brick, self.build_state_query(brick));
+            } else if let Some(state) = reply {
+                let incarnation = Incarnation(state.incarnation);
+                self.heal_tracker.reconcile_standalone_log(
+                    brick,
+                    incarnation,
+                    state.page_cache,
+                    &state.made,
+                )?;
+                return Ok(Some(incarnation));
             }
-            self.wait_for_move(MEET_POLL);
+            self.wait_for_core_change(INCARNATION_QUERY_POLL);
         }
         Ok(None)
     }
 
     /// Returns the ids of the other bricks in the replica set.
-    pub(super) fn others(&self) -> Vec<BrickId> {
+    pub(super) fn partner_bricks(&self) -> Vec<BrickId> {
         let mut others = self.ports.bricks();
         others.retain(|brick| *brick != self.setting().me);
         others
@@ -184,11 +197,11 @@ impl Replica {
     fn end_merge(self: &std::sync::Arc<Self>, end: &MergeEnd) -> Result<data::Result, BrickError> {
         self.store.sync_all()?;
         let (brick, epoch) = (BrickId(end.brick), end.epoch.unwrap_or_default());
-        let of_this_life = [0, self.setting().incarnation.0].contains(&end.incarnation);
-        if !of_this_life || !self.lock_core().merged(brick, epoch) {
-            return Ok(crate::replica::primary::plan::refused(FsError::Again));
+        let same_incarnation = [0, self.setting().incarnation.0].contains(&end.incarnation);
+        if !same_incarnation || !self.lock_core().on_merged(brick, epoch) {
+            return Ok(crate::replica::primary::plan::error_reply(FsError::Again));
         }
-        lock(&self.returning).merge_ends();
+        lock(&self.merge_wait).on_merge_completed();
         info!(
             copy = self.ports.name_of(brick),
             "split-brain merge complete: the standalone changes of the fenced replica are merged"
@@ -199,7 +212,7 @@ impl Replica {
     /// Returns the error with which a planned operation must be refused because of a split-brain,
     /// or `None` if it may proceed. A normal operation on a file in conflict gets EIO; a merge
     /// operation is refused if it would overwrite a standalone change of this replica.
-    pub(super) fn split_refuses(
+    pub(super) fn split_brain_refusal(
         &self,
         work: SplitWork,
         planned: &Planned,
@@ -211,17 +224,21 @@ impl Replica {
         match work {
             SplitWork::SplitResolve => Ok(None),
             SplitWork::SplitMerge => {
-                let link = if planned.frees() {
+                let link = if planned.removes_last_link() {
                     Link::Last
                 } else {
                     Link::OneOfMany
                 };
-                let loses = self.absent.would_lose(&self.others(), step, link)?;
+                let loses = self.heal_tracker.would_overwrite_standalone(
+                    &self.partner_bricks(),
+                    step,
+                    link,
+                )?;
                 Ok(loses.then_some(FsError::ChangedByBoth))
             }
             SplitWork::SplitNone => {
-                for gfid in concerned(step) {
-                    if self.conflicts.holds(&*self.store, gfid)? {
+                for gfid in affected_objects(step) {
+                    if self.conflicts.contains(&*self.store, gfid)? {
                         return Ok(Some(FsError::Io));
                     }
                 }
@@ -238,7 +255,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub(super) fn is_in_conflict(
+    pub(super) fn reads_conflicted_file(
         &self,
         op: &Op,
         previous: Option<Gfid>,
@@ -251,7 +268,9 @@ impl Replica {
             _ => None,
         };
         match gfid {
-            Some(gfid) if work == SplitWork::SplitNone => self.conflicts.holds(&*self.store, gfid),
+            Some(gfid) if work == SplitWork::SplitNone => {
+                self.conflicts.contains(&*self.store, gfid)
+            }
             _ => Ok(false),
         }
     }
@@ -259,15 +278,15 @@ impl Replica {
     /// Serves an `AloneMarks` request from the replica that heals this one: returns the next batch
     /// of the standalone log with the gfid to continue from, or an empty result if no records
     /// remain.
-    pub(super) fn tell_changed_alone(&self, ask: &AloneMarks) -> data::Result {
-        let alone = match self.absent.changed_alone(BrickId(ask.of_brick)) {
-            Ok(alone) => alone,
-            Err(failure) => return crate::replica::primary::plan::refused(failure.fs_error()),
+    pub(super) fn serve_standalone_log(&self, request: &AloneMarks) -> data::Result {
+        let log = match self.heal_tracker.standalone_log(BrickId(request.of_brick)) {
+            Ok(log) => log,
+            Err(failure) => return crate::replica::primary::plan::error_reply(failure.fs_error()),
         };
-        if let Some(alone) = &alone {
-            alone.count_sent();
+        if let Some(log) = &log {
+            log.assume_sent_lost();
         }
-        let record = alone.and_then(|alone| alone.look(|marks| marks.records_after(ask.after)));
+        let record = log.and_then(|log| log.with_records(|marks| marks.batch_after(request.after)));
         let Some((record, last)) = record else {
             return data::Result::default();
         };
@@ -284,9 +303,11 @@ impl Replica {
     /// Returns this replica's entries for `volume heal V info split-brain`: the files in conflict
     /// with the path of their other version or, if the replica is fenced, its standalone changes.
     pub fn split_entries(&self) -> Vec<HealEntry> {
-        let listed = if self.is_closed_by_a_split() {
-            let others = self.others().into_iter();
-            Ok(others.flat_map(|brick| self.entries_alone(brick)).collect())
+        let listed = if self.is_fenced_by_split_brain() {
+            let others = self.partner_bricks().into_iter();
+            Ok(others
+                .flat_map(|brick| self.standalone_entries(brick))
+                .collect())
         } else {
             self.entries_in_conflict()
         };
@@ -299,8 +320,8 @@ impl Replica {
     fn entries_in_conflict(&self) -> Result<Vec<HealEntry>, BrickError> {
         let mut entries = Vec::new();
         let mut versions = versions(&*self.store)?;
-        versions.truncate(ENTRIES_LISTED);
-        let bases: Vec<Gfid> = versions.iter().map(|version| version.base).collect();
+        versions.truncate(REPORT_ENTRIES_MAX);
+        let bases: Vec<Gfid> = versions.iter().map(|version| version.survivor).collect();
         let paths = self.store.paths_of(&bases);
         for version in versions {
             let name = version.name();
@@ -312,8 +333,8 @@ impl Replica {
             let noted = self.store.get_xattr(kept, PATH_XATTR).unwrap_or_default();
             let noted = String::from_utf8_lossy(&noted).into_owned();
             entries.push(HealEntry {
-                path: paths.get(&version.base).cloned().unwrap_or(noted),
-                gfid: version.base.to_string(),
+                path: paths.get(&version.survivor).cloned().unwrap_or(noted),
+                gfid: version.survivor.to_string(),
                 why: format!(
                     "version of {}: /{SPLIT_DIR}/{}",
                     self.ports.name_of(version.brick),
@@ -328,15 +349,15 @@ impl Replica {
         Ok(entries)
     }
 
-    fn entries_alone(&self, partner: BrickId) -> Vec<HealEntry> {
-        let Ok(Some(alone)) = self.absent.changed_alone(partner) else {
+    fn standalone_entries(&self, partner: BrickId) -> Vec<HealEntry> {
+        let Ok(Some(log)) = self.heal_tracker.standalone_log(partner) else {
             return Vec::new();
         };
-        let summaries = alone.look(|marks| marks.summaries(ENTRIES_LISTED));
+        let summaries = log.with_records(|marks| marks.summaries(REPORT_ENTRIES_MAX));
         let partner = self.ports.name_of(partner);
         let gfids: Vec<Gfid> = summaries.iter().map(|summary| summary.gfid).collect();
         let mut paths = self.store.paths_of(&gfids);
-        let entry = |summary: crate::heal::marks::Summary| HealEntry {
+        let entry = |summary: crate::heal::dirty::DirtySummary| HealEntry {
             path: paths.remove(&summary.gfid).unwrap_or_default(),
             gfid: summary.gfid.to_string(),
             why: format!("changed on this brick but not on {partner}"),
@@ -349,26 +370,27 @@ impl Replica {
 
     /// Records that a split-brain merge is about to read this replica's standalone changes. Changes
     /// that are still in flight may be missed by the merge, and are no longer acknowledged.
-    pub fn begins_to_merge(&self) {
+    pub fn on_merge_read_started(&self) {
         let epoch = self.lock_core().epoch_ref().number;
-        self.read_epoch.store(epoch, Ordering::SeqCst);
+        self.merge_read_epoch.store(epoch, Ordering::SeqCst);
     }
 
     /// Returns whether the split-brain merge will include a change that was applied while this
     /// replica was being fenced. That holds if the replica was standalone and no merge has started
     /// reading in its current epoch.
-    pub(super) fn is_merged_too(&self) -> bool {
+    pub(super) fn merge_will_include_change(&self) -> bool {
         let core = self.lock_core();
-        core.was_closed_alone() && self.read_epoch.load(Ordering::SeqCst) < core.epoch_ref().number
+        core.is_fenced_sole_member()
+            && self.merge_read_epoch.load(Ordering::SeqCst) < core.epoch_ref().number
     }
 
     /// Returns whether a client may have had file `gfid` open when this replica last served it.
     pub fn may_be_open(&self, gfid: Gfid) -> bool {
-        self.lock_memory().is_open(gfid)
+        self.lock_session_state().is_open(gfid)
     }
 
     /// Returns whether this replica is fenced because of a split-brain.
-    pub fn is_closed_by_a_split(&self) -> bool {
+    pub fn is_fenced_by_split_brain(&self) -> bool {
         self.role().0 == super::core::Role::Split
     }
 
@@ -377,16 +399,16 @@ impl Replica {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn changed_alone(
+    pub fn standalone_log(
         &self,
         partner: BrickId,
-    ) -> Result<Option<std::sync::Arc<crate::heal::PartnerMarks>>, BrickError> {
-        self.absent.changed_alone(partner)
+    ) -> Result<Option<std::sync::Arc<crate::heal::HealLog>>, BrickError> {
+        self.heal_tracker.standalone_log(partner)
     }
 }
 
 /// Returns whether `request` is part of a split-brain merge or of a conflict resolution.
-fn merges(request: &Request) -> bool {
+fn is_merge_or_resolution(request: &Request) -> bool {
     match request.split_work() {
         SplitWork::SplitNone => false,
         SplitWork::SplitMerge | SplitWork::SplitResolve => true,
@@ -395,8 +417,8 @@ fn merges(request: &Request) -> bool {
 
 /// Returns the existing objects that `step` modifies, renames, removes, reads or opens. The step is
 /// refused if any of them is in conflict.
-fn concerned(step: &Step) -> Vec<Gfid> {
-    let facts = facts(step);
+fn affected_objects(step: &Step) -> Vec<Gfid> {
+    let facts = step_info(step);
     // Renaming a version out of `.split-brain` over its file resolves the conflict.
     if facts.moves_out_of(Gfid::SPLIT) {
         return Vec::new();
@@ -411,13 +433,13 @@ fn concerned(step: &Step) -> Vec<Gfid> {
         // Always accompanied by an `Effect::Changes` for the same object.
         Effect::Writes(..) => None,
         Effect::Name { .. }
-        | Effect::Makes(_)
+        | Effect::Creates(_)
         | Effect::Frees(_)
         | Effect::Syncs(_)
         | Effect::Needs(_)
-        | Effect::Shows(_)
+        | Effect::TouchesVisibleParent(_)
         | Effect::MovesDirectory
-        | Effect::OpensForItself
+        | Effect::OpensForRequester
         | Effect::Closes(..)
         | Effect::Locks(..)
         | Effect::Session(_) => None,

@@ -19,32 +19,32 @@ const SESSIONS_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) fn start(replica: &Arc<Replica>) {
     spawn(replica, "clock", TICK, |replica| {
-        replica.begin_postponed();
-        replica.look_at_siblings();
+        replica.spawn_postponed();
+        replica.refresh_siblings();
         replica.event(|core, now| core.tick(now));
     });
     spawn(replica, "sessions", SESSIONS_EVERY, |replica| {
-        replica.look_over_sessions()
+        replica.maintain_sessions()
     });
-    let mut due = SyncDue::new();
+    let mut due = SyncSchedule::new();
     spawn(replica, "syncer", Duration::from_secs(1), move |replica| {
-        replica.look_at_brick();
-        let number = replica.newest_number();
+        replica.check_brick_health();
+        let number = replica.newest_change_number();
         let written = replica.written_bytes();
-        if due.look(number, written) || replica.absent.wants_sync() {
+        if due.is_due(number, written) || replica.heal_tracker.wants_sync() {
             replica.sync_and_confirm();
             due.synced(number, written);
         }
         replica.forget_replaced();
-        replica.look_after_relocations();
+        replica.spawn_rebalance_round();
         replica.store_recorded_syncs();
         replica.store_damaged_files();
-        replica.settle_touched();
+        replica.trim_dirty_spans();
     });
 }
 
 /// Decides when a replica's next periodic sync is due.
-struct SyncDue {
+struct SyncSchedule {
     synced_at: Instant,
     synced_bytes: u64,
     synced_number: u64,
@@ -52,9 +52,9 @@ struct SyncDue {
     changed_at: Instant,
 }
 
-impl SyncDue {
+impl SyncSchedule {
     fn new() -> Self {
-        SyncDue {
+        SyncSchedule {
             synced_at: Instant::now(),
             synced_bytes: 0,
             synced_number: 0,
@@ -65,7 +65,7 @@ impl SyncDue {
 
     /// Returns whether a sync is due by idle time, interval or bytes written. `number` is the
     /// newest change number and `written_bytes` the total written so far.
-    fn look(&mut self, number: u64, written_bytes: u64) -> bool {
+    fn is_due(&mut self, number: u64, written_bytes: u64) -> bool {
         if number != self.newest_number {
             self.newest_number = number;
             self.changed_at = Instant::now();

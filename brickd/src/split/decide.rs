@@ -8,7 +8,7 @@ use mortar_proto::data::Object;
 /// Value of `cluster.favorite-child-policy`: selects automatically which version wins when both
 /// replicas changed a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Favorite {
+pub enum FavoriteChildPolicy {
     /// No automatic choice: the file becomes a conflict.
     #[default]
     None,
@@ -24,7 +24,7 @@ pub enum Favorite {
 
 /// Value of `cluster.split-unit`: the granularity at which a split-brain is resolved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Unit {
+pub enum SplitUnit {
     /// Each file is resolved separately.
     #[default]
     File,
@@ -36,87 +36,87 @@ pub enum Unit {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Winner {
     /// The surviving replica's version.
-    Base,
+    Survivor,
     /// The fenced replica's version.
-    Other,
+    Fenced,
     /// Neither: the versions tie, or no policy is set.
-    Nobody,
+    Undecided,
 }
 
 /// Applies `cluster.favorite-child-policy` to the surviving and the fenced replica's versions of a
 /// file, and returns which one wins, if any.
-pub fn favorite(favorite: Favorite, base: &Object, other: &Object) -> Winner {
+pub fn pick_winner(policy: FavoriteChildPolicy, survivor: &Object, fenced: &Object) -> Winner {
     let time = |time: Option<mortar_proto::data::Time>| time.map(|it| (it.secs, it.nanos));
-    let order = match favorite {
-        Favorite::None | Favorite::Majority => std::cmp::Ordering::Equal,
-        Favorite::Size => other.size.cmp(&base.size),
-        Favorite::Ctime => time(other.ctime).cmp(&time(base.ctime)),
-        Favorite::Mtime => time(other.mtime).cmp(&time(base.mtime)),
+    let order = match policy {
+        FavoriteChildPolicy::None | FavoriteChildPolicy::Majority => std::cmp::Ordering::Equal,
+        FavoriteChildPolicy::Size => fenced.size.cmp(&survivor.size),
+        FavoriteChildPolicy::Ctime => time(fenced.ctime).cmp(&time(survivor.ctime)),
+        FavoriteChildPolicy::Mtime => time(fenced.mtime).cmp(&time(survivor.mtime)),
     };
     match order {
-        std::cmp::Ordering::Less => Winner::Base,
-        std::cmp::Ordering::Greater => Winner::Other,
-        std::cmp::Ordering::Equal => Winner::Nobody,
+        std::cmp::Ordering::Less => Winner::Survivor,
+        std::cmp::Ordering::Greater => Winner::Fenced,
+        std::cmp::Ordering::Equal => Winner::Undecided,
     }
 }
 
 /// Object at a directory entry on the surviving replica.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Held {
+pub enum SurvivorEntry {
     /// The entry does not exist.
-    Nothing,
+    Missing,
     /// A directory with this gfid.
     Directory(Gfid),
     /// A non-directory with this gfid.
     File(Gfid),
 }
 
-impl Held {
+impl SurvivorEntry {
     /// Classifies a lookup result as missing, a directory or a non-directory.
-    pub fn of(found: Option<&Object>) -> Held {
+    pub fn of(found: Option<&Object>) -> SurvivorEntry {
         let Some(gfid) = found.and_then(|object| object.gfid) else {
-            return Held::Nothing;
+            return SurvivorEntry::Missing;
         };
         match found.is_some_and(|object| object.mode & libc::S_IFMT == libc::S_IFDIR) {
-            true => Held::Directory(gfid),
-            false => Held::File(gfid),
+            true => SurvivorEntry::Directory(gfid),
+            false => SurvivorEntry::File(gfid),
         }
     }
 }
 
 /// A directory entry on the fenced replica, and which parts of it changed while standalone.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Mine {
+pub struct FencedEntry {
     /// Object that the entry refers to.
     pub gfid: Gfid,
     /// Whether the entry was created or renamed into place while standalone.
-    pub name: Change,
+    pub name: Divergence,
     /// Whether the object's data, owner, mode or xattrs changed while standalone.
-    pub object: Change,
+    pub object: Divergence,
 }
 
 /// Whether an entry or object changed while its replica was standalone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum Divergence {
     /// Changed while standalone.
-    Alone,
+    Changed,
     /// Unchanged since the replicas were last in sync.
-    Common,
+    Unchanged,
 }
 
 /// Merge action for a non-directory entry of the fenced replica.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Step {
+pub enum MergeAction {
     /// Do nothing: the entry is already merged, or the survivor's state takes precedence.
-    Nothing,
+    Skip,
     /// The survivor has the object under another name: link it or rename it here.
-    Name,
+    LinkOrRename,
     /// The survivor has no such entry: copy the whole file.
-    Bring,
+    CopyFile,
     /// The survivor has this file at the entry: replace it, unless the survivor changed it too.
     Replace(Gfid),
     /// The survivor has this directory at the entry: save the file as a conflict version.
-    Keep(Gfid),
+    SaveAsConflict(Gfid),
 }
 
 /// Chooses the split-brain merge action for a non-directory entry of the fenced replica, given the
@@ -124,89 +124,109 @@ pub enum Step {
 ///
 /// `copied_gfid` is the gfid of any copy already made on the survivor, for another hard link or in
 /// an earlier attempt. `survivor_has_object` is whether the survivor has the original gfid.
-pub fn file(mine: Mine, held: Held, brought: Gfid, known: bool) -> Step {
-    let changed = mine.object == Change::Alone;
-    if mine.name == Change::Common && !changed {
-        return Step::Nothing;
+pub fn action_for_file(
+    entry: FencedEntry,
+    existing: SurvivorEntry,
+    copied_gfid: Gfid,
+    survivor_has_object: bool,
+) -> MergeAction {
+    let changed = entry.object == Divergence::Changed;
+    if entry.name == Divergence::Unchanged && !changed {
+        return MergeAction::Skip;
     }
-    match held {
-        Held::File(gfid) if gfid == brought => Step::Nothing,
-        Held::File(gfid) if gfid == mine.gfid && !changed => Step::Nothing,
-        Held::File(gfid) => Step::Replace(gfid),
-        Held::Directory(gfid) => Step::Keep(gfid),
+    match existing {
+        SurvivorEntry::File(gfid) if gfid == copied_gfid => MergeAction::Skip,
+        SurvivorEntry::File(gfid) if gfid == entry.gfid && !changed => MergeAction::Skip,
+        SurvivorEntry::File(gfid) => MergeAction::Replace(gfid),
+        SurvivorEntry::Directory(gfid) => MergeAction::SaveAsConflict(gfid),
         // If the entry itself is unchanged, the survivor removed it and this replica changed the
         // data.
-        Held::Nothing if changed || !known => Step::Bring,
-        Held::Nothing => Step::Name,
+        SurvivorEntry::Missing if changed || !survivor_has_object => MergeAction::CopyFile,
+        SurvivorEntry::Missing => MergeAction::LinkOrRename,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Change::{Alone, Common};
+    use Divergence::{Changed, Unchanged};
 
-    const MINE: Gfid = Gfid { hi: 9, lo: 1 };
+    const FENCED: Gfid = Gfid { hi: 9, lo: 1 };
     const OTHER: Gfid = Gfid { hi: 9, lo: 2 };
-    const BROUGHT: Gfid = Gfid { hi: 9, lo: 3 };
+    const COPIED: Gfid = Gfid { hi: 9, lo: 3 };
 
-    fn mine(name: Change, object: Change) -> Mine {
-        Mine {
-            gfid: MINE,
+    fn mine(name: Divergence, object: Divergence) -> FencedEntry {
+        FencedEntry {
+            gfid: FENCED,
             name,
             object,
         }
     }
 
     #[test]
-    fn what_was_not_changed_alone_is_left_to_the_base() {
-        for held in [
-            Held::Nothing,
-            Held::File(MINE),
-            Held::File(OTHER),
-            Held::Directory(OTHER),
+    fn unchanged_entries_are_skipped() {
+        for existing in [
+            SurvivorEntry::Missing,
+            SurvivorEntry::File(FENCED),
+            SurvivorEntry::File(OTHER),
+            SurvivorEntry::Directory(OTHER),
         ] {
             assert_eq!(
-                file(mine(Common, Common), held, BROUGHT, true),
-                Step::Nothing
+                action_for_file(mine(Unchanged, Unchanged), existing, COPIED, true),
+                MergeAction::Skip
             );
         }
     }
 
     #[test]
-    fn what_was_changed_alone_is_brought_once() {
-        let made = mine(Alone, Alone);
-        assert_eq!(file(made, Held::Nothing, BROUGHT, false), Step::Bring);
+    fn standalone_changes_are_copied_once() {
+        let made = mine(Changed, Changed);
         assert_eq!(
-            file(made, Held::File(BROUGHT), BROUGHT, true),
-            Step::Nothing
+            action_for_file(made, SurvivorEntry::Missing, COPIED, false),
+            MergeAction::CopyFile
         );
         assert_eq!(
-            file(made, Held::File(OTHER), BROUGHT, false),
-            Step::Replace(OTHER)
+            action_for_file(made, SurvivorEntry::File(COPIED), COPIED, true),
+            MergeAction::Skip
         );
         assert_eq!(
-            file(made, Held::Directory(OTHER), BROUGHT, false),
-            Step::Keep(OTHER)
+            action_for_file(made, SurvivorEntry::File(OTHER), COPIED, false),
+            MergeAction::Replace(OTHER)
         );
-        let written = mine(Common, Alone);
         assert_eq!(
-            file(written, Held::File(MINE), BROUGHT, true),
-            Step::Replace(MINE)
+            action_for_file(made, SurvivorEntry::Directory(OTHER), COPIED, false),
+            MergeAction::SaveAsConflict(OTHER)
         );
-        assert_eq!(file(written, Held::Nothing, BROUGHT, false), Step::Bring);
-        let linked = mine(Alone, Common);
-        assert_eq!(file(linked, Held::Nothing, BROUGHT, true), Step::Name);
-        assert_eq!(file(linked, Held::Nothing, BROUGHT, false), Step::Bring);
-        assert_eq!(file(linked, Held::File(MINE), BROUGHT, true), Step::Nothing);
+        let written = mine(Unchanged, Changed);
         assert_eq!(
-            file(linked, Held::File(OTHER), BROUGHT, true),
-            Step::Replace(OTHER)
+            action_for_file(written, SurvivorEntry::File(FENCED), COPIED, true),
+            MergeAction::Replace(FENCED)
+        );
+        assert_eq!(
+            action_for_file(written, SurvivorEntry::Missing, COPIED, false),
+            MergeAction::CopyFile
+        );
+        let linked = mine(Changed, Unchanged);
+        assert_eq!(
+            action_for_file(linked, SurvivorEntry::Missing, COPIED, true),
+            MergeAction::LinkOrRename
+        );
+        assert_eq!(
+            action_for_file(linked, SurvivorEntry::Missing, COPIED, false),
+            MergeAction::CopyFile
+        );
+        assert_eq!(
+            action_for_file(linked, SurvivorEntry::File(FENCED), COPIED, true),
+            MergeAction::Skip
+        );
+        assert_eq!(
+            action_for_file(linked, SurvivorEntry::File(OTHER), COPIED, true),
+            MergeAction::Replace(OTHER)
         );
     }
 
     #[test]
-    fn a_policy_takes_one_version_or_none() {
+    fn favorite_child_policy_picks_one_version_or_none() {
         let at = |secs, size| Object {
             mtime: Some(mortar_proto::data::Time { secs, nanos: 0 }),
             ctime: Some(mortar_proto::data::Time {
@@ -217,12 +237,33 @@ mod tests {
             ..Default::default()
         };
         let (old, new) = (at(1, 10), at(2, 5));
-        assert_eq!(favorite(Favorite::Mtime, &old, &new), Winner::Other);
-        assert_eq!(favorite(Favorite::Ctime, &old, &new), Winner::Base);
-        assert_eq!(favorite(Favorite::Size, &old, &new), Winner::Base);
-        assert_eq!(favorite(Favorite::Size, &new, &old), Winner::Other);
-        assert_eq!(favorite(Favorite::Mtime, &old, &old), Winner::Nobody);
-        assert_eq!(favorite(Favorite::None, &old, &new), Winner::Nobody);
-        assert_eq!(favorite(Favorite::Majority, &old, &new), Winner::Nobody);
+        assert_eq!(
+            pick_winner(FavoriteChildPolicy::Mtime, &old, &new),
+            Winner::Fenced
+        );
+        assert_eq!(
+            pick_winner(FavoriteChildPolicy::Ctime, &old, &new),
+            Winner::Survivor
+        );
+        assert_eq!(
+            pick_winner(FavoriteChildPolicy::Size, &old, &new),
+            Winner::Survivor
+        );
+        assert_eq!(
+            pick_winner(FavoriteChildPolicy::Size, &new, &old),
+            Winner::Fenced
+        );
+        assert_eq!(
+            pick_winner(FavoriteChildPolicy::Mtime, &old, &old),
+            Winner::Undecided
+        );
+        assert_eq!(
+            pick_winner(FavoriteChildPolicy::None, &old, &new),
+            Winner::Undecided
+        );
+        assert_eq!(
+            pick_winner(FavoriteChildPolicy::Majority, &old, &new),
+            Winner::Undecided
+        );
     }
 }

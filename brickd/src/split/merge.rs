@@ -3,10 +3,10 @@
 //! The fenced brick does not change during the merge. Its tree is walked once from the root, so
 //! that each directory exists before its contents. Deletions are applied afterwards.
 
-mod bring;
-mod look;
-mod moves;
-mod tidy;
+mod cleanup;
+mod copy_file;
+mod directory_moves;
+mod lookup;
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,14 +14,16 @@ use bytes::Bytes;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::{EpochRef, Object, ReadDir, RenameMode, SplitWork};
 
-use moves::{Unmoved, Way};
+use directory_moves::{NameAvailability, PendingMove};
 
-use super::base::{Base, Hands, Place};
-use super::decide::{self, Change, Favorite, Held, Mine, Step};
-use super::stage::{is_same, reserve_alike, set_directory};
+use super::decide::{
+    self, Divergence, FavoriteChildPolicy, FencedEntry, MergeAction, SurvivorEntry,
+};
+use super::stage::{copy_directory_attributes, copy_preallocation, is_identical};
+use super::survivor::{Dentry, Survivor, SurvivorOps};
 use super::version::PAGE_BYTES;
 use crate::brick::{BrickError, HealSource};
-use crate::heal::Marks;
+use crate::heal::DirtyRecords;
 
 /// Maximum number of attempts to merge an entry that keeps changing concurrently. The merge then
 /// fails and is retried later.
@@ -34,18 +36,18 @@ const DEPTH_MAX: u32 = 4_096;
 pub enum MergeError {
     /// A request to the surviving replica failed.
     #[error("request to the surviving replica failed: {0}")]
-    Base(#[from] FsError),
+    Survivor(#[from] FsError),
     /// The local brick cannot be read.
     #[error(transparent)]
-    Side(#[from] BrickError),
+    LocalBrick(#[from] BrickError),
     /// The entry at this path kept changing concurrently.
     #[error("cannot merge {0}: it keeps being modified concurrently")]
-    Restless(String),
+    Contended(String),
 }
 
 /// Statistics of a completed merge.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct Report {
+pub struct MergeStats {
     /// Number of files and directory entries copied, created or moved.
     pub brought: u64,
     /// Number of directory entries removed.
@@ -56,13 +58,13 @@ pub struct Report {
 
 /// Identifies the standalone period to merge, and the conflict policy.
 #[derive(Clone, Copy, Debug)]
-pub struct Side {
+pub struct MergeParams {
     /// Brick of the fenced replica.
     pub brick: BrickId,
     /// Epoch that the fenced replica created when it continued standalone.
     pub epoch: EpochRef,
     /// Policy for resolving conflicts automatically.
-    pub favorite: Favorite,
+    pub policy: FavoriteChildPolicy,
 }
 
 /// Returns whether an application has the given file open on the fenced replica.
@@ -71,62 +73,67 @@ pub type IsOpen<'a> = &'a dyn Fn(Gfid) -> bool;
 /// State of one split-brain merge attempt.
 pub struct Merger<'a> {
     source: &'a dyn HealSource,
-    alone: Marks,
-    base: Hands<'a>,
-    side: Side,
+    standalone_changes: DirtyRecords,
+    survivor: SurvivorOps<'a>,
+    params: MergeParams,
     is_open: IsOpen<'a>,
     /// Maps each directory of the fenced replica to its counterpart on the survivor.
     directories: HashMap<Gfid, Gfid>,
     /// Maps a survivor directory to the fenced replica's directories of the same name that were
     /// merged into it.
-    joined: HashMap<Gfid, Vec<Gfid>>,
+    merged_directories: HashMap<Gfid, Vec<Gfid>>,
     /// Objects that the survivor still has at an entry that the fenced replica removed or reused.
-    left: HashMap<Gfid, Place>,
+    old_dentries: HashMap<Gfid, Dentry>,
     /// Maps each merged object of the fenced replica to its gfid on the survivor.
-    brought: HashMap<Gfid, Gfid>,
+    copied: HashMap<Gfid, Gfid>,
     /// Changed objects that differ from the survivor's object with the same gfid.
-    unlike: HashSet<Gfid>,
+    differing: HashSet<Gfid>,
     /// Survivor directories that are conflict versions or inside one. None of the survivor's own
     /// objects may be moved or linked into them.
-    kept: HashSet<Gfid>,
+    conflict_directories: HashSet<Gfid>,
     /// Directory renames that could not be applied yet.
-    unmoved: Vec<Unmoved>,
+    pending_moves: Vec<PendingMove>,
     /// New directories whose name on the survivor is still taken by a directory that will be
     /// renamed. Their contents must not be copied into that directory and move with it.
-    postponed: Vec<(Gfid, Bytes, Gfid)>,
+    postponed_directories: Vec<(Gfid, Bytes, Gfid)>,
     /// File entries whose name on the survivor is taken by a directory that may still be removed or
     /// renamed.
-    blocked: Vec<(Gfid, Bytes, Gfid)>,
-    report: Report,
+    blocked_files: Vec<(Gfid, Bytes, Gfid)>,
+    report: MergeStats,
 }
 
 impl<'a> Merger<'a> {
     /// Prepares a split-brain merge from the fenced brick `source` into the surviving replica.
     /// `standalone_changes` is the log of the changes to merge.
-    pub fn new(source: &'a dyn HealSource, alone: Marks, base: &'a dyn Base, side: Side) -> Self {
+    pub fn new(
+        source: &'a dyn HealSource,
+        standalone_changes: DirtyRecords,
+        survivor: &'a dyn Survivor,
+        params: MergeParams,
+    ) -> Self {
         Merger {
             source,
-            alone,
-            base: Hands::new(base, SplitWork::SplitMerge),
-            side,
+            standalone_changes,
+            survivor: SurvivorOps::new(survivor, SplitWork::SplitMerge),
+            params,
             is_open: &|_| false,
             directories: HashMap::from([(Gfid::ROOT, Gfid::ROOT)]),
-            joined: HashMap::new(),
-            left: HashMap::new(),
-            brought: HashMap::new(),
-            unlike: HashSet::new(),
-            kept: HashSet::new(),
-            unmoved: Vec::new(),
-            postponed: Vec::new(),
-            blocked: Vec::new(),
-            report: Report::default(),
+            merged_directories: HashMap::new(),
+            old_dentries: HashMap::new(),
+            copied: HashMap::new(),
+            differing: HashSet::new(),
+            conflict_directories: HashSet::new(),
+            pending_moves: Vec::new(),
+            postponed_directories: Vec::new(),
+            blocked_files: Vec::new(),
+            report: MergeStats::default(),
         }
     }
 
     /// Sets the predicate for files that applications have open on the fenced replica. The merge
     /// overwrites such files in place where possible, so that their handles stay valid on the
     /// surviving replica.
-    pub fn with_open(self, is_open: IsOpen<'a>) -> Self {
+    pub fn with_open_files(self, is_open: IsOpen<'a>) -> Self {
         Merger { is_open, ..self }
     }
 
@@ -135,54 +142,60 @@ impl<'a> Merger<'a> {
     ///
     /// # Errors
     /// Returns the reason why the merge was aborted. It is safe to run it again.
-    pub fn run(mut self) -> Result<Report, MergeError> {
-        if self.alone.is_empty() {
+    pub fn run(mut self) -> Result<MergeStats, MergeError> {
+        if self.standalone_changes.is_empty() {
             return Ok(self.report);
         }
-        self.base.ensure_versions()?;
-        self.clear_unfinished()?;
-        self.find_kept()?;
-        self.find_what_was_left()?;
-        if self.alone.has_changed(Gfid::ROOT) {
-            self.bring_directory(Gfid::ROOT, Gfid::ROOT)?;
+        self.survivor.ensure_versions_dir()?;
+        self.remove_temporary_files()?;
+        self.find_leftover_directories()?;
+        self.find_old_dentries()?;
+        if self.standalone_changes.has_changed(Gfid::ROOT) {
+            self.merge_directory_attributes(Gfid::ROOT, Gfid::ROOT)?;
         }
         self.walk_from(Gfid::ROOT)?;
         loop {
             // Remove temporary names first: they would inflate the link counts checked below.
-            self.clear_unfinished()?;
-            self.remove()?;
-            self.move_the_rest()?;
-            let postponed = std::mem::take(&mut self.postponed);
+            self.remove_temporary_files()?;
+            self.apply_deletions()?;
+            self.apply_pending_moves()?;
+            let postponed = std::mem::take(&mut self.postponed_directories);
             if postponed.is_empty() {
                 break;
             }
             // Final attempt: a survivor directory that is still in the way stays.
             for (parent, name, gfid) in postponed {
-                self.visit_directory(parent, &name, gfid, Blocked::Keep)?;
+                self.visit_directory(parent, &name, gfid, OnBlocked::Resolve)?;
                 self.walk_from(gfid)?;
             }
         }
-        for (parent, name, gfid) in std::mem::take(&mut self.blocked) {
-            self.visit_file(parent, &name, gfid, Blocked::Keep)?;
+        for (parent, name, gfid) in std::mem::take(&mut self.blocked_files) {
+            self.visit_file(parent, &name, gfid, OnBlocked::Resolve)?;
         }
         // Apply the deletions that were blocked by these files.
-        self.clear_unfinished()?;
-        self.remove()?;
-        self.clear_unfinished()?;
-        self.base.remove_empty_versions()?;
+        self.remove_temporary_files()?;
+        self.apply_deletions()?;
+        self.remove_temporary_files()?;
+        self.survivor.remove_versions_dir_if_empty()?;
         Ok(self.report)
     }
 
     /// Records the objects that the surviving replica still has at entries that the fenced replica
     /// removed or reused. The fenced replica may have renamed those objects.
-    fn find_what_was_left(&mut self) -> Result<(), MergeError> {
-        for (parent, name) in self.alone.all_names() {
-            let place = Place::new(parent, name);
-            let there = self.base.lookup(&place)?.and_then(|object| object.gfid);
-            if let Some(gfid) = there
-                && self.at_side(parent, &place.name)?.and_then(|it| it.gfid) != Some(gfid)
+    fn find_old_dentries(&mut self) -> Result<(), MergeError> {
+        for (parent, name) in self.standalone_changes.dirty_entries() {
+            let dentry = Dentry::new(parent, name);
+            let survivor_object = self
+                .survivor
+                .lookup(&dentry)?
+                .and_then(|object| object.gfid);
+            if let Some(gfid) = survivor_object
+                && self
+                    .lookup_fenced(parent, &dentry.name)?
+                    .and_then(|it| it.gfid)
+                    != Some(gfid)
             {
-                self.left.insert(gfid, place);
+                self.old_dentries.insert(gfid, dentry);
             }
         }
         Ok(())
@@ -209,15 +222,16 @@ impl<'a> Merger<'a> {
                     continue;
                 };
                 if entry.r#type << 12 == libc::S_IFDIR {
-                    let come_back = Blocked::ComeBack;
+                    let come_back = OnBlocked::Defer;
                     match self.visit_directory(directory, &entry.name, gfid, come_back)? {
-                        Settled::Done => below.push(gfid),
-                        Settled::Blocked => {
-                            self.postponed.push((directory, entry.name.clone(), gfid));
+                        EntryOutcome::Done => below.push(gfid),
+                        EntryOutcome::Blocked => {
+                            self.postponed_directories
+                                .push((directory, entry.name.clone(), gfid));
                         }
                     }
                 } else {
-                    self.visit_file(directory, &entry.name, gfid, Blocked::ComeBack)?;
+                    self.visit_file(directory, &entry.name, gfid, OnBlocked::Defer)?;
                 }
             }
             let Some(last) = listed.entries.last().filter(|_| !listed.end) else {
@@ -232,108 +246,123 @@ impl<'a> Merger<'a> {
         parent: Gfid,
         name: &Bytes,
         gfid: Gfid,
-        blocked: Blocked,
-    ) -> Result<Settled, MergeError> {
-        if self.alone.has_name(parent, name) {
-            if let Some(from) = self.left.get(&gfid).cloned() {
-                let to = Place::new(self.directory(parent, DEPTH_MAX)?, name.clone());
-                let free = !self.kept.contains(&to.parent);
+        blocked: OnBlocked,
+    ) -> Result<EntryOutcome, MergeError> {
+        if self.standalone_changes.is_entry_dirty(parent, name) {
+            if let Some(from) = self.old_dentries.get(&gfid).cloned() {
+                let to = Dentry::new(self.survivor_directory(parent, DEPTH_MAX)?, name.clone());
+                let free = !self.conflict_directories.contains(&to.parent);
                 if free && !self.move_directory(&from, gfid, &to)? {
-                    self.unmoved.push(Unmoved::new(from, gfid, to));
+                    self.pending_moves.push(PendingMove::new(from, gfid, to));
                 }
             }
-            if blocked == Blocked::ComeBack && self.waits_for_its_place(parent, name, gfid)? {
-                return Ok(Settled::Blocked);
+            if blocked == OnBlocked::Defer && self.must_postpone_directory(parent, name, gfid)? {
+                return Ok(EntryOutcome::Blocked);
             }
-            self.directory(gfid, DEPTH_MAX)?;
+            self.survivor_directory(gfid, DEPTH_MAX)?;
         }
-        if self.alone.has_changed(gfid) {
-            let there = self.directory(gfid, DEPTH_MAX)?;
-            self.bring_directory(gfid, there)?;
+        if self.standalone_changes.has_changed(gfid) {
+            let survivor_object = self.survivor_directory(gfid, DEPTH_MAX)?;
+            self.merge_directory_attributes(gfid, survivor_object)?;
         }
-        Ok(Settled::Done)
+        Ok(EntryOutcome::Done)
     }
 
     /// Copies the owner, mode and xattrs of the fenced replica's directory `gfid` to its
     /// counterpart on the surviving replica, unless the survivor changed them too.
-    fn bring_directory(&self, gfid: Gfid, there: Gfid) -> Result<(), MergeError> {
-        match set_directory(self.source, self.base, gfid, there) {
-            Err(MergeError::Base(FsError::ChangedByBoth)) => Ok(()),
-            done => done,
+    fn merge_directory_attributes(
+        &self,
+        gfid: Gfid,
+        survivor_object: Gfid,
+    ) -> Result<(), MergeError> {
+        match copy_directory_attributes(self.source, self.survivor, gfid, survivor_object) {
+            Err(MergeError::Survivor(FsError::ChangedByBoth)) => Ok(()),
+            result => result,
         }
     }
 
     /// Returns the surviving replica's counterpart of the fenced replica's directory `gfid`: the
     /// same directory, an existing one of the same name to merge into, or a newly created one.
     /// `depth` bounds the recursion through missing ancestors.
-    fn directory(&mut self, gfid: Gfid, depth: u32) -> Result<Gfid, MergeError> {
+    fn survivor_directory(&mut self, gfid: Gfid, depth: u32) -> Result<Gfid, MergeError> {
         if let Some(known) = self.directories.get(&gfid) {
             return Ok(*known);
         }
-        let there = self.base.object(gfid)?;
-        let found = if there.is_some_and(|it| is_directory(&it)) {
+        let survivor_object = self.survivor.getattr(gfid)?;
+        let found = if survivor_object.is_some_and(|it| is_directory(&it)) {
             gfid
         } else {
-            self.make_directory(gfid, depth)?
+            self.create_directory(gfid, depth)?
         };
         self.directories.insert(gfid, found);
         Ok(found)
     }
 
-    fn make_directory(&mut self, gfid: Gfid, depth: u32) -> Result<Gfid, MergeError> {
+    fn create_directory(&mut self, gfid: Gfid, depth: u32) -> Result<Gfid, MergeError> {
         let depth = depth.checked_sub(1).ok_or(FsError::Loop)?;
         let parent = self.source.parent_of_dir(gfid)?;
         let name = self.name_of(parent, gfid)?;
-        let place = Place::new(self.directory(parent, depth)?, name);
+        let dentry = Dentry::new(self.survivor_directory(parent, depth)?, name);
         let object = self.source.object(gfid)?;
         for _ in 0..ATTEMPTS_MAX {
-            match Held::of(self.base.lookup(&place)?.as_ref()) {
-                Held::Directory(there)
-                    if self.give_way(&place, there, gfid, depth)? == Way::Free => {}
-                Held::Directory(there) => {
-                    self.joined.entry(there).or_default().push(gfid);
-                    return Ok(there);
+            match SurvivorEntry::of(self.survivor.lookup(&dentry)?.as_ref()) {
+                SurvivorEntry::Directory(survivor_object)
+                    if self.vacate_name(&dentry, survivor_object, gfid, depth)?
+                        == NameAvailability::Free => {}
+                SurvivorEntry::Directory(survivor_object) => {
+                    self.merged_directories
+                        .entry(survivor_object)
+                        .or_default()
+                        .push(gfid);
+                    return Ok(survivor_object);
                 }
-                Held::Nothing => match self.base.make(&place, gfid, &object, &Bytes::new()) {
-                    Ok(()) => {
-                        self.report.brought += 1;
-                        if self.kept.contains(&place.parent) {
-                            self.kept.insert(gfid);
+                SurvivorEntry::Missing => {
+                    match self.survivor.create(&dentry, gfid, &object, &Bytes::new()) {
+                        Ok(()) => {
+                            self.report.brought += 1;
+                            if self.conflict_directories.contains(&dentry.parent) {
+                                self.conflict_directories.insert(gfid);
+                            }
+                            copy_directory_attributes(
+                                self.source,
+                                self.survivor.for_resolution(),
+                                gfid,
+                                gfid,
+                            )?;
+                            return Ok(gfid);
                         }
-                        set_directory(self.source, self.base.deciding(), gfid, gfid)?;
-                        return Ok(gfid);
+                        Err(FsError::Exists) => {}
+                        Err(error) => return Err(error.into()),
                     }
-                    Err(FsError::Exists) => {}
-                    Err(error) => return Err(error.into()),
-                },
+                }
                 // The fenced replica replaced a file with this directory.
-                Held::File(there) => {
-                    if !refusable(self.base.unlink(&place, there))? {
-                        return self.keep_directory(gfid, there, &object);
+                SurvivorEntry::File(survivor_object) => {
+                    if !was_applied(self.survivor.unlink(&dentry, survivor_object))? {
+                        return self.save_directory_as_conflict(gfid, survivor_object, &object);
                     }
                 }
             }
         }
-        Err(self.restless(gfid))
+        Err(self.contended_error(gfid))
     }
 
     /// Creates the fenced replica's directory `gfid` as a conflict version in `/.split-brain`,
     /// because the surviving replica has a file under the same name. Returns the gfid of the
     /// directory that will receive its contents.
-    fn keep_directory(
+    fn save_directory_as_conflict(
         &mut self,
         gfid: Gfid,
-        there: Gfid,
+        survivor_object: Gfid,
         object: &Object,
     ) -> Result<Gfid, MergeError> {
-        let version = self.version(there, gfid);
-        let place = Place::version(version.name());
-        if let Some(found) = self.base.lookup(&place)?.and_then(|found| found.gfid) {
+        let version = self.version(survivor_object, gfid);
+        let dentry = Dentry::in_versions_dir(version.name());
+        if let Some(found) = self.survivor.lookup(&dentry)?.and_then(|found| found.gfid) {
             return Ok(found);
         }
-        self.kept.insert(gfid);
-        self.base.make(&place, gfid, object, &Bytes::new())?;
-        self.say_path(gfid, gfid)?;
+        self.conflict_directories.insert(gfid);
+        self.survivor.create(&dentry, gfid, object, &Bytes::new())?;
+        self.set_path_xattr(gfid, gfid)?;
         self.report.conflicts += 1;
         Ok(gfid)
     }
@@ -343,111 +372,137 @@ impl<'a> Merger<'a> {
         parent: Gfid,
         name: &Bytes,
         gfid: Gfid,
-        blocked: Blocked,
+        blocked: OnBlocked,
     ) -> Result<(), MergeError> {
-        let change = |alone: bool| if alone { Change::Alone } else { Change::Common };
-        let mine = Mine {
-            gfid,
-            name: change(self.alone.has_name(parent, name)),
-            object: change(self.alone.has_changed(gfid)),
+        let change = |standalone_changes: bool| {
+            if standalone_changes {
+                Divergence::Changed
+            } else {
+                Divergence::Unchanged
+            }
         };
-        if (mine.name, mine.object) == (Change::Common, Change::Common) {
+        let entry = FencedEntry {
+            gfid,
+            name: change(self.standalone_changes.is_entry_dirty(parent, name)),
+            object: change(self.standalone_changes.has_changed(gfid)),
+        };
+        if (entry.name, entry.object) == (Divergence::Unchanged, Divergence::Unchanged) {
             return Ok(());
         }
-        let place = Place::new(self.directory(parent, DEPTH_MAX)?, name.clone());
+        let dentry = Dentry::new(self.survivor_directory(parent, DEPTH_MAX)?, name.clone());
         for _ in 0..ATTEMPTS_MAX {
-            match self.settle(mine, &place, blocked) {
-                Ok(Settled::Blocked) => {
-                    self.blocked.push((parent, name.clone(), gfid));
+            match self.merge_file_entry(entry, &dentry, blocked) {
+                Ok(EntryOutcome::Blocked) => {
+                    self.blocked_files.push((parent, name.clone(), gfid));
                     return Ok(());
                 }
-                Ok(Settled::Done) => return Ok(()),
+                Ok(EntryOutcome::Done) => return Ok(()),
                 // Lost a race with a client: look up the entry again.
-                Err(MergeError::Base(
+                Err(MergeError::Survivor(
                     FsError::Exists | FsError::IsDirectory | FsError::Stale | FsError::NotFound,
                 )) => {}
                 Err(error) => return Err(error),
             }
         }
-        Err(self.restless(gfid))
+        Err(self.contended_error(gfid))
     }
 
-    fn settle(
+    fn merge_file_entry(
         &mut self,
-        mine: Mine,
-        place: &Place,
-        blocked: Blocked,
-    ) -> Result<Settled, MergeError> {
-        let held = self.base.lookup(place)?;
-        let known = self.find_brought(mine)?;
-        let brought = match self.brought.get(&mine.gfid) {
-            Some(brought) => *brought,
-            None => self.id_of(mine.gfid),
+        entry: FencedEntry,
+        dentry: &Dentry,
+        blocked: OnBlocked,
+    ) -> Result<EntryOutcome, MergeError> {
+        let existing = self.survivor.lookup(dentry)?;
+        let known = self.probe_survivor_object(entry)?;
+        let copied_gfid = match self.copied.get(&entry.gfid) {
+            Some(copied_gfid) => *copied_gfid,
+            None => self.copy_gfid(entry.gfid),
         };
-        match decide::file(mine, Held::of(held.as_ref()), brought, known) {
-            Step::Nothing => {}
-            Step::Name if self.kept.contains(&place.parent) => {
-                let (gfid, part) = self.part(mine.gfid, Gfid::default(), known)?;
-                let gfid = self.own_copy(mine.gfid, gfid, &part)?;
+        match decide::action_for_file(
+            entry,
+            SurvivorEntry::of(existing.as_ref()),
+            copied_gfid,
+            known,
+        ) {
+            MergeAction::Skip => {}
+            MergeAction::LinkOrRename if self.conflict_directories.contains(&dentry.parent) => {
+                let (gfid, temp_dentry) =
+                    self.stage_temporary(entry.gfid, Gfid::default(), known)?;
+                let gfid = self.ensure_independent_copy(entry.gfid, gfid, &temp_dentry)?;
                 let how = RenameMode::RenameNoreplace;
-                self.base.rename(&part, gfid, place, how)?;
+                self.survivor.rename(&temp_dentry, gfid, dentry, how)?;
             }
-            Step::Name => self.name(mine.gfid, place)?,
-            Step::Bring => {
-                let (gfid, part) = self.part(mine.gfid, Gfid::default(), known)?;
+            MergeAction::LinkOrRename => self.link_or_rename(entry.gfid, dentry)?,
+            MergeAction::CopyFile => {
+                let (gfid, temp_dentry) =
+                    self.stage_temporary(entry.gfid, Gfid::default(), known)?;
                 let how = RenameMode::RenameNoreplace;
-                self.base.rename(&part, gfid, place, how)?;
-                self.now_brought(mine.gfid, gfid, place)?;
+                self.survivor.rename(&temp_dentry, gfid, dentry, how)?;
+                self.finish_copy(entry.gfid, gfid, dentry)?;
             }
             // The fenced replica has the existing object under another name, so it may still be
             // renamed.
-            Step::Replace(there)
-                if blocked == Blocked::ComeBack && self.is_elsewhere(there, mine.gfid) =>
+            MergeAction::Replace(survivor_object)
+                if blocked == OnBlocked::Defer
+                    && self.is_other_linked_object(survivor_object, entry.gfid) =>
             {
-                return Ok(Settled::Blocked);
+                return Ok(EntryOutcome::Blocked);
             }
-            Step::Replace(_) => {
-                if let Some(held) = held {
-                    self.replace(mine.gfid, place, &held, known)?;
+            MergeAction::Replace(_) => {
+                if let Some(existing) = existing {
+                    self.replace_file(entry.gfid, dentry, &existing, known)?;
                 }
             }
-            Step::Keep(_) if blocked == Blocked::ComeBack => return Ok(Settled::Blocked),
-            Step::Keep(there) => {
-                let version = self.version(there, mine.gfid);
-                if self.base.lookup(&Place::version(version.name()))?.is_none() {
-                    let (gfid, part) = self.part(mine.gfid, there, known)?;
-                    let gfid = self.own_copy(mine.gfid, gfid, &part)?;
-                    self.keep(version, gfid, &part)?;
+            MergeAction::SaveAsConflict(_) if blocked == OnBlocked::Defer => {
+                return Ok(EntryOutcome::Blocked);
+            }
+            MergeAction::SaveAsConflict(survivor_object) => {
+                let version = self.version(survivor_object, entry.gfid);
+                if self
+                    .survivor
+                    .lookup(&Dentry::in_versions_dir(version.name()))?
+                    .is_none()
+                {
+                    let (gfid, temp_dentry) =
+                        self.stage_temporary(entry.gfid, survivor_object, known)?;
+                    let gfid = self.ensure_independent_copy(entry.gfid, gfid, &temp_dentry)?;
+                    self.save_as_conflict(version, gfid, &temp_dentry)?;
                 }
             }
         }
-        Ok(Settled::Done)
+        Ok(EntryOutcome::Done)
     }
 
     /// Returns whether the surviving replica has an object with the gfid of the fenced replica's
     /// `entry`. Also records whether the object needs no copy, because it is identical there or an
     /// earlier attempt already copied it.
-    fn find_brought(&mut self, mine: Mine) -> Result<bool, MergeError> {
-        let there = self.base.object(mine.gfid)?;
-        if self.brought.contains_key(&mine.gfid) || self.unlike.contains(&mine.gfid) {
-            return Ok(there.is_some());
+    fn probe_survivor_object(&mut self, entry: FencedEntry) -> Result<bool, MergeError> {
+        let survivor_object = self.survivor.getattr(entry.gfid)?;
+        if self.copied.contains_key(&entry.gfid) || self.differing.contains(&entry.gfid) {
+            return Ok(survivor_object.is_some());
         }
         // Check even if the original is gone: an earlier attempt may have replaced all its links.
-        let earlier = self.id_of(mine.gfid);
-        if self.base.object(earlier)?.is_some() {
-            self.brought.insert(mine.gfid, earlier);
-            return Ok(there.is_some());
+        let earlier = self.copy_gfid(entry.gfid);
+        if self.survivor.getattr(earlier)?.is_some() {
+            self.copied.insert(entry.gfid, earlier);
+            return Ok(survivor_object.is_some());
         }
-        let Some(there) = there else {
+        let Some(survivor_object) = survivor_object else {
             return Ok(false);
         };
-        if mine.object == Change::Common {
-            self.brought.insert(mine.gfid, mine.gfid);
-        } else if is_same(self.source, self.base.deciding(), mine.gfid, &there)? {
-            reserve_alike(self.source, self.base, mine.gfid, &there)?;
-            self.brought.insert(mine.gfid, mine.gfid);
+        if entry.object == Divergence::Unchanged {
+            self.copied.insert(entry.gfid, entry.gfid);
+        } else if is_identical(
+            self.source,
+            self.survivor.for_resolution(),
+            entry.gfid,
+            &survivor_object,
+        )? {
+            copy_preallocation(self.source, self.survivor, entry.gfid, &survivor_object)?;
+            self.copied.insert(entry.gfid, entry.gfid);
         } else {
-            self.unlike.insert(mine.gfid);
+            self.differing.insert(entry.gfid);
         }
         Ok(true)
     }
@@ -455,16 +510,16 @@ impl<'a> Merger<'a> {
 
 /// Policy for a survivor directory that occupies the name of a file or of a new directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Blocked {
+enum OnBlocked {
     /// Retry at the end of the merge.
-    ComeBack,
+    Defer,
     /// Decide now: a file becomes a conflict, and a directory is merged into the existing one.
-    Keep,
+    Resolve,
 }
 
 /// Outcome of merging one directory entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Settled {
+enum EntryOutcome {
     Done,
     /// Deferred because the name is still occupied.
     Blocked,
@@ -473,8 +528,8 @@ enum Settled {
 /// Converts the result of a merge operation to whether it was applied. Returns `false` if the
 /// surviving replica rejected it as conflicting with its own changes or as no longer applicable,
 /// and propagates other errors.
-fn refusable(done: Result<(), FsError>) -> Result<bool, MergeError> {
-    match done {
+fn was_applied(result: Result<(), FsError>) -> Result<bool, MergeError> {
+    match result {
         Ok(()) => Ok(true),
         Err(
             FsError::ChangedByBoth

@@ -7,9 +7,9 @@ use mortar_proto::data::{ReadDir, ReadDirPage};
 /// Size of one readdir page.
 pub(super) const PAGE_BYTES: u32 = 64 << 10;
 /// Suffix of a temporary file, which is incomplete or not a conflict.
-pub(super) const PART: &[u8] = b".part";
+pub(super) const TEMP_SUFFIX: &[u8] = b".part";
 /// Suffix of a directory that is parked until its rename destination is free.
-pub(super) const ASIDE: &[u8] = b".aside";
+pub(super) const PARKED_SUFFIX: &[u8] = b".aside";
 /// Xattr on a conflict version that stores the file's path for administrators.
 pub const PATH_XATTR: &[u8] = b"trusted.split-brain.path";
 
@@ -17,7 +17,7 @@ pub const PATH_XATTR: &[u8] = b"trusted.split-brain.path";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Version {
     /// Gfid of the file on the surviving replica.
-    pub base: Gfid,
+    pub survivor: Gfid,
     /// Brick that the version came from.
     pub brick: BrickId,
     /// Gfid of the file on that brick.
@@ -28,25 +28,25 @@ impl Version {
     /// Returns the name of this conflict version in `/.split-brain`: the surviving file's gfid, the
     /// source brick ID and the gfid on that brick, joined by dots.
     pub fn name(&self) -> Vec<u8> {
-        format!("{}.{}.{}", self.base, self.brick, self.other).into_bytes()
+        format!("{}.{}.{}", self.survivor, self.brick, self.other).into_bytes()
     }
 
     /// Returns the temporary name (suffix `.part`) that this conflict version has while it is being
     /// copied.
-    pub fn part_name(&self) -> Vec<u8> {
-        [&self.name()[..], PART].concat()
+    pub fn temp_name(&self) -> Vec<u8> {
+        [&self.name()[..], TEMP_SUFFIX].concat()
     }
 
     /// Parses the name of an entry in `/.split-brain`. Returns `None` if it does not name a
     /// conflict version.
     pub fn parse(name: &[u8]) -> Option<Version> {
         let mut parts = std::str::from_utf8(name).ok()?.split('.');
-        let (base, brick, other) = (parts.next()?, parts.next()?, parts.next()?);
+        let (survivor, brick, other) = (parts.next()?, parts.next()?, parts.next()?);
         if parts.next().is_some() || brick.len() != 16 {
             return None;
         }
         Some(Version {
-            base: base.parse().ok()?,
+            survivor: survivor.parse().ok()?,
             brick: BrickId(u64::from_str_radix(brick, 16).ok()?),
             other: other.parse().ok()?,
         })
@@ -83,15 +83,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_pages_are_listed_and_nothing_where_there_is_no_folder() {
+    fn list_reads_all_pages_and_tolerates_a_missing_directory() {
         use mortar_proto::data::DirEntry;
         let version = |lo| Version {
-            base: Gfid { hi: 1, lo },
+            survivor: Gfid { hi: 1, lo },
             brick: BrickId(7),
             other: Gfid { hi: 3, lo: 9 },
         };
         let page = |from: u64| ReadDirPage {
-            entries: [version(from).name(), version(from).part_name()]
+            entries: [version(from).name(), version(from).temp_name()]
                 .map(|name| DirEntry {
                     name: name.into(),
                     hash: from,
@@ -100,16 +100,16 @@ mod tests {
                 .into(),
             end: from == 3,
         };
-        let listed = list(|asked| Ok::<_, ()>(Some(page(asked.after_hash + 1))));
+        let listed = list(|request| Ok::<_, ()>(Some(page(request.after_hash + 1))));
         assert_eq!(listed, Ok([1, 2, 3].map(version).into()));
         assert_eq!(list(|_| Ok::<_, ()>(None)), Ok(Vec::new()));
         assert_eq!(list(|_| Err("disk")), Err("disk"));
     }
 
     #[test]
-    fn a_name_is_read_back_and_another_is_none() {
+    fn version_names_round_trip_and_other_names_are_rejected() {
         let version = Version {
-            base: Gfid {
+            survivor: Gfid {
                 hi: 1,
                 lo: u64::MAX,
             },
@@ -117,9 +117,9 @@ mod tests {
             other: Gfid { hi: 3, lo: 9 },
         };
         assert_eq!(Version::parse(&version.name()), Some(version));
-        assert!(version.part_name().len() < mortar_common::name::NAME_BYTES_MAX);
+        assert!(version.temp_name().len() < mortar_common::name::NAME_BYTES_MAX);
         for other in [
-            &version.part_name()[..],
+            &version.temp_name()[..],
             b"",
             b"a.b.c",
             b"\xff",

@@ -10,10 +10,10 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, NoLabelSet}
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
-use super::metrics::Copy;
+use super::metrics::BrickMetrics;
 
 #[derive(Clone, Debug, EncodeLabelSet)]
-struct OfBrick {
+struct BrickLabels {
     volume: String,
     set: u32,
     brick: String,
@@ -21,7 +21,7 @@ struct OfBrick {
 }
 
 #[derive(Clone, Debug, EncodeLabelSet)]
-struct OfClient {
+struct ClientLabels {
     volume: String,
     client: String,
     mount_point: String,
@@ -38,34 +38,35 @@ pub struct Histograms<Labels> {
 
 /// Returns a collector of the latency histograms of client requests on this host's bricks, by brick
 /// and operation.
-pub fn of_bricks(copies: &[Copy]) -> impl Collector {
-    let of = |copy: &Copy| {
-        let labels = |it: &OperationTimes| OfBrick {
-            volume: copy.volume.clone(),
-            set: copy.set,
-            brick: copy.name(),
+pub fn brick_histograms(bricks: &[BrickMetrics]) -> impl Collector {
+    let of = |brick: &BrickMetrics| {
+        let labels = |it: &OperationTimes| BrickLabels {
+            volume: brick.volume.clone(),
+            set: brick.set,
+            brick: brick.name(),
             operation: it.operation.clone(),
         };
-        let times = copy.state.operations.iter();
+        let times = brick.state.operations.iter();
         times.map(|it| (labels(it), it.clone())).collect::<Vec<_>>()
     };
     Histograms {
         name: "brick_operation",
         help: "Latency of client requests, measured in the brick",
-        all: copies.iter().flat_map(of).collect(),
+        all: bricks.iter().flat_map(of).collect(),
     }
 }
 
 /// Returns a collector of the operation latency histograms that mounts report. Only the host with
 /// the primary of a volume's first replica set exports them.
-pub fn of_clients(copies: &[Copy]) -> impl Collector {
-    let tells = |copy: &&Copy| copy.set == 0 && copy.state.role() == CopyRole::CopyPrimary;
+pub fn client_histograms(bricks: &[BrickMetrics]) -> impl Collector {
+    let exports_clients =
+        |brick: &&BrickMetrics| brick.set == 0 && brick.state.role() == CopyRole::CopyPrimary;
     let mut all = Vec::new();
-    for copy in copies.iter().filter(tells) {
-        for client in &copy.state.clients {
+    for brick in bricks.iter().filter(exports_clients) {
+        for client in &brick.state.clients {
             all.extend(client.operations.iter().map(|it| {
-                let labels = OfClient {
-                    volume: copy.volume.clone(),
+                let labels = ClientLabels {
+                    volume: brick.volume.clone(),
                     client: format!("{}:{}", client.host, client.pid),
                     mount_point: client.mount_point.clone(),
                     operation: it.operation.clone(),

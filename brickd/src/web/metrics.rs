@@ -12,10 +12,10 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::latencies;
-use crate::admin::troubles::brick_name;
+use crate::admin::health::brick_name;
 
 /// The metric values of one host.
-pub struct Host {
+pub struct HostMetrics {
     /// The host's name in the pool.
     pub name: String,
     /// Number of peers in the pool, including this one.
@@ -27,11 +27,11 @@ pub struct Host {
     /// Number of connections refused for lack of file descriptors or threads.
     pub refused_connections: u64,
     /// The bricks of this host.
-    pub copies: Vec<Copy>,
+    pub bricks: Vec<BrickMetrics>,
 }
 
 /// The metric values of one brick.
-pub struct Copy {
+pub struct BrickMetrics {
     /// The name of the brick's volume.
     pub volume: String,
     /// Whether that volume is started.
@@ -44,7 +44,7 @@ pub struct Copy {
     pub heal: Option<BrickHeal>,
 }
 
-impl Copy {
+impl BrickMetrics {
     /// Returns the brick's name as `HOST:/PATH`.
     pub fn name(&self) -> String {
         brick_name(&self.state.host, &self.state.path)
@@ -58,110 +58,110 @@ struct Labels {
     brick: String,
 }
 
-type Number = Family<Labels, Gauge>;
-type Total = Family<Labels, Counter>;
+type GaugeFamily = Family<Labels, Gauge>;
+type CounterFamily = Family<Labels, Counter>;
 
 /// The definition of a per-brick metric. `of` returns `None` for a brick that has no value.
-struct Figure {
+struct MetricSpec {
     name: &'static str,
     help: &'static str,
     unit: Option<Unit>,
-    of: fn(&Copy) -> Option<u64>,
+    of: fn(&BrickMetrics) -> Option<u64>,
 }
 
-fn serves(copy: &Copy) -> bool {
-    let role = copy.state.role();
-    copy.state.online && matches!(role, CopyRole::CopyPrimary | CopyRole::CopyBackup)
+fn serves(brick: &BrickMetrics) -> bool {
+    let role = brick.state.role();
+    brick.state.online && matches!(role, CopyRole::CopyPrimary | CopyRole::CopyBackup)
 }
 
 /// The per-brick gauges.
-const NUMBERS: [Figure; 15] = [
-    Figure {
+const GAUGES: [MetricSpec; 15] = [
+    MetricSpec {
         name: "brick_started",
         help: "Whether the brick's volume is started, 0 or 1",
         unit: None,
         of: |copy| Some(copy.is_started.into()),
     },
-    Figure {
+    MetricSpec {
         name: "brick_quarantined_entries",
         help: "Quarantined files and directories of the replica set, which no directory entry \
              refers to",
         unit: None,
         of: |copy| Some(copy.state.quarantined),
     },
-    Figure {
+    MetricSpec {
         name: "brick_unreadable_files",
         help: "Files with a bad block that could not be repaired",
         unit: None,
         of: |copy| copy.heal.as_ref().map(|heal| heal.unreadable),
     },
-    Figure {
+    MetricSpec {
         name: "brick_in_sync",
         help: "Whether the brick is online and in sync, 0 or 1",
         unit: None,
         of: |copy| Some(serves(copy).into()),
     },
-    Figure {
+    MetricSpec {
         name: "brick_primary",
         help: "Whether the brick is the primary of its replica set, 0 or 1",
         unit: None,
         of: |copy| Some((serves(copy) && copy.state.role() == CopyRole::CopyPrimary).into()),
     },
-    Figure {
+    MetricSpec {
         name: "brick_disk_size",
         help: "Size of the brick's disk",
         unit: Some(Unit::Bytes),
         of: |copy| Some(copy.state.bytes_total),
     },
-    Figure {
+    MetricSpec {
         name: "brick_disk_free",
         help: "Free space on the brick's disk",
         unit: Some(Unit::Bytes),
         of: |copy| Some(copy.state.bytes_free),
     },
-    Figure {
+    MetricSpec {
         name: "brick_disk_inodes",
         help: "Total inodes of the brick's disk, 0 if the file system does not report them",
         unit: None,
         of: |copy| Some(copy.state.inodes),
     },
-    Figure {
+    MetricSpec {
         name: "brick_disk_inodes_free",
         help: "Free inodes of the brick's disk",
         unit: None,
         of: |copy| Some(copy.state.inodes_free),
     },
-    Figure {
+    MetricSpec {
         name: "brick_clients",
         help: "Client mounts known to the brick",
         unit: None,
         of: |copy| Some(copy.state.clients.len() as u64),
     },
-    Figure {
+    MetricSpec {
         name: "brick_heal_entries",
         help: "Files and directories pending heal from this brick to other replicas",
         unit: None,
         of: |copy| copy.heal.as_ref().map(|heal| heal.total),
     },
-    Figure {
+    MetricSpec {
         name: "brick_heal_left",
         help: "Bytes that remain to be healed",
         unit: Some(Unit::Bytes),
         of: |copy| copy.heal.as_ref().map(|heal| heal.bytes_pending),
     },
-    Figure {
+    MetricSpec {
         name: "brick_split_brain_entries",
         help: "Files and directories in split-brain",
         unit: None,
         of: |copy| copy.heal.as_ref().map(|heal| heal.split_brain),
     },
-    Figure {
+    MetricSpec {
         name: "brick_rebalance_left",
         help: "Bytes that the rebalance still has to migrate to other replica sets",
         unit: Some(Unit::Bytes),
         of: |copy| copy.state.relocations.as_ref().map(|it| it.bytes_left),
     },
-    Figure {
+    MetricSpec {
         name: "brick_rebalance_skipped_files",
         help: "Files that the rebalance skipped on its last attempt to migrate them",
         unit: None,
@@ -170,26 +170,26 @@ const NUMBERS: [Figure; 15] = [
 ];
 
 /// The per-brick counters. They reset when brickd restarts or another brick becomes primary.
-const TOTALS: [Figure; 4] = [
-    Figure {
+const COUNTERS: [MetricSpec; 4] = [
+    MetricSpec {
         name: "brick_read",
         help: "Bytes that clients have read from the brick",
         unit: Some(Unit::Bytes),
         of: |copy| copy.state.online.then_some(copy.state.bytes_read),
     },
-    Figure {
+    MetricSpec {
         name: "brick_written",
         help: "Bytes of client data written to the brick",
         unit: Some(Unit::Bytes),
         of: |copy| copy.state.online.then_some(copy.state.bytes_written),
     },
-    Figure {
+    MetricSpec {
         name: "brick_rebalance_moved",
         help: "Bytes that the rebalance has migrated to other replica sets",
         unit: Some(Unit::Bytes),
         of: |copy| copy.state.relocations.as_ref().map(|it| it.bytes),
     },
-    Figure {
+    MetricSpec {
         name: "brick_rebalance_moved_files",
         help: "Files that the rebalance has migrated to other replica sets",
         unit: None,
@@ -201,7 +201,7 @@ const TOTALS: [Figure; 4] = [
 ///
 /// # Errors
 /// None in practice: writing to a `String` cannot fail.
-pub fn text(host: &Host) -> Result<String, fmt::Error> {
+pub fn encode_metrics(host: &HostMetrics) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("mortar");
     let release = [
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
@@ -214,7 +214,11 @@ pub fn text(host: &Host) -> Result<String, fmt::Error> {
     );
     for (name, help, value) in [
         ("peers", "Peers in the pool", host.peers),
-        ("peers_up", "Reachable peers in the pool, including this one", host.peers_up),
+        (
+            "peers_up",
+            "Reachable peers in the pool, including this one",
+            host.peers_up,
+        ),
         (
             "registry_quorum",
             "Whether a majority of the registry's voters is reachable, 0 or 1",
@@ -229,24 +233,24 @@ pub fn text(host: &Host) -> Result<String, fmt::Error> {
     refused.inc_by(host.refused_connections);
     let help = "Connections refused for lack of file descriptors or threads";
     registry.register("connections_refused", help, refused);
-    for figure in &NUMBERS {
-        let family = Number::default();
-        for (labels, value) in host.values(figure) {
+    for spec in &GAUGES {
+        let family = GaugeFamily::default();
+        for (labels, value) in host.values(spec) {
             family
                 .get_or_create(&labels)
                 .set(i64::try_from(value).unwrap_or(i64::MAX));
         }
-        register(&mut registry, figure, family);
+        register(&mut registry, spec, family);
     }
-    for figure in &TOTALS {
-        let family = Total::default();
-        for (labels, value) in host.values(figure) {
+    for spec in &COUNTERS {
+        let family = CounterFamily::default();
+        for (labels, value) in host.values(spec) {
             family.get_or_create(&labels).inc_by(value);
         }
-        register(&mut registry, figure, family);
+        register(&mut registry, spec, family);
     }
-    registry.register_collector(Box::new(latencies::of_bricks(&host.copies)));
-    registry.register_collector(Box::new(latencies::of_clients(&host.copies)));
+    registry.register_collector(Box::new(latencies::brick_histograms(&host.bricks)));
+    registry.register_collector(Box::new(latencies::client_histograms(&host.bricks)));
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
@@ -254,24 +258,24 @@ pub fn text(host: &Host) -> Result<String, fmt::Error> {
 
 fn register(
     registry: &mut Registry,
-    figure: &Figure,
+    spec: &MetricSpec,
     metric: impl prometheus_client::registry::Metric,
 ) {
-    match &figure.unit {
-        Some(unit) => registry.register_with_unit(figure.name, figure.help, unit.clone(), metric),
-        None => registry.register(figure.name, figure.help, metric),
+    match &spec.unit {
+        Some(unit) => registry.register_with_unit(spec.name, spec.help, unit.clone(), metric),
+        None => registry.register(spec.name, spec.help, metric),
     }
 }
 
-impl Host {
-    fn values(&self, figure: &Figure) -> impl Iterator<Item = (Labels, u64)> {
-        self.copies.iter().filter_map(|copy| {
+impl HostMetrics {
+    fn values(&self, spec: &MetricSpec) -> impl Iterator<Item = (Labels, u64)> {
+        self.bricks.iter().filter_map(|brick| {
             let labels = Labels {
-                volume: copy.volume.clone(),
-                set: copy.set,
-                brick: copy.name(),
+                volume: brick.volume.clone(),
+                set: brick.set,
+                brick: brick.name(),
             };
-            Some((labels, (figure.of)(copy)?))
+            Some((labels, (spec.of)(brick)?))
         })
     }
 }
@@ -282,7 +286,7 @@ mod tests {
     use mortar_proto::data::OperationTimes;
 
     #[test]
-    fn every_brick_has_its_figures_and_names_stay_text() {
+    fn brick_metrics_are_exported_with_escaped_labels() {
         let mut state = BrickState {
             host: "gfs01".to_owned(),
             path: "/a \"b\"\n{c}".to_owned(),
@@ -298,13 +302,13 @@ mod tests {
             ..BrickState::default()
         };
         state.set_role(CopyRole::CopyBackup);
-        let host = Host {
+        let host = HostMetrics {
             name: "gfs01".to_owned(),
             peers: 2,
             peers_up: 1,
             has_quorum: false,
             refused_connections: 4,
-            copies: vec![Copy {
+            bricks: vec![BrickMetrics {
                 volume: "v01".to_owned(),
                 is_started: true,
                 set: 3,
@@ -312,7 +316,7 @@ mod tests {
                 heal: None,
             }],
         };
-        let text = text(&host).unwrap();
+        let text = encode_metrics(&host).unwrap();
         let labels = r#"{volume="v01",set="3",brick="gfs01:/a \"b\"\n{c}"}"#;
         let read = labels
             .replace('}', r#",operation="read"}"#)

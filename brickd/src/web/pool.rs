@@ -8,21 +8,21 @@ use mortar_proto::data::OperationTimes;
 use mortar_proto::registry::{RebalanceStatus, Volume, VolumeStatus};
 use serde_json::{Value, json};
 
-use crate::admin::picture::{Picture, PicturedVolume};
-use crate::admin::troubles::{bytes_usable, role_word};
+use crate::admin::health::{bytes_usable, role_name};
+use crate::admin::overview::{PoolOverview, VolumeOverview};
 
 /// Serializes the pool overview as the body of `/pool.json`: `{host, release, time_ms, bounds_us,
 /// problems, peers, volumes}`.
-pub fn to_json(picture: &Picture) -> Value {
+pub fn to_json(overview: &PoolOverview) -> Value {
     let now = UNIX_EPOCH.elapsed().unwrap_or(Duration::ZERO);
     json!({
-        "host": picture.host,
+        "host": overview.host,
         "release": env!("CARGO_PKG_VERSION"),
         "time_ms": now.as_millis() as u64,
         "bounds_us": BOUNDS_US,
-        "problems": picture.troubles,
-        "peers": picture.peers.iter().map(peer).collect::<Vec<Value>>(),
-        "volumes": picture.volumes.iter().filter_map(volume).collect::<Vec<Value>>(),
+        "problems": overview.problems,
+        "peers": overview.peers.iter().map(peer).collect::<Vec<Value>>(),
+        "volumes": overview.volumes.iter().filter_map(volume).collect::<Vec<Value>>(),
     })
 }
 
@@ -37,9 +37,9 @@ fn peer(state: &PeerState) -> Value {
     })
 }
 
-fn volume(pictured: &PicturedVolume) -> Option<Value> {
-    let volume = pictured.status.volume.as_ref()?;
-    let bricks = &pictured.status.bricks;
+fn volume(volume_overview: &VolumeOverview) -> Option<Value> {
+    let volume = volume_overview.status.volume.as_ref()?;
+    let bricks = &volume_overview.status.bricks;
     let status = match volume.status() {
         VolumeStatus::VolumeCreated => "Created",
         VolumeStatus::VolumeStarted => "Started",
@@ -51,11 +51,11 @@ fn volume(pictured: &PicturedVolume) -> Option<Value> {
         RebalanceStatus::RebalanceRuns => "runs",
     });
     let of = |brick: &BrickState| {
-        let heal = pictured.heals.iter();
+        let heal = volume_overview.heals.iter();
         let heal = { heal }.find(|it| it.host == brick.host && it.path == brick.path);
         self::brick(volume, brick, heal)
     };
-    let (bytes_total, bytes_free) = room(volume, bricks);
+    let (bytes_total, bytes_free) = capacity(volume, bricks);
     Some(json!({
         "name": volume.name,
         "status": status,
@@ -70,9 +70,9 @@ fn volume(pictured: &PicturedVolume) -> Option<Value> {
 
 /// Returns the usable (total, free) bytes of a volume: the sum over its replica sets of each set's
 /// smallest disk. Sets on the same disks count once.
-fn room(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
+fn capacity(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
     let mut counted: Vec<Vec<(&str, &str)>> = Vec::new();
-    let mut room = (0, 0);
+    let mut sum = (0, 0);
     for set in 0..volume.sets.len() as u32 {
         let known = bricks.iter().filter(|it| it.bytes_total > 0);
         let of_set: Vec<&BrickState> = known.filter(|it| volume.set_of(it.id) == set).collect();
@@ -80,16 +80,16 @@ fn room(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
             .iter()
             .map(|it| (it.host.as_str(), it.device.as_str()));
         let disks: Vec<(&str, &str)> = disks.collect();
-        let rooms = of_set.iter().map(|it| (it.bytes_total, bytes_usable(it)));
-        let least = rooms.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1)));
+        let sizes = of_set.iter().map(|it| (it.bytes_total, bytes_usable(it)));
+        let least = sizes.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1)));
         if let Some((total, free)) = least
             && !counted.contains(&disks)
         {
-            room = (room.0 + total, room.1 + free);
+            sum = (sum.0 + total, sum.1 + free);
             counted.push(disks);
         }
     }
-    room
+    sum
 }
 
 fn brick(volume: &Volume, brick: &BrickState, heal: Option<&BrickHeal>) -> Value {
@@ -98,7 +98,7 @@ fn brick(volume: &Volume, brick: &BrickState, heal: Option<&BrickHeal>) -> Value
         "path": brick.path,
         "set": volume.set_of(brick.id),
         "online": brick.online,
-        "role": role_word(brick.role()),
+        "role": role_name(brick.role()),
         "detail": brick.detail,
         "bytes_total": brick.bytes_total,
         "bytes_free": bytes_usable(brick),
@@ -111,12 +111,12 @@ fn brick(volume: &Volume, brick: &BrickState, heal: Option<&BrickHeal>) -> Value
             "seconds_left": it.seconds_left,
         })),
         "split_brain": heal.map_or(0, |it| it.split_brain),
-        "moves": brick.relocations.as_ref().filter(|it| !it.is_done || it.files > 0).map(moves),
+        "moves": brick.relocations.as_ref().filter(|it| !it.is_done || it.files > 0).map(rebalance_progress),
         "operations": operations(&brick.operations),
     })
 }
 
-fn moves(relocations: &Relocations) -> Value {
+fn rebalance_progress(relocations: &Relocations) -> Value {
     json!({
         "files": relocations.files,
         "bytes": relocations.bytes,
@@ -143,13 +143,13 @@ fn clients<'a>(
         else {
             continue;
         };
-        let programs = most.clients.iter();
-        for client in programs.filter(|it| it.mount_point != mortar_proto::OF_REPLICA_SETS) {
-            let is_it = |known: &&mut ClientState| {
+        let sessions = most.clients.iter();
+        for client in sessions.filter(|it| it.mount_point != mortar_proto::INTER_SET_MOUNT_POINT) {
+            let is_same_mount = |known: &&mut ClientState| {
                 (&known.host, known.pid, &known.mount_point)
                     == (&client.host, client.pid, &client.mount_point)
             };
-            match mounts.iter_mut().find(is_it) {
+            match mounts.iter_mut().find(is_same_mount) {
                 Some(known) => {
                     known.bytes_read += client.bytes_read;
                     known.bytes_written += client.bytes_written;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use brickd::registry::{Invited, RegistryError, Timing};
+use brickd::registry::{ProbeOutcome, RegistryError, Timing};
 
-use super::{Host, agree, create, end, leader, option, pool, slow, wait};
+use super::{Host, create, kill_all, leader, option, pool, slow, wait, wait_for_convergence};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_the_view_is_read_and_changes_are_refused() {
+async fn without_quorum_the_view_is_readable_and_changes_are_rejected() {
     let mut hosts = pool(2, slow()).await;
     let ids = [hosts[0].id(), hosts[1].id()];
     assert_eq!(
@@ -21,7 +21,7 @@ async fn without_a_quorum_the_view_is_read_and_changes_are_refused() {
             .refusal,
         ""
     );
-    agree(&hosts).await;
+    wait_for_convergence(&hosts).await;
     let lost = hosts.pop().unwrap().kill().await;
     let alone = &hosts[0].registry;
     let begin = Instant::now();
@@ -30,13 +30,13 @@ async fn without_a_quorum_the_view_is_read_and_changes_are_refused() {
     let error = alone.propose(option("v01", "lost")).await.unwrap_err();
     assert_eq!(error.to_string(), "no quorum: 1 of 2 voters reachable");
     // A proposal cancelled while there is no leader is never sent.
-    let asked = Arc::new(AtomicU32::new(0));
-    let (registry, counted) = (alone.clone(), Arc::clone(&asked));
+    let checks = Arc::new(AtomicU32::new(0));
+    let (registry, counted) = (alone.clone(), Arc::clone(&checks));
     let wanted = Arc::new(move || counted.fetch_add(1, Ordering::Relaxed) < 3);
     let change = option("v01", "not wanted");
     let waits = tokio::task::spawn_blocking(move || registry.propose_while(change, wanted));
-    assert_eq!(waits.await.unwrap().unwrap_err(), RegistryError::NotWanted);
-    assert_eq!(asked.load(Ordering::Relaxed), 4);
+    assert_eq!(waits.await.unwrap().unwrap_err(), RegistryError::Cancelled);
+    assert_eq!(checks.load(Ordering::Relaxed), 4);
     let error = alone.barrier().await.unwrap_err();
     assert_eq!(
         error,
@@ -65,7 +65,7 @@ async fn without_a_quorum_the_view_is_read_and_changes_are_refused() {
     assert_eq!((status.members.len(), reachable), (2, 1));
 
     // Once the peer is back, changes work again, also from the restarted peer.
-    hosts.push(Host::revive(lost).await);
+    hosts.push(Host::restart(lost).await);
     wait("a quorum", || async {
         hosts[1].registry.barrier().await.ok()
     })
@@ -76,8 +76,8 @@ async fn without_a_quorum_the_view_is_read_and_changes_are_refused() {
         .await
         .unwrap();
     assert_eq!(outcome.refusal, "");
-    agree(&hosts).await;
-    end(hosts).await;
+    wait_for_convergence(&hosts).await;
+    kill_all(hosts).await;
     stranger.kill().await;
 }
 
@@ -120,7 +120,7 @@ async fn a_killed_leader_is_replaced_and_nothing_is_lost() {
         );
         longest = longest.max(begin.elapsed());
         let dead = killed.await.unwrap();
-        hosts.push(Host::revive(dead).await);
+        hosts.push(Host::restart(dead).await);
         let barrier = wait("the killed peer to rejoin", || async {
             hosts[2].registry.barrier().await.ok()
         });
@@ -133,7 +133,7 @@ async fn a_killed_leader_is_replaced_and_nothing_is_lost() {
     }
     println!("longest time without a leader: {longest:?}");
     assert!(longest < Duration::from_secs(2), "{longest:?}");
-    end(hosts).await;
+    kill_all(hosts).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -149,7 +149,7 @@ async fn a_lost_quorum_is_recovered_by_force() {
             .refusal,
         ""
     );
-    agree(&hosts).await;
+    wait_for_convergence(&hosts).await;
     let error = hosts[0]
         .registry
         .recover(true)
@@ -159,43 +159,59 @@ async fn a_lost_quorum_is_recovered_by_force() {
     assert!(error.contains("there is nothing to recover"), "{error}");
 
     let lost = hosts.pop().unwrap().kill().await;
-    let left = hosts.pop().unwrap();
-    let error = left.registry.recover(false).await.unwrap_err().to_string();
+    let survivor = hosts.pop().unwrap();
+    let error = survivor
+        .registry
+        .recover(false)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("Use --force"), "{error}");
-    let before = left.registry.view();
-    left.registry.recover(true).await.unwrap();
-    let view = left.registry.barrier().await.unwrap();
+    let before = survivor.registry.view();
+    survivor.registry.recover(true).await.unwrap();
+    let view = survivor.registry.barrier().await.unwrap();
     assert_eq!((view.generation, view.pool), (2, before.pool));
-    assert!(view.index > before.index, "resuming watchers see the new view");
+    assert!(
+        view.index > before.index,
+        "resuming watchers see the new view"
+    );
     assert_eq!(view.volumes, before.volumes);
     assert_eq!(
-        left.registry
+        survivor
+            .registry
             .propose(option("v01", "alone"))
             .await
             .unwrap()
             .refusal,
         ""
     );
-    assert_eq!(left.voters().await, 1);
+    assert_eq!(survivor.voters().await, 1);
 
     // The recovery survives a restart.
-    let left = Host::revive(left.kill().await).await;
-    wait("a leader", || async { left.registry.barrier().await.ok() }).await;
-    assert_eq!(left.registry.view().generation, 2);
+    let survivor = Host::restart(survivor.kill().await).await;
+    wait("a leader", || async {
+        survivor.registry.barrier().await.ok()
+    })
+    .await;
+    assert_eq!(survivor.registry.view().generation, 2);
 
     // The other peer is in the old generation and can change nothing until it is probed again.
-    let other = Host::revive(lost).await;
+    let other = Host::restart(lost).await;
     assert!(other.registry.propose(option("v01", "old")).await.is_err());
-    let joined = left.probe(&other).await.unwrap();
-    assert!(matches!(joined, Invited::Joined(_)), "{joined}");
-    assert_eq!(other.id(), ids[1], "the peer keeps its id, and so its bricks");
-    let hosts = [left, other];
+    let joined = survivor.probe(&other).await.unwrap();
+    assert!(matches!(joined, ProbeOutcome::Joined(_)), "{joined}");
+    assert_eq!(
+        other.id(),
+        ids[1],
+        "the peer keeps its id, and so its bricks"
+    );
+    let hosts = [survivor, other];
     wait("both to vote", || async {
         (hosts[0].voters().await == 2).then_some(())
     })
     .await;
-    agree(&hosts).await;
+    wait_for_convergence(&hosts).await;
     let view = hosts[1].registry.barrier().await.unwrap();
     assert_eq!(view.volumes["v01"].options["test.key"], "alone");
-    end(hosts.into()).await;
+    kill_all(hosts.into()).await;
 }

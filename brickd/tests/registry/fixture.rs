@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use brickd::registry::LocalBricks;
-use brickd::registry::{Invited, Registry, RegistryConfig, RegistryError, Timing, services};
+use brickd::registry::{ProbeOutcome, Registry, RegistryConfig, RegistryError, Timing, services};
 use mortar_common::placement::Layout;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{
@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct NoBricks;
 
@@ -117,10 +117,10 @@ impl Host {
 
     /// Starts a host with an empty data directory on the given local `address`.
     pub async fn at(address: SocketAddr, timing: Timing) -> Self {
-        Self::revive((Arc::new(tempfile::tempdir().unwrap()), address, timing)).await
+        Self::restart((Arc::new(tempfile::tempdir().unwrap()), address, timing)).await
     }
 
-    pub async fn revive((dir, address, timing): (Arc<TempDir>, SocketAddr, Timing)) -> Self {
+    pub async fn restart((dir, address, timing): (Arc<TempDir>, SocketAddr, Timing)) -> Self {
         // Connections from the previous run may linger briefly.
         let listener = wait("the port", || async {
             let socket = tokio::net::TcpSocket::new_v4().ok()?;
@@ -139,7 +139,7 @@ impl Host {
         self.registry.local().id
     }
 
-    pub async fn probe(&self, other: &Host) -> Result<Invited, RegistryError> {
+    pub async fn probe(&self, other: &Host) -> Result<ProbeOutcome, RegistryError> {
         self.registry.invite("127.0.0.1", other.port()).await
     }
 
@@ -161,7 +161,7 @@ pub async fn wait<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl F
         if let Some(found) = look().await {
             return found;
         }
-        assert!(begin.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
+        assert!(begin.elapsed() < TIMEOUT, "waited {TIMEOUT:?} for {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -172,13 +172,13 @@ pub async fn pool(hosts: usize, timing: Timing) -> Vec<Host> {
     for _ in 1..hosts {
         let host = Host::new(timing.clone()).await;
         let joined = all[0].probe(&host).await.unwrap();
-        assert!(matches!(joined, Invited::Joined(_)), "{joined}");
+        assert!(matches!(joined, ProbeOutcome::Joined(_)), "{joined}");
         all.push(host);
     }
     all
 }
 
-pub async fn end(hosts: Vec<Host>) {
+pub async fn kill_all(hosts: Vec<Host>) {
     for host in hosts {
         host.kill().await;
     }
@@ -221,7 +221,7 @@ pub fn option(volume: &str, value: &str) -> Command {
     }
 }
 
-pub async fn agree(hosts: &[Host]) {
+pub async fn wait_for_convergence(hosts: &[Host]) {
     wait("all views to converge", || async {
         let first = hosts[0].registry.view();
         hosts

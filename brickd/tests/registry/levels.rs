@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use brickd::registry::{Invited, RegistryError};
+use brickd::registry::{ProbeOutcome, RegistryError};
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::{
     BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, Identity, JoinReply, JoinRequest,
@@ -17,9 +17,9 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Server};
 
-use super::{Host, end, pool, slow, wait};
+use super::{Host, kill_all, pool, slow, wait};
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Fake peer that identifies itself and joins like release 0.1.0, which requires equal wire
 /// versions, or like this release once `upgraded` is set. It implements nothing else, so Raft sees
@@ -31,7 +31,7 @@ struct OldPeer {
 
 const OLD_PEER: u64 = 0x0_1_0;
 
-fn nothing<T>() -> Answer<T> {
+fn unavailable<T>() -> RpcResult<T> {
     Err(Status::unavailable("away"))
 }
 
@@ -39,7 +39,7 @@ fn nothing<T>() -> Answer<T> {
 impl Pool for OldPeer {
     type WatchViewStream = tokio_stream::Empty<Result<View, Status>>;
 
-    async fn identify(&self, _: Request<Empty>) -> Answer<Identity> {
+    async fn identify(&self, _: Request<Empty>) -> RpcResult<Identity> {
         let upgraded = self.upgraded.load(Ordering::Relaxed);
         Ok(Response::new(Identity {
             peer: OLD_PEER,
@@ -50,7 +50,7 @@ impl Pool for OldPeer {
         }))
     }
 
-    async fn join(&self, request: Request<JoinRequest>) -> Answer<JoinReply> {
+    async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinReply> {
         let request = request.into_inner();
         let refusal = match request.wire_version {
             1 => String::new(),
@@ -63,46 +63,46 @@ impl Pool for OldPeer {
         }))
     }
 
-    async fn watch_view(&self, _: Request<WatchViewRequest>) -> Answer<Self::WatchViewStream> {
-        nothing()
+    async fn watch_view(&self, _: Request<WatchViewRequest>) -> RpcResult<Self::WatchViewStream> {
+        unavailable()
     }
-    async fn leave(&self, _: Request<LeaveRequest>) -> Answer<Done> {
-        nothing()
+    async fn leave(&self, _: Request<LeaveRequest>) -> RpcResult<Done> {
+        unavailable()
     }
-    async fn propose(&self, _: Request<Command>) -> Answer<Outcome> {
-        nothing()
+    async fn propose(&self, _: Request<Command>) -> RpcResult<Outcome> {
+        unavailable()
     }
-    async fn barrier(&self, _: Request<Empty>) -> Answer<BarrierReply> {
-        nothing()
+    async fn barrier(&self, _: Request<Empty>) -> RpcResult<BarrierReply> {
+        unavailable()
     }
-    async fn local_bricks(&self, _: Request<VolumeName>) -> Answer<LocalBricksReply> {
-        nothing()
+    async fn local_bricks(&self, _: Request<VolumeName>) -> RpcResult<LocalBricksReply> {
+        unavailable()
     }
-    async fn prepare_brick(&self, _: Request<PrepareBrickRequest>) -> Answer<PrepareBrickReply> {
-        nothing()
+    async fn prepare_brick(&self, _: Request<PrepareBrickRequest>) -> RpcResult<PrepareBrickReply> {
+        unavailable()
     }
-    async fn local_heal(&self, _: Request<VolumeHealRequest>) -> Answer<VolumeHealReply> {
-        nothing()
+    async fn local_heal(&self, _: Request<VolumeHealRequest>) -> RpcResult<VolumeHealReply> {
+        unavailable()
     }
-    async fn local_check(&self, _: Request<CheckRequest>) -> Answer<CheckPage> {
-        nothing()
+    async fn local_check(&self, _: Request<CheckRequest>) -> RpcResult<CheckPage> {
+        unavailable()
     }
-    async fn get_root_names(&self, _: Request<RootNamesRequest>) -> Answer<RootNames> {
-        nothing()
+    async fn get_root_names(&self, _: Request<RootNamesRequest>) -> RpcResult<RootNames> {
+        unavailable()
     }
-    async fn status(&self, _: Request<Empty>) -> Answer<RegistryStatusReply> {
-        nothing()
+    async fn status(&self, _: Request<Empty>) -> RpcResult<RegistryStatusReply> {
+        unavailable()
     }
-    async fn examine(&self, _: Request<Empty>) -> Answer<Examined> {
-        nothing()
+    async fn examine(&self, _: Request<Empty>) -> RpcResult<Examined> {
+        unavailable()
     }
-    async fn recall(&self, _: Request<RecallRequest>) -> Answer<RecallReply> {
-        nothing()
+    async fn recall(&self, _: Request<RecallRequest>) -> RpcResult<RecallReply> {
+        unavailable()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_old_peer_does_not_know_waits_for_its_upgrade() {
+async fn a_new_level_is_rejected_until_the_old_peer_is_upgraded() {
     let hosts = pool(3, slow()).await;
     let registry = &hosts[0].registry;
     registry.require_level(wire::LEVEL).await.unwrap();
@@ -110,10 +110,10 @@ async fn what_an_old_peer_does_not_know_waits_for_its_upgrade() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let old = OldPeer::default();
-    let serves = Server::builder().add_service(PoolServer::new(old.clone()));
-    let serves = tokio::spawn(serves.serve_with_incoming(TcpListenerStream::new(listener)));
+    let server = Server::builder().add_service(PoolServer::new(old.clone()));
+    let server = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     let joined = registry.invite("127.0.0.1", port).await.unwrap();
-    assert!(matches!(joined, Invited::Joined(_)), "{joined}");
+    assert!(matches!(joined, ProbeOutcome::Joined(_)), "{joined}");
 
     registry.require_level(0).await.unwrap();
     let refusal = registry.require_level(wire::LEVEL).await.unwrap_err();
@@ -126,15 +126,15 @@ async fn what_an_old_peer_does_not_know_waits_for_its_upgrade() {
     old.upgraded.store(true, Ordering::Relaxed);
     registry.require_level(wire::LEVEL).await.unwrap();
     // An offline peer keeps its last reported level.
-    serves.abort();
-    assert!(serves.await.unwrap_err().is_cancelled());
+    server.abort();
+    assert!(server.await.unwrap_err().is_cancelled());
     registry.require_level(wire::LEVEL).await.unwrap();
-    end(hosts).await;
+    kill_all(hosts).await;
 }
 
 /// Until a new member's level is known, a primary omits features that older replicas lack.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_know_at_once_what_a_new_one_can_do() {
+async fn members_learn_the_level_of_a_new_peer_immediately() {
     let mut hosts = pool(2, slow()).await;
     let new = Host::new(slow()).await;
     hosts[0].probe(&new).await.unwrap();
@@ -144,7 +144,7 @@ async fn members_know_at_once_what_a_new_one_can_do() {
             (host.registry.view().peers.len() == 3).then_some(())
         })
         .await;
-        assert_eq!(host.registry.level_of_others(), wire::LEVEL);
+        assert_eq!(host.registry.min_peer_level(), wire::LEVEL);
     }
-    end(hosts).await;
+    kill_all(hosts).await;
 }

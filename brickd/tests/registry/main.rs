@@ -7,4 +7,4 @@ mod members;
 mod recovered;
 mod wiped;
 
-use fixture::{Host, agree, create, end, leader, option, pool, slow, wait};
+use fixture::{Host, create, kill_all, leader, option, pool, slow, wait, wait_for_convergence};

@@ -3,9 +3,9 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use brickd::registry::{Invited, RegistryError};
+use brickd::registry::{ProbeOutcome, RegistryError};
 use mortar_common::PeerId;
-use mortar_common::wanted::always;
+use mortar_common::cancellation::always;
 use mortar_proto::control::raft_client::RaftClient;
 use mortar_proto::control::{
     Empty, JoinRequest, LeaveRequest, RaftMessage, VolumeName, WatchViewRequest,
@@ -15,15 +15,15 @@ use mortar_proto::registry::{
 };
 use tokio::net::TcpListener;
 
-use super::{Host, agree, create, end, leader, option, pool, slow, wait};
+use super::{Host, create, kill_all, leader, option, pool, slow, wait, wait_for_convergence};
 
 // Needs the sandbox's /etc/hosts: a minimal root cannot resolve localhost.
 #[test_macros::needs_root]
 #[tokio::test(flavor = "multi_thread")]
-async fn two_hosts_make_a_pool_and_both_vote() {
+async fn two_hosts_form_a_pool_and_both_vote() {
     let hosts = pool(2, slow()).await;
     assert_eq!(hosts[0].voters().await, 2);
-    agree(&hosts).await;
+    wait_for_convergence(&hosts).await;
     let view = hosts[1].registry.view();
     assert_eq!(view.peers.len(), 2);
     assert_eq!(view.generation, 1);
@@ -89,11 +89,11 @@ async fn two_hosts_make_a_pool_and_both_vote() {
         (refusal.as_str(), view.volumes["v0"].status()),
         ("", VolumeStatus::VolumeStarted)
     );
-    end(hosts).await;
+    kill_all(hosts).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_probe_that_cannot_work_says_why_and_changes_nothing() {
+async fn a_failed_probe_reports_the_cause_and_changes_nothing() {
     let hosts = pool(2, slow()).await;
     let other = pool(2, slow()).await;
     let index = hosts[0].registry.view().index;
@@ -147,13 +147,13 @@ async fn a_probe_that_cannot_work_says_why_and_changes_nothing() {
     assert_eq!(hosts[0].registry.view().index, index);
     assert_eq!(other[1].registry.view().peers.len(), 2);
 
-    end(hosts).await;
-    end(other).await;
+    kill_all(hosts).await;
+    kill_all(other).await;
 }
 
 /// The probed peer also rejects an incompatible wire version.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_of_another_version_joins_nothing() {
+async fn a_join_with_an_incompatible_wire_version_is_rejected() {
     let fresh = Host::new(slow()).await;
     let request = JoinRequest {
         pool: 1,
@@ -173,7 +173,7 @@ async fn a_peer_of_another_version_joins_nothing() {
 }
 
 /// Asserts that detach is rejected for a peer with a brick, the local peer and an unknown peer.
-async fn refuses_to_detach(hosts: &[Host]) {
+async fn assert_invalid_detaches_fail(hosts: &[Host]) {
     let error = hosts[2]
         .registry
         .remove(PeerId(hosts[0].id()), false)
@@ -199,7 +199,7 @@ async fn refuses_to_detach(hosts: &[Host]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn voters_stay_odd_and_a_detached_peer_is_free_again() {
+async fn the_voter_count_stays_odd_and_a_detached_peer_can_rejoin() {
     let mut hosts = pool(4, slow()).await;
     assert_eq!(hosts[0].voters().await, 3, "the fourth peer is a learner");
     let fourth = hosts.pop().unwrap();
@@ -214,7 +214,7 @@ async fn voters_stay_odd_and_a_detached_peer_is_free_again() {
         ""
     );
 
-    refuses_to_detach(&hosts).await;
+    assert_invalid_detaches_fail(&hosts).await;
 
     // Detach a voter; the learner is promoted in its place.
     let gone = hosts.pop().unwrap();
@@ -231,14 +231,17 @@ async fn voters_stay_odd_and_a_detached_peer_is_free_again() {
         (voters == 3 && status.members.len() == 3).then_some(())
     })
     .await;
-    assert!(gone.registry.view().peers.is_empty(), "the detached peer forgot the pool");
+    assert!(
+        gone.registry.view().peers.is_empty(),
+        "the detached peer forgot the pool"
+    );
     assert_ne!(gone.id(), old_id, "the detached peer has a new id");
     assert_eq!(gone.port(), old_port);
 
     // The detached peer can rejoin, and ignores a delayed leave request.
     assert!(matches!(
         hosts[0].probe(&gone).await.unwrap(),
-        Invited::Joined(_)
+        ProbeOutcome::Joined(_)
     ));
     let mut client = gone.client().await;
     let late = LeaveRequest {
@@ -248,9 +251,9 @@ async fn voters_stay_odd_and_a_detached_peer_is_free_again() {
     };
     assert!(client.leave(late).await.unwrap().into_inner().failed);
     hosts.push(gone);
-    agree(&hosts).await;
+    wait_for_convergence(&hosts).await;
     assert_eq!(hosts[0].registry.view().peers.len(), 4);
-    end(hosts).await;
+    kill_all(hosts).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -296,12 +299,12 @@ async fn the_leader_can_be_detached_and_a_dead_peer_too() {
     );
     hosts[0].registry.remove(PeerId(id), true).await.unwrap();
     assert_eq!(hosts[0].registry.view().peers.len(), 2);
-    let third = Host::revive(dead).await;
+    let third = Host::restart(dead).await;
     wait("the peer to learn that it was detached", || async {
         (third.id() != id && third.registry.view().peers.is_empty()).then_some(())
     })
     .await;
-    end(hosts).await;
+    kill_all(hosts).await;
     third.kill().await;
 }
 
@@ -318,7 +321,7 @@ async fn two_peers_that_probe_each_other_end_in_one_pool() {
         (views.0 == views.1 && views.0.peers.len() == 2).then_some(())
     })
     .await;
-    end(hosts).await;
+    kill_all(hosts).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -357,7 +360,7 @@ async fn a_message_of_another_pool_is_refused() {
 
 /// A peer in no pool creates its own on the first change.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unjoined_peer_founds_its_own_pool_when_it_is_used() {
+async fn an_unjoined_peer_creates_its_own_pool_on_first_use() {
     let host = Host::new(slow()).await;
     assert_eq!(host.registry.barrier().await.unwrap().pool, 0);
     let local: Peer = host.registry.local();
@@ -378,11 +381,11 @@ async fn an_unjoined_peer_founds_its_own_pool_when_it_is_used() {
     // The other host's pool, created by the failed probe, is empty, so that host can join.
     assert!(matches!(
         host.probe(&other).await.unwrap(),
-        Invited::Joined(_)
+        ProbeOutcome::Joined(_)
     ));
     let hosts = vec![host, other];
-    agree(&hosts).await;
-    end(hosts).await;
+    wait_for_convergence(&hosts).await;
+    kill_all(hosts).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -457,7 +460,7 @@ async fn a_peer_probed_from_two_sides_joins_once() {
         let (first, second) = tokio::join!(hosts[0].probe(&new), hosts[1].probe(&new));
         assert!(first.is_ok() || second.is_ok(), "{first:?} {second:?}");
         hosts.push(new);
-        agree(&hosts).await;
+        wait_for_convergence(&hosts).await;
         assert_eq!(hosts[0].registry.view().peers.len(), hosts.len());
         let local = hosts[hosts.len() - 1].registry.local();
         assert_eq!(hosts[0].registry.view().peers.get(&local.id), Some(&local));
@@ -467,21 +470,24 @@ async fn a_peer_probed_from_two_sides_joins_once() {
         (hosts[0].voters().await == 5).then_some(())
     })
     .await;
-    end(hosts).await;
+    kill_all(hosts).await;
 }
 
 /// Peer host names are case-insensitive, as in DNS.
 // Needs the sandbox's /etc/hosts: a minimal root cannot resolve localhost.
 #[test_macros::needs_root]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_lost_its_directory_is_known_in_any_case() {
+async fn a_wiped_host_is_matched_by_name_ignoring_case() {
     let first = Host::new(slow()).await;
     let second = Host::new(slow()).await;
     let probe = |name| first.registry.invite(name, second.port());
     let joined = probe("localhost").await.unwrap();
-    assert!(matches!(joined, Invited::Joined(_)), "{joined}");
+    assert!(matches!(joined, ProbeOutcome::Joined(_)), "{joined}");
     let again = probe("LocalHost").await.unwrap();
-    assert!(matches!(again, Invited::Already { .. }), "{again}");
+    assert!(
+        matches!(again, ProbeOutcome::AlreadyMember { .. }),
+        "{again}"
+    );
     let old = second.registry.local();
     let known = first.registry.view().peers[&old.id].clone();
     assert_eq!(
@@ -497,46 +503,49 @@ async fn a_host_that_lost_its_directory_is_known_in_any_case() {
     let (dir, address, timing) = second.kill().await;
     drop(dir);
     let fresh = Arc::new(tempfile::tempdir().unwrap());
-    let second = Host::revive((fresh, address, timing)).await;
+    let second = Host::restart((fresh, address, timing)).await;
     first.registry.recover(true).await.unwrap();
     let probed = first.registry.invite("LOCALHOST", second.port()).await;
     let probed = probed.unwrap();
-    assert!(matches!(probed, Invited::Returned(_)), "{probed}");
+    assert!(matches!(probed, ProbeOutcome::Reinstalled(_)), "{probed}");
     let hosts = vec![first, second];
-    agree(&hosts).await;
+    wait_for_convergence(&hosts).await;
     let view = hosts[0].registry.view();
     assert_eq!(view.peers.len(), 2, "one host is one peer");
     assert!(!view.peers.contains_key(&old.id));
     assert_eq!(view.peers[&hosts[1].id()].host, "localhost");
-    end(hosts).await;
+    kill_all(hosts).await;
 }
 
 /// A member whose address has changed is found again by probing the new address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_moved_to_another_address_is_used_there() {
+async fn probing_a_moved_member_updates_its_address() {
     const MOVED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
     let mut hosts = pool(3, slow()).await;
     let id = hosts[1].id();
     let (dir, address, timing) = hosts.remove(1).kill().await;
-    let moved = Host::revive((dir, (MOVED, address.port()).into(), timing)).await;
+    let moved = Host::restart((dir, (MOVED, address.port()).into(), timing)).await;
     let probed = wait("a quorum of the two remaining peers", || async {
         let probed = hosts[0].registry.invite("127.0.0.3", address.port()).await;
         probed.ok()
     })
     .await;
-    assert!(matches!(probed, Invited::Already { .. }), "{probed}");
+    assert!(
+        matches!(probed, ProbeOutcome::AlreadyMember { .. }),
+        "{probed}"
+    );
     let known = hosts[0].registry.view().peers[&id].clone();
     assert_eq!(known.host, "127.0.0.3");
     assert_eq!(known.other_names, ["127.0.0.1"]);
     hosts.push(moved);
-    agree(&hosts).await;
+    wait_for_convergence(&hosts).await;
     assert_eq!(hosts[2].registry.view(), hosts[0].registry.view());
-    end(hosts).await;
+    kill_all(hosts).await;
 }
 
 /// If a live peer's alias resolves to another host, that host does not replace the peer.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_leads_to_another_host_throws_nobody_out() {
+async fn a_reassigned_alias_does_not_replace_a_live_peer() {
     const ALIAS: &str = "127.0.0.2";
     let mut hosts = pool(3, slow()).await;
     let mut known = hosts[1].registry.local();
@@ -580,9 +589,9 @@ async fn a_name_that_leads_to_another_host_throws_nobody_out() {
         "{error}"
     );
     assert_eq!(stranger.id(), before.0, "the other host's id is unchanged");
-    hosts.push(Host::revive(silent).await);
-    agree(&hosts).await;
+    hosts.push(Host::restart(silent).await);
+    wait_for_convergence(&hosts).await;
     assert_eq!(hosts[2].id(), known.id);
-    end(hosts).await;
+    kill_all(hosts).await;
     stranger.kill().await;
 }

@@ -18,22 +18,22 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the brick's `Hello` after the TCP connection is established.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the caller's cancellation callback is polled while waiting for a reply.
-pub const TICK: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Reply timeout on a relayed connection. It is needed because the relay host may hang while its
 /// kernel keeps acknowledging data. A request that is merely slow is retried, and the primary
 /// recognizes the retry as in flight.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 /// `TCP_USER_TIMEOUT`: the kernel aborts a connection whose data stays unacknowledged this long.
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
-/// TCP keepalive idle time. After it, [`PROBES`] probes are sent at intervals of one second.
-const PROBE_AFTER: Duration = Duration::from_secs(2);
-const PROBES: u32 = 3;
+/// TCP keepalive idle time. After it, [`KEEPALIVE_PROBES`] probes are sent at intervals of one second.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
+const KEEPALIVE_PROBES: u32 = 3;
 /// Size of the read buffer, chosen so that a small reply takes one system call.
 const READ_BUFFER_BYTES: usize = 8 << 10;
 
 /// The reason why connecting to a brick failed or a request got no reply.
 #[derive(Debug, thiserror::Error)]
-pub enum Lost {
+pub enum ConnectionError {
     /// The connection could not be established, so no request was sent.
     #[error("cannot connect to {address}: {source}")]
     Connect {
@@ -68,24 +68,24 @@ pub enum Lost {
     },
     /// The caller cancelled the wait for the reply, or the relay timed out.
     #[error("{address} did not reply")]
-    GivenUp {
+    Cancelled {
         /// The remote address, as `HOST:PORT`.
         address: String,
     },
 }
 
-impl Lost {
+impl ConnectionError {
     /// Returns whether connecting failed for a reason other than `ECONNREFUSED`, so that relaying
     /// through another host might succeed.
     pub fn is_unreachable(&self) -> bool {
-        matches!(self, Lost::Connect { source, .. }
+        matches!(self, ConnectionError::Connect { source, .. }
             if source.kind() != io::ErrorKind::ConnectionRefused)
     }
 }
 
-/// Cancellation callback, polled every [`TICK`] while waiting for a reply. Returning `true` ends
+/// Cancellation callback, polled every [`POLL_INTERVAL`] while waiting for a reply. Returning `true` ends
 /// the wait.
-pub type GiveUp<'a> = &'a dyn Fn() -> bool;
+pub type ShouldCancel<'a> = &'a dyn Fn() -> bool;
 
 /// A connection to a brick that has completed the handshake and carries the requests of one
 /// session.
@@ -105,30 +105,34 @@ impl Connection {
     /// and `session` the session id.
     ///
     /// # Errors
-    /// Returns [`Lost`] if the connect or the handshake fails. No request has been sent at that
+    /// Returns [`ConnectionError`] if the connect or the handshake fails. No request has been sent at that
     /// point.
-    pub fn open(to: &BrickAddress, volume: &[u8], session: u64) -> Result<Connection, Lost> {
-        Connection::open_through(to, to.brick, volume, session, &|| false)
+    pub fn open(
+        to: &BrickAddress,
+        volume: &[u8],
+        session: u64,
+    ) -> Result<Connection, ConnectionError> {
+        Connection::open_via(to, to.brick, volume, session, &|| false)
     }
 
     /// Connects to `brick` via the host of `to` and performs the handshake. If `to` is another
-    /// brick of the replica set, its host relays the traffic. `give_up` cancels the wait for the
+    /// brick of the replica set, its host relays the traffic. `should_cancel` cancels the wait for the
     /// handshake.
     ///
     /// # Errors
-    /// Returns [`Lost`] if the connect or the handshake fails. No request has been sent at that
+    /// Returns [`ConnectionError`] if the connect or the handshake fails. No request has been sent at that
     /// point.
-    pub fn open_through(
+    pub fn open_via(
         to: &BrickAddress,
         brick: BrickId,
         volume: &[u8],
         session: u64,
-        give_up: GiveUp<'_>,
-    ) -> Result<Connection, Lost> {
+        should_cancel: ShouldCancel<'_>,
+    ) -> Result<Connection, ConnectionError> {
         let address = to.to_string();
         let stream = connect(&to.host, to.port)
-            .and_then(|stream| prepare(&stream).map(|()| stream))
-            .map_err(|source| Lost::Connect {
+            .and_then(|stream| configure_socket(&stream).map(|()| stream))
+            .map_err(|source| ConnectionError::Connect {
                 address: address.clone(),
                 source,
             })?;
@@ -145,11 +149,11 @@ impl Connection {
             session,
             ..Hello::new(Role::Client)
         };
-        connection.greet(&hello, brick, give_up)?;
+        connection.handshake(&hello, brick, should_cancel)?;
         Ok(connection)
     }
 
-    /// Sends one request and blocks until the reply arrives or `give_up` returns `true`. Returns
+    /// Sends one request and blocks until the reply arrives or `should_cancel` returns `true`. Returns
     /// the reply and its payload.
     ///
     /// # Errors
@@ -158,33 +162,34 @@ impl Connection {
         &mut self,
         request: &Request,
         payload: &[&[u8]],
-        give_up: GiveUp<'_>,
-    ) -> Result<(Reply, Bytes), Lost> {
-        let began = Instant::now();
+        should_cancel: ShouldCancel<'_>,
+    ) -> Result<(Reply, Bytes), ConnectionError> {
+        let started = Instant::now();
         let is_relayed = self.is_relayed;
-        let relay_is_silent = || is_relayed && began.elapsed() >= RELAY_TIMEOUT;
-        let give_up = || relay_is_silent() || give_up();
-        let mut patient = Patient {
+        let relay_is_silent = || is_relayed && started.elapsed() >= RELAY_TIMEOUT;
+        let should_cancel = || relay_is_silent() || should_cancel();
+        let mut retrying = RetryingIo {
             reader: &mut self.reader,
-            give_up: &give_up,
+            should_cancel: &should_cancel,
         };
-        let sent = frame::send(&mut patient, Kind::Request, request, payload);
-        let receive = |patient: &mut Patient<'_>| {
-            let frame = frame::receive(patient)?;
+        let sent = frame::send(&mut retrying, Kind::Request, request, payload);
+        let receive = |retrying: &mut RetryingIo<'_>| {
+            let frame = frame::receive(retrying)?;
             Ok((frame.decode::<Reply>()?, frame))
         };
         let outcome = match sent {
-            Ok(()) => receive(&mut patient),
-            Err(error) if is_given_up(&error) => Err(error),
+            Ok(()) => receive(&mut retrying),
+            Err(error) if is_cancelled(&error) => Err(error),
             // A brick that shuts down sends a farewell reply before its kernel rejects our data.
-            Err(error) => match receive(&mut patient) {
+            Err(error) => match receive(&mut retrying) {
                 Ok(answer) if answer.0.farewell => Ok(answer),
                 _ => Err(error),
             },
         };
-        let (reply, frame) = outcome.map_err(|source| self.lost(source))?;
-        let is_asked = (reply.slot, reply.seq) == (request.slot, request.seq) || reply.farewell;
-        if frame.kind != Kind::Reply || !is_asked {
+        let (reply, frame) = outcome.map_err(|source| self.exchange_error(source))?;
+        let matches_request =
+            (reply.slot, reply.seq) == (request.slot, request.seq) || reply.farewell;
+        if frame.kind != Kind::Reply || !matches_request {
             return Err(self.refused("the reply does not match the request".to_owned()));
         }
         Ok((reply, frame.payload))
@@ -211,29 +216,34 @@ impl Connection {
         peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    fn greet(&mut self, hello: &Hello, brick: BrickId, give_up: GiveUp<'_>) -> Result<(), Lost> {
+    fn handshake(
+        &mut self,
+        hello: &Hello,
+        brick: BrickId,
+        should_cancel: ShouldCancel<'_>,
+    ) -> Result<(), ConnectionError> {
         let deadline = Instant::now() + HELLO_TIMEOUT;
-        let late = || Instant::now() >= deadline || give_up();
-        let mut patient = Patient {
+        let late = || Instant::now() >= deadline || should_cancel();
+        let mut retrying = RetryingIo {
             reader: &mut self.reader,
-            give_up: &late,
+            should_cancel: &late,
         };
-        let outcome = frame::send(&mut patient, Kind::Hello, hello, &[])
-            .and_then(|()| frame::receive(&mut patient))
+        let outcome = frame::send(&mut retrying, Kind::Hello, hello, &[])
+            .and_then(|()| frame::receive(&mut retrying))
             .and_then(|frame| frame.decode::<Hello>().map(|hello| (frame.kind, hello)));
         let (kind, answer) = match outcome {
             Ok(outcome) => outcome,
-            Err(source) => return Err(self.unanswered(source)),
+            Err(source) => return Err(self.handshake_error(source)),
         };
         if kind != Kind::Hello {
             return Err(self.refused("its first frame is not a handshake".to_owned()));
         }
-        let us = ("this client", &hello.speaks());
-        if let Err(sentence) = wire::agree(us, (&self.address, &answer.speaks())) {
+        let us = ("this client", &hello.version_support());
+        if let Err(sentence) = wire::negotiate(us, (&self.address, &answer.version_support())) {
             return Err(self.refused(sentence));
         }
         if answer.not_allowed {
-            return Err(Lost::NotAllowed {
+            return Err(ConnectionError::NotAllowed {
                 address: self.address.clone(),
                 reason: answer.refusal,
             });
@@ -248,42 +258,45 @@ impl Connection {
         Ok(())
     }
 
-    fn refused(&self, reason: String) -> Lost {
-        Lost::Refused {
+    fn refused(&self, reason: String) -> ConnectionError {
+        ConnectionError::Refused {
             address: self.address.clone(),
             reason,
         }
     }
 
-    fn unanswered(&self, source: FrameError) -> Lost {
+    fn handshake_error(&self, source: FrameError) -> ConnectionError {
         let source = match source {
             FrameError::Io(source) => source,
             other => io::Error::other(other.to_string()),
         };
-        Lost::Connect {
+        ConnectionError::Connect {
             address: self.address.clone(),
             source,
         }
     }
 
-    fn lost(&self, source: FrameError) -> Lost {
+    fn exchange_error(&self, source: FrameError) -> ConnectionError {
         let address = self.address.clone();
-        if is_given_up(&source) {
-            Lost::GivenUp { address }
+        if is_cancelled(&source) {
+            ConnectionError::Cancelled { address }
         } else {
-            Lost::Broken { address, source }
+            ConnectionError::Broken { address, source }
         }
     }
 }
 
-/// Returns whether `error` is the one that [`Patient`] returns when the caller cancels the wait.
-fn is_given_up(error: &FrameError) -> bool {
+/// Returns whether `error` is the one that [`RetryingIo`] returns when the caller cancels the wait.
+fn is_cancelled(error: &FrameError) -> bool {
     matches!(error, FrameError::Io(error) if error.kind() == io::ErrorKind::TimedOut)
 }
 
 /// Resolves `host` and connects to the first of its addresses that accepts.
 fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
+    let mut last = io::Error::new(
+        io::ErrorKind::NotFound,
+        "the host name resolves to no address",
+    );
     let addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
     for address in addresses {
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
@@ -294,28 +307,28 @@ fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     Err(last)
 }
 
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(TICK))?;
-    stream.set_write_timeout(Some(TICK))?;
+    stream.set_read_timeout(Some(POLL_INTERVAL))?;
+    stream.set_write_timeout(Some(POLL_INTERVAL))?;
     let socket = socket2::SockRef::from(stream);
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
     let keepalive = socket2::TcpKeepalive::new()
-        .with_time(PROBE_AFTER)
+        .with_time(KEEPALIVE_IDLE)
         .with_interval(Duration::from_secs(1))
-        .with_retries(PROBES);
+        .with_retries(KEEPALIVE_PROBES);
     socket.set_tcp_keepalive(&keepalive)
 }
 
 /// Retries reads and writes across the socket's short timeouts until the caller cancels, so that a
 /// timeout never splits a frame.
-struct Patient<'a> {
+struct RetryingIo<'a> {
     reader: &'a mut BufReader<TcpStream>,
-    give_up: GiveUp<'a>,
+    should_cancel: ShouldCancel<'a>,
 }
 
-impl Patient<'_> {
-    fn insist(
+impl RetryingIo<'_> {
+    fn retry_io(
         &mut self,
         mut step: impl FnMut(&mut BufReader<TcpStream>) -> io::Result<usize>,
     ) -> io::Result<usize> {
@@ -331,7 +344,7 @@ impl Patient<'_> {
                         // The kernel aborted the connection; this is not our polling timeout.
                         return Err(io::ErrorKind::ConnectionAborted.into());
                     }
-                    if (self.give_up)() {
+                    if (self.should_cancel)() {
                         return Err(io::ErrorKind::TimedOut.into());
                     }
                 }
@@ -342,19 +355,19 @@ impl Patient<'_> {
     }
 }
 
-impl Read for Patient<'_> {
+impl Read for RetryingIo<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.insist(|reader| reader.read(into))
+        self.retry_io(|reader| reader.read(into))
     }
 }
 
-impl Write for Patient<'_> {
+impl Write for RetryingIo<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.insist(|reader| reader.get_mut().write(bytes))
+        self.retry_io(|reader| reader.get_mut().write(bytes))
     }
 
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.insist(|reader| reader.get_mut().write_vectored(parts))
+        self.retry_io(|reader| reader.get_mut().write_vectored(parts))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -370,7 +383,7 @@ mod tests {
 
     /// The farewell of a stopping brick is received even though its kernel rejects the request.
     #[test]
-    fn a_farewell_is_heard_when_the_request_can_not_be_sent() {
+    fn farewell_is_received_when_the_request_cannot_be_sent() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let brick = BrickAddress {
             brick: BrickId(1),
@@ -406,7 +419,7 @@ mod tests {
     /// The kernel of a hung relay host keeps acknowledging data, so only the relay timeout ends the
     /// wait.
     #[test]
-    fn a_relay_that_says_nothing_is_not_waited_for() {
+    fn unresponsive_relay_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let host = std::thread::spawn(move || {
@@ -426,12 +439,15 @@ mod tests {
             port,
         };
         let mut connection =
-            Connection::open_through(&relay, BrickId(2), &[7; 16], 5, &|| false).unwrap();
+            Connection::open_via(&relay, BrickId(2), &[7; 16], 5, &|| false).unwrap();
         assert!(connection.is_relayed() && connection.is_open());
-        let began = Instant::now();
+        let started = Instant::now();
         let lost = connection.exchange(&Request::default(), &[], &|| false);
-        assert!(matches!(lost, Err(Lost::GivenUp { .. })), "{lost:?}");
-        assert!((RELAY_TIMEOUT..RELAY_TIMEOUT * 3).contains(&began.elapsed()));
+        assert!(
+            matches!(lost, Err(ConnectionError::Cancelled { .. })),
+            "{lost:?}"
+        );
+        assert!((RELAY_TIMEOUT..RELAY_TIMEOUT * 3).contains(&started.elapsed()));
         drop(connection);
         assert!(host.join().unwrap() > 0, "the request was sent");
     }

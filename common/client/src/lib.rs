@@ -5,9 +5,9 @@
 //! [`view`] watches the registry and provides the addresses of the bricks.
 
 pub mod connection;
-mod home;
+mod op_target;
 pub mod router;
 pub mod session;
 pub mod view;
 
-pub use home::{addressed_to, reached_by_name};
+pub use op_target::{cached_dentry_target, routing_target};

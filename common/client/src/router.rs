@@ -12,36 +12,36 @@ use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::RootNames;
 
-use crate::session::holdings::Table;
-use crate::session::{FIRST_SERVICE_WAIT, Mounted, Session};
+use crate::session::open_state::OpenTable;
+use crate::session::{INITIAL_OPEN_TIMEOUT, MountInfo, Session};
 use crate::view::{ViewWatch, Volume};
 
 /// How long a mount of a multi-set volume waits for one replica set before it tries the next.
-const EACH_SET_WAIT: Duration = Duration::from_secs(6);
+const PER_SET_OPEN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Maximum number of cached locations of migrated files. The cache is cleared when it is full;
 /// later lookups refill it.
-const RELOCATED_MAX: usize = 1 << 16;
+const MIGRATED_MAX: usize = 1 << 16;
 
 /// Holds a client's sessions, one per replica set, and maps objects to them.
 #[derive(Debug)]
 pub struct Router {
     view: Arc<ViewWatch>,
-    mounted: Mounted,
+    mount: MountInfo,
     /// Indexed by replica set. The lock is not held while waiting for a session.
     sessions: RwLock<Vec<Option<Arc<Session>>>>,
     on_session: OnceLock<OnSession>,
     closed: AtomicBool,
     /// Cached locations of files that are not in the replica set that the layout assigns.
-    relocated: RwLock<HashMap<Gfid, SetIndex>>,
+    migrated: RwLock<HashMap<Gfid, SetIndex>>,
     /// Whether `relocated` has ever had an entry. Lets readers skip the lock.
-    knows_relocated: AtomicBool,
+    has_migrated: AtomicBool,
 }
 
-struct OnSession(Box<TellSession>);
+struct OnSession(Box<SessionCallback>);
 
 /// Callback that is invoked once for each session.
-type TellSession = dyn Fn(&Arc<Session>) -> std::io::Result<()> + Send + Sync;
+type SessionCallback = dyn Fn(&Arc<Session>) -> std::io::Result<()> + Send + Sync;
 
 impl fmt::Debug for OnSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -51,15 +51,15 @@ impl fmt::Debug for OnSession {
 
 impl Router {
     /// Creates a router without sessions. Each session is opened on first use.
-    pub fn new(view: Arc<ViewWatch>, mounted: Mounted) -> Router {
+    pub fn new(view: Arc<ViewWatch>, mount: MountInfo) -> Router {
         Router {
             view,
-            mounted,
+            mount,
             sessions: RwLock::default(),
             on_session: OnceLock::new(),
             closed: AtomicBool::new(false),
-            relocated: RwLock::default(),
-            knows_relocated: AtomicBool::new(false),
+            migrated: RwLock::default(),
+            has_migrated: AtomicBool::new(false),
         }
     }
 
@@ -68,18 +68,18 @@ impl Router {
     ///
     /// # Errors
     /// Same as [`Session::open_within`].
-    pub fn open(view: Arc<ViewWatch>, mounted: Mounted) -> Result<Arc<Router>, String> {
-        let router = Router::new(view, mounted);
+    pub fn open(view: Arc<ViewWatch>, mount: MountInfo) -> Result<Arc<Router>, String> {
+        let router = Router::new(view, mount);
         let root = router.home_of(Gfid::ROOT);
-        let sets = router.sets();
+        let sets = router.set_count();
         if sets < 2 {
-            router.begin_with(root, FIRST_SERVICE_WAIT)?;
+            router.open_session(root, INITIAL_OPEN_TIMEOUT)?;
             return Ok(Arc::new(router));
         }
-        let until = Instant::now() + FIRST_SERVICE_WAIT;
-        while let Err(problem) = router.begin_with(root, EACH_SET_WAIT) {
+        let until = Instant::now() + INITIAL_OPEN_TIMEOUT;
+        while let Err(problem) = router.open_session(root, PER_SET_OPEN_TIMEOUT) {
             let mut others = (0..sets).map(SetIndex).filter(|set| *set != root);
-            if others.any(|set| router.begin_with(set, EACH_SET_WAIT).is_ok()) {
+            if others.any(|set| router.open_session(set, PER_SET_OPEN_TIMEOUT).is_ok()) {
                 tracing::warn!("the replica set that holds the root directory is down: {problem}");
                 break;
             }
@@ -90,14 +90,14 @@ impl Router {
         Ok(Arc::new(router))
     }
 
-    fn begin_with(&self, set: SetIndex, wait: Duration) -> Result<(), String> {
-        let (view, mounted) = (self.view.clone(), self.mounted.clone());
-        let session = Session::open_within(wait, view, set, mounted)?;
+    fn open_session(&self, set: SetIndex, wait: Duration) -> Result<(), String> {
+        let (view, mount) = (self.view.clone(), self.mount.clone());
+        let session = Session::open_within(wait, view, set, mount)?;
         let mut sessions = self
             .sessions
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        put(&mut sessions, set, session);
+        insert_session(&mut sessions, set, session);
         Ok(())
     }
 
@@ -108,46 +108,43 @@ impl Router {
 
     /// Returns the mount's operation latency histograms, as seen by applications.
     pub fn latencies(&self) -> &Latencies {
-        &self.mounted.latencies
+        &self.mount.latencies
     }
 
     /// Returns the table of open files and locks that the mount holds at the primaries.
-    pub fn held(&self) -> &Table {
-        &self.mounted.held
+    pub fn open_table(&self) -> &OpenTable {
+        &self.mount.open_table
     }
 
     /// Caches the home set of an object as reported in a reply. `home` is the set index plus 1, or
     /// 0 for the set that the layout assigns.
-    pub fn learn_home(&self, gfid: Gfid, home: u32) {
-        let home = SetIndex::of_home(home);
-        if gfid.is_in_every_set() || self.relocated_to(gfid) == home {
+    pub fn cache_home(&self, gfid: Gfid, home: u32) {
+        let home = SetIndex::from_home(home);
+        if gfid.is_in_every_set() || self.migrated_to(gfid) == home {
             return;
         }
-        self.knows_relocated.store(true, Ordering::Release);
-        let mut relocated = self
-            .relocated
+        self.has_migrated.store(true, Ordering::Release);
+        let mut migrated = self
+            .migrated
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        if relocated.len() >= RELOCATED_MAX {
-            relocated.clear();
+        if migrated.len() >= MIGRATED_MAX {
+            migrated.clear();
         }
         match home {
-            Some(home) => relocated.insert(gfid, home),
-            None => relocated.remove(&gfid),
+            Some(home) => migrated.insert(gfid, home),
+            None => migrated.remove(&gfid),
         };
     }
 
     /// Returns the cached home set of a file that may have been migrated. `None` means that no
     /// location is cached and the layout applies.
-    pub fn relocated_to(&self, gfid: Gfid) -> Option<SetIndex> {
-        if !self.knows_relocated.load(Ordering::Acquire) {
+    pub fn migrated_to(&self, gfid: Gfid) -> Option<SetIndex> {
+        if !self.has_migrated.load(Ordering::Acquire) {
             return None;
         }
-        let relocated = self
-            .relocated
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
-        relocated.get(&gfid).copied()
+        let migrated = self.migrated.read().unwrap_or_else(PoisonError::into_inner);
+        migrated.get(&gfid).copied()
     }
 
     /// Returns the replica set that the volume's layout assigns to `gfid`, ignoring migrations.
@@ -174,7 +171,7 @@ impl Router {
     /// # Errors
     /// Same as [`Router::session_of`].
     pub fn session_with(&self, set: SetIndex) -> Result<Arc<Session>, FsError> {
-        if let Some(session) = self.there_is(set) {
+        if let Some(session) = self.existing_session(set) {
             return Ok(session);
         }
         let mut sessions = self
@@ -188,32 +185,40 @@ impl Router {
         if self.closed.load(Ordering::Acquire) {
             return Err(FsError::NotConnected);
         }
-        let begun = Session::open_later(self.view.clone(), set, self.mounted.clone());
-        let begun = begun.and_then(|session| {
-            let told = self.on_session.get().map_or(Ok(()), |on| (on.0)(&session));
-            told.map(|()| session)
+        let opened = Session::open_deferred(self.view.clone(), set, self.mount.clone());
+        let opened = opened.and_then(|session| {
+            let notified = self.on_session.get().map_or(Ok(()), |on| (on.0)(&session));
+            notified
+                .map(|()| session)
                 .map_err(|error| format!("cannot spawn a thread: {error}"))
         });
-        let session = begun.map_err(|problem| {
-            tracing::error!("cannot open a session with replica set {}: {problem}", set.0);
+        let session = opened.map_err(|problem| {
+            tracing::error!(
+                "cannot open a session with replica set {}: {problem}",
+                set.0
+            );
             FsError::Io
         })?;
-        put(&mut sessions, set, session.clone());
+        insert_session(&mut sessions, set, session.clone());
         Ok(session)
     }
 
-    /// Invokes `tell` for every existing session and registers it for all future sessions. Only the
+    /// Invokes `callback` for every existing session and registers it for all future sessions. Only the
     /// first registered callback is ever used.
     ///
     /// # Errors
     /// Returns the first error of the callback.
-    pub fn with_each_session(
+    pub fn on_each_session(
         &self,
-        tell: impl Fn(&Arc<Session>) -> std::io::Result<()> + Send + Sync + 'static,
+        callback: impl Fn(&Arc<Session>) -> std::io::Result<()> + Send + Sync + 'static,
     ) -> std::io::Result<()> {
-        let there = self.sessions();
-        let tell = self.on_session.get_or_init(|| OnSession(Box::new(tell)));
-        there.iter().try_for_each(|session| (tell.0)(session))
+        let existing = self.sessions();
+        let callback = self
+            .on_session
+            .get_or_init(|| OnSession(Box::new(callback)));
+        existing
+            .iter()
+            .try_for_each(|session| (callback.0)(session))
     }
 
     /// Returns all sessions created so far.
@@ -232,13 +237,13 @@ impl Router {
     }
 
     /// Fetches the root directory's entries from the peers' caches, for use while the root's
-    /// replica set is down. See [`ViewWatch::root_names`].
-    pub fn root_names(&self) -> Option<RootNames> {
-        self.view.root_names()
+    /// replica set is down. See [`ViewWatch::root_entries`].
+    pub fn root_entries(&self) -> Option<RootNames> {
+        self.view.root_entries()
     }
 
     /// Returns the number of replica sets in the volume, or 0 if the volume no longer exists.
-    pub fn sets(&self) -> u32 {
+    pub fn set_count(&self) -> u32 {
         match self.view.current().0 {
             Volume::Present(volume) => volume.sets.len() as u32,
             Volume::Absent => 0,
@@ -255,13 +260,13 @@ impl Router {
         });
     }
 
-    fn there_is(&self, set: SetIndex) -> Option<Arc<Session>> {
+    fn existing_session(&self, set: SetIndex) -> Option<Arc<Session>> {
         let sessions = self.sessions.read().unwrap_or_else(PoisonError::into_inner);
         sessions.get(set.0 as usize)?.clone()
     }
 }
 
-fn put(sessions: &mut Vec<Option<Arc<Session>>>, set: SetIndex, session: Arc<Session>) {
+fn insert_session(sessions: &mut Vec<Option<Arc<Session>>>, set: SetIndex, session: Arc<Session>) {
     let at = set.0 as usize;
     if sessions.len() <= at {
         sessions.resize(at + 1, None);

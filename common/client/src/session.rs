@@ -1,16 +1,16 @@
 //! A client's session with a replica set. Each change occupies a slot and is retried under the same
 //! sequence number until it gets a reply. Losing a brick delays requests but does not fail them.
 
-mod attendant;
-mod begin;
-mod caches;
 mod call;
+mod callbacks;
 mod connections;
-pub mod holdings;
-mod keeper;
-mod life;
+mod establish;
+mod incarnation;
+mod keepalive;
+pub mod open_state;
+mod page_caches;
 mod route;
-mod waiting;
+mod wait_policy;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,30 +24,30 @@ use mortar_proto::data::{Caller, Op};
 
 use crate::connection::Connection;
 use crate::view::{BrickAddress, SetView, ViewWatch};
-use caches::PageCaches;
-use holdings::{Holdings, Table};
-use life::Life;
+use incarnation::SessionIncarnation;
+use open_state::{OpenState, OpenTable};
+use page_caches::PageCaches;
 use route::Route;
 
-pub use attendant::Attendant;
-pub use call::{Answer, Asker, Call, Effect, Precondition};
-pub use life::LifeNumber;
-pub use waiting::{Waiting, caller_is_dying, is_unmounting, signal_waits};
+pub use call::{Call, CallReply, Idempotency, Precondition, Requester};
+pub use callbacks::CallbackHandler;
+pub use incarnation::IncarnationNumber;
+pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
 
 /// How long a new mount waits for a serving brick.
-pub const FIRST_SERVICE_WAIT: Duration = Duration::from_secs(20);
+pub const INITIAL_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica set is considered down when its primary has not replied for this long.
 const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// Polling interval while waiting for the session to open.
-const OPEN_TICK: Duration = Duration::from_millis(50);
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one background attempt to open the session.
-const OPEN_AGAIN: Duration = Duration::from_secs(60);
+const OPEN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an unmount waits for the primary to acknowledge the session close.
-const CLOSE_WAIT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State shared by all sessions of a mount.
 #[derive(Clone, Debug)]
-pub struct Mounted {
+pub struct MountInfo {
     /// The client's host name.
     pub host: String,
     /// The path at which the volume is mounted.
@@ -56,7 +56,7 @@ pub struct Mounted {
     /// `client.io-timeout`.
     pub io_timeout: Option<Duration>,
     /// The open files and locks that the sessions hold at the primaries.
-    pub held: Arc<Table>,
+    pub open_table: Arc<OpenTable>,
     /// Operation latencies as seen by applications.
     pub latencies: Arc<Latencies>,
 }
@@ -67,14 +67,14 @@ pub struct Session {
     view: Arc<ViewWatch>,
     set: SetIndex,
     route: Route,
-    mounted: Mounted,
-    life: Mutex<Arc<Life>>,
+    mount: MountInfo,
+    incarnation: Mutex<Arc<SessionIncarnation>>,
     /// Held by the thread that opens a new incarnation after the old one was fenced.
     renewal: Mutex<()>,
     /// Callback that receives the files whose locks were lost.
     on_lost_locks: OnceLock<OnLostLocks>,
-    idle: Mutex<Vec<Idle>>,
-    holdings: Arc<Holdings>,
+    idle: Mutex<Vec<IdleConnection>>,
+    open_state: Arc<OpenState>,
     caches: PageCaches,
     closing: AtomicBool,
     /// Whether the close was sent to the primary. The mutex is held while it is sent.
@@ -82,26 +82,26 @@ pub struct Session {
     /// Whether the primary has registered this session. Calls block until then.
     opened: AtomicBool,
     /// Whether any brick of the set, serving or not, has accepted this client's connection.
-    greeted: AtomicBool,
+    brick_reachable: AtomicBool,
     /// Whether this was the only client with a session at the primary's last reply.
-    alone: AtomicBool,
+    sole_client: AtomicBool,
     /// Whether the denial of access has been logged already.
-    not_allowed: AtomicBool,
+    denial_logged: AtomicBool,
 }
 
 /// Counts how many times a replica set may have lost unsynced writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Losses {
+pub struct LossCount {
     /// The replica set.
     pub set: SetIndex,
     /// The number of possible losses.
     pub count: u64,
 }
 
-struct OnLostLocks(Box<LostLocks>);
+struct OnLostLocks(Box<LostLocksCallback>);
 
 /// Callback that receives the files whose locks were lost.
-type LostLocks = dyn Fn(&[Gfid]) + Send + Sync;
+type LostLocksCallback = dyn Fn(&[Gfid]) + Send + Sync;
 
 impl fmt::Debug for OnLostLocks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -110,23 +110,23 @@ impl fmt::Debug for OnLostLocks {
 }
 
 #[derive(Debug)]
-struct Idle {
+struct IdleConnection {
     connection: Connection,
     brick: BrickAddress,
     session: u64,
 }
 
 impl Session {
-    /// Opens a session with the primary of `set`, waiting up to [`FIRST_SERVICE_WAIT`].
+    /// Opens a session with the primary of `set`, waiting up to [`INITIAL_OPEN_TIMEOUT`].
     ///
     /// # Errors
     /// Same as [`Session::open_within`].
     pub fn open(
         view: Arc<ViewWatch>,
         set: SetIndex,
-        mounted: Mounted,
+        mount: MountInfo,
     ) -> Result<Arc<Session>, String> {
-        Session::open_within(FIRST_SERVICE_WAIT, view, set, mounted)
+        Session::open_within(INITIAL_OPEN_TIMEOUT, view, set, mount)
     }
 
     /// Opens a session with the primary of `set`, waiting up to `wait`. If a brick is reachable but
@@ -138,16 +138,16 @@ impl Session {
         wait: Duration,
         view: Arc<ViewWatch>,
         set: SetIndex,
-        mounted: Mounted,
+        mount: MountInfo,
     ) -> Result<Arc<Session>, String> {
-        let session = Session::unopened(view, set, mounted);
-        let waiting = Waiting::until(Instant::now() + wait);
-        match session.introduce(&waiting) {
-            Ok(life) => {
-                session.begin(life);
-                session.has_opened()?;
+        let session = Session::unopened(view, set, mount);
+        let waiting = WaitPolicy::until(Instant::now() + wait);
+        match session.establish(&waiting) {
+            Ok(incarnation) => {
+                session.set_incarnation(incarnation);
+                session.finish_open()?;
             }
-            Err(problem) if session.greeted.load(Ordering::Acquire) => {
+            Err(problem) if session.brick_reachable.load(Ordering::Acquire) => {
                 tracing::warn!(
                     set = set.0,
                     "no brick of the replica set is serving yet; I/O on the mount blocks until \
@@ -165,35 +165,37 @@ impl Session {
     ///
     /// # Errors
     /// Returns a message if the background thread cannot be spawned.
-    pub fn open_later(
+    pub fn open_deferred(
         view: Arc<ViewWatch>,
         set: SetIndex,
-        mounted: Mounted,
+        mount: MountInfo,
     ) -> Result<Arc<Session>, String> {
-        let session = Session::unopened(view, set, mounted);
+        let session = Session::unopened(view, set, mount);
         session.open_in_background()?;
         Ok(session)
     }
 
-    fn unopened(view: Arc<ViewWatch>, set: SetIndex, mounted: Mounted) -> Arc<Session> {
-        let holdings = Arc::new(Holdings::of(set, mounted.held.clone()));
+    fn unopened(view: Arc<ViewWatch>, set: SetIndex, mount: MountInfo) -> Arc<Session> {
+        let open_state = Arc::new(OpenState::of(set, mount.open_table.clone()));
         Arc::new(Session {
             view,
             set,
             route: Route::default(),
-            mounted,
-            life: Mutex::new(Arc::new(Life::new(LifeNumber::default()))),
+            mount,
+            incarnation: Mutex::new(Arc::new(SessionIncarnation::new(
+                IncarnationNumber::default(),
+            ))),
             renewal: Mutex::new(()),
             on_lost_locks: OnceLock::new(),
             idle: Mutex::default(),
-            holdings,
+            open_state,
             caches: PageCaches::default(),
             closing: AtomicBool::new(false),
             closed: Mutex::new(false),
             opened: AtomicBool::new(false),
-            greeted: AtomicBool::new(false),
-            alone: AtomicBool::new(false),
-            not_allowed: AtomicBool::new(false),
+            brick_reachable: AtomicBool::new(false),
+            sole_client: AtomicBool::new(false),
+            denial_logged: AtomicBool::new(false),
         })
     }
 
@@ -201,13 +203,13 @@ impl Session {
         let weak = Arc::downgrade(self);
         std::thread::Builder::new()
             .name("opener".to_owned())
-            .spawn(move || begin::open_later(&weak))
+            .spawn(move || establish::open_when_serving(&weak))
             .map(drop)
             .map_err(|error| format!("cannot spawn a thread: {error}"))
     }
 
-    fn has_opened(self: &Arc<Self>) -> Result<(), String> {
-        keeper::start(self).map_err(|error| format!("cannot spawn a thread: {error}"))?;
+    fn finish_open(self: &Arc<Self>) -> Result<(), String> {
+        keepalive::start(self).map_err(|error| format!("cannot spawn a thread: {error}"))?;
         self.opened.store(true, Ordering::Release);
         self.route.wake();
         Ok(())
@@ -227,19 +229,19 @@ impl Session {
     /// Registers a callback that receives the files whose locks were lost when the session was
     /// fenced. It runs before the session's next incarnation opens, so it must not wait for a reply
     /// on this session. Only the first registered callback is used.
-    pub fn when_locks_are_lost(&self, tell: impl Fn(&[Gfid]) + Send + Sync + 'static) {
-        let _ = self.on_lost_locks.set(OnLostLocks(Box::new(tell)));
+    pub fn set_lost_locks_callback(&self, callback: impl Fn(&[Gfid]) + Send + Sync + 'static) {
+        let _ = self.on_lost_locks.set(OnLostLocks(Box::new(callback)));
     }
 
     /// Returns the open files and locks that this session holds at the primary.
-    pub fn holdings(&self) -> &Arc<Holdings> {
-        &self.holdings
+    pub fn open_state(&self) -> &Arc<OpenState> {
+        &self.open_state
     }
 
     /// Returns how many times the replica set may have lost unsynced writes. The next fsync after
     /// each loss must report it once.
-    pub fn losses(&self) -> Losses {
-        Losses {
+    pub fn loss_count(&self) -> LossCount {
+        LossCount {
             set: self.set,
             count: self.caches.losses(),
         }
@@ -247,8 +249,8 @@ impl Session {
 
     /// Returns whether this was the only client with a session on the replica set at the primary's
     /// last reply.
-    pub fn is_alone(&self) -> bool {
-        self.alone.load(Ordering::Relaxed)
+    pub fn is_sole_client(&self) -> bool {
+        self.sole_client.load(Ordering::Relaxed)
     }
 
     /// Waits until the session is open and returns its wire id, which may be passed to another
@@ -256,22 +258,22 @@ impl Session {
     ///
     /// # Errors
     /// While the session is not open: [`FsError::SetDown`] and the errors of
-    /// [`Session::may_go_on`].
-    pub fn wire_id(&self, waiting: &Waiting) -> Result<u64, FsError> {
+    /// [`Session::check_wait`].
+    pub fn wire_id(&self, waiting: &WaitPolicy) -> Result<u64, FsError> {
         while !self.is_open() {
-            self.may_go_on(waiting)?;
+            self.check_wait(waiting)?;
             if self.is_down() {
                 return Err(FsError::SetDown);
             }
-            self.route.sleep(OPEN_TICK);
+            self.route.sleep(OPEN_POLL_INTERVAL);
         }
-        Ok(self.life().id())
+        Ok(self.incarnation().id())
     }
 
     /// Returns the number of the session's current incarnation, which increases each time the
     /// session is fenced and reopened.
-    pub fn life_number(&self) -> LifeNumber {
-        self.life().number()
+    pub fn incarnation_number(&self) -> IncarnationNumber {
+        self.incarnation().number()
     }
 
     /// Closes the session, which releases its locks and open files. Pending and later calls fail
@@ -281,21 +283,28 @@ impl Session {
         if std::mem::replace(&mut *closed, true) {
             return;
         }
-        let call = Call::new(Caller::default(), vec![session_close()], Effect::Repeatable);
-        let waiting = Waiting::until(Instant::now() + CLOSE_WAIT);
-        if let Err(error) = self.call_while(call, &waiting) {
+        let call = Call::new(
+            Caller::default(),
+            vec![session_close()],
+            Idempotency::Repeatable,
+        );
+        let waiting = WaitPolicy::until(Instant::now() + CLOSE_TIMEOUT);
+        if let Err(error) = self.call_with_policy(call, &waiting) {
             tracing::info!("cannot notify the primary that the session is closed: {error}");
         }
         self.closing.store(true, Ordering::Release);
         self.route.wake();
     }
 
-    fn begin(&self, life: Arc<Life>) {
-        *self.life.lock().unwrap_or_else(PoisonError::into_inner) = life;
+    fn set_incarnation(&self, incarnation: Arc<SessionIncarnation>) {
+        *self
+            .incarnation
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = incarnation;
     }
 
-    fn life(&self) -> Arc<Life> {
-        self.life
+    fn incarnation(&self) -> Arc<SessionIncarnation> {
+        self.incarnation
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
@@ -303,22 +312,22 @@ impl Session {
 
     /// Returns the replica set from the latest registry view, and updates the cached primary from
     /// it.
-    fn set_now(&self) -> Result<Arc<SetView>, FsError> {
-        let set = self.set_seen().ok_or(FsError::NotConnected)?;
-        self.route.learn(set.primary, &set.epoch);
+    fn refresh_set_view(&self) -> Result<Arc<SetView>, FsError> {
+        let set = self.set_view().ok_or(FsError::NotConnected)?;
+        self.route.update_primary(set.primary, &set.epoch);
         Ok(set)
     }
 
-    fn set_seen(&self) -> Option<Arc<SetView>> {
+    fn set_view(&self) -> Option<Arc<SetView>> {
         self.view.set(self.set)
     }
 
     /// Checks whether a blocked request should keep waiting; `Ok` means that it should.
     ///
     /// # Errors
-    /// The errors of [`Waiting::check`]; [`FsError::NotConnected`] if the session is closing;
+    /// The errors of [`WaitPolicy::check`]; [`FsError::NotConnected`] if the session is closing;
     /// [`FsError::SetDown`] if the replica set is down and `waiting` does not wait for such a set.
-    pub fn may_go_on(&self, waiting: &Waiting) -> Result<(), FsError> {
+    pub fn check_wait(&self, waiting: &WaitPolicy) -> Result<(), FsError> {
         if self.closing.load(Ordering::Acquire) {
             return Err(FsError::NotConnected);
         }

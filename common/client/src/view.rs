@@ -3,10 +3,10 @@
 //! A background thread streams `Pool.WatchView` from any peer, bootstrap hosts first, and moves to
 //! the next peer when the stream ends. Other threads read the cached view.
 
-mod follow;
-mod root_names;
-mod squash;
-mod ways;
+mod peer_addresses;
+mod root_entries;
+mod root_squash;
+mod watch;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -22,7 +22,7 @@ use mortar_proto::registry::{self, Peer, ReplicaSet, View, VolumeStatus};
 /// The volume option that maps root on hosts outside the pool to `nobody`.
 const ROOT_SQUASH: &str = "server.root-squash";
 /// How long a mount waits for its first registry view.
-pub const FIRST_VIEW_WAIT: Duration = Duration::from_secs(5);
+pub const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A brick and the network address of its peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -108,7 +108,7 @@ pub enum Volume {
 pub struct ViewWatch {
     shared: Arc<Shared>,
     /// Whether this host is a peer of the pool. Computed on first use.
-    is_of_pool: OnceLock<bool>,
+    is_pool_member: OnceLock<bool>,
     stop: Option<tokio::sync::oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
@@ -129,22 +129,22 @@ struct State {
     /// The latest registry view.
     view: Option<View>,
     /// Alternative addresses of peers whose advertised address is unreachable, by peer id.
-    ways: HashMap<u64, Way>,
+    overrides: HashMap<u64, AddressOverride>,
     pool: u64,
     /// Generation and index of the latest view. Older views are ignored.
     newest: (u64, u64),
     /// Incremented on each change of `volume`.
     version: u64,
     /// The last error in fetching the view.
-    problem: Option<String>,
+    last_error: Option<String>,
 }
 
 /// An alternative address for a peer whose advertised address this client cannot reach.
 #[derive(Debug)]
-struct Way {
+struct AddressOverride {
     /// The override applies only while the peer advertises this address.
     advertised: Host,
-    by: Host,
+    actual: Host,
 }
 
 impl ViewWatch {
@@ -174,9 +174,9 @@ impl ViewWatch {
             .spawn(move || {
                 runtime.block_on(async {
                     tokio::select! {
-                        () = follow::forever(&for_thread, &bootstrap) => {}
+                        () = watch::watch_forever(&for_thread, &bootstrap) => {}
                         never = async {
-                            ways::find(&for_thread, &bootstrap).await;
+                            peer_addresses::discover_overrides(&for_thread, &bootstrap).await;
                             std::future::pending::<std::convert::Infallible>().await
                         } => match never {},
                         _ = stopped => {}
@@ -185,7 +185,7 @@ impl ViewWatch {
             })?;
         Ok(ViewWatch {
             shared,
-            is_of_pool: OnceLock::new(),
+            is_pool_member: OnceLock::new(),
             stop: Some(stop),
             thread: Some(thread),
         })
@@ -194,9 +194,9 @@ impl ViewWatch {
     /// Blocks until the first registry view arrives, and returns the volume's state in it.
     ///
     /// # Errors
-    /// Returns a message if no host sends a view within [`FIRST_VIEW_WAIT`].
-    pub fn first(&self) -> Result<Volume, String> {
-        let deadline = Instant::now() + FIRST_VIEW_WAIT;
+    /// Returns a message if no host sends a view within [`FIRST_VIEW_TIMEOUT`].
+    pub fn wait_first(&self) -> Result<Volume, String> {
+        let deadline = Instant::now() + FIRST_VIEW_TIMEOUT;
         let mut state = self.shared.lock();
         loop {
             if let Some(volume) = &state.volume {
@@ -205,7 +205,7 @@ impl ViewWatch {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Err(state
-                    .problem
+                    .last_error
                     .clone()
                     .unwrap_or_else(|| "no peer of the pool is responding".to_owned()));
             }
@@ -291,7 +291,7 @@ impl Shared {
 
     /// Applies a registry view received from a peer. Ignores a view older than the current one, and
     /// rejects a view from another pool.
-    fn learn(&self, view: &View) -> Result<(), String> {
+    fn apply_view(&self, view: &View) -> Result<(), String> {
         let mut state = self.lock();
         if state.pool != 0 && state.pool != view.pool {
             return Err("the peer now belongs to a different pool".to_owned());
@@ -311,11 +311,18 @@ impl Shared {
         let hosts: HashMap<u64, Host> = view
             .peers
             .iter()
-            .map(|(id, peer)| (*id, reached(&state.ways, *id, advertised(peer))))
+            .map(|(id, peer)| {
+                (
+                    *id,
+                    effective_address(&state.overrides, *id, advertised(peer)),
+                )
+            })
             .collect();
         let option = |volume: &registry::Volume| volume.options.get(ROOT_SQUASH).cloned();
         let root_squash = view.volumes.get(&self.name).and_then(option);
-        let is_on = root_squash.as_deref().and_then(mortar_common::switch::read);
+        let is_on = root_squash
+            .as_deref()
+            .and_then(mortar_common::boolean::parse);
         self.root_squash
             .store(is_on == Some(true), Ordering::Relaxed);
         let volume = match read_volume(&view, &hosts, &self.name) {
@@ -342,18 +349,20 @@ impl Shared {
         state.view.as_ref()?.peers.get(&peer).map(advertised)
     }
 
-    /// Makes this client contact `peer` at the address `by` for as long as the peer advertises
+    /// Makes this client contact `peer` at the address `actual` for as long as the peer advertises
     /// `advertised`.
-    fn reach_by(&self, peer: u64, advertised: Host, by: Host) {
+    fn override_address(&self, peer: u64, advertised: Host, actual: Host) {
         let mut state = self.lock();
-        state.ways.insert(peer, Way { advertised, by });
+        state
+            .overrides
+            .insert(peer, AddressOverride { advertised, actual });
         if let Some(view) = state.view.take() {
             self.publish(state, view);
         }
     }
 
-    fn failed(&self, problem: String) {
-        self.lock().problem = Some(problem);
+    fn set_last_error(&self, problem: String) {
+        self.lock().last_error = Some(problem);
     }
 }
 
@@ -364,9 +373,13 @@ fn advertised(peer: &Peer) -> Host {
     }
 }
 
-fn reached(ways: &HashMap<u64, Way>, peer: u64, advertised: Host) -> Host {
-    match ways.get(&peer) {
-        Some(way) if way.advertised == advertised => way.by.clone(),
+fn effective_address(
+    overrides: &HashMap<u64, AddressOverride>,
+    peer: u64,
+    advertised: Host,
+) -> Host {
+    match overrides.get(&peer) {
+        Some(way) if way.advertised == advertised => way.actual.clone(),
         _ => advertised,
     }
 }
@@ -386,8 +399,8 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
         sets: volume.sets.iter().map(read_set).collect(),
         layout,
         layout_version: volume.layout_version,
-        io_timeout: number(volume, "client.io-timeout").map(Duration::from_secs),
-        inode_limit: number(volume, "client.inode-limit").map(|limit| limit as usize),
+        io_timeout: numeric_option(volume, "client.io-timeout").map(Duration::from_secs),
+        inode_limit: numeric_option(volume, "client.inode-limit").map(|limit| limit as usize),
     })
 }
 
@@ -426,7 +439,7 @@ fn read_set(
 
 /// Parses a numeric volume option, with an optional `s` suffix for seconds. Returns `None` if the
 /// option is unset, invalid or 0.
-fn number(volume: &mortar_proto::registry::Volume, option: &str) -> Option<u64> {
+fn numeric_option(volume: &mortar_proto::registry::Volume, option: &str) -> Option<u64> {
     let value = volume.options.get(option)?.trim().trim_end_matches('s');
     value.parse().ok().filter(|number| *number != 0)
 }
@@ -477,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_reached_by_the_address_that_works_until_it_advertises_another() {
+    fn address_override_lasts_until_the_peer_advertises_a_new_address() {
         let shared = Shared {
             name: "v".to_owned(),
             state: Mutex::default(),
@@ -488,32 +501,36 @@ mod tests {
             Some(Volume::Present(volume)) => volume.sets[0].bricks[0].to_string(),
             _ => panic!("no volume"),
         };
-        shared.learn(&view(1, 9)).unwrap();
+        shared.apply_view(&view(1, 9)).unwrap();
         let inner = shared.advertised(5).unwrap();
         let outer = Host {
             name: "192.0.2.1".to_owned(),
             port: 8,
         };
-        shared.reach_by(5, inner, outer);
+        shared.override_address(5, inner, outer);
         assert_eq!(address(), "192.0.2.1:8");
-        shared.learn(&view(2, 9)).unwrap();
-        assert_eq!(address(), "192.0.2.1:8", "a new view dropped the address override");
+        shared.apply_view(&view(2, 9)).unwrap();
+        assert_eq!(
+            address(),
+            "192.0.2.1:8",
+            "a new view dropped the address override"
+        );
         let mut moved = view(3, 9);
         moved.peers.get_mut(&5).unwrap().host = "gfs01.example".to_owned();
-        shared.learn(&moved).unwrap();
+        shared.apply_view(&moved).unwrap();
         assert_eq!(address(), "gfs01.example:7");
     }
 
     #[test]
-    fn an_older_view_is_passed_over() {
+    fn older_view_is_ignored() {
         let shared = Shared {
             name: "v".to_owned(),
             state: Mutex::default(),
             changed: Condvar::new(),
             root_squash: AtomicBool::new(false),
         };
-        shared.learn(&view(2, 9)).unwrap();
-        shared.learn(&view(1, 0)).unwrap();
+        shared.apply_view(&view(2, 9)).unwrap();
+        shared.apply_view(&view(1, 0)).unwrap();
         let state = shared.lock();
         let Some(Volume::Present(volume)) = &state.volume else {
             panic!("no volume")
@@ -524,7 +541,7 @@ mod tests {
         drop(state);
         assert!(
             shared
-                .learn(&View {
+                .apply_view(&View {
                     pool: 4,
                     ..view(3, 9)
                 })

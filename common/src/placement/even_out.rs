@@ -79,7 +79,7 @@ pub fn moved(layout: &Layout, moves: &[Move]) -> Layout {
     for one in moves {
         sets[usize::from(one.slot.get())] = one.to;
     }
-    Layout::of_slots(|slot| sets[usize::from(slot.get())])
+    Layout::from_fn(|slot| sets[usize::from(slot.get())])
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ impl SetIndex {
 
     /// Decodes the `home` field of a message. Returns `None` for 0, which means the set that the
     /// layout assigns.
-    pub fn of_home(home: u32) -> Option<SetIndex> {
+    pub fn from_home(home: u32) -> Option<SetIndex> {
         home.checked_sub(1).map(SetIndex)
     }
 }
@@ -57,20 +57,20 @@ pub struct Layout {
     /// Sorted by slot, without gaps.
     ranges: Vec<SlotRange>,
     /// Earlier layouts, oldest first.
-    former: Vec<Former>,
+    former: Vec<PastLayout>,
     /// Whether files may have been migrated to other sets.
-    relocated: bool,
+    migrated: bool,
     /// Whether a layout change is being prepared.
     fenced: bool,
     /// Sets that were lost and restarted empty.
-    given_up: Vec<SetIndex>,
+    lost_sets: Vec<SetIndex>,
     /// The actual set of each object whose gfid maps to a different one.
     misplaced: BTreeMap<Gfid, SetIndex>,
 }
 
 /// An earlier layout and the time at which it was replaced.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Former {
+pub struct PastLayout {
     /// The layout applies to objects whose gfid timestamp is before this time, in µs.
     pub until_us: u64,
     /// The slot ranges, sorted by slot.
@@ -118,9 +118,9 @@ impl Layout {
         Ok(Layout {
             ranges,
             former: Vec::new(),
-            relocated: false,
+            migrated: false,
             fenced: false,
-            given_up: Vec::new(),
+            lost_sets: Vec::new(),
             misplaced: BTreeMap::new(),
         })
     }
@@ -130,7 +130,7 @@ impl Layout {
     ///
     /// # Errors
     /// Fails unless each earlier layout covers every slot exactly once.
-    pub fn after(self, former: Vec<Former>) -> Result<Self, LayoutError> {
+    pub fn with_history(self, former: Vec<PastLayout>) -> Result<Self, LayoutError> {
         for one in &former {
             Layout::new(one.ranges.iter().copied())?;
         }
@@ -139,8 +139,8 @@ impl Layout {
 
     /// Sets whether files may have been migrated away from the replica set that the layout assigns.
     /// References to such a file then carry its actual set.
-    pub fn with_relocated(self, relocated: bool) -> Self {
-        Layout { relocated, ..self }
+    pub fn with_migrated(self, migrated: bool) -> Self {
+        Layout { migrated, ..self }
     }
 
     /// Sets whether the layout is fenced, which blocks object creation while the next layout is
@@ -156,14 +156,14 @@ impl Layout {
     }
 
     /// Sets the list of replica sets that were permanently lost and restarted empty.
-    pub fn with_given_up(self, given_up: Vec<SetIndex>) -> Self {
-        Layout { given_up, ..self }
+    pub fn with_lost_sets(self, lost_sets: Vec<SetIndex>) -> Self {
+        Layout { lost_sets, ..self }
     }
 
     /// Returns whether `set` was permanently lost and restarted empty. Other sets may still have
     /// directory entries for its former objects.
-    pub fn was_given_up(&self, set: SetIndex) -> bool {
-        self.given_up.contains(&set)
+    pub fn was_lost(&self, set: SetIndex) -> bool {
+        self.lost_sets.contains(&set)
     }
 
     /// Sets the exceptions to the layout: objects stored in a different replica set than their gfid
@@ -173,7 +173,7 @@ impl Layout {
     }
 
     /// Returns how many more misplaced objects can be recorded before [`MISPLACED_MAX`] is reached.
-    pub fn room_for_misplaced(&self) -> usize {
+    pub fn misplaced_capacity_left(&self) -> usize {
         MISPLACED_MAX.saturating_sub(self.misplaced.len())
     }
 
@@ -181,7 +181,7 @@ impl Layout {
     /// maps to another set, but `set` owned its slot in an earlier layout. Objects already recorded
     /// as misplaced yield `false`.
     pub fn may_be_misplaced(&self, gfid: Gfid, set: SetIndex) -> bool {
-        let had_its_slot = |former: &Former| set_in(&former.ranges, gfid.slot()) == set;
+        let had_its_slot = |former: &PastLayout| set_in(&former.ranges, gfid.slot()) == set;
         gfid.is_placed()
             && !self.misplaced.contains_key(&gfid)
             && self.home_of(gfid) != set
@@ -190,8 +190,8 @@ impl Layout {
 
     /// Returns whether a rebalance may have migrated files away from the replica set that the
     /// layout assigns.
-    pub fn has_relocated(&self) -> bool {
-        self.relocated
+    pub fn has_migrated(&self) -> bool {
+        self.migrated
     }
 
     /// Returns whether the volume has had an earlier layout.
@@ -219,15 +219,15 @@ impl Layout {
         Layout {
             ranges: (0..sets).map(share).collect(),
             former: Vec::new(),
-            relocated: false,
+            migrated: false,
             fenced: false,
-            given_up: Vec::new(),
+            lost_sets: Vec::new(),
             misplaced: BTreeMap::new(),
         }
     }
 
     /// Builds a layout that assigns each slot to the replica set returned by `set_of`.
-    pub fn of_slots(set_of: impl Fn(Slot) -> SetIndex) -> Self {
+    pub fn from_fn(set_of: impl Fn(Slot) -> SetIndex) -> Self {
         let mut ranges: Vec<SlotRange> = Vec::new();
         for slot in 0..SLOTS {
             let (at, set) = (u32::from(slot), set_of(Slot::new(slot)));
@@ -243,9 +243,9 @@ impl Layout {
         Layout {
             ranges,
             former: Vec::new(),
-            relocated: false,
+            migrated: false,
             fenced: false,
-            given_up: Vec::new(),
+            lost_sets: Vec::new(),
             misplaced: BTreeMap::new(),
         }
     }
@@ -253,16 +253,18 @@ impl Layout {
     /// Returns the layout after adding `more` replica sets to the existing `sets`. Each existing
     /// set keeps its lowest slots and hands an equal share to the new sets.
     pub fn with_more_sets(&self, sets: u32, more: u32) -> Self {
-        let mut given: Vec<Slot> = Vec::new();
+        let mut reassigned: Vec<Slot> = Vec::new();
         for set in (0..sets).map(SetIndex) {
             let slots: Vec<Slot> = self.slots_of(set).collect();
             let all = u64::from(sets) + u64::from(more);
             let kept = (slots.len() as u64 * u64::from(sets)).div_ceil(all.max(1));
-            given.extend(&slots[kept as usize..]);
+            reassigned.extend(&slots[kept as usize..]);
         }
-        given.sort_unstable();
-        Layout::of_slots(|slot| match given.binary_search(&slot) {
-            Ok(at) => SetIndex(sets + (at as u64 * u64::from(more) / given.len() as u64) as u32),
+        reassigned.sort_unstable();
+        Layout::from_fn(|slot| match reassigned.binary_search(&slot) {
+            Ok(at) => {
+                SetIndex(sets + (at as u64 * u64::from(more) / reassigned.len() as u64) as u32)
+            }
             Err(_) => self.set_of(slot),
         })
     }
@@ -286,8 +288,8 @@ impl Layout {
         if let Some(set) = self.misplaced.get(&gfid) {
             return *set;
         }
-        let born_then = |former: &&Former| is_before(gfid.clock_us(), former.until_us);
-        let ranges = self.former.iter().find(born_then).map(|it| &it.ranges);
+        let created_under = |former: &&PastLayout| is_before(gfid.clock_us(), former.until_us);
+        let ranges = self.former.iter().find(created_under).map(|it| &it.ranges);
         set_in(ranges.unwrap_or(&self.ranges), gfid.slot())
     }
 
@@ -392,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_grows_gives_new_sets_equal_shares() {
+    fn added_sets_get_equal_shares() {
         let mut layout = Layout::even(1);
         assert_eq!(layout.with_more_sets(1, 1), Layout::even(2));
         for sets in 1..20 {
@@ -413,33 +415,33 @@ mod tests {
     }
 
     #[test]
-    fn an_object_stays_where_it_was_born() {
+    fn object_keeps_its_home_set_across_layout_changes() {
         let gfid = |clock_us| Gfid::new(Slot::new(SLOTS - 1), clock_us, 4);
         let (first, second) = (Layout::even(1), Layout::even(2));
-        let former = |until_us, layout: &Layout| Former {
+        let former = |until_us, layout: &Layout| PastLayout {
             until_us,
             ranges: layout.ranges().to_vec(),
         };
         let formers = vec![former(1_000, &first), former(2_000, &second)];
-        let layout = second.with_more_sets(2, 1).after(formers).unwrap();
-        let born = [999, 1_000, 1_999, 2_000, CLOCK_MASK / 4].map(gfid);
-        assert_eq!(born.map(|it| layout.home_of(it).0), [0, 1, 1, 2, 2]);
+        let layout = second.with_more_sets(2, 1).with_history(formers).unwrap();
+        let created = [999, 1_000, 1_999, 2_000, CLOCK_MASK / 4].map(gfid);
+        assert_eq!(created.map(|it| layout.home_of(it).0), [0, 1, 1, 2, 2]);
         assert_eq!(
             layout.home_of(gfid(CLOCK_MASK)).0,
             0,
             "the timestamp wrapped around"
         );
         // New objects in a directory are placed in the directory's home set.
-        for directory in born {
+        for directory in created {
             let slot = layout.slot_of(directory);
             assert_eq!(layout.set_of(slot), layout.home_of(directory));
         }
-        assert_eq!(layout.slot_of(born[4]), born[4].slot());
+        assert_eq!(layout.slot_of(created[4]), created[4].slot());
         assert!(layout.has_changed() && !first.has_changed());
     }
 
     #[test]
-    fn a_slot_of_no_set_or_of_two_is_refused() {
+    fn gaps_and_overlaps_are_rejected() {
         let refused = |ranges: &[SlotRange]| Layout::new(ranges.iter().copied()).unwrap_err();
         assert_eq!(refused(&[]), LayoutError::Gap(0));
         assert_eq!(refused(&[range(0, 16382, 0)]), LayoutError::Gap(16383));

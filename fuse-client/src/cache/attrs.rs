@@ -45,7 +45,7 @@ pub struct Attrs {
 
 impl Attrs {
     /// Extracts the gfid and attributes of a protocol object. Returns `None` if it has no gfid.
-    pub fn of(object: &Object) -> Option<(Gfid, Attrs)> {
+    pub fn from_object(object: &Object) -> Option<(Gfid, Attrs)> {
         let gfid = object.gfid?;
         let time = |time: &Option<Time>| {
             time.as_ref()
@@ -76,12 +76,12 @@ impl Attrs {
     }
 
     /// Returns the file type bits (`S_IFMT`) of the mode.
-    pub fn kind(&self) -> u32 {
+    pub fn file_type(&self) -> u32 {
         self.mode & libc::S_IFMT
     }
 
     /// Returns whether the object has any extended attribute of the class `presence`.
-    pub fn has(&self, presence: Presence) -> bool {
+    pub fn has_xattrs(&self, presence: Presence) -> bool {
         self.presence & presence as u32 != 0
     }
 }

@@ -28,22 +28,22 @@ const ATTRS_MAX: usize = 65_536;
 const SWEEP_AGE: Duration = Duration::from_secs(2);
 /// Maximum number of recorded migrations of open files. At the limit all records are cleared: they
 /// matter only for replies that were in flight during the migration.
-const MOVED_MAX: usize = 4096;
+const MIGRATIONS_MAX: usize = 4096;
 
 /// Whether the kernel still references an inode after a FORGET.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Left {
+pub enum ForgetOutcome {
     /// The inode was not removed from the table.
-    Some,
+    Referenced,
     /// The lookup count reached zero, and the inode was removed from the table.
-    Nothing,
+    Removed,
 }
 
 /// The state of the kernel's page cache for a file that is being opened or locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Cached {
+pub enum PageCacheState {
     /// No pages have been cached since the inode was first looked up.
-    Nothing,
+    Empty,
     /// The cached pages match the current content.
     Current,
     /// The cached pages may be stale and must be invalidated before the caller continues.
@@ -52,15 +52,15 @@ pub enum Cached {
 
 /// The origin of a local write, which determines its effect on the kernel's cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wrote {
+pub enum WriteOrigin {
     /// A system call. The kernel invalidates the file's size and times itself.
-    ByCall,
+    Syscall,
     /// An append, which bypasses the page cache: a cached page lacks the new bytes.
-    ByAppend,
+    Append,
     /// Writeback of a page dirtied through a mapping. The kernel keeps its cached size.
-    FromPageCache,
+    Writeback,
     /// Writeback of a page that lacks part of the file's current content.
-    FromOldPage,
+    StaleWriteback,
 }
 
 /// The inode table. Cached attributes are dated by the send time of the request that fetched them.
@@ -74,7 +74,7 @@ pub struct Inodes {
     boxed: AtomicUsize,
     swept_ms: AtomicU64,
     /// Files that migrated while open: the new replica set, and when the migration was detected.
-    moved: Mutex<HashMap<NodeId, (u32, Instant)>>,
+    migrated: Mutex<HashMap<NodeId, (u32, Instant)>>,
 }
 
 /// Data counter of pages that are being invalidated or whose content is unknown.
@@ -86,33 +86,33 @@ struct Inode {
     gfid_lo: u64,
     lookups: u64,
     /// The newest attributes received.
-    known: Option<Box<Known>>,
+    cached: Option<Box<CachedAttrs>>,
     /// The attribute counter of the newest attributes; kept after they are freed.
     attr_counter: u64,
     /// Data counter of the cached pages; 0 = nothing is cached, [`UNKNOWN`] = unknown content.
-    pages: u64,
+    pages_counter: u64,
     /// This mount has written since the last open. The kernel keeps the written pages only until it
     /// sees the new mtime.
     written: bool,
     /// This mount removed the last link, so no dentry of the local kernel refers to the inode.
-    unnamed_here: bool,
+    unlinked_locally: bool,
     /// The replica set that last reported the inode, encoded as `Object.home`. Each set has its own
     /// counters.
     home: u32,
     /// Attribute counter of the ACLs that the kernel may have cached; 0 = the object had no ACLs.
-    acls: u64,
+    acl_counter: u64,
 }
 
 #[derive(Debug)]
-struct Known {
+struct CachedAttrs {
     attrs: Attrs,
     /// When the request was sent. The attributes were valid at that time or later.
     sent_at: Instant,
     /// When the reply arrived. A request sent after this should not return older attributes.
-    came_at: Instant,
+    received_at: Instant,
     expired: bool,
     /// The data counter of the attributes last reported to the kernel.
-    told: Option<u64>,
+    reported_counter: Option<u64>,
 }
 
 impl Inodes {
@@ -126,7 +126,7 @@ impl Inodes {
             count: AtomicUsize::new(1),
             boxed: AtomicUsize::new(0),
             swept_ms: AtomicU64::new(0),
-            moved: Mutex::default(),
+            migrated: Mutex::default(),
         };
         inodes
             .shard(NodeId::ROOT)
@@ -166,12 +166,16 @@ impl Inodes {
 
     /// Caches an object that is about to be returned to the kernel as a directory entry, and
     /// increments its lookup count. Returns its node ID and the newest known attributes, which may
-    /// be newer than `object`. Call [`Inodes::tell`] once the entry is in the reply.
+    /// be newer than `object`. Call [`Inodes::record_reported`] once the entry is in the reply.
     ///
     /// # Errors
     /// [`FsError::Io`] if the object has no gfid, or its node ID collides with another object's.
-    pub fn look_up(&self, object: &Object, sent_at: Instant) -> Result<(NodeId, Attrs), FsError> {
-        let (gfid, attrs) = Attrs::of(object).ok_or(FsError::Io)?;
+    pub fn add_lookup(
+        &self,
+        object: &Object,
+        sent_at: Instant,
+    ) -> Result<(NodeId, Attrs), FsError> {
+        let (gfid, attrs) = Attrs::from_object(object).ok_or(FsError::Io)?;
         let node = self.node(gfid);
         let attrs = {
             let mut shard = self.shard(node);
@@ -188,10 +192,10 @@ impl Inodes {
                 return Err(FsError::Io);
             }
             if inode.lookups == 0 {
-                inode.acls = acls_of(&attrs);
+                inode.acl_counter = acl_counter_of(&attrs);
             }
             inode.lookups += 1;
-            self.admit(inode, attrs, sent_at)
+            self.merge_attrs(inode, attrs, sent_at)
         };
         self.sweep_if_due();
         Ok((node, attrs))
@@ -200,49 +204,49 @@ impl Inodes {
     /// Updates the attribute cache with an object from a server reply to a request sent at
     /// `sent_at`. Returns the newest known attributes, which may be newer than `object`, or `None`
     /// if the object has no gfid or is a cached inode that has been deleted.
-    pub fn learn(&self, object: &Object, sent_at: Instant) -> Option<Attrs> {
-        let (gfid, attrs) = Attrs::of(object)?;
+    pub fn update_attrs(&self, object: &Object, sent_at: Instant) -> Option<Attrs> {
+        let (gfid, attrs) = Attrs::from_object(object)?;
         let node = self.node(gfid);
         let mut shard = self.shard(node);
         match shard.get_mut(&node) {
             // A deleted object is reported by its gfid only.
             Some(inode) if inode.gfid() == gfid && attrs.mode == 0 => {
-                if let Some(known) = &mut inode.known {
+                if let Some(known) = &mut inode.cached {
                     known.expired = true;
                 }
                 None
             }
-            Some(inode) if inode.gfid() == gfid => Some(self.admit(inode, attrs, sent_at)),
+            Some(inode) if inode.gfid() == gfid => Some(self.merge_attrs(inode, attrs, sent_at)),
             _ => Some(attrs),
         }
     }
 
     /// Subtracts `lookups` from an inode's lookup count (FUSE FORGET), and removes the inode at
     /// zero.
-    pub fn forget(&self, node: NodeId, lookups: u64) -> Left {
+    pub fn forget(&self, node: NodeId, lookups: u64) -> ForgetOutcome {
         if node == NodeId::ROOT {
-            return Left::Some;
+            return ForgetOutcome::Referenced;
         }
         let mut shard = self.shard(node);
         if let Some(inode) = shard.get_mut(&node) {
             inode.lookups = inode.lookups.saturating_sub(lookups);
             if inode.lookups == 0 {
-                if inode.known.is_some() {
+                if inode.cached.is_some() {
                     self.boxed.fetch_sub(1, Ordering::Relaxed);
                 }
                 shard.remove(&node);
                 self.count.fetch_sub(1, Ordering::Relaxed);
-                return Left::Nothing;
+                return ForgetOutcome::Removed;
             }
         }
-        Left::Some
+        ForgetOutcome::Referenced
     }
 
     /// Records that an open file has migrated to the replica set `home` (encoded as `Object.home`),
     /// so that late replies from its old set are ignored.
-    pub fn moved(&self, gfid: Gfid, home: u32) {
-        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
-        if moved.len() >= MOVED_MAX {
+    pub fn migrated(&self, gfid: Gfid, home: u32) {
+        let mut moved = self.migrated.lock().unwrap_or_else(PoisonError::into_inner);
+        if moved.len() >= MIGRATIONS_MAX {
             moved.clear();
         }
         moved.insert(self.node(gfid), (home, Instant::now()));
@@ -250,8 +254,8 @@ impl Inodes {
 
     /// Returns whether `attrs` come from the file's previous replica set and were requested before
     /// its migration was detected.
-    fn is_of_former_home(&self, attrs: &Attrs, sent_at: Instant) -> bool {
-        let moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+    fn is_from_previous_set(&self, attrs: &Attrs, sent_at: Instant) -> bool {
+        let moved = self.migrated.lock().unwrap_or_else(PoisonError::into_inner);
         let moved = moved.get(&NodeId(attrs.ino));
         moved.is_some_and(|(home, seen_at)| attrs.home != *home && sent_at <= *seen_at)
     }
@@ -266,9 +270,9 @@ impl Inodes {
 
     /// Returns an inode's cached attributes and their remaining TTL, or `None` if they have
     /// expired.
-    pub fn fresh(&self, node: NodeId) -> Option<(Attrs, Duration)> {
+    pub fn unexpired_attrs(&self, node: NodeId) -> Option<(Attrs, Duration)> {
         let shard = self.shard(node);
-        let known = shard.get(&node)?.known.as_ref()?;
+        let known = shard.get(&node)?.cached.as_ref()?;
         let left = self
             .attribute_timeout
             .checked_sub(known.sent_at.elapsed())?;
@@ -276,35 +280,35 @@ impl Inodes {
     }
 
     /// Returns an inode's cached attributes even if they have expired; `None` if none are cached.
-    pub fn last(&self, node: NodeId) -> Option<Attrs> {
+    pub fn last_attrs(&self, node: NodeId) -> Option<Attrs> {
         self.shard(node)
             .get(&node)?
-            .known
+            .cached
             .as_ref()
             .map(|known| known.attrs)
     }
 
     /// Records that the kernel's cached ACLs of an inode are no older than `attrs`. Called on
     /// GETATTR, before which the kernel drops its cached ACLs.
-    pub fn forgot_acls(&self, node: NodeId, attrs: &Attrs) {
+    pub fn record_acl_refresh(&self, node: NodeId, attrs: &Attrs) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
-            inode.acls = acls_of(attrs);
+            inode.acl_counter = acl_counter_of(attrs);
         }
     }
 
     /// Returns whether the kernel may have cached ACLs that are older than `attrs`. The kernel
     /// keeps cached ACLs when it receives attributes with a new dentry for the inode.
-    pub fn has_old_acls(&self, node: NodeId, attrs: &Attrs) -> bool {
+    pub fn has_stale_acls(&self, node: NodeId, attrs: &Attrs) -> bool {
         let shard = self.shard(node);
         let inode = shard.get(&node);
-        inode.is_some_and(|inode| inode.acls != acls_of(attrs))
+        inode.is_some_and(|inode| inode.acl_counter != acl_counter_of(attrs))
     }
 
     /// Records the data counter (content version) of the attributes being returned to the kernel.
-    pub fn tell(&self, node: NodeId, data_counter: u64) {
+    pub fn record_reported(&self, node: NodeId, data_counter: u64) {
         let mut shard = self.shard(node);
-        if let Some(known) = shard.get_mut(&node).and_then(|it| it.known.as_mut()) {
-            known.told = Some(data_counter);
+        if let Some(known) = shard.get_mut(&node).and_then(|it| it.cached.as_mut()) {
+            known.reported_counter = Some(data_counter);
         }
     }
 
@@ -313,14 +317,16 @@ impl Inodes {
     ///
     /// The TTL is ignored here: it starts when the kernel receives the reply, and the replying
     /// thread may be delayed by the scheduler.
-    pub fn kernel_is_behind(&self, node: NodeId, data_counter: u64) -> bool {
+    pub fn is_kernel_size_stale(&self, node: NodeId, data_counter: u64) -> bool {
         let shard = self.shard(node);
-        let told = shard.get(&node).and_then(|it| it.known.as_ref()?.told);
-        told.is_some_and(|of| of != data_counter)
+        let reported = shard
+            .get(&node)
+            .and_then(|it| it.cached.as_ref()?.reported_counter);
+        reported.is_some_and(|of| of != data_counter)
     }
 
     /// Returns the remaining TTL of attributes that were requested at `sent_at`.
-    pub fn time_left(&self, sent_at: Instant) -> Duration {
+    pub fn remaining_ttl(&self, sent_at: Instant) -> Duration {
         self.attribute_timeout.saturating_sub(sent_at.elapsed())
     }
 
@@ -328,7 +334,7 @@ impl Inodes {
     /// they were invalidated.
     pub fn sent_at(&self, node: NodeId) -> Option<Instant> {
         let shard = self.shard(node);
-        let known = shard.get(&node)?.known.as_ref()?;
+        let known = shard.get(&node)?.cached.as_ref()?;
         (!known.expired).then_some(known.sent_at)
     }
 
@@ -337,7 +343,7 @@ impl Inodes {
         if let Some(known) = self
             .shard(node)
             .get_mut(&node)
-            .and_then(|inode| inode.known.as_mut())
+            .and_then(|inode| inode.cached.as_mut())
         {
             known.expired = true;
         }
@@ -345,36 +351,38 @@ impl Inodes {
 
     /// Sets the inode's locally-unlinked flag if `object`, its state after this mount removed a
     /// directory entry, has no links left.
-    pub fn name_removed(&self, object: &Object) {
+    pub fn record_unlink(&self, object: &Object) {
         let Some(gfid) = object.gfid.filter(|_| object.nlink == 0) else {
             return;
         };
         let node = self.node(gfid);
         if let Some(inode) = self.shard(node).get_mut(&node) {
-            inode.unnamed_here = true;
+            inode.unlinked_locally = true;
         }
     }
 
     /// Clears the inode's locally-unlinked flag after this mount has linked it into a directory.
-    pub fn name_made(&self, node: NodeId) {
+    pub fn record_link(&self, node: NodeId) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
-            inode.unnamed_here = false;
+            inode.unlinked_locally = false;
         }
     }
 
     /// Returns whether this mount removed the inode's last link or created it without one
     /// (O_TMPFILE). A process that opens such an inode already has it open.
-    pub fn is_unnamed_here(&self, node: NodeId) -> bool {
+    pub fn is_unlinked_locally(&self, node: NodeId) -> bool {
         let shard = self.shard(node);
-        shard.get(&node).is_some_and(|inode| inode.unnamed_here)
+        shard.get(&node).is_some_and(|inode| inode.unlinked_locally)
     }
 
     /// Returns the last cached attributes, with a link count of 0, of a directory that this mount
     /// removed; `None` for any other inode. Serves processes that still have it open or as their
     /// working directory.
-    pub fn removed_dir(&self, node: NodeId) -> Option<Attrs> {
-        let attrs = self.last(node).filter(|_| self.is_unnamed_here(node))?;
-        (attrs.kind() == libc::S_IFDIR).then_some(Attrs { nlink: 0, ..attrs })
+    pub fn removed_dir_attrs(&self, node: NodeId) -> Option<Attrs> {
+        let attrs = self
+            .last_attrs(node)
+            .filter(|_| self.is_unlinked_locally(node))?;
+        (attrs.file_type() == libc::S_IFDIR).then_some(Attrs { nlink: 0, ..attrs })
     }
 
     /// Returns whether the kernel's page cache probably still holds the file's content at version
@@ -383,98 +391,104 @@ impl Inodes {
         let shard = self.shard(node);
         shard
             .get(&node)
-            .is_some_and(|inode| inode.pages == data_counter && !inode.written)
+            .is_some_and(|inode| inode.pages_counter == data_counter && !inode.written)
     }
 
     /// Checks the kernel's cached pages of a file against its current content version
     /// `data_counter`, on open or lock grant.
     ///
-    /// After [`Cached::Stale`], invalidate the pages before replying, then call
-    /// [`Inodes::dropped`]. Until then every caller sees the pages as stale: another process could
+    /// After [`PageCacheState::Stale`], invalidate the pages before replying, then call
+    /// [`Inodes::record_pages_invalidated`]. Until then every caller sees the pages as stale: another process could
     /// be granted a lock in the meantime and would read them.
-    pub fn validate(&self, node: NodeId, data_counter: u64) -> Cached {
+    pub fn validate_pages(&self, node: NodeId, data_counter: u64) -> PageCacheState {
         let mut shard = self.shard(node);
         let Some(inode) = shard.get_mut(&node) else {
-            return Cached::Stale;
+            return PageCacheState::Stale;
         };
         inode.written = false;
-        match inode.pages {
-            of if of == data_counter && data_counter != 0 => Cached::Current,
+        match inode.pages_counter {
+            of if of == data_counter && data_counter != 0 => PageCacheState::Current,
             0 if data_counter != 0 => {
-                inode.pages = data_counter;
-                Cached::Nothing
+                inode.pages_counter = data_counter;
+                PageCacheState::Empty
             }
             _ => {
-                inode.pages = UNKNOWN;
-                Cached::Stale
+                inode.pages_counter = UNKNOWN;
+                PageCacheState::Stale
             }
         }
     }
 
     /// Marks the kernel's cached pages of a file as stale, so that the next open or lock
     /// invalidates them.
-    pub fn distrust_pages(&self, node: NodeId) {
+    pub fn mark_pages_stale(&self, node: NodeId) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
-            inode.pages = UNKNOWN;
+            inode.pages_counter = UNKNOWN;
         }
     }
 
     /// Records that the kernel has invalidated a file's pages, so pages read from now on have the
     /// content version `data_counter` or a newer one.
-    pub fn dropped(&self, node: NodeId, data_counter: u64) {
+    pub fn record_pages_invalidated(&self, node: NodeId, data_counter: u64) {
         if let Some(inode) = self.shard(node).get_mut(&node)
             && data_counter != 0
         {
-            inode.pages = data_counter;
+            inode.pages_counter = data_counter;
         }
     }
 
     /// Records a write by this mount that raised the file's content version to `data_counter`. The
     /// kernel's cached pages stay valid only if they contain the write and no other change came in
     /// between.
-    pub fn wrote(&self, node: NodeId, data_counter: u64, how: Wrote) {
+    pub fn record_write(&self, node: NodeId, data_counter: u64, origin: WriteOrigin) {
         let mut shard = self.shard(node);
         let Some(inode) = shard.get_mut(&node) else {
             return;
         };
         inode.written = true;
-        let holds_it = matches!(how, Wrote::ByCall | Wrote::FromPageCache);
-        if holds_it && inode.pages != 0 && inode.pages.checked_add(1) == Some(data_counter) {
-            inode.pages = data_counter;
+        let pages_contain_write = matches!(origin, WriteOrigin::Syscall | WriteOrigin::Writeback);
+        if pages_contain_write
+            && inode.pages_counter != 0
+            && inode.pages_counter.checked_add(1) == Some(data_counter)
+        {
+            inode.pages_counter = data_counter;
         }
-        if let Some(known) = &mut inode.known
-            && matches!(how, Wrote::ByCall | Wrote::ByAppend)
+        if let Some(known) = &mut inode.cached
+            && matches!(origin, WriteOrigin::Syscall | WriteOrigin::Append)
         {
             // The kernel invalidates size and times itself here; on writeback it keeps the size.
-            known.told = None;
+            known.reported_counter = None;
         }
     }
 
-    fn admit(&self, inode: &mut Inode, attrs: Attrs, sent_at: Instant) -> Attrs {
+    fn merge_attrs(&self, inode: &mut Inode, attrs: Attrs, sent_at: Instant) -> Attrs {
         if inode.home != attrs.home {
-            if self.is_of_former_home(&attrs, sent_at) {
-                return inode.known.as_ref().map_or(attrs, |known| known.attrs);
+            if self.is_from_previous_set(&attrs, sent_at) {
+                return inode.cached.as_ref().map_or(attrs, |known| known.attrs);
             }
             inode.home = attrs.home;
-            inode.has_moved();
+            inode.reset_counters();
         }
-        if let Some(known) = &inode.known
+        if let Some(known) = &inode.cached
             && attrs.attr_counter < inode.attr_counter
-            && sent_at <= known.came_at
+            && sent_at <= known.received_at
         {
             // A reordered reply: newer attributes have already arrived.
             return known.attrs;
         }
         inode.attr_counter = attrs.attr_counter;
-        let told = inode.known.as_ref().and_then(|known| known.told);
-        let known = Known {
-            told,
+        let reported = inode
+            .cached
+            .as_ref()
+            .and_then(|known| known.reported_counter);
+        let known = CachedAttrs {
+            reported_counter: reported,
             attrs,
             sent_at,
-            came_at: Instant::now(),
+            received_at: Instant::now(),
             expired: false,
         };
-        match &mut inode.known {
+        match &mut inode.cached {
             // Of two replies with equal attributes, the one requested later expires later.
             Some(old) if old.attrs == attrs && old.sent_at > sent_at && !old.expired => {}
             Some(old) => **old = known,
@@ -509,11 +523,11 @@ impl Inodes {
                 .values_mut()
             {
                 if inode
-                    .known
+                    .cached
                     .as_ref()
-                    .is_some_and(|known| known.came_at.elapsed() > age)
+                    .is_some_and(|known| known.received_at.elapsed() > age)
                 {
-                    inode.known = None;
+                    inode.cached = None;
                     self.boxed.fetch_sub(1, Ordering::Relaxed);
                 }
             }
@@ -528,21 +542,21 @@ impl Inodes {
     }
 }
 
-fn acls_of(attrs: &Attrs) -> u64 {
-    let has_any = attrs.has(Presence::AclAccess) || attrs.has(Presence::AclDefault);
+fn acl_counter_of(attrs: &Attrs) -> u64 {
+    let has_any = attrs.has_xattrs(Presence::AclAccess) || attrs.has_xattrs(Presence::AclDefault);
     if has_any { attrs.attr_counter } else { 0 }
 }
 
 impl Inode {
     /// Discards the inode's cached version counters after its replica set changed or was first
     /// reported. Counters of different sets are not comparable.
-    fn has_moved(&mut self) {
+    fn reset_counters(&mut self) {
         self.attr_counter = 0;
-        if self.pages != 0 {
-            self.pages = UNKNOWN;
+        if self.pages_counter != 0 {
+            self.pages_counter = UNKNOWN;
         }
-        if let Some(known) = &mut self.known {
-            known.told = known.told.map(|_| UNKNOWN);
+        if let Some(known) = &mut self.cached {
+            known.reported_counter = known.reported_counter.map(|_| UNKNOWN);
         }
     }
 
@@ -551,13 +565,13 @@ impl Inode {
             gfid_hi: gfid.hi,
             gfid_lo: gfid.lo,
             lookups,
-            known: None,
+            cached: None,
             attr_counter: 0,
-            pages: 0,
+            pages_counter: 0,
             written: false,
-            unnamed_here: false,
+            unlinked_locally: false,
             home: 0,
-            acls: 0,
+            acl_counter: 0,
         }
     }
 

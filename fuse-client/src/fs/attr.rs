@@ -6,8 +6,8 @@ use mortar_common::FsError;
 use mortar_proto::data::{Caller, GetAttr, SetAttr, SetTime, op, set_time};
 
 use super::handles::File;
-use super::{Fs, FsResult, KillSetId, is_ordinary, own_object};
-use crate::cache::{Attrs, NodeId, Timestamp, Wrote};
+use super::{Fs, FsResult, KillSetId, is_unprivileged, target_object};
+use crate::cache::{Attrs, NodeId, Timestamp, WriteOrigin};
 use mortar_client::session::is_unmounting;
 
 /// The new value of a timestamp in SETATTR.
@@ -40,16 +40,17 @@ impl Fs {
     /// expired and otherwise from the primary.
     pub fn getattr(&self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
         let gfid = self.inodes.gfid(node)?;
-        if let Some(fresh) = self.inodes.fresh(node) {
-            self.inodes.tell(node, fresh.0.data_counter);
-            self.inodes.forgot_acls(node, &fresh.0);
-            self.handles.told_size(gfid, fresh.0.size, caller.pid);
+        if let Some(fresh) = self.inodes.unexpired_attrs(node) {
+            self.inodes.record_reported(node, fresh.0.data_counter);
+            self.inodes.record_acl_refresh(node, &fresh.0);
+            self.handles
+                .record_reported_size(gfid, fresh.0.size, caller.pid);
             return Ok(fresh);
         }
         // umount(8) stats the mount point, and must not block on an unreachable volume.
         if node == NodeId::ROOT
             && is_unmounting(caller.pid)
-            && let Some(last) = self.inodes.last(node)
+            && let Some(last) = self.inodes.last_attrs(node)
         {
             return Ok((last, Duration::ZERO));
         }
@@ -58,19 +59,21 @@ impl Fs {
             ..Default::default()
         };
         let answer = self.read_op(caller, op::Op::Getattr(get));
-        if let (Err(FsError::Stale), Some(removed)) = (&answer, self.inodes.removed_dir(node)) {
+        if let (Err(FsError::Stale), Some(removed)) = (&answer, self.inodes.removed_dir_attrs(node))
+        {
             return Ok((removed, Duration::ZERO));
         }
-        self.note_refusal(caller, &answer);
+        self.record_if_estale(caller, &answer);
         let (result, _, sent_at) = answer?;
         let attrs = self
             .inodes
-            .learn(own_object(&result)?, sent_at)
+            .update_attrs(target_object(&result)?, sent_at)
             .ok_or(FsError::Io)?;
-        self.inodes.tell(node, attrs.data_counter);
-        self.inodes.forgot_acls(node, &attrs);
-        self.handles.told_size(gfid, attrs.size, caller.pid);
-        Ok((attrs, self.inodes.time_left(sent_at)))
+        self.inodes.record_reported(node, attrs.data_counter);
+        self.inodes.record_acl_refresh(node, &attrs);
+        self.handles
+            .record_reported_size(gfid, attrs.size, caller.pid);
+        Ok((attrs, self.inodes.remaining_ttl(sent_at)))
     }
 
     /// Applies `change` to an inode (SETATTR). Returns the new attributes and their TTL.
@@ -94,9 +97,9 @@ impl Fs {
         // A chown(2) that changes nothing also clears setuid and setgid, which only the owner may
         // do. Before a write, any user may.
         if clears_only
-            && is_ordinary(&caller)
+            && is_unprivileged(&caller)
             && !self.handles.is_open(gfid)
-            && let Some(attrs) = self.inodes.last(node)
+            && let Some(attrs) = self.inodes.last_attrs(node)
             && attrs.uid != caller.uid
             && has_set_id(attrs.mode)
         {
@@ -111,17 +114,17 @@ impl Fs {
             ..AttrChange::default()
         } == change;
         if let (Some(size), Some(file), true) = (change.size, &through, sizes_only)
-            && let Some(is_so) = self.truncated_already(caller, node, file, size)?
+            && let Some(unchanged) = self.intercept_rollback_truncate(caller, node, file, size)?
         {
-            return Ok(is_so);
+            return Ok(unchanged);
         }
         let kills = change
             .kill
-            .judged(|| (change.size.is_some() || clears_only) && is_ordinary(&caller));
+            .resolve(|| (change.size.is_some() || clears_only) && is_unprivileged(&caller));
         // The kernel passes a file handle only for ftruncate(2).
         let by_name = through.is_none()
             && (change.size.is_some() || !self.handles.is_open(gfid))
-            && !self.retries.is_second_try(caller.pid, node);
+            && !self.retries.take_retry_of(caller.pid, node);
         let setattr = SetAttr {
             gfid: Some(gfid),
             mode: change.mode,
@@ -135,21 +138,22 @@ impl Fs {
             by_name,
         };
         let files: Vec<&File> = through.iter().map(|file| &**file).collect();
-        let changed = self.change_through(&files, caller, op::Op::Setattr(setattr));
+        let changed = self.change_op_for_files(&files, caller, op::Op::Setattr(setattr));
         if by_name && matches!(changed, Err(FsError::Stale)) {
-            self.retries.refused(caller.pid);
+            self.retries.record_estale(caller.pid);
         }
         let (result, sent_at) = changed?;
         let attrs = self
             .inodes
-            .learn(own_object(&result)?, sent_at)
+            .update_attrs(target_object(&result)?, sent_at)
             .ok_or(FsError::Io)?;
         if let Some(size) = change.size {
-            self.handles.ends_at(gfid, size);
-            self.inodes.wrote(node, attrs.data_counter, Wrote::ByCall);
+            self.handles.record_truncate(gfid, size);
+            self.inodes
+                .record_write(node, attrs.data_counter, WriteOrigin::Syscall);
         }
-        self.inodes.tell(node, attrs.data_counter);
-        Ok((attrs, self.inodes.time_left(sent_at)))
+        self.inodes.record_reported(node, attrs.data_counter);
+        Ok((attrs, self.inodes.remaining_ttl(sent_at)))
     }
 }
 

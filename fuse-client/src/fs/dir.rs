@@ -9,8 +9,8 @@
 //! shows the current directory, including changes by other mounts. The primary is queried unless
 //! this mount is its only client.
 
-mod objects;
 mod page;
+mod remote_attrs;
 
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,34 +19,34 @@ use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, ReadDir, ReadDirPage, Result as OpResult, op, result};
 
-use self::page::{DOT, DOT_DOT, Item, START, hash_before};
-use super::handles::{Dir, Durable};
-use super::listings::Name;
-use super::{Fs, FsResult, own_object};
+use self::page::{DOT, DOT_DOT, Item, START, min_hash_of_cookie};
+use super::handles::{DataLossTracker, Dir};
+use super::listing_cache::CachedEntry;
+use super::{Fs, FsResult, target_object};
 use crate::cache::{Attrs, NodeId};
 use crate::options::ListingAttributes;
-use mortar_client::session::Effect;
+use mortar_client::session::Idempotency;
 
-pub use self::page::Listing;
+pub use self::page::DirCursor;
 
 /// Size of one READDIR page in bytes: a few hundred entries.
 const PAGE_BYTES: u32 = 16 << 10;
 /// How long a directory read stays valid if this mount was the only client. A new client needs more
 /// round trips than fit into this time before it can change anything.
-const ALONE_FOR: Duration = Duration::from_millis(1);
+const SOLE_CLIENT_VALIDITY: Duration = Duration::from_millis(1);
 
 /// Whether an entry fitted into the kernel's READDIR buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Room {
+pub enum AddOutcome {
     /// The entry was added.
-    Taken,
+    Added,
     /// The entry was not added because the buffer is full.
     Full,
 }
 
 /// One directory entry in a READDIR or READDIRPLUS reply.
 #[derive(Clone, Copy, Debug)]
-pub struct Listed<'a> {
+pub struct ListedEntry<'a> {
     /// The file name.
     pub name: &'a [u8],
     /// The offset at which the listing resumes after this entry.
@@ -65,26 +65,26 @@ pub struct Listed<'a> {
 /// The reply buffer of a READDIR or READDIRPLUS.
 pub trait DirSink {
     /// Appends a directory entry to the reply buffer if it fits.
-    fn add(&mut self, entry: Listed<'_>) -> Room;
+    fn add(&mut self, entry: ListedEntry<'_>) -> AddOutcome;
 }
 
 /// Whether a directory listing includes attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Detail {
+pub enum ListingDetail {
     /// Names and types only (READDIR).
     #[default]
     Names,
     /// Names with attributes (READDIRPLUS).
-    Objects,
+    Attributes,
 }
 
 /// The version of a directory at the time the primary was queried.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct DirVersion {
     data_counter: u64,
     sent_at: Instant,
     /// No other client had a session with the replica set.
-    alone: bool,
+    sole_client: bool,
 }
 
 impl Fs {
@@ -93,45 +93,45 @@ impl Fs {
     pub fn opendir(&self, caller: Caller, node: NodeId) -> FsResult<u64> {
         let gfid = self.inodes.gfid(node)?;
         let detail = match self.settings.listing {
-            ListingAttributes::Auto => Detail::Objects,
-            ListingAttributes::Never => Detail::Names,
+            ListingAttributes::Auto => ListingDetail::Attributes,
+            ListingAttributes::Never => ListingDetail::Names,
         };
         let session = self.session_of(gfid)?;
-        let page = session.is_alone().then_some(detail);
-        let answer = self.look_at_dir(caller, node, gfid, page);
-        if let (Err(FsError::Stale), Some(_)) = (&answer, self.inodes.removed_dir(node)) {
+        let page = session.is_sole_client().then_some(detail);
+        let reply = self.fetch_dir_version(caller, node, gfid, page);
+        if let (Err(FsError::Stale), Some(_)) = (&reply, self.inodes.removed_dir_attrs(node)) {
             // The kernel does not list a removed directory.
-            let listing = Listing::default().into();
+            let listing = DirCursor::default().into();
             let dir = Dir {
                 gfid,
                 node,
-                durable: Durable::new(session.losses()),
-                listing,
+                loss_tracker: DataLossTracker::new(session.loss_count()),
+                cursor: listing,
             };
             return Ok(self.handles.add_dir(dir));
         }
-        let mut listing = Listing::default();
-        let (seen, page) = answer?;
-        listing.take_first(&seen, page, detail);
-        listing.opened = Some(seen);
+        let mut listing = DirCursor::default();
+        let (version, page) = reply?;
+        listing.load_first_page(&version, page, detail);
+        listing.opened = Some(version);
         let dir = Dir {
             gfid,
             node,
-            durable: Durable::new(session.losses()),
-            listing: listing.into(),
+            loss_tracker: DataLossTracker::new(session.loss_count()),
+            cursor: listing.into(),
         };
         Ok(self.handles.add_dir(dir))
     }
 
     /// Fetches a directory's current version. Also fetches its first page of entries if `page` is
     /// `Some` and no complete listing is cached.
-    fn look_at_dir(
+    fn fetch_dir_version(
         &self,
         caller: Caller,
         node: NodeId,
         gfid: Gfid,
-        page: Option<Detail>,
-    ) -> FsResult<(Seen, Option<ReadDirPage>)> {
+        page: Option<ListingDetail>,
+    ) -> FsResult<(DirVersion, Option<ReadDirPage>)> {
         let detail_of_first = page.unwrap_or_default();
         let mut ops = vec![op::Op::Getattr(GetAttr {
             gfid: Some(gfid),
@@ -140,27 +140,32 @@ impl Fs {
         if let Some(detail) = page
             && self
                 .listings
-                .of(node, self.settings.names_timeout)
+                .get(node, self.settings.listing_timeout)
                 .is_none()
         {
-            ops.push(op::Op::Readdir(page_after(gfid, 0, Bytes::new(), detail)));
+            ops.push(op::Op::Readdir(readdir_request(
+                gfid,
+                0,
+                Bytes::new(),
+                detail,
+            )));
         }
-        let mut answer = self.ask(caller, ops, &[], Effect::Read)?;
-        let result = answer.take(0)?;
-        let seen = Seen {
-            data_counter: own_object(&result)?.data_counter,
-            sent_at: answer.sent_at,
-            alone: answer.alone,
+        let mut reply = self.send_ops(caller, ops, &[], Idempotency::Read)?;
+        let result = reply.take(0)?;
+        let version = DirVersion {
+            data_counter: target_object(&result)?.data_counter,
+            sent_at: reply.sent_at,
+            sole_client: reply.sole_client,
         };
-        let page = match answer.results.len() {
+        let page = match reply.results.len() {
             1 => None,
             _ => {
-                let mut page = page_of(answer.take(1)?)?;
-                self.add_objects(caller, &mut page, detail_of_first)?;
+                let mut page = page_of(reply.take(1)?)?;
+                self.fill_remote_attrs(caller, &mut page, detail_of_first)?;
                 Some(page)
             }
         };
-        Ok((seen, page))
+        Ok((version, page))
     }
 
     /// Fills `sink` with the entries of an open directory that follow the cookie `offset`.
@@ -169,27 +174,28 @@ impl Fs {
         caller: Caller,
         handle: u64,
         offset: u64,
-        detail: Detail,
+        detail: ListingDetail,
         sink: &mut dyn DirSink,
     ) -> FsResult<()> {
         let dir = self.handles.dir(handle)?;
-        let mut listing = dir.listing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listing = dir.cursor.lock().unwrap_or_else(PoisonError::into_inner);
         if offset == START {
-            self.begin(caller, &dir, &mut listing, detail)?;
+            self.start_listing(caller, &dir, &mut listing, detail)?;
         }
         let mut offset = offset;
         if offset < DOT_DOT {
             match self.add_dots(caller, &dir, offset, detail, sink)? {
-                Room::Taken => offset = DOT_DOT,
-                Room::Full => return Ok(()),
+                AddOutcome::Added => offset = DOT_DOT,
+                AddOutcome::Full => return Ok(()),
             }
         }
-        if let Some(whole) = &listing.whole {
+        if let Some(whole) = &listing.cached {
             let mut names = whole.after(offset);
             while names
                 .next()
-                .is_some_and(|name| sink.add(name.listed()) == Room::Taken)
-            {}
+                .is_some_and(|name| sink.add(name.to_listed_entry()) == AddOutcome::Added)
+            {
+            }
             return Ok(());
         }
         self.add_entries(caller, &dir, &mut listing, offset, detail, sink)
@@ -197,42 +203,45 @@ impl Fs {
 
     /// Starts a directory listing at offset 0. Reuses the data from OPENDIR if it is still current,
     /// and otherwise revalidates with the primary.
-    fn begin(
+    fn start_listing(
         &self,
         caller: Caller,
         dir: &Dir,
-        listing: &mut Listing,
-        detail: Detail,
+        listing: &mut DirCursor,
+        detail: ListingDetail,
     ) -> FsResult<()> {
-        let now = self.inodes.fresh(dir.node).map(|(attrs, _)| attrs);
+        let cached_attrs = self
+            .inodes
+            .unexpired_attrs(dir.node)
+            .map(|(attrs, _)| attrs);
         if let Some(opened) = listing.opened.take()
-            && opened.is_still(now.as_ref())
-            && self.has_names(dir, listing, opened.data_counter)
+            && opened.is_current(cached_attrs.as_ref())
+            && self.ensure_entries(dir, listing, opened.data_counter)
         {
             return Ok(());
         }
-        *listing = Listing::default();
+        *listing = DirCursor::default();
         loop {
-            let looked = self.look_at_dir(caller, dir.node, dir.gfid, Some(detail));
-            let (seen, page) = looked.map_err(removed)?;
-            listing.take_first(&seen, page, detail);
-            if self.has_names(dir, listing, seen.data_counter) {
+            let fetched = self.fetch_dir_version(caller, dir.node, dir.gfid, Some(detail));
+            let (version, page) = fetched.map_err(stale_to_not_found)?;
+            listing.load_first_page(&version, page, detail);
+            if self.ensure_entries(dir, listing, version.data_counter) {
                 return Ok(());
             }
             // The cached listing predates a change to the directory.
-            self.listings.forget(dir.node);
+            self.listings.remove(dir.node);
         }
     }
 
     /// Returns whether `listing` has entries to serve. If it has no page, attaches the cached
     /// complete listing, provided that it matches the directory version `data_counter`.
-    fn has_names(&self, dir: &Dir, listing: &mut Listing, data_counter: u64) -> bool {
+    fn ensure_entries(&self, dir: &Dir, listing: &mut DirCursor, data_counter: u64) -> bool {
         if listing.from.is_some() {
             return true;
         }
-        let whole = self.listings.of(dir.node, self.settings.names_timeout);
-        listing.whole = whole.filter(|whole| whole.is_of(data_counter));
-        listing.whole.is_some()
+        let whole = self.listings.get(dir.node, self.settings.listing_timeout);
+        listing.cached = whole.filter(|whole| whole.has_version(data_counter));
+        listing.cached.is_some()
     }
 
     /// Closes a directory handle.
@@ -245,34 +254,34 @@ impl Fs {
         caller: Caller,
         dir: &Dir,
         offset: u64,
-        detail: Detail,
+        detail: ListingDetail,
         sink: &mut dyn DirSink,
-    ) -> FsResult<Room> {
-        let (attrs, _) = self.getattr(caller, dir.node).map_err(removed)?;
+    ) -> FsResult<AddOutcome> {
+        let (attrs, _) = self.getattr(caller, dir.node).map_err(stale_to_not_found)?;
         // The kernel creates no inode for "." and "..", whatever attributes the reply has.
         for (name, cookie) in [(&b"."[..], DOT), (b"..", DOT_DOT)] {
-            let entry = Listed {
+            let entry = ListedEntry {
                 name,
                 cookie,
                 ino: attrs.ino,
-                plus: (detail == Detail::Objects).then_some((dir.node, attrs)),
+                plus: (detail == ListingDetail::Attributes).then_some((dir.node, attrs)),
                 timeout: Duration::ZERO,
                 kind: libc::S_IFDIR,
             };
-            if cookie > offset && sink.add(entry) == Room::Full {
-                return Ok(Room::Full);
+            if cookie > offset && sink.add(entry) == AddOutcome::Full {
+                return Ok(AddOutcome::Full);
             }
         }
-        Ok(Room::Taken)
+        Ok(AddOutcome::Added)
     }
 
     fn add_entries(
         &self,
         caller: Caller,
         dir: &Dir,
-        listing: &mut MutexGuard<'_, Listing>,
+        listing: &mut MutexGuard<'_, DirCursor>,
         mut offset: u64,
-        detail: Detail,
+        detail: ListingDetail,
         sink: &mut dyn DirSink,
     ) -> FsResult<()> {
         let mut added = false;
@@ -289,8 +298,8 @@ impl Fs {
             let sent_at = listing.sent_at.unwrap_or_else(Instant::now);
             for item in &listing.entries[at..] {
                 match self.add_entry(caller, dir, item, detail, sent_at, sink)? {
-                    Some(Room::Full) => return Ok(()),
-                    Some(Room::Taken) => added = true,
+                    Some(AddOutcome::Full) => return Ok(()),
+                    Some(AddOutcome::Added) => added = true,
                     None => {}
                 }
                 offset = item.cookie;
@@ -310,15 +319,15 @@ impl Fs {
         caller: Caller,
         dir: &Dir,
         item: &Item,
-        detail: Detail,
+        detail: ListingDetail,
         sent_at: Instant,
         sink: &mut dyn DirSink,
-    ) -> FsResult<Option<Room>> {
+    ) -> FsResult<Option<AddOutcome>> {
         let Some(gfid) = item.entry.gfid else {
             return Ok(None);
         };
         let name = &item.entry.name[..];
-        let mut listed = Listed {
+        let mut listed = ListedEntry {
             name,
             cookie: item.cookie,
             ino: gfid.ino(),
@@ -326,33 +335,35 @@ impl Fs {
             timeout: Duration::ZERO,
             kind: item.entry.r#type << 12 & libc::S_IFMT,
         };
-        if detail == Detail::Names {
-            self.names.put(dir.gfid, name, gfid);
+        if detail == ListingDetail::Names {
+            self.dentries.put(dir.gfid, name, gfid);
             return Ok(Some(sink.add(listed)));
         }
         let Some(object) = &item.entry.object else {
             return Ok(Some(sink.add(listed)));
         };
-        let entry = self.entry_to_offer(object, sent_at)?;
+        let entry = self.tentative_entry(object, sent_at)?;
         let age = sent_at.elapsed();
         listed.plus = Some((entry.node, entry.attrs));
-        listed.kind = entry.attrs.kind();
+        listed.kind = entry.attrs.file_type();
         listed.timeout = entry
             .entry_timeout
             .saturating_sub(age)
             .min(entry.attr_timeout);
-        let room = sink.add(listed);
-        match room {
-            Room::Taken => {
-                self.inodes.tell(entry.node, entry.attrs.data_counter);
-                self.handles.told_size(gfid, entry.attrs.size, caller.pid);
-                if let Some(old) = self.saw_name(dir.node, dir.gfid, name, &entry, gfid) {
-                    self.places.is_displaced(entry.node, old);
+        let outcome = sink.add(listed);
+        match outcome {
+            AddOutcome::Added => {
+                self.inodes
+                    .record_reported(entry.node, entry.attrs.data_counter);
+                self.handles
+                    .record_reported_size(gfid, entry.attrs.size, caller.pid);
+                if let Some(old) = self.record_dentry(dir.node, dir.gfid, name, &entry, gfid) {
+                    self.dir_locations.mark_stale(entry.node, old);
                 }
             }
-            Room::Full => self.forget(entry.node, 1),
+            AddOutcome::Full => self.forget(entry.node, 1),
         }
-        Ok(Some(room))
+        Ok(Some(outcome))
     }
 
     /// Replaces the current page of `listing` with the next page of directory entries.
@@ -360,8 +371,8 @@ impl Fs {
         &self,
         caller: Caller,
         dir: &Dir,
-        listing: &mut Listing,
-        detail: Detail,
+        listing: &mut DirCursor,
+        detail: ListingDetail,
     ) -> FsResult<()> {
         let Some(last) = listing.entries.last() else {
             let from = listing.from.unwrap_or(DOT_DOT);
@@ -373,7 +384,7 @@ impl Fs {
             dir,
             listing,
             cookie,
-            page_after(dir.gfid, hash, name, detail),
+            readdir_request(dir.gfid, hash, name, detail),
             detail,
         )
     }
@@ -384,17 +395,17 @@ impl Fs {
         &self,
         caller: Caller,
         dir: &Dir,
-        listing: &mut Listing,
+        listing: &mut DirCursor,
         offset: u64,
-        detail: Detail,
+        detail: ListingDetail,
     ) -> FsResult<()> {
         let hash = if offset <= DOT_DOT {
             0
         } else {
-            hash_before(offset)
+            min_hash_of_cookie(offset)
         };
-        let page = page_after(dir.gfid, hash, Bytes::new(), detail);
-        listing.gathered = None;
+        let page = readdir_request(dir.gfid, hash, Bytes::new(), detail);
+        listing.collected = None;
         self.fetch(caller, dir, listing, DOT_DOT, page, detail)?;
         // The page starts with all entries that share the hash prefix, including those up to
         // `offset`.
@@ -413,20 +424,20 @@ impl Fs {
         &self,
         caller: Caller,
         dir: &Dir,
-        listing: &mut Listing,
+        listing: &mut DirCursor,
         after: u64,
         page: ReadDir,
-        detail: Detail,
+        detail: ListingDetail,
     ) -> FsResult<()> {
-        let answer = self.read_op(caller, op::Op::Readdir(page));
-        let (result, _, sent_at) = answer.map_err(removed)?;
+        let reply = self.read_op(caller, op::Op::Readdir(page));
+        let (result, _, sent_at) = reply.map_err(stale_to_not_found)?;
         let mut page = page_of(result)?;
-        self.add_objects(caller, &mut page, detail)?;
-        listing.turn(after, page, detail, sent_at);
+        self.fill_remote_attrs(caller, &mut page, detail)?;
+        listing.load_page(after, page, detail, sent_at);
         if listing.end
-            && let Some(whole) = listing.gathered.take()
+            && let Some(whole) = listing.collected.take()
         {
-            self.listings.keep(dir.node, whole);
+            self.listings.insert(dir.node, whole);
         }
         Ok(())
     }
@@ -434,27 +445,28 @@ impl Fs {
 
 /// Maps ESTALE to ENOENT, which a local file system returns for an open directory that was removed.
 /// readdir(3) treats it as the end of the listing.
-fn removed(error: FsError) -> FsError {
+fn stale_to_not_found(error: FsError) -> FsError {
     match error {
         FsError::Stale => FsError::NotFound,
         error => error,
     }
 }
 
-impl Seen {
+impl DirVersion {
     /// Returns whether the directory cannot have changed since it was read: no other client
-    /// existed, under 1 ms has passed, and the cached attributes `now` show no change by this
+    /// existed, under 1 ms has passed, and the cached attributes `cached_attrs` show no change by this
     /// mount.
-    fn is_still(&self, now: Option<&Attrs>) -> bool {
-        self.alone
-            && self.sent_at.elapsed() < ALONE_FOR
-            && now.is_some_and(|now| now.data_counter == self.data_counter)
+    fn is_current(&self, cached_attrs: Option<&Attrs>) -> bool {
+        self.sole_client
+            && self.sent_at.elapsed() < SOLE_CLIENT_VALIDITY
+            && cached_attrs
+                .is_some_and(|cached_attrs| cached_attrs.data_counter == self.data_counter)
     }
 }
 
-impl Name<'_> {
-    fn listed(&self) -> Listed<'_> {
-        Listed {
+impl CachedEntry<'_> {
+    fn to_listed_entry(&self) -> ListedEntry<'_> {
+        ListedEntry {
             name: self.name,
             cookie: self.cookie,
             ino: self.ino,
@@ -465,13 +477,18 @@ impl Name<'_> {
     }
 }
 
-fn page_after(gfid: Gfid, after_hash: u64, after_name: Bytes, detail: Detail) -> ReadDir {
+fn readdir_request(
+    gfid: Gfid,
+    after_hash: u64,
+    after_name: Bytes,
+    detail: ListingDetail,
+) -> ReadDir {
     ReadDir {
         gfid: Some(gfid),
         after_hash,
         after_name,
         max_bytes: PAGE_BYTES,
-        plus: detail == Detail::Objects,
+        plus: detail == ListingDetail::Attributes,
         named_as: None,
     }
 }

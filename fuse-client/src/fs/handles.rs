@@ -5,10 +5,10 @@
 //! then on:
 //! - Every request through a handle that held such a lock fails with EIO until the handle is
 //!   closed, including ftruncate, fallocate and copies.
-//! - A request that was in flight is not retried in the next session (`fence.rs`). A grant that
+//! - A request that was in flight is not retried in the next session (`lock_fence.rs`). A grant that
 //!   arrives late is lost too.
 //! - The process that took the lock cannot change any other file or directory entry until it closes
-//!   the handle (`fence.rs`).
+//!   the handle (`lock_fence.rs`).
 //! - The file's cached pages are invalidated. Access to a mapping raises SIGBUS.
 
 use std::collections::HashMap;
@@ -20,13 +20,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 
-use super::blanks::Blanks;
-use super::dir::Listing;
-use super::failed_write::FailedWrite;
+use super::dir::DirCursor;
+use super::eof_zero_ranges::EofZeroRanges;
+use super::failed_direct_write::FailedWrite;
 use super::range_changes::RangeChanges;
-use super::{FsResult, PageUse};
+use super::{FsResult, PageCacheMode};
 use crate::cache::NodeId;
-use mortar_client::session::Losses;
+use mortar_client::session::LossCount;
 
 /// The state of an open file handle.
 #[derive(Debug)]
@@ -37,43 +37,43 @@ pub struct File {
     /// with EIO, because the data that the lock protected may have changed.
     pub locks_lost: Arc<AtomicBool>,
     /// How reads through this handle use the page cache. With O_DIRECT they bypass it.
-    pub pages: PageUse,
+    pub pages: PageCacheMode,
     /// The kind of access for which the file was opened.
-    pub purpose: Purpose,
+    pub purpose: OpenPurpose,
     /// The last failed direct write, which the kernel may try to roll back.
     pub failed_write: FailedWrite,
     /// The EOF padding in the file's cached pages; shared by all handles of the file.
-    pub blanks: Arc<Blanks>,
+    pub eof_zeros: Arc<EofZeroRanges>,
     /// The ranges that the bricks are changing server-side; shared by all handles of the file.
     pub range_changes: Arc<RangeChanges>,
     /// The start of the file, prefetched by the open.
-    head: Mutex<Option<Head>>,
+    prefetched: Mutex<Option<PrefetchedData>>,
     /// Tracks which losses of unsynced data have been reported to this handle.
-    pub durable: Durable,
+    pub loss_tracker: DataLossTracker,
 }
 
 /// The kind of access for which a file is open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Purpose {
+pub enum OpenPurpose {
     /// Read-only or write-only access by an application.
-    Use,
+    ReadOrWrite,
     /// Read-write access. The application may dirty a shared mapping, which the client sees only at
     /// writeback.
-    Stores,
+    ReadWrite,
     /// Execution. The kernel keeps the file open until the last process that runs it has exited.
     Execution,
 }
 
-impl Purpose {
+impl OpenPurpose {
     /// The kernel's open flag for execve(2).
     const FMODE_EXEC: i32 = 0x20;
 
     /// Classifies an open by its open(2) `flags`.
-    pub fn of(flags: i32) -> Self {
+    pub fn from_flags(flags: i32) -> Self {
         match (flags & Self::FMODE_EXEC, flags & libc::O_ACCMODE) {
-            (0, libc::O_RDWR) => Purpose::Stores,
-            (0, _) => Purpose::Use,
-            _ => Purpose::Execution,
+            (0, libc::O_RDWR) => OpenPurpose::ReadWrite,
+            (0, _) => OpenPurpose::ReadOrWrite,
+            _ => OpenPurpose::Execution,
         }
     }
 }
@@ -81,21 +81,24 @@ impl Purpose {
 /// Tracks possible losses of unsynced data for one handle. A loss since the open is reported once,
 /// by the handle's next fsync.
 #[derive(Debug)]
-pub struct Durable(Mutex<Known>);
+pub struct DataLossTracker(Mutex<SeenLosses>);
 
 #[derive(Debug)]
-struct Known {
-    losses: Losses,
+struct SeenLosses {
+    losses: LossCount,
     /// An unreported loss occurred before the file migrated to another replica set.
-    owed: bool,
+    unreported: bool,
 }
 
-impl Durable {
+impl DataLossTracker {
     /// Creates the tracker for a newly opened handle. `losses` is the replica set's current count
     /// of possible losses of unsynced data, which are not reported.
-    pub fn new(losses: Losses) -> Self {
+    pub fn new(losses: LossCount) -> Self {
         let owed = false;
-        Durable(Mutex::new(Known { losses, owed }))
+        DataLossTracker(Mutex::new(SeenLosses {
+            losses,
+            unreported: owed,
+        }))
     }
 
     /// Compares the replica set's current count of possible losses of unsynced data with the count
@@ -103,15 +106,15 @@ impl Durable {
     ///
     /// # Errors
     /// [`FsError::Io`] if there was a loss since the open or the previous check.
-    pub fn tell(&self, losses: Losses) -> FsResult<()> {
-        let mut known = self.lock();
+    pub fn check(&self, losses: LossCount) -> FsResult<()> {
+        let mut seen = self.lock();
         // The file may have migrated since `losses` was read.
-        let is_here = known.losses.set == losses.set;
-        let is_more = is_here && known.losses.count < losses.count;
+        let is_same_set = seen.losses.set == losses.set;
+        let is_more = is_same_set && seen.losses.count < losses.count;
         if is_more {
-            known.losses = losses;
+            seen.losses = losses;
         }
-        match std::mem::take(&mut known.owed) || is_more {
+        match std::mem::take(&mut seen.unreported) || is_more {
             true => Err(FsError::Io),
             false => Ok(()),
         }
@@ -120,26 +123,26 @@ impl Durable {
     /// Switches to the data loss counter of the file's new replica set after a migration, which
     /// made all of the file durable there. An unreported loss in the old set is kept for the next
     /// fsync.
-    pub fn moves(&self, from: Losses, to: Losses) {
-        let mut known = self.lock();
-        if known.losses.set == from.set && from.set != to.set {
-            known.owed |= known.losses.count < from.count;
-            known.losses = to;
+    pub fn record_migration(&self, from: LossCount, to: LossCount) {
+        let mut seen = self.lock();
+        if seen.losses.set == from.set && from.set != to.set {
+            seen.unreported |= seen.losses.count < from.count;
+            seen.losses = to;
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, SeenLosses> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The start of a file, prefetched when it was opened.
 #[derive(Clone, Debug)]
-pub struct Head {
+pub struct PrefetchedData {
     /// The data, starting at offset 0.
     pub bytes: Bytes,
     /// Whether `bytes` is the entire file.
-    pub whole: bool,
+    pub is_entire_file: bool,
     /// The content version of the data.
     pub data_counter: u64,
     /// When the data was requested.
@@ -149,17 +152,22 @@ pub struct Head {
 impl File {
     /// Creates the state of a file handle, with the data prefetched by the open, if any. `losses`
     /// is the replica set's current count of possible losses of unsynced data.
-    pub fn new(gfid: Gfid, pages: PageUse, head: Option<Head>, losses: Losses) -> Self {
+    pub fn new(
+        gfid: Gfid,
+        pages: PageCacheMode,
+        head: Option<PrefetchedData>,
+        losses: LossCount,
+    ) -> Self {
         File {
             gfid,
             locks_lost: Arc::default(),
             pages,
-            purpose: Purpose::Use,
+            purpose: OpenPurpose::ReadOrWrite,
             failed_write: FailedWrite::default(),
-            blanks: Arc::default(),
+            eof_zeros: Arc::default(),
             range_changes: Arc::default(),
-            head: Mutex::new(head),
-            durable: Durable::new(losses),
+            prefetched: Mutex::new(head),
+            loss_tracker: DataLossTracker::new(losses),
         }
     }
 
@@ -167,7 +175,7 @@ impl File {
     ///
     /// # Errors
     /// [`FsError::Io`] if a lock was lost.
-    pub fn usable(&self) -> FsResult<()> {
+    pub fn check_locks(&self) -> FsResult<()> {
         if self.locks_lost.load(Ordering::Acquire) {
             Err(FsError::Io)
         } else {
@@ -177,22 +185,25 @@ impl File {
 
     /// Serves a read from the data prefetched at open. Returns `None` if that data does not cover
     /// the range, is not at the content version `data_counter`, or has outlived its TTL.
-    pub fn head(
+    pub fn prefetched(
         &self,
         offset: u64,
         len: u32,
         data_counter: u64,
-        believed: Duration,
+        ttl: Duration,
     ) -> Option<Bytes> {
-        let mut slot = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self
+            .prefetched
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let head = slot.as_ref()?;
-        if head.data_counter != data_counter || head.sent_at.elapsed() > believed {
+        if head.data_counter != data_counter || head.sent_at.elapsed() > ttl {
             *slot = None;
             return None;
         }
         let have = head.bytes.len() as u64;
         let end = offset.saturating_add(u64::from(len));
-        if end > have && !head.whole {
+        if end > have && !head.is_entire_file {
             return None;
         }
         let bytes = head
@@ -206,8 +217,11 @@ impl File {
     }
 
     /// Discards the file data that was prefetched at open.
-    pub fn drop_head(&self) {
-        *self.head.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    pub fn discard_prefetched(&self) {
+        *self
+            .prefetched
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = None;
     }
 }
 
@@ -219,9 +233,9 @@ pub struct Dir {
     /// The FUSE node ID of the directory.
     pub node: NodeId,
     /// Tracks which losses of unsynced changes have been reported to this handle.
-    pub durable: Durable,
+    pub loss_tracker: DataLossTracker,
     /// The current read position and page.
-    pub listing: Mutex<Listing>,
+    pub cursor: Mutex<DirCursor>,
 }
 
 /// The table of open handles. Handle numbers are never reused.
@@ -237,56 +251,56 @@ pub struct Handles {
 #[derive(Debug, Default)]
 struct Files {
     by_handle: HashMap<u64, Arc<File>>,
-    by_object: HashMap<Gfid, OfObject>,
+    by_object: HashMap<Gfid, InodeHandles>,
 }
 
 #[derive(Debug, Default)]
-struct OfObject {
+struct InodeHandles {
     files: Vec<Arc<File>>,
-    blanks: Arc<Blanks>,
+    eof_zeros: Arc<EofZeroRanges>,
     range_changes: Arc<RangeChanges>,
     /// Total number of opens so far that may read through the page cache.
-    readers_so_far: u64,
+    readers_total: u64,
 }
 
 /// A snapshot of the current and total number of a file's handles that read through the page cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Readers {
-    now: usize,
-    so_far: u64,
+    current: usize,
+    total: u64,
 }
 
 impl Readers {
     /// Returns whether the file had no handle that reads through the page cache at any time between
     /// the earlier snapshot `then` and this one.
     pub fn none_since(self, then: Readers) -> bool {
-        then.now == 0 && self.so_far == then.so_far
+        then.current == 0 && self.total == then.total
     }
 }
 
 impl Files {
     fn add(&mut self, handle: u64, mut file: File, size: u64) {
-        let of_object = self.by_object.entry(file.gfid).or_default();
-        if of_object.files.is_empty() {
-            of_object.blanks.ends_at(size);
+        let inode = self.by_object.entry(file.gfid).or_default();
+        if inode.files.is_empty() {
+            inode.eof_zeros.record_eof(size);
         }
-        file.blanks = of_object.blanks.clone();
-        file.range_changes = of_object.range_changes.clone();
+        file.eof_zeros = inode.eof_zeros.clone();
+        file.range_changes = inode.range_changes.clone();
         let file = Arc::new(file);
-        of_object.readers_so_far += u64::from(file.pages != PageUse::Direct);
-        of_object.files.push(file.clone());
+        inode.readers_total += u64::from(file.pages != PageCacheMode::Direct);
+        inode.files.push(file.clone());
         self.by_handle.insert(handle, file);
     }
 
     fn remove(&mut self, handle: u64) -> Option<Arc<File>> {
         let file = self.by_handle.remove(&handle)?;
-        if let Entry::Occupied(mut of_object) = self.by_object.entry(file.gfid) {
-            let files = &mut of_object.get_mut().files;
+        if let Entry::Occupied(mut inode) = self.by_object.entry(file.gfid) {
+            let files = &mut inode.get_mut().files;
             if let Some(at) = files.iter().position(|one| Arc::ptr_eq(one, &file)) {
                 files.swap_remove(at);
             }
             if files.is_empty() {
-                of_object.remove();
+                inode.remove();
             }
         }
         Some(file)
@@ -319,10 +333,10 @@ impl Handles {
     }
 
     /// Returns all open handles of the file `gfid`.
-    pub fn of(&self, gfid: Gfid) -> Vec<Arc<File>> {
+    pub fn files_of(&self, gfid: Gfid) -> Vec<Arc<File>> {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        let of_object = files.by_object.get(&gfid);
-        of_object.map_or_else(Vec::new, |it| it.files.clone())
+        let inode = files.by_object.get(&gfid);
+        inode.map_or_else(Vec::new, |it| it.files.clone())
     }
 
     /// Returns whether the file `gfid` is open on this mount.
@@ -334,10 +348,10 @@ impl Handles {
     /// Returns whether the file `gfid` is open for execution on this mount.
     pub fn is_executed(&self, gfid: Gfid) -> bool {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        let of_object = files.by_object.get(&gfid);
-        of_object.is_some_and(|it| {
+        let inode = files.by_object.get(&gfid);
+        inode.is_some_and(|it| {
             let mut files = it.files.iter();
-            files.any(|file| file.purpose == Purpose::Execution)
+            files.any(|file| file.purpose == OpenPurpose::Execution)
         })
     }
 
@@ -345,31 +359,31 @@ impl Handles {
     /// cache.
     pub fn readers(&self, gfid: Gfid) -> Readers {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(of_object) = files.by_object.get(&gfid) else {
+        let Some(inode) = files.by_object.get(&gfid) else {
             return Readers::default();
         };
-        let reads = |file: &&Arc<File>| file.pages != PageUse::Direct;
+        let reads = |file: &&Arc<File>| file.pages != PageCacheMode::Direct;
         Readers {
-            now: of_object.files.iter().filter(reads).count(),
-            so_far: of_object.readers_so_far,
+            current: inode.files.iter().filter(reads).count(),
+            total: inode.readers_total,
         }
     }
 
     /// Records that an open file was truncated or extended to `size`, after which the kernel pads
     /// its last cached page with zeros.
-    pub fn ends_at(&self, gfid: Gfid, size: u64) {
+    pub fn record_truncate(&self, gfid: Gfid, size: u64) {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(of_object) = files.by_object.get(&gfid) {
-            of_object.blanks.ends_at(size);
+        if let Some(inode) = files.by_object.get(&gfid) {
+            inode.eof_zeros.record_eof(size);
         }
     }
 
     /// Records that the size of an open file is being reported to the kernel in a reply to
     /// `thread`. The kernel may then zero cached data beyond `size`.
-    pub fn told_size(&self, gfid: Gfid, size: u64, thread: u32) {
+    pub fn record_reported_size(&self, gfid: Gfid, size: u64, thread: u32) {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(of_object) = files.by_object.get(&gfid) {
-            of_object.blanks.told(size, thread);
+        if let Some(inode) = files.by_object.get(&gfid) {
+            inode.eof_zeros.record_reported_size(size, thread);
         }
     }
 
@@ -407,54 +421,62 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_is_told_once_also_when_the_file_has_moved_since() {
-        let losses = |set, count| Losses {
+    fn data_loss_is_reported_once_even_after_a_migration() {
+        let losses = |set, count| LossCount {
             set: SetIndex(set),
             count,
         };
-        let durable = Durable::new(losses(0, 3));
-        assert_eq!(durable.tell(losses(0, 3)), Ok(()));
-        assert_eq!(durable.tell(losses(0, 4)), Err(FsError::Io));
-        assert_eq!(durable.tell(losses(0, 4)), Ok(()));
+        let tracker = DataLossTracker::new(losses(0, 3));
+        assert_eq!(tracker.check(losses(0, 3)), Ok(()));
+        assert_eq!(tracker.check(losses(0, 4)), Err(FsError::Io));
+        assert_eq!(tracker.check(losses(0, 4)), Ok(()));
         // The new replica set has had losses before the migration.
-        durable.moves(losses(0, 4), losses(1, 9));
-        assert_eq!(durable.tell(losses(0, 5)), Ok(()), "a count of the old set is ignored");
-        assert_eq!(durable.tell(losses(1, 9)), Ok(()));
-        assert_eq!(durable.tell(losses(1, 10)), Err(FsError::Io));
-        durable.moves(losses(1, 11), losses(0, 4));
-        assert_eq!(durable.tell(losses(0, 4)), Err(FsError::Io));
-        assert_eq!(durable.tell(losses(0, 4)), Ok(()));
+        tracker.record_migration(losses(0, 4), losses(1, 9));
+        assert_eq!(
+            tracker.check(losses(0, 5)),
+            Ok(()),
+            "a count of the old set is ignored"
+        );
+        assert_eq!(tracker.check(losses(1, 9)), Ok(()));
+        assert_eq!(tracker.check(losses(1, 10)), Err(FsError::Io));
+        tracker.record_migration(losses(1, 11), losses(0, 4));
+        assert_eq!(tracker.check(losses(0, 4)), Err(FsError::Io));
+        assert_eq!(tracker.check(losses(0, 4)), Ok(()));
     }
 
     #[test]
-    fn an_object_has_the_handles_that_are_open() {
+    fn handles_are_indexed_by_gfid() {
         let handles = Handles::default();
         let other = Gfid::from_bytes([7; 16]);
-        let add =
-            |gfid| handles.add_file(File::new(gfid, PageUse::Fresh, None, Losses::default()), 0);
+        let add = |gfid| {
+            handles.add_file(
+                File::new(gfid, PageCacheMode::Discard, None, LossCount::default()),
+                0,
+            )
+        };
         let (first, second, of_other) = (add(Gfid::ROOT), add(Gfid::ROOT), add(other));
         let first_file = handles.file(first).unwrap();
-        assert_eq!(handles.of(Gfid::ROOT).len(), 2);
+        assert_eq!(handles.files_of(Gfid::ROOT).len(), 2);
         assert!(Arc::ptr_eq(
             &handles.remove_file(first).unwrap(),
             &first_file
         ));
         assert!(handles.remove_file(first).is_none());
-        let left = handles.of(Gfid::ROOT);
+        let left = handles.files_of(Gfid::ROOT);
         assert!(left.len() == 1 && Arc::ptr_eq(&left[0], &handles.file(second).unwrap()));
         handles.remove_file(second);
-        assert!(handles.of(Gfid::ROOT).is_empty());
-        assert_eq!(handles.of(other).len(), 1);
+        assert!(handles.files_of(Gfid::ROOT).is_empty());
+        assert_eq!(handles.files_of(other).len(), 1);
         handles.remove_file(of_other);
         let files = handles.files.read().unwrap();
         assert!(files.by_handle.is_empty() && files.by_object.is_empty());
     }
 
     #[test]
-    fn the_head_of_a_file_is_used_while_it_is_the_same() {
-        let head = |whole| Head {
+    fn prefetched_data_is_served_only_while_current() {
+        let head = |whole| PrefetchedData {
             bytes: Bytes::from_static(b"0123456789"),
-            whole,
+            is_entire_file: whole,
             data_counter: 5,
             sent_at: Instant::now(),
         };
@@ -462,16 +484,19 @@ mod tests {
         let file = |whole| {
             File::new(
                 Gfid::ROOT,
-                PageUse::Fresh,
+                PageCacheMode::Discard,
                 Some(head(whole)),
-                Losses::default(),
+                LossCount::default(),
             )
         };
-        assert_eq!(&file(true).head(4, 100, 5, second).unwrap()[..], b"456789");
-        assert_eq!(file(true).head(20, 5, 5, second).unwrap().len(), 0);
-        assert_eq!(file(false).head(4, 100, 5, second), None);
-        assert_eq!(&file(false).head(4, 2, 5, second).unwrap()[..], b"45");
-        assert_eq!(file(true).head(0, 10, 6, second), None);
-        assert_eq!(file(true).head(0, 10, 5, Duration::ZERO), None);
+        assert_eq!(
+            &file(true).prefetched(4, 100, 5, second).unwrap()[..],
+            b"456789"
+        );
+        assert_eq!(file(true).prefetched(20, 5, 5, second).unwrap().len(), 0);
+        assert_eq!(file(false).prefetched(4, 100, 5, second), None);
+        assert_eq!(&file(false).prefetched(4, 2, 5, second).unwrap()[..], b"45");
+        assert_eq!(file(true).prefetched(0, 10, 6, second), None);
+        assert_eq!(file(true).prefetched(0, 10, 5, Duration::ZERO), None);
     }
 }

@@ -7,82 +7,87 @@ use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Lookup, Object, Op, Open, op};
 
-use super::root_names::KnownNames;
-use super::{Entry, Fs, FsResult, is_uncertain, own_object};
-use crate::cache::{Left, NodeId};
-use mortar_client::addressed_to;
+use super::root_fallback::RootFallback;
+use super::{Entry, Fs, FsResult, may_have_been_applied, target_object};
+use crate::cache::{ForgetOutcome, NodeId};
 use mortar_client::router::Router;
-use mortar_client::session::holdings::Registration;
-use mortar_client::session::{Call, Effect};
+use mortar_client::routing_target;
+use mortar_client::session::open_state::Registration;
+use mortar_client::session::{Call, Idempotency};
 
 /// Maximum number of attempts to look up and hold open a file that keeps being replaced and freed.
-const HOLD_TRIES: usize = 16;
+const HOLD_ATTEMPTS_MAX: usize = 16;
 /// Time within which the kernel is expected to open a file that it has looked up.
-const OPENED_WITHIN: Duration = Duration::from_millis(500);
+const HOLD_DURATION: Duration = Duration::from_millis(500);
 /// Maximum number of lookups of an entry whose file keeps migrating between replica sets.
-const FIND_TRIES: usize = 16;
+const LOOKUP_ATTEMPTS_MAX: usize = 16;
 
 impl Fs {
     /// Looks up `name` in the directory `parent`. A missing entry yields [`FsError::NotFound`],
-    /// which the kernel may cache for [`Fs::absence_timeout`].
+    /// which the kernel may cache for [`Fs::negative_timeout`].
     pub fn lookup(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         check_entry_name(name)?;
-        self.drop_old_place(caller.pid);
+        self.invalidate_deferred_dentry(caller.pid);
         let parent_gfid = self.inodes.gfid(parent)?;
         let lookup = Lookup {
             parent: Some(parent_gfid),
             name: Bytes::copy_from_slice(name),
         };
         let found = if self.retries.is_retrying(caller.pid) {
-            self.find_and_hold(caller, lookup)
+            self.lookup_and_hold_open(caller, lookup)
         } else {
-            self.find(caller, lookup)
+            self.lookup_object(caller, lookup)
         };
         let found = match found {
-            Err(FsError::Stale) => Err(self.in_gone_directory(caller, parent, name)),
+            Err(FsError::Stale) => Err(self.removed_dir_lookup_error(caller, parent, name)),
             found => found,
         };
         match found {
             Ok((object, sent_at)) => {
                 let entry = self.entry(&object, sent_at)?;
                 self.retries
-                    .looked_up(caller.pid, (parent, name), Some(entry.node));
+                    .record_lookup(caller.pid, (parent, name), Some(entry.node));
                 let gfid = object.gfid.ok_or(FsError::Io)?;
-                self.handles.told_size(gfid, entry.attrs.size, caller.pid);
-                let displaced = self.places.take_displaced(entry.node);
-                if let Some(old) = self.saw_name(parent, parent_gfid, name, &entry, gfid) {
-                    self.places.is_displaced(entry.node, old.clone());
-                    self.places.found_elsewhere(caller.pid, old);
+                self.handles
+                    .record_reported_size(gfid, entry.attrs.size, caller.pid);
+                let displaced = self.dir_locations.take_stale(entry.node);
+                if let Some(old) = self.record_dentry(parent, parent_gfid, name, &entry, gfid) {
+                    self.dir_locations.mark_stale(entry.node, old.clone());
+                    self.dir_locations.defer_invalidation(caller.pid, old);
                 } else if let Some(old) = displaced.filter(|old| old.parent != parent) {
-                    self.drop_place(old);
+                    self.invalidate_dir_dentry(old);
                 }
                 Ok(entry)
             }
             Err(error) => {
-                self.retries.looked_up(caller.pid, (parent, name), None);
+                self.retries.record_lookup(caller.pid, (parent, name), None);
                 if error == FsError::NotFound {
-                    self.names.remove(parent_gfid, name);
-                    self.old_names.set(parent_gfid, name, None);
+                    self.dentries.remove(parent_gfid, name);
+                    self.kernel_dentries.set(parent_gfid, name, None);
                 }
                 Err(error)
             }
         }
     }
 
-    pub(super) fn find(&self, caller: Caller, lookup: Lookup) -> FsResult<(Object, Instant)> {
+    pub(super) fn lookup_object(
+        &self,
+        caller: Caller,
+        lookup: Lookup,
+    ) -> FsResult<(Object, Instant)> {
         let mut last = None;
-        for _ in 0..FIND_TRIES {
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let ask = op::Op::Lookup(lookup.clone());
             let (result, _, sent_at) = self.read_op(caller, ask)?;
-            let found = own_object(&result)?;
-            match self.whole(caller, found, sent_at) {
+            let found = target_object(&result)?;
+            match self.with_full_attrs(caller, found, sent_at) {
                 Err(FsError::Stale) => {}
                 outcome => return outcome,
             }
             // The object may have migrated to another replica set between the two requests.
-            let leads_to = Some((found.gfid, found.home));
-            if std::mem::replace(&mut last, leads_to) == leads_to {
-                if let Some(object) = self.placeholder(found) {
+            let target = Some((found.gfid, found.home));
+            if std::mem::replace(&mut last, target) == target {
+                if let Some(object) = self.create_placeholder(found) {
                     return Ok((object, sent_at));
                 }
                 break;
@@ -95,15 +100,17 @@ impl Fs {
     /// Looks up a directory entry and, if it is a regular file, holds it open on the primary. Used
     /// when the kernel retries an open after ESTALE: there is no third attempt, so the file must
     /// survive until the kernel opens it, however often another mount replaces it.
-    fn find_and_hold(&self, caller: Caller, lookup: Lookup) -> FsResult<(Object, Instant)> {
+    fn lookup_and_hold_open(&self, caller: Caller, lookup: Lookup) -> FsResult<(Object, Instant)> {
         let mut outcome = Err(FsError::Stale);
-        for _ in 0..HOLD_TRIES {
-            outcome = self.find(caller, lookup.clone()).and_then(|found| {
-                if found.0.mode & libc::S_IFMT == libc::S_IFREG {
-                    self.hold(caller, found.0.gfid.ok_or(FsError::Io)?)?;
-                }
-                Ok(found)
-            });
+        for _ in 0..HOLD_ATTEMPTS_MAX {
+            outcome = self
+                .lookup_object(caller, lookup.clone())
+                .and_then(|found| {
+                    if found.0.mode & libc::S_IFMT == libc::S_IFREG {
+                        self.hold_open(caller, found.0.gfid.ok_or(FsError::Io)?)?;
+                    }
+                    Ok(found)
+                });
             if !matches!(outcome, Err(FsError::Stale)) {
                 break;
             }
@@ -113,52 +120,53 @@ impl Fs {
 
     /// Registers a short-lived open of a file on the primary, so that the file is not freed before
     /// the kernel has had time to open it.
-    fn hold(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
+    fn hold_open(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
         let session = self.session_of(gfid)?;
-        let waiting = session.patience(&caller);
-        let holdings = session.holdings();
-        let registration = holdings.begin_open(gfid, &|| session.may_go_on(&waiting))?;
+        let waiting = session.wait_policy(&caller);
+        let holdings = session.open_state();
+        let registration = holdings.begin_open(gfid, &|| session.check_wait(&waiting))?;
         let session_losses = self.path_retries.session_losses();
         let outcome = match registration {
-            Registration::Known => Ok(()),
+            Registration::AlreadyRegistered => Ok(()),
             Registration::Needed => {
                 let open = op::Op::Open(Open {
                     gfid: Some(gfid),
                     unnamed: true,
                     ..Default::default()
                 });
-                self.change_op(caller, open, Effect::Repeatable).map(drop)
+                self.change_op(caller, open, Idempotency::Repeatable)
+                    .map(drop)
             }
         };
-        if outcome.as_ref().is_ok() || outcome.is_err_and(is_uncertain) {
-            holdings.registered(gfid);
+        if outcome.as_ref().is_ok() || outcome.is_err_and(may_have_been_applied) {
+            holdings.mark_registered(gfid);
         }
         let outcome = outcome.and_then(|()| self.reopen_if_evicted(caller, gfid, session_losses));
-        holdings.close_awaiting_open(gfid, Instant::now() + OPENED_WITHIN);
+        holdings.close_expecting_open(gfid, Instant::now() + HOLD_DURATION);
         outcome
     }
 
     /// Returns how long the kernel may cache a negative dentry.
-    pub fn absence_timeout(&self) -> Duration {
+    pub fn negative_timeout(&self) -> Duration {
         self.settings.negative_timeout
     }
 
     /// Handles FORGET: subtracts `lookups` from an inode's lookup count, and frees its state at
     /// zero.
     pub fn forget(&self, node: NodeId, lookups: u64) {
-        if self.inodes.forget(node, lookups) == Left::Nothing {
-            self.places.forget(node);
+        if self.inodes.forget(node, lookups) == ForgetOutcome::Removed {
+            self.dir_locations.forget(node);
             self.dangling.forget(node);
-            self.old_names.forget(node);
+            self.kernel_dentries.forget(node);
         }
     }
 }
 
 /// Resolves the path components `subdir` from the volume's root directory. Returns the gfid,
 /// attributes and request time of the directory to mount, or an error message for the user.
-pub(super) fn find_root(
+pub(super) fn resolve_mount_root(
     router: &Router,
-    root_names: &KnownNames,
+    root_fallback: &RootFallback,
     subdir: &[Vec<u8>],
 ) -> Result<(Gfid, Object, Instant), String> {
     let path = |depth: usize| {
@@ -169,7 +177,7 @@ pub(super) fn find_root(
         format!("/{}", parts.join("/"))
     };
     let ask = |op: op::Op, depth: usize| {
-        let words = |error: FsError| match error {
+        let describe = |error: FsError| match error {
             FsError::NotFound => format!("the volume has no directory {}", path(depth)),
             FsError::NotDirectory => format!("{} in the volume is not a directory", path(depth)),
             error => format!(
@@ -177,26 +185,26 @@ pub(super) fn find_root(
                 path(depth)
             ),
         };
-        let home = addressed_to(&op).unwrap_or(Gfid::ROOT);
+        let home = routing_target(&op).unwrap_or(Gfid::ROOT);
         let ops = vec![Op { op: Some(op) }];
-        let call = Call::new(Caller::default(), ops, Effect::Read);
-        let session = router.session_of(home).map_err(words)?;
+        let call = Call::new(Caller::default(), ops, Idempotency::Read);
+        let session = router.session_of(home).map_err(describe)?;
         // Mounting waits only for the root directory's replica set. If another set is down, it
         // fails, so that the administrator notices.
-        let answer = match home != Gfid::ROOT && router.layout().is_some() {
+        let reply = match home != Gfid::ROOT && router.layout().is_some() {
             true => session
                 .call_unless_down(&call)
-                .and_then(|answer| answer.ok_or(FsError::SetDown)),
-            false => root_names.call(router, &session, call),
+                .and_then(|reply| reply.ok_or(FsError::SetDown)),
+            false => root_fallback.call(router, &session, call),
         };
-        let mut answer = answer.map_err(words)?;
-        let result = answer.take(0).map_err(words)?;
-        let object = *own_object(&result).map_err(words)?;
+        let mut reply = reply.map_err(describe)?;
+        let result = reply.take(0).map_err(describe)?;
+        let object = *target_object(&result).map_err(describe)?;
         if object.mode & libc::S_IFMT != libc::S_IFDIR {
-            return Err(words(FsError::NotDirectory));
+            return Err(describe(FsError::NotDirectory));
         }
-        let gfid = object.gfid.ok_or_else(|| words(FsError::Io))?;
-        Ok((gfid, object, answer.sent_at))
+        let gfid = object.gfid.ok_or_else(|| describe(FsError::Io))?;
+        Ok((gfid, object, reply.sent_at))
     };
     let mut found = ask(
         op::Op::Getattr(GetAttr {

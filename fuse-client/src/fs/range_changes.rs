@@ -11,12 +11,12 @@ use std::time::Duration;
 use mortar_common::FsError;
 
 use super::FsResult;
-use super::notes::PageRange;
-use super::ranges::overlap;
+use super::invalidations::PageRange;
+use super::range_set::overlap;
 use mortar_client::session::caller_is_dying;
 
 /// Interval at which a blocked range change checks whether its caller was killed.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const KILL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The in-flight server-side range changes and writebacks of one file.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ struct State {
 /// Guard that excludes a range from writeback. Drop it after the kernel has invalidated the range's
 /// pages.
 #[derive(Debug)]
-pub struct RangeChange {
+pub struct RangeChangeGuard {
     changes: Arc<RangeChanges>,
     number: u64,
     range: Range<u64>,
@@ -44,7 +44,7 @@ pub struct RangeChange {
 
 /// Guard for a writeback in flight.
 #[derive(Debug)]
-pub struct WriteBack<'a> {
+pub struct WritebackGuard<'a> {
     changes: &'a RangeChanges,
     number: u64,
     /// Ranges that are being changed server-side and must be omitted from this writeback.
@@ -57,18 +57,18 @@ impl RangeChanges {
     ///
     /// # Errors
     /// [`FsError::Interrupted`] if the calling process `pid` is killed while waiting.
-    pub fn begin(self: &Arc<Self>, range: Range<u64>, pid: u32) -> FsResult<RangeChange> {
+    pub fn begin(self: &Arc<Self>, range: Range<u64>, pid: u32) -> FsResult<RangeChangeGuard> {
         let mut state = self.lock();
         let number = state.next();
         state.changing.push((number, range.clone()));
-        let change = RangeChange {
+        let change = RangeChangeGuard {
             changes: self.clone(),
             number,
             range,
         };
         let is_before = |(one, of): &(u64, Range<u64>)| *one < number && overlap(of, &change.range);
         while state.writing_back.iter().any(is_before) {
-            let waited = self.written_back.wait_timeout(state, LOOK_EVERY);
+            let waited = self.written_back.wait_timeout(state, KILL_POLL_INTERVAL);
             let (guard, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
             state = guard;
             if timeout.timed_out() {
@@ -85,13 +85,13 @@ impl RangeChanges {
 
     /// Registers a page writeback of `range`. The returned guard lists the overlapping ranges that
     /// are being changed server-side, which the writeback must skip.
-    pub fn write_back(&self, range: Range<u64>) -> WriteBack<'_> {
+    pub fn begin_writeback(&self, range: Range<u64>) -> WritebackGuard<'_> {
         let mut state = self.lock();
         let number = state.next();
         let changing = state.changing.iter().map(|(_, of)| of);
         let changing = changing.filter(|of| overlap(of, &range)).cloned().collect();
         state.writing_back.push((number, range));
-        WriteBack {
+        WritebackGuard {
             changes: self,
             number,
             changing,
@@ -110,7 +110,7 @@ impl State {
     }
 }
 
-impl RangeChange {
+impl RangeChangeGuard {
     /// Returns the range whose cached pages must be invalidated before the change is acknowledged.
     pub fn pages(&self) -> PageRange {
         PageRange {
@@ -120,14 +120,14 @@ impl RangeChange {
     }
 }
 
-impl Drop for RangeChange {
+impl Drop for RangeChangeGuard {
     fn drop(&mut self) {
         let mut state = self.changes.lock();
         state.changing.retain(|(number, _)| *number != self.number);
     }
 }
 
-impl Drop for WriteBack<'_> {
+impl Drop for WritebackGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.changes.lock();
         state
@@ -145,10 +145,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_waits_for_pages_that_were_being_written_back() {
+    fn range_change_waits_for_earlier_overlapping_writeback() {
         let changes = Arc::new(RangeChanges::default());
-        let early = changes.write_back(0..4_096);
-        let elsewhere = changes.write_back(8_192..12_288);
+        let early = changes.begin_writeback(0..4_096);
+        let disjoint = changes.begin_writeback(8_192..12_288);
         assert!(early.changing.is_empty());
         let (send, begun) = channel();
         std::thread::scope(|scope| {
@@ -160,7 +160,7 @@ mod tests {
             });
             // A later writeback skips the range, and the change does not wait for it.
             let late = loop {
-                let late = changes.write_back(0..4_096);
+                let late = changes.begin_writeback(0..4_096);
                 if late.changing.len() == 1 {
                     break late;
                 }
@@ -171,8 +171,8 @@ mod tests {
             begun.recv_timeout(Duration::from_secs(30)).unwrap();
             drop(late);
         });
-        drop(elsewhere);
-        assert!(changes.write_back(0..4_096).changing.is_empty());
+        drop(disjoint);
+        assert!(changes.begin_writeback(0..4_096).changing.is_empty());
         let state = changes.lock();
         assert!(state.changing.is_empty() && state.writing_back.is_empty());
     }

@@ -9,15 +9,15 @@ use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, Op, StatFs, StatFsOp, op, result};
 
 use super::{Fs, FsResult};
-use mortar_client::session::{Call, Effect, Waiting, is_unmounting};
+use mortar_client::session::{Call, Idempotency, WaitPolicy, is_unmounting};
 
 /// STATFS timeout per replica set in a distributed volume. After it, the set's last known figures
 /// are used.
-const PATIENCE: Duration = Duration::from_secs(1);
+const STATFS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The last STATFS result of each replica set.
 #[derive(Debug, Default)]
-pub(super) struct KnownSizes(Mutex<BTreeMap<SetIndex, StatFs>>);
+pub(super) struct StatfsCache(Mutex<BTreeMap<SetIndex, StatFs>>);
 
 impl Fs {
     /// Returns the volume's capacity and usage: the sum over all replica sets, each counted by its
@@ -27,21 +27,21 @@ impl Fs {
             // umount(8) only needs the file system type, which the kernel fills in.
             return Ok(StatFs::default());
         }
-        let sets = self.router.sets();
+        let sets = self.router.set_count();
         if sets < 2 {
             let (result, _, _) = self.read_op(caller, op::Op::Statfs(StatFsOp {}))?;
-            return sizes_in(result.ok);
+            return statfs_from_result(result.ok);
         }
-        let told = (0..sets).filter_map(|set| {
-            let told = self.sizes_of(caller, SetIndex(set)).ok();
-            told.or_else(|| self.sizes.lock().get(&SetIndex(set)).copied())
+        let stats = (0..sets).filter_map(|set| {
+            let stats = self.statfs_of_set(caller, SetIndex(set)).ok();
+            stats.or_else(|| self.statfs_cache.lock().get(&SetIndex(set)).copied())
         });
-        told.reduce(together).ok_or(FsError::TimedOut)
+        stats.reduce(add_statfs).ok_or(FsError::TimedOut)
     }
 
     /// Queries the capacity and usage of one replica set, with a one-second timeout, and caches the
     /// result.
-    pub(super) fn sizes_of(&self, caller: Caller, set: SetIndex) -> FsResult<StatFs> {
+    pub(super) fn statfs_of_set(&self, caller: Caller, set: SetIndex) -> FsResult<StatFs> {
         let session = self.router.session_with(set)?;
         if session.is_down() {
             return Err(FsError::SetDown);
@@ -51,22 +51,22 @@ impl Fs {
             vec![Op {
                 op: Some(op::Op::Statfs(StatFsOp {})),
             }],
-            Effect::Read,
+            Idempotency::Read,
         );
-        let waiting = Waiting::until(Instant::now() + PATIENCE);
-        let sizes = sizes_in(session.call_while(call, &waiting)?.take(0)?.ok)?;
-        self.sizes.lock().insert(set, sizes);
+        let waiting = WaitPolicy::until(Instant::now() + STATFS_TIMEOUT);
+        let sizes = statfs_from_result(session.call_with_policy(call, &waiting)?.take(0)?.ok)?;
+        self.statfs_cache.lock().insert(set, sizes);
         Ok(sizes)
     }
 }
 
-impl KnownSizes {
+impl StatfsCache {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<SetIndex, StatFs>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn sizes_in(ok: Option<result::Ok>) -> FsResult<StatFs> {
+fn statfs_from_result(ok: Option<result::Ok>) -> FsResult<StatFs> {
     match ok {
         Some(result::Ok::Statfs(sizes)) => Ok(sizes),
         _ => Err(FsError::Io),
@@ -74,7 +74,7 @@ fn sizes_in(ok: Option<result::Ok>) -> FsResult<StatFs> {
 }
 
 /// Adds two STATFS results, using the block size of the first.
-fn together(one: StatFs, other: StatFs) -> StatFs {
+fn add_statfs(one: StatFs, other: StatFs) -> StatFs {
     let size = one.block_size.max(1);
     let blocks = |count: u64| count.saturating_mul(other.block_size) / size;
     StatFs {

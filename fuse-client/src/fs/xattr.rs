@@ -2,30 +2,30 @@
 
 use bytes::Bytes;
 use mortar_common::labels::is_host_label;
-use mortar_common::placement::begin::Wish;
+use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{
     Caller, GetXattr, ListXattr, Presence, RemoveXattr, SetXattr, op, result,
 };
 use tracing::info;
 
-use super::{Fs, FsResult, KillSetId, is_ordinary};
+use super::{Fs, FsResult, KillSetId, is_unprivileged};
 use crate::cache::{Attrs, NodeId};
-use mortar_client::session::Effect;
+use mortar_client::session::Idempotency;
 
 /// The kernel's limits on the length of an xattr name and value.
 const NAME_BYTES_MAX: usize = 255;
 const VALUE_BYTES_MAX: usize = 65_536;
 
 /// The cache key of an inode's list of xattr names.
-const ALL_NAMES: &[u8] = b"";
+const NAME_LIST_KEY: &[u8] = b"";
 
 const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
 const ACL_DEFAULT: &[u8] = b"system.posix_acl_default";
 
 /// The result of GETXATTR or LISTXATTR.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum XattrAnswer {
+pub enum XattrReply {
     /// The caller asked for the length only.
     Len(u32),
     /// The value or the list of names.
@@ -41,47 +41,52 @@ impl Fs {
         caller: Caller,
         node: NodeId,
         name: &[u8],
-        room: u32,
-    ) -> FsResult<XattrAnswer> {
+        buffer_size: u32,
+    ) -> FsResult<XattrReply> {
         let gfid = self.inodes.gfid(node)?;
         let kind = presence_of(name)?;
-        let attrs = self.inodes.fresh(node).map(|(attrs, _)| attrs);
-        let known = match &attrs {
-            Some(attrs) if !attrs.has(kind) => Some(None),
-            Some(attrs) if is_kept(kind) => self.xattrs.get(node, name, attrs),
+        let attrs = self.inodes.unexpired_attrs(node).map(|(attrs, _)| attrs);
+        let cached = match &attrs {
+            Some(attrs) if !attrs.has_xattrs(kind) => Some(None),
+            Some(attrs) if is_cacheable(kind) => self.xattrs.get(node, name, attrs),
             Some(_) | None => None,
         };
-        if let Some(value) = known {
-            return fit(value.ok_or(FsError::NoAttribute)?, room);
+        if let Some(value) = cached {
+            return fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size);
         }
         let get = GetXattr {
             gfid: Some(gfid),
             name: Bytes::copy_from_slice(name),
         };
-        let told = self.read_op(caller, op::Op::Getxattr(get));
-        let value = match told.map(|(result, _, _)| result.ok) {
+        let reply = self.read_op(caller, op::Op::Getxattr(get));
+        let value = match reply.map(|(result, _, _)| result.ok) {
             Ok(Some(result::Ok::Bytes(value))) => Some(value),
             Ok(_) => return Err(FsError::Io),
             Err(FsError::NoAttribute) => None,
             Err(error) => return Err(error),
         };
-        if let Some(attrs) = attrs.filter(|_| is_kept(kind)) {
+        if let Some(attrs) = attrs.filter(|_| is_cacheable(kind)) {
             self.xattrs.put(node, name, &attrs, value.clone());
         }
-        fit(value.ok_or(FsError::NoAttribute)?, room)
+        fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size)
     }
 
     /// Returns an inode's extended attribute names, each NUL-terminated, or only the length of the
     /// list if the buffer size is 0.
-    pub fn listxattr(&self, caller: Caller, node: NodeId, room: u32) -> FsResult<XattrAnswer> {
+    pub fn listxattr(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        buffer_size: u32,
+    ) -> FsResult<XattrReply> {
         let gfid = self.inodes.gfid(node)?;
-        let attrs = self.inodes.fresh(node).map(|(attrs, _)| attrs);
-        let known = match &attrs {
+        let attrs = self.inodes.unexpired_attrs(node).map(|(attrs, _)| attrs);
+        let cached = match &attrs {
             Some(Attrs { presence: 0, .. }) => Some(Bytes::new()),
-            Some(attrs) => self.xattrs.get(node, ALL_NAMES, attrs).flatten(),
+            Some(attrs) => self.xattrs.get(node, NAME_LIST_KEY, attrs).flatten(),
             None => None,
         };
-        let mut names = match known {
+        let mut names = match cached {
             Some(names) => names,
             None => {
                 let list = op::Op::Listxattr(ListXattr { gfid: Some(gfid) });
@@ -90,26 +95,27 @@ impl Fs {
                     return Err(FsError::Io);
                 };
                 if let Some(attrs) = &attrs {
-                    self.xattrs.put(node, ALL_NAMES, attrs, Some(names.clone()));
+                    self.xattrs
+                        .put(node, NAME_LIST_KEY, attrs, Some(names.clone()));
                 }
                 names
             }
         };
-        let is_ordinary = is_ordinary(&caller);
-        let is_left_out = |name: &[u8]| {
+        let unprivileged = is_unprivileged(&caller);
+        let is_hidden = |name: &[u8]| {
             // Bricks of older releases also list their host's security labels.
             is_host_label(name.strip_suffix(b"\0").unwrap_or(name))
-                || is_ordinary && name.starts_with(b"trusted.")
+                || unprivileged && name.starts_with(b"trusted.")
         };
-        if names.split_inclusive(|byte| *byte == 0).any(is_left_out) {
+        if names.split_inclusive(|byte| *byte == 0).any(is_hidden) {
             names = names
                 .split_inclusive(|byte| *byte == 0)
-                .filter(|name| !is_left_out(name))
+                .filter(|name| !is_hidden(name))
                 .flatten()
                 .copied()
                 .collect();
         }
-        fit(names, room)
+        fit_to_buffer(names, buffer_size)
     }
 
     /// Sets an extended attribute, with `flags` as in setxattr(2). Setting an access ACL may clear
@@ -132,9 +138,9 @@ impl Fs {
             && match kill_sgid {
                 KillSetId::Yes => true,
                 KillSetId::No => false,
-                KillSetId::NotTold => {
+                KillSetId::Unspecified => {
                     let (attrs, _) = self.getattr(caller, node)?;
-                    is_ordinary(&caller) && !in_group(&caller, attrs.gid)
+                    is_unprivileged(&caller) && !in_group(&caller, attrs.gid)
                 }
             };
         let set = SetXattr {
@@ -143,22 +149,22 @@ impl Fs {
             value: Bytes::copy_from_slice(value),
             flags,
             kill_sgid,
-            by_name: self.comes_by_name(caller, node, gfid),
+            by_name: self.is_access_by_dentry(caller, node, gfid),
         };
-        let outcome = self.change_op(caller, op::Op::Setxattr(set), Effect::Once);
-        self.note_refusal(caller, &outcome);
+        let outcome = self.change_op(caller, op::Op::Setxattr(set), Idempotency::NonIdempotent);
+        self.record_if_estale(caller, &outcome);
         if outcome.as_ref().is_err_and(|it| *it == FsError::Invalid)
-            && name == Wish::XATTR.as_bytes()
+            && name == PlacementPolicy::XATTR.as_bytes()
         {
             info!(
                 "cannot set {} to '{}': the value must be 'together' or 'spread', and only \
                  directories accept it",
-                Wish::XATTR,
+                PlacementPolicy::XATTR,
                 value.escape_ascii()
             );
         }
         let (_, sent_at) = outcome?;
-        self.expire_if_not_told(node, sent_at);
+        self.expire_attrs_older_than(node, sent_at);
         Ok(())
     }
 
@@ -166,14 +172,21 @@ impl Fs {
     pub fn removexattr(&self, caller: Caller, node: NodeId, name: &[u8]) -> FsResult<()> {
         let gfid = self.inodes.gfid(node)?;
         let kind = presence_of(name)?;
-        let was_there = self.inodes.last(node).is_none_or(|attrs| attrs.has(kind));
+        let was_there = self
+            .inodes
+            .last_attrs(node)
+            .is_none_or(|attrs| attrs.has_xattrs(kind));
         let remove = RemoveXattr {
             gfid: Some(gfid),
             name: Bytes::copy_from_slice(name),
-            by_name: self.comes_by_name(caller, node, gfid),
+            by_name: self.is_access_by_dentry(caller, node, gfid),
         };
-        let outcome = self.change_op(caller, op::Op::Removexattr(remove), Effect::Once);
-        self.note_refusal(caller, &outcome);
+        let outcome = self.change_op(
+            caller,
+            op::Op::Removexattr(remove),
+            Idempotency::NonIdempotent,
+        );
+        self.record_if_estale(caller, &outcome);
         let (_, sent_at) = match (outcome, kind) {
             // Removing an ACL that does not exist is not an error.
             (Err(FsError::NoAttribute), Presence::AclAccess | Presence::AclDefault) => {
@@ -183,29 +196,29 @@ impl Fs {
             (Err(FsError::NoAttribute), Presence::Capability) if was_there => return Ok(()),
             (outcome, _) => outcome?,
         };
-        self.expire_if_not_told(node, sent_at);
+        self.expire_attrs_older_than(node, sent_at);
         Ok(())
     }
 
     /// Returns whether the request may have reached the inode through a stale dentry: the file is
     /// not open on this mount, and the request is not a retry after ESTALE.
-    fn comes_by_name(&self, caller: Caller, node: NodeId, gfid: Gfid) -> bool {
-        !self.handles.is_open(gfid) && !self.retries.is_second_try(caller.pid, node)
+    fn is_access_by_dentry(&self, caller: Caller, node: NodeId, gfid: Gfid) -> bool {
+        !self.handles.is_open(gfid) && !self.retries.take_retry_of(caller.pid, node)
     }
 
-    pub(super) fn note_refusal<T>(&self, caller: Caller, outcome: &FsResult<T>) {
+    pub(super) fn record_if_estale<T>(&self, caller: Caller, outcome: &FsResult<T>) {
         if matches!(outcome, Err(FsError::Stale)) {
-            self.retries.refused(caller.pid);
+            self.retries.record_estale(caller.pid);
         }
     }
 
     /// Expires an inode's cached attributes if they predate this mount's xattr change sent at
     /// `sent_at`, so that their xattr presence bits are not stale.
-    fn expire_if_not_told(&self, node: NodeId, sent_at: std::time::Instant) {
+    fn expire_attrs_older_than(&self, node: NodeId, sent_at: std::time::Instant) {
         if self
             .inodes
             .sent_at(node)
-            .is_none_or(|known| known < sent_at)
+            .is_none_or(|cached| cached < sent_at)
         {
             self.inodes.expire(node);
         }
@@ -238,19 +251,19 @@ fn presence_of(name: &[u8]) -> FsResult<Presence> {
 
 /// Returns whether xattrs of the class `kind` are cached. ACLs and file capabilities are not: the
 /// kernel caches ACLs itself, and relies on the reply to decide whether to clear capabilities.
-fn is_kept(kind: Presence) -> bool {
+fn is_cacheable(kind: Presence) -> bool {
     matches!(
         kind,
         Presence::User | Presence::Security | Presence::Trusted
     )
 }
 
-fn fit(bytes: Bytes, room: u32) -> FsResult<XattrAnswer> {
+fn fit_to_buffer(bytes: Bytes, buffer_size: u32) -> FsResult<XattrReply> {
     let len = u32::try_from(bytes.len()).map_err(|_| FsError::TooBig)?;
-    match room {
-        0 => Ok(XattrAnswer::Len(len)),
-        room if len > room => Err(FsError::Range),
-        _ => Ok(XattrAnswer::Bytes(bytes)),
+    match buffer_size {
+        0 => Ok(XattrReply::Len(len)),
+        buffer_size if len > buffer_size => Err(FsError::Range),
+        _ => Ok(XattrReply::Bytes(bytes)),
     }
 }
 
@@ -271,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_a_bit_or_are_not_supported() {
+    fn xattr_names_map_to_a_presence_bit_or_are_rejected() {
         assert_eq!(presence_of(b"user.a"), Ok(Presence::User));
         assert_eq!(presence_of(b"security.NTACL"), Ok(Presence::Security));
         assert_eq!(presence_of(b"security.selinux"), Err(FsError::NotSupported));
@@ -284,10 +297,13 @@ mod tests {
     }
 
     #[test]
-    fn a_value_fits_or_is_refused() {
+    fn value_larger_than_the_buffer_is_rejected() {
         let bytes = || Bytes::from_static(b"12345");
-        assert_eq!(fit(bytes(), 0), Ok(XattrAnswer::Len(5)));
-        assert_eq!(fit(bytes(), 4), Err(FsError::Range));
-        assert!(matches!(fit(bytes(), 5), Ok(XattrAnswer::Bytes(_))));
+        assert_eq!(fit_to_buffer(bytes(), 0), Ok(XattrReply::Len(5)));
+        assert_eq!(fit_to_buffer(bytes(), 4), Err(FsError::Range));
+        assert!(matches!(
+            fit_to_buffer(bytes(), 5),
+            Ok(XattrReply::Bytes(_))
+        ));
     }
 }

@@ -3,7 +3,7 @@
 use mortar_common::FsError;
 use mortar_proto::data::LockType;
 
-use crate::fs::{FsResult, RenameHow, WriteHow};
+use crate::fs::{FsResult, RenameHow, WriteFlags};
 
 /// FUSE_WRITE_CACHE: the write is a writeback from the page cache.
 const WRITE_CACHE: u32 = 1 << 0;
@@ -25,7 +25,7 @@ pub fn device_to_kernel(device: u64) -> u32 {
 }
 
 /// Converts renameat2(2) flags to a rename mode. Fails with EINVAL on an unsupported combination.
-pub fn rename_how(flags: u32) -> FsResult<RenameHow> {
+pub fn rename_mode(flags: u32) -> FsResult<RenameHow> {
     const WHITEOUT_NOREPLACE: u32 = libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE;
     match flags {
         0 => Ok(RenameHow::RenameReplace),
@@ -38,15 +38,15 @@ pub fn rename_how(flags: u32) -> FsResult<RenameHow> {
 }
 
 /// Derives the options of a write from the WRITE request's flags and the file's open(2) flags.
-pub fn write_how(write_flags: u32, open_flags: i32) -> WriteHow {
+pub fn decode_write(write_flags: u32, open_flags: i32) -> WriteFlags {
     let from_page_cache = write_flags & WRITE_CACHE != 0;
-    WriteHow {
+    WriteFlags {
         // Page writeback goes to the page's own offset, even with O_APPEND.
         append: open_flags & libc::O_APPEND != 0 && !from_page_cache,
         sync: open_flags & libc::O_DSYNC != 0,
         from_page_cache,
         kill_suidgid: write_flags & WRITE_KILL_SUIDGID != 0,
-        past_page_cache: write_flags & WRITE_LOCKOWNER != 0,
+        direct: write_flags & WRITE_LOCKOWNER != 0,
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_survive_both_ways() {
+    fn device_numbers_round_trip() {
         for (major, minor) in [(1, 3), (8, 17), (259, 0xf_fff1), (4095, 255)] {
             let device = libc::makedev(major, minor);
             assert_eq!(
@@ -88,8 +88,8 @@ mod tests {
 
     #[test]
     fn rename_flags() {
-        assert_eq!(rename_how(0), Ok(RenameHow::RenameReplace));
+        assert_eq!(rename_mode(0), Ok(RenameHow::RenameReplace));
         let both = libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE;
-        assert_eq!(rename_how(both), Err(FsError::Invalid));
+        assert_eq!(rename_mode(both), Err(FsError::Invalid));
     }
 }

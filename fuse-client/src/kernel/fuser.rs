@@ -10,8 +10,8 @@
 //! never gets a reply and the thread is lost. The built-in loop is therefore the default.
 
 mod adapter;
-mod answer;
 mod convert;
+mod responder;
 
 use std::ffi::OsStr;
 use std::io;
@@ -21,10 +21,10 @@ use std::os::unix::ffi::OsStrExt;
 use fuser::{Config, INodeNo, Notifier, Session, SessionACL};
 
 use super::THREADS;
+use super::buffered_writes::BufferedWrites;
 use super::handler::Handler;
-use super::page_writes::PageWrites;
 use crate::cache::NodeId;
-use crate::fs::notes::{Kernel, PageRange};
+use crate::fs::invalidations::{KernelCache, PageRange};
 use crate::options::ListingAttributes;
 use adapter::Adapter;
 
@@ -48,14 +48,14 @@ impl FuserLoop {
         let adapter = Adapter {
             handler,
             listing,
-            page_writes: PageWrites::default(),
+            page_writes: BufferedWrites::default(),
         };
         Session::from_fd(adapter, device, SessionACL::All, config).map(FuserLoop)
     }
 
     /// Returns a handle for sending cache invalidations to the kernel.
-    pub fn notifier(&self) -> impl Kernel + Send + use<> {
-        Teller(self.0.notifier())
+    pub fn notifier(&self) -> impl KernelCache + Send + use<> {
+        FuserNotifier(self.0.notifier())
     }
 
     /// Serves FUSE requests until the volume is unmounted.
@@ -67,10 +67,10 @@ impl FuserLoop {
     }
 }
 
-struct Teller(Notifier);
+struct FuserNotifier(Notifier);
 
-impl Kernel for Teller {
-    fn drop_attributes(&self, node: NodeId) {
+impl KernelCache for FuserNotifier {
+    fn invalidate_attributes(&self, node: NodeId) {
         // A negative offset invalidates only the attributes, not the pages.
         if let Err(error) = self.0.inval_inode(INodeNo(node.0), -1, 0) {
             tracing::debug!(
@@ -80,14 +80,17 @@ impl Kernel for Teller {
         }
     }
 
-    fn drop_pages(&self, node: NodeId, range: PageRange) {
+    fn invalidate_pages(&self, node: NodeId, range: PageRange) {
         let (offset, len) = (range.offset as i64, range.len as i64);
         if let Err(error) = self.0.inval_inode(INodeNo(node.0), offset, len) {
-            tracing::debug!("cannot invalidate the page cache of inode {}: {error}", node.0);
+            tracing::debug!(
+                "cannot invalidate the page cache of inode {}: {error}",
+                node.0
+            );
         }
     }
 
-    fn drop_name(&self, parent: NodeId, name: &[u8]) {
+    fn invalidate_dentry(&self, parent: NodeId, name: &[u8]) {
         let name = OsStr::from_bytes(name);
         if let Err(error) = self.0.inval_entry(INodeNo(parent.0), name) {
             tracing::debug!("cannot invalidate the kernel's dentry {name:?}: {error}");

@@ -10,52 +10,52 @@ use std::time::Instant;
 use mortar_common::{FsError, cpu_latency};
 use mortar_proto::data::Caller;
 
-use super::convert::rename_how;
-use super::reply::{Answerer, Reply};
+use super::convert::rename_mode;
+use super::reply::{Reply, Responder};
 use super::request::{Operation, Request};
-use super::squash::squash;
+use super::root_squash::apply_root_squash;
 use super::stale::StaleFilter;
 use crate::cache::NodeId;
-use crate::fs::notes::{Note, PageRange, Then};
+use crate::fs::invalidations::{Completion, Invalidation, PageRange};
 use crate::fs::{
-    Closes, DirSink, DropFirst, Entry, Fs, FsResult, Listed, LockAsk, LockWait, NewNode, Opened,
-    RangeChange, Room, Written, XattrAnswer,
+    AddOutcome, DirSink, Entry, Fs, FsResult, InvalidateOnOpen, ListedEntry, LockRequest, LockWait,
+    NewNode, OpenOutcome, PendingReleases, RangeChangeGuard, WriteOutcome, XattrReply,
 };
 
 /// Serves FUSE requests, sending exactly one reply to each.
-pub trait Serve: Send + Sync + 'static {
+pub trait RequestHandler: Send + Sync + 'static {
     /// Executes one FUSE request and sends its reply through the given responder.
-    fn serve(&self, request: Request<'_>, answer: impl Answerer);
+    fn serve(&self, request: Request<'_>, response: impl Responder);
 
     /// Handles FUSE_FORGET: decrements the lookup count of `node` by `lookups`. No reply is sent.
     fn forget(&self, node: NodeId, lookups: u64);
 
     /// Returns the tracker of in-flight RELEASE requests. The loop must register each RELEASE there
     /// as soon as it is received.
-    fn closes(&self) -> &Arc<Closes>;
+    fn closes(&self) -> &Arc<PendingReleases>;
 }
 
 /// Passes `request` to the handler, catching panics: a panic fails only this request, with EIO.
-pub fn serve_whatever_comes(to: &impl Serve, request: Request<'_>, answer: impl Answerer) {
+pub fn serve_guarded(dest: &impl RequestHandler, request: Request<'_>, response: impl Responder) {
     let (name, node, pid) = (request.op.name(), request.node, request.caller.pid);
-    cpu_latency::request_came();
-    guarded(name, node, pid, || to.serve(request, answer));
+    cpu_latency::count_request();
+    catch_panic(name, node, pid, || dest.serve(request, response));
 }
 
 /// Runs `work`, catching and logging any panic. `name` (the FUSE operation), `node` and `pid`
 /// identify the request in the log.
-pub fn guarded(name: &str, node: NodeId, pid: u32, work: impl FnOnce()) {
+pub fn catch_panic(name: &str, node: NodeId, pid: u32, work: impl FnOnce()) {
     let Err(panic) = catch_unwind(AssertUnwindSafe(work)) else {
         return;
     };
-    let words = panic
+    let message = panic
         .downcast_ref::<String>()
         .map(String::as_str)
         .or_else(|| panic.downcast_ref::<&str>().copied())
         .unwrap_or("no panic message");
     tracing::error!(
         "FUSE {name} from process {pid} on inode {} panicked and failed with EIO; this is a bug \
-         in the client, please report it: {words}",
+         in the client, please report it: {message}",
         node.0
     );
 }
@@ -71,49 +71,49 @@ impl Handler {
         Handler { fs }
     }
 
-    fn names(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Option<Reply> {
+    fn namespace_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Option<Reply> {
         let fs = &self.fs;
         let new = |mode, rdev, target| NewNode { mode, rdev, target };
         Some(match *op {
             Operation::Lookup { name } => match fs.lookup(caller, node, name) {
-                Err(FsError::NotFound) if !fs.absence_timeout().is_zero() => {
-                    Reply::Absent(fs.absence_timeout())
+                Err(FsError::NotFound) if !fs.negative_timeout().is_zero() => {
+                    Reply::NegativeEntry(fs.negative_timeout())
                 }
                 outcome => or_error(outcome, Reply::Entry),
             },
             Operation::ReadLink => or_error(fs.readlink(caller, node), Reply::Data),
             Operation::Symlink { name, target } => {
                 let new = new(libc::S_IFLNK | 0o777, 0, target);
-                or_error(fs.make(caller, node, name, new), Reply::Entry)
+                or_error(fs.create_node(caller, node, name, new), Reply::Entry)
             }
             Operation::MkNod { name, mode, rdev } => or_error(
-                fs.make(caller, node, name, new(mode, rdev, &[])),
+                fs.create_node(caller, node, name, new(mode, rdev, &[])),
                 Reply::Entry,
             ),
             Operation::Unlink { name } => done(fs.unlink(caller, node, name)),
             Operation::RmDir { name } => done(fs.rmdir(caller, node, name)),
             Operation::Rename {
                 name,
-                to,
+                to: dest,
                 to_name,
                 flags,
             } => done(
-                rename_how(flags)
-                    .and_then(|how| fs.rename(caller, (node, name), (to, to_name), how)),
+                rename_mode(flags)
+                    .and_then(|how| fs.rename(caller, (node, name), (dest, to_name), how)),
             ),
             Operation::Link { of, name } => or_error(fs.link(caller, of, node, name), Reply::Entry),
             _ => return None,
         })
     }
 
-    fn files(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Option<Reply> {
+    fn file_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Option<Reply> {
         let fs = &self.fs;
         Some(match *op {
             Operation::Create { name, mode, how } => {
-                or_error(fs.create(caller, node, name, mode, how), created)
+                or_error(fs.create(caller, node, name, mode, how), created_reply)
             }
-            Operation::CreateUnnamed { mode, how } => {
-                or_error(fs.create_unnamed(caller, node, mode, how), created)
+            Operation::TmpFile { mode, how } => {
+                or_error(fs.create_tmpfile(caller, node, mode, how), created_reply)
             }
             Operation::Read {
                 handle,
@@ -130,7 +130,7 @@ impl Handler {
         })
     }
 
-    fn rest(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Reply {
+    fn other_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Reply {
         let fs = &self.fs;
         match *op {
             Operation::GetAttr { .. } => or_error(fs.getattr(caller, node), |(attrs, timeout)| {
@@ -158,14 +158,16 @@ impl Handler {
                 flags,
                 kill_sgid,
             } => done(fs.setxattr(caller, node, name, value, flags, kill_sgid)),
-            Operation::GetXattr { name, room } => {
-                or_error(fs.getxattr(caller, node, name, room), xattr)
+            Operation::GetXattr { name, size: space } => {
+                or_error(fs.getxattr(caller, node, name, space), xattr_reply)
             }
-            Operation::ListXattr { room } => or_error(fs.listxattr(caller, node, room), xattr),
+            Operation::ListXattr { size: space } => {
+                or_error(fs.listxattr(caller, node, space), xattr_reply)
+            }
             Operation::RemoveXattr { name } => done(fs.removexattr(caller, node, name)),
             // The kernel checks permissions itself (default_permissions).
             Operation::Access => Reply::Done,
-            Operation::Control => Reply::NoControl,
+            Operation::Ioctl => Reply::NoIoctl,
             _ => Reply::Error(FsError::NotImplemented),
         }
     }
@@ -173,85 +175,94 @@ impl Handler {
     /// Replies to an OPEN request. If the kernel's cached attributes or pages of `node` are stale,
     /// the invalidation thread invalidates them first and then sends the reply, so that a read
     /// through the new handle cannot stop at an outdated file size.
-    fn opened(&self, node: NodeId, outcome: FsResult<Opened>, answer: impl Answerer) {
-        let Opened {
+    fn finish_open(&self, node: NodeId, outcome: FsResult<OpenOutcome>, response: impl Responder) {
+        let OpenOutcome {
             handle,
             pages,
-            first,
+            invalidate: first,
         } = match outcome {
             Ok(opened) => opened,
-            Err(error) => return answer.answer(Reply::Error(error)),
+            Err(error) => return response.complete(Reply::Error(error)),
         };
         let reply = Reply::Opened { handle, pages };
         let note = match first {
-            DropFirst::Nothing => return answer.answer(reply),
-            DropFirst::Attributes => Note::DropAttributes {
+            InvalidateOnOpen::Nothing => return response.complete(reply),
+            InvalidateOnOpen::Attributes => Invalidation::Attributes {
                 node,
-                then: Box::new(move || answer.answer(reply)),
+                then: Box::new(move || response.complete(reply)),
             },
-            DropFirst::Pages { data_counter } => {
+            InvalidateOnOpen::Pages { data_counter } => {
                 let fs = self.fs.clone();
-                let then: Then = Box::new(move || {
-                    fs.pages_dropped(node, data_counter);
-                    answer.answer(reply);
+                let then: Completion = Box::new(move || {
+                    fs.record_pages_invalidated(node, data_counter);
+                    response.complete(reply);
                 });
                 let then = Some(then);
-                Note::DropPages { node, then }
+                Invalidation::Pages { node, then }
             }
         };
-        self.fs.notes().push(note);
+        self.fs.invalidations().push(note);
     }
 
-    fn written(&self, node: NodeId, outcome: FsResult<Written>, answer: impl Answerer) {
+    fn finish_write(
+        &self,
+        node: NodeId,
+        outcome: FsResult<WriteOutcome>,
+        response: impl Responder,
+    ) {
         match outcome {
-            Ok(Written {
+            Ok(WriteOutcome {
                 len,
-                read_meanwhile: Some(range),
+                stale_pages: Some(range),
             }) => {
-                let then = Box::new(move || answer.answer(Reply::Written(len)));
-                self.fs.notes().push(Note::DropRange { node, range, then });
+                let then = Box::new(move || response.complete(Reply::Written(len)));
+                self.fs
+                    .invalidations()
+                    .push(Invalidation::Range { node, range, then });
             }
-            outcome => answer.answer(or_error(outcome, |it| Reply::Written(it.len))),
+            outcome => response.complete(or_error(outcome, |it| Reply::Written(it.len))),
         }
     }
 
     /// Replies to a request that modified a file range on the server (fallocate, copy_file_range).
     /// The kernel's cached pages of that range, if any is given, are invalidated before the reply.
-    fn changed(
+    fn finish_range_change(
         &self,
         node: NodeId,
-        outcome: FsResult<(Reply, Option<RangeChange>)>,
-        answer: impl Answerer,
+        outcome: FsResult<(Reply, Option<RangeChangeGuard>)>,
+        response: impl Responder,
     ) {
         let (reply, change) = match outcome {
             Ok(changed) => changed,
-            Err(error) => return answer.answer(Reply::Error(error)),
+            Err(error) => return response.complete(Reply::Error(error)),
         };
         let Some(change) = change else {
-            return answer.answer(reply);
+            return response.complete(reply);
         };
         let range = change.pages();
         let then = Box::new(move || {
             drop(change);
-            answer.answer(reply);
+            response.complete(reply);
         });
-        self.fs.notes().push(Note::DropRange { node, range, then });
+        self.fs
+            .invalidations()
+            .push(Invalidation::Range { node, range, then });
     }
 
     /// Serves an LSEEK request (SEEK_DATA, SEEK_HOLE); `seek` is `(handle, offset, whence)`. If the
     /// file may have dirty mmap pages, they are first written back by invalidating the page cache
     /// from `offset` on, and the reply is deferred until then.
-    fn seek(&self, caller: Caller, node: NodeId, seek: (u64, i64, i32), answer: impl Answerer) {
+    fn seek(&self, caller: Caller, node: NodeId, seek: (u64, i64, i32), response: impl Responder) {
         let (handle, offset, whence) = seek;
         let fs = Arc::clone(&self.fs);
-        let answers = move || {
-            answer.answer(or_error(
+        let seek_and_reply = move || {
+            response.complete(or_error(
                 fs.lseek(caller, handle, offset, whence),
                 Reply::Offset,
             ))
         };
-        if !self.fs.may_have_stores(handle) {
-            return answers();
+        if !self.fs.may_have_dirty_pages(handle) {
+            return seek_and_reply();
         }
         let range = PageRange {
             offset: u64::try_from(offset).unwrap_or(0),
@@ -261,40 +272,48 @@ impl Handler {
             // The invalidation thread must not block on a brick. If the spawn fails, the dropped
             // responder replies EIO.
             let thread = std::thread::Builder::new().name("seek".to_owned());
-            if let Err(error) = thread.spawn(answers) {
+            if let Err(error) = thread.spawn(seek_and_reply) {
                 tracing::warn!(%error, "cannot spawn a thread for lseek (SEEK_DATA/SEEK_HOLE); returning EIO");
             }
         });
-        self.fs.notes().push(Note::DropRange { node, range, then });
+        self.fs
+            .invalidations()
+            .push(Invalidation::Range { node, range, then });
     }
 
-    fn set_lock(&self, caller: Caller, ask: LockAsk, may_wait: bool, mut answer: impl Answerer) {
+    fn set_lock(
+        &self,
+        caller: Caller,
+        ask: LockRequest,
+        may_wait: bool,
+        mut response: impl Responder,
+    ) {
         let wait = match may_wait {
             false => LockWait::No,
-            true => match answer.interrupt() {
+            true => match response.interrupt_flag() {
                 Some(interrupt) => LockWait::UntilInterrupt(interrupt),
                 None => LockWait::UntilSignal,
             },
         };
-        let answer = Box::new(move |outcome| answer.answer(done(outcome)));
-        self.fs.setlk(caller, ask, wait, answer);
+        let response = Box::new(move |outcome| response.complete(done(outcome)));
+        self.fs.setlk(caller, ask, wait, response);
     }
 }
 
-impl Serve for Handler {
-    fn serve(&self, mut request: Request<'_>, answer: impl Answerer) {
+impl RequestHandler for Handler {
+    fn serve(&self, mut request: Request<'_>, response: impl Responder) {
         let (kind, began) = (request.op.kind(), Instant::now());
-        let answer = StaleFilter::new(answer, self.fs.path_retries(), &request);
-        let may = match self.fs.squashes_root() {
-            true => squash(&self.fs, &mut request),
+        let response = StaleFilter::new(response, self.fs.path_retries(), &request);
+        let permitted = match self.fs.squashes_root() {
+            true => apply_root_squash(&self.fs, &mut request),
             false => Ok(()),
         };
-        match may {
-            Ok(()) => self.answer(request, answer),
-            Err(error) => answer.answer(Reply::Error(error)),
+        match permitted {
+            Ok(()) => self.dispatch(request, response),
+            Err(error) => response.complete(Reply::Error(error)),
         }
         if let Some(kind) = kind {
-            self.fs.router().latencies().note(kind, began.elapsed());
+            self.fs.router().latencies().record(kind, began.elapsed());
         }
     }
 
@@ -302,16 +321,18 @@ impl Serve for Handler {
         self.fs.forget(node, lookups);
     }
 
-    fn closes(&self) -> &Arc<Closes> {
-        self.fs.closes()
+    fn closes(&self) -> &Arc<PendingReleases> {
+        self.fs.pending_releases()
     }
 }
 
 impl Handler {
-    fn answer(&self, request: Request<'_>, mut answer: impl Answerer) {
+    fn dispatch(&self, request: Request<'_>, mut response: impl Responder) {
         let Request { caller, node, op } = request;
         match op {
-            Operation::Open(how) => self.opened(node, self.fs.open(caller, node, how), answer),
+            Operation::Open(how) => {
+                self.finish_open(node, self.fs.open(caller, node, how), response)
+            }
             Operation::Write {
                 handle,
                 offset,
@@ -319,7 +340,7 @@ impl Handler {
                 how,
             } => {
                 let outcome = self.fs.write(caller, node, handle, offset, bytes, how);
-                self.written(node, outcome, answer);
+                self.finish_write(node, outcome, response);
             }
             Operation::Fallocate {
                 handle,
@@ -329,34 +350,38 @@ impl Handler {
             } => {
                 let range = (offset, len);
                 let outcome = self.fs.fallocate(caller, node, handle, mode, range);
-                self.changed(node, outcome.map(|change| (Reply::Done, change)), answer);
+                self.finish_range_change(
+                    node,
+                    outcome.map(|change| (Reply::Done, change)),
+                    response,
+                );
             }
             Operation::CopyRange {
                 handle,
                 offset,
-                to,
+                to: dest,
                 to_handle,
                 to_offset,
                 len,
             } => {
-                let (from, target) = ((handle, offset), (to, to_handle, to_offset));
+                let (from, target) = ((handle, offset), (dest, to_handle, to_offset));
                 let outcome = self.fs.copy_range(caller, from, target, len);
                 let outcome = outcome.map(|(len, change)| (Reply::Written(len), Some(change)));
-                self.changed(to, outcome, answer);
+                self.finish_range_change(dest, outcome, response);
             }
             Operation::Seek {
                 handle,
                 offset,
                 whence,
-            } => self.seek(caller, node, (handle, offset, whence), answer),
-            Operation::SetLock { ask, may_wait } => self.set_lock(caller, ask, may_wait, answer),
+            } => self.seek(caller, node, (handle, offset, whence), response),
+            Operation::SetLock { ask, may_wait } => self.set_lock(caller, ask, may_wait, response),
             Operation::ReadDir {
                 handle,
                 offset,
                 detail,
             } => {
-                let mut listing = Counted {
-                    sink: answer.listing(),
+                let mut listing = CountingSink {
+                    sink: response.dir_buffer(),
                     entries: 0,
                 };
                 let outcome = self
@@ -368,18 +393,20 @@ impl Handler {
                     Err(error) if listing.entries == 0 => Reply::Error(error),
                     _ => Reply::Listing,
                 };
-                answer.answer(reply);
+                response.complete(reply);
             }
             ref op => {
                 let reply = self
-                    .names(caller, node, op)
-                    .or_else(|| self.files(caller, node, op))
-                    .unwrap_or_else(|| self.rest(caller, node, op));
-                answer.answer(match reply {
-                    Reply::Error(FsError::Stale) => Reply::Error(self.fs.went_away(caller, node)),
+                    .namespace_op(caller, node, op)
+                    .or_else(|| self.file_op(caller, node, op))
+                    .unwrap_or_else(|| self.other_op(caller, node, op));
+                response.complete(match reply {
+                    Reply::Error(FsError::Stale) => {
+                        Reply::Error(self.fs.deleted_object_error(caller, node))
+                    }
                     reply => {
                         if !matches!(op, Operation::Lookup { .. } | Operation::GetAttr { .. }) {
-                            self.fs.went_well(caller);
+                            self.fs.clear_dir_retry(caller);
                         }
                         reply
                     }
@@ -390,16 +417,16 @@ impl Handler {
 }
 
 /// Wraps a readdir buffer and counts the entries that it accepts.
-struct Counted<'a> {
+struct CountingSink<'a> {
     sink: &'a mut dyn DirSink,
     entries: usize,
 }
 
-impl DirSink for Counted<'_> {
-    fn add(&mut self, entry: Listed<'_>) -> Room {
-        let room = self.sink.add(entry);
-        self.entries += usize::from(room == Room::Taken);
-        room
+impl DirSink for CountingSink<'_> {
+    fn add(&mut self, entry: ListedEntry<'_>) -> AddOutcome {
+        let space = self.sink.add(entry);
+        self.entries += usize::from(space == AddOutcome::Added);
+        space
     }
 }
 
@@ -407,7 +434,7 @@ fn or_error<T>(outcome: FsResult<T>, reply: impl FnOnce(T) -> Reply) -> Reply {
     outcome.map_or_else(Reply::Error, reply)
 }
 
-fn created((entry, opened): (Entry, Opened)) -> Reply {
+fn created_reply((entry, opened): (Entry, OpenOutcome)) -> Reply {
     Reply::Created {
         entry,
         handle: opened.handle,
@@ -419,9 +446,9 @@ fn done(outcome: FsResult<()>) -> Reply {
     or_error(outcome, |()| Reply::Done)
 }
 
-fn xattr(answer: XattrAnswer) -> Reply {
-    match answer {
-        XattrAnswer::Len(len) => Reply::Len(len),
-        XattrAnswer::Bytes(bytes) => Reply::Data(bytes),
+fn xattr_reply(response: XattrReply) -> Reply {
+    match response {
+        XattrReply::Len(len) => Reply::Len(len),
+        XattrReply::Bytes(bytes) => Reply::Data(bytes),
     }
 }

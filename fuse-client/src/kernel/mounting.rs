@@ -19,8 +19,8 @@ use crate::options::MountOptions;
 /// Major and minor number of /dev/fuse, the same on every Linux system.
 const DEVICE_NUMBER: (u32, u32) = (10, 229);
 /// Interval at which the FUSE device is polled to detect an unmount.
-const LET_GO_TICK: Duration = Duration::from_millis(200);
-const NO_TIME: Timespec = Timespec {
+const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ZERO_TIMEOUT: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 0,
 };
@@ -55,7 +55,7 @@ pub fn mount(options: &MountOptions) -> Result<Mounted, LoopError> {
     let device = open_device()?;
     let namespace = Namespace::open(options.namespace.as_deref()).map_err(LoopError)?;
     namespace
-        .within(|| mount_here(options, &device))
+        .within(|| mount_in_current_namespace(options, &device))
         .map_err(LoopError)
         .flatten()?;
     let unmounter = Unmounter {
@@ -68,7 +68,7 @@ pub fn mount(options: &MountOptions) -> Result<Mounted, LoopError> {
     })
 }
 
-fn mount_here(options: &MountOptions, device: &File) -> Result<(), LoopError> {
+fn mount_in_current_namespace(options: &MountOptions, device: &File) -> Result<(), LoopError> {
     let root_mode = std::fs::metadata(&options.mount_point)
         .map_err(|error| {
             LoopError(format!(
@@ -109,8 +109,10 @@ fn mount_here(options: &MountOptions, device: &File) -> Result<(), LoopError> {
                  needs 'docker run --security-opt apparmor=unconfined'"
             ),
             rustix::io::Errno::NODEV => {
-                format!("cannot mount on {at}: the kernel has no FUSE support; load the module \
-                     (modprobe fuse)")
+                format!(
+                    "cannot mount on {at}: the kernel has no FUSE support; load the module \
+                     (modprobe fuse)"
+                )
             }
             error => format!("cannot mount on {at}: {error}"),
         })
@@ -121,15 +123,17 @@ fn mount_here(options: &MountOptions, device: &File) -> Result<(), LoopError> {
 ///
 /// Checks `device` periodically instead of blocking in poll(2): a poller is woken by every request,
 /// which would add a context switch to each.
-pub(super) fn wait_until_let_go(device: &OwnedFd) {
+pub(super) fn wait_for_unmount(device: &OwnedFd) {
     loop {
-        std::thread::sleep(LET_GO_TICK);
+        std::thread::sleep(UNMOUNT_POLL_INTERVAL);
         let mut fds = [PollFd::new(device, PollFlags::empty())];
-        match rustix::event::poll(&mut fds, Some(&NO_TIME)) {
+        match rustix::event::poll(&mut fds, Some(&ZERO_TIMEOUT)) {
             Err(rustix::io::Errno::INTR) => {}
             Ok(_) if fds[0].revents().is_empty() => {}
             Ok(_) => return,
-            Err(error) => return tracing::error!("cannot poll /dev/fuse to detect an unmount: {error}"),
+            Err(error) => {
+                return tracing::error!("cannot poll /dev/fuse to detect an unmount: {error}");
+            }
         }
     }
 }
@@ -138,14 +142,17 @@ impl Unmounter {
     /// Unmounts the volume. If it is busy, falls back to a lazy unmount (MNT_DETACH), which
     /// completes when the last user is gone.
     pub fn unmount(&self) {
-        if let Err(problem) = self.namespace.within(|| self.unmount_here()) {
+        if let Err(problem) = self
+            .namespace
+            .within(|| self.unmount_in_current_namespace())
+        {
             tracing::warn!("cannot unmount {}: {problem}", self.mount_point.display());
         }
     }
 
     /// Raises the mount's kernel read-ahead from the default 128 KiB to `READ_AHEAD_KB`. Does
     /// nothing if `/sys` is not writable.
-    pub(super) fn read_ahead(&self) {
+    pub(super) fn raise_read_ahead(&self) {
         let device = self.namespace.within(|| mounts::at(&self.mount_point));
         if let Ok(Ok(Some(mounts::Mount { device, .. }))) = device {
             let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
@@ -155,14 +162,17 @@ impl Unmounter {
         }
     }
 
-    fn unmount_here(&self) {
+    fn unmount_in_current_namespace(&self) {
         let at = &self.mount_point;
         if rustix::mount::unmount(at, UnmountFlags::NOFOLLOW).is_ok() {
             return;
         }
         let lazily = UnmountFlags::NOFOLLOW | UnmountFlags::DETACH;
         if let Err(error) = rustix::mount::unmount(at, lazily) {
-            tracing::debug!("lazy unmount of {} failed, assuming it is already unmounted: {error}", at.display());
+            tracing::debug!(
+                "lazy unmount of {} failed, assuming it is already unmounted: {error}",
+                at.display()
+            );
         }
     }
 }

@@ -7,7 +7,6 @@
 //! No request can stop the loop. A malformed request gets EIO and an unknown opcode ENOSYS. A panic
 //! in the handler is logged at ERROR level, and the request gets EIO from its dropped responder.
 
-mod answer;
 mod decode;
 mod device;
 mod encode;
@@ -16,6 +15,7 @@ mod interrupts;
 mod notifier;
 mod order;
 mod readers;
+mod responder;
 #[cfg(test)]
 mod tests;
 
@@ -26,20 +26,20 @@ use std::sync::Arc;
 use mortar_common::FsError;
 
 use super::THREADS;
-use super::handler::{Serve, guarded, serve_whatever_comes};
-use super::page_writes::PageWrites;
-use super::reply::{Answerer, Reply};
+use super::buffered_writes::BufferedWrites;
+use super::handler::{RequestHandler, catch_panic, serve_guarded};
+use super::reply::{Reply, Responder};
 use super::request::{Operation, Request};
 use crate::cache::NodeId;
-use crate::fs::notes::Kernel;
+use crate::fs::invalidations::KernelCache;
 use crate::options::ListingAttributes;
-use answer::Answer;
 use decode::{Body, DecodeError, Message};
 use device::{Channel, Received};
 use interrupts::Interrupts;
 use notifier::Notifier;
-use order::{Order, Piece};
-use readers::{Readers, Turn};
+use order::{AppendChunk, RequestOrder};
+use readers::{Readers, WorkerAction};
+use responder::PendingReply;
 
 /// The built-in FUSE loop, initialized and ready to run.
 pub struct OwnLoop<S> {
@@ -49,37 +49,41 @@ pub struct OwnLoop<S> {
 
 /// State shared by the loop's worker threads.
 struct Shared<S> {
-    to: S,
+    handler: S,
     interrupts: Arc<Interrupts>,
-    order: Arc<Order>,
+    order: Arc<RequestOrder>,
     readers: Readers,
-    page_writes: PageWrites,
+    page_writes: BufferedWrites,
 }
 
-impl<S: Serve> OwnLoop<S> {
+impl<S: RequestHandler> OwnLoop<S> {
     /// Completes the FUSE_INIT handshake on `device` and returns a loop that will dispatch requests
     /// to the given handler. `listing` selects whether READDIRPLUS is enabled.
     ///
     /// # Errors
     /// Fails if the kernel's FUSE protocol is too old or the handshake fails.
-    pub fn start(device: OwnedFd, to: S, listing: ListingAttributes) -> io::Result<OwnLoop<S>> {
+    pub fn start(
+        device: OwnedFd,
+        handler: S,
+        listing: ListingAttributes,
+    ) -> io::Result<OwnLoop<S>> {
         let first = Arc::new(Channel::new(device));
-        shake_hands(&first, listing)?;
+        handshake(&first, listing)?;
         let shared = Arc::new(Shared {
-            to,
+            handler,
             interrupts: Arc::default(),
-            order: Arc::new(Order::new(THREADS, order::is_asleep)),
+            order: Arc::new(RequestOrder::new(THREADS, order::is_asleep)),
             readers: Readers::default(),
-            page_writes: PageWrites::default(),
+            page_writes: BufferedWrites::default(),
         });
         let order = shared.order.clone();
-        let closes = shared.to.closes();
-        closes.know_all_by(move || order.wait_for_queued());
+        let closes = shared.handler.closes();
+        closes.set_queue_barrier(move || order.wait_for_queued());
         Ok(OwnLoop { first, shared })
     }
 
     /// Returns a handle for sending cache invalidations to the kernel.
-    pub fn notifier(&self) -> impl Kernel + Send + use<S> {
+    pub fn notifier(&self) -> impl KernelCache + Send + use<S> {
         Notifier(self.first.clone())
     }
 
@@ -92,12 +96,18 @@ impl<S: Serve> OwnLoop<S> {
         for number in 0..THREADS {
             let channel = match number {
                 0 => self.first.clone(),
-                _ => self.first.another().map(Arc::new).unwrap_or_else(|error| {
-                    // A shared descriptor works too, with one kernel queue for all its threads.
-                    tracing::debug!("cannot clone the /dev/fuse descriptor; worker threads will share one: \
-                         {error}");
-                    self.first.clone()
-                }),
+                _ => self
+                    .first
+                    .clone_device()
+                    .map(Arc::new)
+                    .unwrap_or_else(|error| {
+                        // A shared descriptor works too, with one kernel queue for all its threads.
+                        tracing::debug!(
+                            "cannot clone the /dev/fuse descriptor; worker threads will share one: \
+                         {error}"
+                        );
+                        self.first.clone()
+                    }),
             };
             let shared = self.shared.clone();
             let thread = std::thread::Builder::new().name(format!("fuse-{number}"));
@@ -114,21 +124,23 @@ impl<S: Serve> OwnLoop<S> {
     }
 }
 
-impl<S: Serve> Shared<S> {
+impl<S: RequestHandler> Shared<S> {
     fn read_and_serve(&self, thread: usize, channel: &Arc<Channel>) -> io::Result<()> {
-        let mut buffer = device::buffer();
-        while self.readers.come() == Turn::Read {
-            self.order.reads(thread);
+        let mut buffer = device::receive_buffer();
+        while self.readers.acquire_slot() == WorkerAction::Read {
+            self.order.begin_read(thread);
             let received = channel.receive(&mut buffer);
-            self.readers.has_read();
+            self.readers.release_slot();
             match received {
                 Ok(Received::Message(len)) => {
-                    self.take(&buffer[..len.min(buffer.len())], thread, channel);
+                    self.handle_message(&buffer[..len.min(buffer.len())], thread, channel);
                 }
-                Ok(Received::Again) => self.order.came(thread, None),
-                Ok(Received::End) => self.readers.end(),
+                Ok(Received::Retry) => self.order.end_read(thread, None),
+                Ok(Received::Unmounted) => self.readers.shut_down(),
                 Err(error) => {
-                    tracing::error!("cannot read from /dev/fuse; this worker thread exits: {error}");
+                    tracing::error!(
+                        "cannot read from /dev/fuse; this worker thread exits: {error}"
+                    );
                     return Err(error);
                 }
             }
@@ -136,56 +148,57 @@ impl<S: Serve> Shared<S> {
         Ok(())
     }
 
-    fn take(&self, bytes: &[u8], thread: usize, channel: &Arc<Channel>) {
+    fn handle_message(&self, bytes: &[u8], thread: usize, channel: &Arc<Channel>) {
         let decoded = decode::decode(bytes);
-        let piece = decoded.as_ref().ok().and_then(piece_of_an_append);
+        let chunk = decoded.as_ref().ok().and_then(append_chunk_of);
         let unique = decode::unique_of(bytes);
         // These guards are held until the request completes: other requests may wait on them.
         let _close = decoded
             .as_ref()
             .is_ok_and(is_release)
-            .then(|| self.to.closes().begin());
+            .then(|| self.handler.closes().begin());
         let _page_write = decoded
             .as_ref()
             .ok()
             .and_then(request_of)
             .and_then(|request| self.page_writes.begin(request));
         self.order
-            .came(thread, unique.map(|unique| (unique, piece)));
+            .end_read(thread, unique.map(|unique| (unique, chunk)));
         let message = match decoded {
             Ok(message) => message,
-            Err(error) => return self.refuse(bytes, error, channel),
+            Err(error) => return self.reject_malformed(bytes, error, channel),
         };
         if let Err(error) = self.wait_for_page_writes(&message) {
-            let answer = Answer::new(message.unique, channel, &self.interrupts);
-            return answer.answer(Reply::Error(error));
+            let response = PendingReply::new(message.unique, channel, &self.interrupts);
+            return response.complete(Reply::Error(error));
         }
         let mut turn = None;
-        if let Some(piece) = piece {
-            match self.order.turn(message.unique, piece) {
-                Ok(its) => turn = Some(its),
+        if let Some(chunk) = chunk {
+            match self.order.acquire(message.unique, chunk) {
+                Ok(granted) => turn = Some(granted),
                 Err(error) => {
-                    let answer = Answer::new(message.unique, channel, &self.interrupts);
-                    return answer.answer(Reply::Error(error));
+                    let response = PendingReply::new(message.unique, channel, &self.interrupts);
+                    return response.complete(Reply::Error(error));
                 }
             }
         }
-        let answer = || Answer::new(message.unique, channel, &self.interrupts).in_turn(turn);
+        let response =
+            || PendingReply::new(message.unique, channel, &self.interrupts).with_append_guard(turn);
         match message.body {
-            Body::Request(request) => serve_whatever_comes(&self.to, request, answer()),
-            Body::Listing(request, room) => {
-                serve_whatever_comes(&self.to, request, answer().with_room(room));
+            Body::Request(request) => serve_guarded(&self.handler, request, response()),
+            Body::ReadDir(request, buffer) => {
+                serve_guarded(&self.handler, request, response().with_dir_buffer(buffer));
             }
             Body::Interrupt(unique) => self.interrupts.interrupt(unique),
             Body::Forget(node, lookups) => self.forget(node, lookups),
-            Body::ForgetMany(pairs) => {
+            Body::BatchForget(pairs) => {
                 for (node, lookups) in pairs.iter() {
                     self.forget(node, lookups);
                 }
             }
             // The kernel sends INIT only once; a second one is a protocol error.
-            Body::Init(_) => answer().answer(Reply::Error(FsError::Io)),
-            Body::Destroy => answer().answer(Reply::Done),
+            Body::Init(_) => response().complete(Reply::Error(FsError::Io)),
+            Body::Destroy => response().complete(Reply::Done),
         }
     }
 
@@ -202,20 +215,20 @@ impl<S: Serve> Shared<S> {
     }
 
     fn forget(&self, node: NodeId, lookups: u64) {
-        guarded("FORGET", node, 0, || self.to.forget(node, lookups));
+        catch_panic("FORGET", node, 0, || self.handler.forget(node, lookups));
     }
 
     /// Logs a request that could not be decoded and replies EIO, if its header is readable and its
     /// opcode expects a reply.
-    fn refuse(&self, bytes: &[u8], error: DecodeError, channel: &Arc<Channel>) {
+    fn reject_malformed(&self, bytes: &[u8], error: DecodeError, channel: &Arc<Channel>) {
         let opcode = decode::opcode_of(bytes);
         let shown = opcode.map_or("unknown".to_owned(), |opcode| opcode.to_string());
         tracing::error!("rejected a malformed FUSE request (opcode {shown}): {error}");
         if let (Some(unique), Some(opcode)) = (decode::unique_of(bytes), opcode)
-            && decode::is_answered(opcode)
+            && decode::expects_reply(opcode)
         {
-            let answer = Answer::new(unique, channel, &self.interrupts);
-            answer.answer(Reply::Error(FsError::Io));
+            let response = PendingReply::new(unique, channel, &self.interrupts);
+            response.complete(Reply::Error(FsError::Io));
         }
     }
 }
@@ -233,12 +246,12 @@ fn is_release(message: &Message<'_>) -> bool {
 
 /// Returns the inode and byte range of `message` if it is a direct O_APPEND write, otherwise
 /// `None`. Such writes must be executed in the kernel's order.
-fn piece_of_an_append(message: &Message<'_>) -> Option<Piece> {
+fn append_chunk_of(message: &Message<'_>) -> Option<AppendChunk> {
     let request = request_of(message)?;
     match &request.op {
         Operation::Write {
             offset, bytes, how, ..
-        } if how.append && how.past_page_cache => Some(Piece {
+        } if how.append && how.direct => Some(AppendChunk {
             node: request.node,
             offset: *offset,
             len: bytes.len() as u64,
@@ -247,13 +260,17 @@ fn piece_of_an_append(message: &Message<'_>) -> Option<Piece> {
     }
 }
 
-fn shake_hands(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<()> {
-    let mut buffer = device::buffer();
+fn handshake(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<()> {
+    let mut buffer = device::receive_buffer();
     loop {
         let len = match channel.receive(&mut buffer)? {
             Received::Message(len) => len,
-            Received::Again => continue,
-            Received::End => return Err(io::Error::other("the volume was unmounted before the handshake")),
+            Received::Retry => continue,
+            Received::Unmounted => {
+                return Err(io::Error::other(
+                    "the volume was unmounted before the handshake",
+                ));
+            }
         };
         let message = decode::decode(&buffer[..len.min(buffer.len())]).map_err(io::Error::other)?;
         let Body::Init(offer) = message.body else {

@@ -8,7 +8,7 @@ use mortar_common::FsError;
 use mortar_proto::data::{Lock, StatFs};
 
 use crate::cache::Attrs;
-use crate::fs::{DirSink, Entry, Interrupt, PageUse};
+use crate::fs::{DirSink, Entry, Interrupt, PageCacheMode};
 
 /// The inode generation. Constant, because inode numbers are never reused for another object.
 pub const GENERATION: u64 = 0;
@@ -21,26 +21,26 @@ pub enum Reply {
     /// The request failed.
     Error(FsError),
     /// The ioctl is not supported (ENOTTY).
-    NoControl,
+    NoIoctl,
     /// Success, without a payload.
     Done,
     /// The inode that a directory entry refers to.
     Entry(Entry),
     /// A negative lookup result, which the kernel may cache for this TTL.
-    Absent(Duration),
+    NegativeEntry(Duration),
     /// Attributes and their TTL.
     Attrs(Attrs, Duration),
     /// File data, a symlink target, or an xattr value or list.
     Data(Bytes),
     /// A file was opened.
-    Opened { handle: u64, pages: PageUse },
+    Opened { handle: u64, pages: PageCacheMode },
     /// A directory was opened. Readdir caching stays off: the kernel would not revalidate it.
     DirOpened { handle: u64 },
     /// A file was created and opened.
     Created {
         entry: Entry,
         handle: u64,
-        pages: PageUse,
+        pages: PageCacheMode,
     },
     /// Number of bytes written or copied.
     Written(u32),
@@ -52,20 +52,20 @@ pub enum Reply {
     Lock(Lock),
     /// Offset of the next data or hole.
     Offset(i64),
-    /// The directory entries that were added to [`Answerer::listing`].
+    /// The directory entries that were added to [`Responder::dir_buffer`].
     Listing,
 }
 
 /// Sends the reply to one request to the kernel. Replies EIO if dropped without a reply.
-pub trait Answerer: Send + 'static {
+pub trait Responder: Send + 'static {
     /// Returns the buffer that collects the entries of a READDIR reply. For any other request, the
     /// buffer accepts no entries.
-    fn listing(&mut self) -> &mut dyn DirSink;
+    fn dir_buffer(&mut self) -> &mut dyn DirSink;
 
     /// Returns a flag that is set once the kernel interrupts this request, even if it did so before
     /// this call. Returns `None` if this FUSE loop does not receive interrupts.
-    fn interrupt(&mut self) -> Option<Arc<Interrupt>>;
+    fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>>;
 
     /// Sends `reply` to the kernel, completing the request.
-    fn answer(self, reply: Reply);
+    fn complete(self, reply: Reply);
 }

@@ -4,7 +4,7 @@ use mortar_common::latency::OperationKind;
 use mortar_proto::data::Caller;
 
 use crate::cache::NodeId;
-use crate::fs::{AttrChange, Detail, KillSetId, LockAsk, OpenHow, WriteHow};
+use crate::fs::{AttrChange, KillSetId, ListingDetail, LockRequest, OpenArgs, WriteFlags};
 
 /// A decoded FUSE request.
 #[derive(Debug)]
@@ -58,16 +58,16 @@ pub enum Operation<'a> {
         of: NodeId,
         name: &'a [u8],
     },
-    Open(OpenHow),
+    Open(OpenArgs),
     Create {
         name: &'a [u8],
         mode: u32,
-        how: OpenHow,
+        how: OpenArgs,
     },
     /// Creates an unnamed file in the request's directory (O_TMPFILE).
-    CreateUnnamed {
+    TmpFile {
         mode: u32,
-        how: OpenHow,
+        how: OpenArgs,
     },
     Read {
         handle: u64,
@@ -78,7 +78,7 @@ pub enum Operation<'a> {
         handle: u64,
         offset: u64,
         bytes: &'a [u8],
-        how: WriteHow,
+        how: WriteFlags,
     },
     Flush {
         handle: u64,
@@ -95,7 +95,7 @@ pub enum Operation<'a> {
     ReadDir {
         handle: u64,
         offset: u64,
-        detail: Detail,
+        detail: ListingDetail,
     },
     ReleaseDir {
         handle: u64,
@@ -114,18 +114,18 @@ pub enum Operation<'a> {
     },
     GetXattr {
         name: &'a [u8],
-        room: u32,
+        size: u32,
     },
     ListXattr {
-        room: u32,
+        size: u32,
     },
     RemoveXattr {
         name: &'a [u8],
     },
     Access,
-    GetLock(LockAsk),
+    GetLock(LockRequest),
     SetLock {
-        ask: LockAsk,
+        ask: LockRequest,
         may_wait: bool,
     },
     Fallocate {
@@ -149,10 +149,10 @@ pub enum Operation<'a> {
         len: u64,
     },
     /// ioctl(2). No ioctl is supported.
-    Control,
+    Ioctl,
     /// An operation that is not implemented (ENOSYS). The kernel falls back and usually does not
     /// send it again.
-    NotOffered,
+    Unsupported,
 }
 
 impl Operation<'_> {
@@ -166,7 +166,7 @@ impl Operation<'_> {
             Operation::Symlink { .. }
             | Operation::MkNod { .. }
             | Operation::Create { .. }
-            | Operation::CreateUnnamed { .. } => OperationKind::Create,
+            | Operation::TmpFile { .. } => OperationKind::Create,
             Operation::Open(_) => OperationKind::Open,
             Operation::Flush { .. } | Operation::Release { .. } => OperationKind::Close,
             Operation::Read { .. } | Operation::ReadLink => OperationKind::Read,
@@ -189,8 +189,8 @@ impl Operation<'_> {
             Operation::StatFs => OperationKind::StatFs,
             Operation::Access
             | Operation::Seek { .. }
-            | Operation::Control
-            | Operation::NotOffered => OperationKind::Other,
+            | Operation::Ioctl
+            | Operation::Unsupported => OperationKind::Other,
         })
     }
 
@@ -209,7 +209,7 @@ impl Operation<'_> {
             Operation::Link { .. } => "LINK",
             Operation::Open(_) => "OPEN",
             Operation::Create { .. } => "CREATE",
-            Operation::CreateUnnamed { .. } => "TMPFILE",
+            Operation::TmpFile { .. } => "TMPFILE",
             Operation::Read { .. } => "READ",
             Operation::Write { .. } => "WRITE",
             Operation::Flush { .. } => "FLUSH",
@@ -230,8 +230,8 @@ impl Operation<'_> {
             Operation::Fallocate { .. } => "FALLOCATE",
             Operation::Seek { .. } => "LSEEK",
             Operation::CopyRange { .. } => "COPY_FILE_RANGE",
-            Operation::Control => "IOCTL",
-            Operation::NotOffered => "unsupported request",
+            Operation::Ioctl => "IOCTL",
+            Operation::Unsupported => "unsupported request",
         }
     }
 }

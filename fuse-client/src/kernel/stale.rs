@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use mortar_common::FsError;
 
-use super::reply::{Answerer, Reply};
+use super::reply::{Reply, Responder};
 use super::request::{Operation, Request};
 use crate::fs::{DirSink, Interrupt, PathRetries};
 
@@ -71,16 +71,16 @@ impl<A> StaleFilter<A> {
     }
 }
 
-impl<A: Answerer> Answerer for StaleFilter<A> {
-    fn listing(&mut self) -> &mut dyn DirSink {
-        self.inner.listing()
+impl<A: Responder> Responder for StaleFilter<A> {
+    fn dir_buffer(&mut self) -> &mut dyn DirSink {
+        self.inner.dir_buffer()
     }
 
-    fn interrupt(&mut self) -> Option<Arc<Interrupt>> {
-        self.inner.interrupt()
+    fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>> {
+        self.inner.interrupt_flag()
     }
 
-    fn answer(self, mut reply: Reply) {
+    fn complete(self, mut reply: Reply) {
         match (&mut reply, self.access) {
             (Reply::Error(error), access) if *error == FsError::Stale => {
                 *error = match access {
@@ -94,6 +94,6 @@ impl<A: Answerer> Answerer for StaleFilter<A> {
             (_, Access::Resolution) => {}
             (_, Access::Handle | Access::Resolved) => self.retries.finished(self.thread),
         }
-        self.inner.answer(reply);
+        self.inner.complete(reply);
     }
 }

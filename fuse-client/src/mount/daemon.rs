@@ -23,11 +23,14 @@ const REASON_BYTES_MAX: u64 = 64 << 10;
 pub fn start(
     work: impl FnOnce(Box<dyn FnOnce() -> Result<(), String>>) -> Result<(), String>,
 ) -> Result<(), String> {
-    let (read, write) =
-        pipe_with(PipeFlags::CLOEXEC).map_err(|error| format!("cannot create a pipe to the mount daemon: {error}"))?;
+    let (read, write) = pipe_with(PipeFlags::CLOEXEC)
+        .map_err(|error| format!("cannot create a pipe to the mount daemon: {error}"))?;
     // SAFETY: the process is still single-threaded, so the child inherits no held lock.
     match unsafe { libc::fork() } {
-        -1 => Err(format!("cannot fork the mount daemon: {}", std::io::Error::last_os_error())),
+        -1 => Err(format!(
+            "cannot fork the mount daemon: {}",
+            std::io::Error::last_os_error()
+        )),
         0 => {
             drop(read);
             std::process::exit(child(write, work))
@@ -40,17 +43,17 @@ pub fn start(
 }
 
 fn parent(read: OwnedFd) -> Result<(), String> {
-    let mut words = Vec::new();
+    let mut report = Vec::new();
     File::from(read)
         .take(REASON_BYTES_MAX)
-        .read_to_end(&mut words)
+        .read_to_end(&mut report)
         .map_err(|error| format!("cannot read the mount result from the mount daemon: {error}"))?;
-    if words == MOUNTED {
+    if report == MOUNTED {
         Ok(())
-    } else if words.is_empty() {
+    } else if report.is_empty() {
         Err("the mount daemon exited before the mount completed; see its log file".to_owned())
     } else {
-        Err(String::from_utf8_lossy(&words).into_owned())
+        Err(String::from_utf8_lossy(&report).into_owned())
     }
 }
 
@@ -62,27 +65,30 @@ fn child(
     let to_parent = Rc::new(RefCell::new(Some(File::from(write))));
     let for_success = to_parent.clone();
     let mounted = Box::new(move || {
-        let told = leave_terminal().and_then(|()| match for_success.take() {
+        let reported = detach_from_terminal().and_then(|()| match for_success.take() {
             Some(mut parent) => parent.write_all(MOUNTED),
             None => Ok(()),
         });
-        told.map_err(|error| format!("cannot detach the mount daemon from the terminal: {error}"))
+        reported
+            .map_err(|error| format!("cannot detach the mount daemon from the terminal: {error}"))
     });
     let outcome = match rustix::process::setsid() {
         Ok(_) => work(mounted),
-        Err(error) => Err(format!("cannot detach the mount daemon from the terminal: {error}")),
+        Err(error) => Err(format!(
+            "cannot detach the mount daemon from the terminal: {error}"
+        )),
     };
-    let Err(sentence) = outcome else { return 0 };
+    let Err(message) = outcome else { return 0 };
     match to_parent.take() {
         // Ignore a write error: the parent has exited.
-        Some(mut parent) => drop(parent.write_all(sentence.as_bytes())),
-        None => tracing::error!("{sentence}"),
+        Some(mut parent) => drop(parent.write_all(message.as_bytes())),
+        None => tracing::error!("{message}"),
     }
     1
 }
 
 /// Redirects stdin, stdout and stderr to /dev/null and changes the working directory to `/`.
-fn leave_terminal() -> std::io::Result<()> {
+fn detach_from_terminal() -> std::io::Result<()> {
     let null = OpenOptions::new()
         .read(true)
         .write(true)

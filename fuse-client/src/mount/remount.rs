@@ -11,8 +11,8 @@ use crate::options::MountOptions;
 
 /// How long to retry on EBUSY. The kernel sends RELEASE asynchronously, and until the reply a
 /// closed, unlinked file still counts as in use.
-const BUSY_MAX: Duration = Duration::from_secs(2);
-const BUSY_PAUSE: Duration = Duration::from_millis(5);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Applies the mount(2) flags in `options` to the existing mount at the mount point. All other
 /// options (hosts, timeouts, logging) keep their original values.
@@ -28,12 +28,14 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
             "no Mortar volume is mounted on {at}; mount it without the option 'remount'"
         ));
     }
-    let flags = flags_of(options);
+    let flags = remount_flags(options);
     let start = Instant::now();
     loop {
         match mount_remount(&options.mount_point, flags, c"") {
             Ok(()) => return Ok(()),
-            Err(Errno::BUSY) if start.elapsed() < BUSY_MAX => std::thread::sleep(BUSY_PAUSE),
+            Err(Errno::BUSY) if start.elapsed() < BUSY_TIMEOUT => {
+                std::thread::sleep(BUSY_RETRY_INTERVAL)
+            }
             Err(Errno::BUSY) => {
                 return Err(format!(
                     "cannot remount {at}: the mount is in use; close the files that are open for \
@@ -48,7 +50,7 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
     }
 }
 
-fn flags_of(options: &MountOptions) -> MountFlags {
+fn remount_flags(options: &MountOptions) -> MountFlags {
     let set = options.mount_flags();
     // Without any atime flag, a remount keeps the old setting and 'atime' would have no effect.
     match set.intersects(MountFlags::NOATIME | MountFlags::NODIRATIME) {

@@ -18,13 +18,13 @@ struct Event {
 /// A buffer aligned for O_DIRECT.
 #[repr(align(4096))]
 #[derive(Clone)]
-pub struct Block<const BYTES: usize>(pub [u8; BYTES]);
+pub struct AlignedBlock<const BYTES: usize>(pub [u8; BYTES]);
 
 /// Submits all `(data, offset)` writes in one io_submit(2) and waits for them. Returns each write's
 /// result, in order: the number of bytes written or a negative errno.
-pub fn write_together(file: &File, writes: &[(&[u8], u64)]) -> Vec<i64> {
+pub fn submit_and_wait(file: &File, writes: &[(&[u8], u64)]) -> Vec<i64> {
     let mut context: libc::c_ulong = 0;
-    let room = writes.len() as libc::c_long;
+    let count = writes.len() as libc::c_long;
     let mut blocks: Vec<libc::iocb> = (0u64..)
         .zip(writes)
         .map(|(number, (bytes, offset))| {
@@ -43,23 +43,26 @@ pub fn write_together(file: &File, writes: &[(&[u8], u64)]) -> Vec<i64> {
     let mut events = vec![Event::default(); writes.len()];
     // SAFETY: the control blocks and their buffers outlive the wait for all completions, and the
     // kernel writes no more events than `events` holds.
-    let came = unsafe {
-        assert_eq!(libc::syscall(libc::SYS_io_setup, room, &raw mut context), 0);
-        let submitted = libc::syscall(libc::SYS_io_submit, context, room, pointers.as_mut_ptr());
-        assert_eq!(submitted, room);
+    let completed = unsafe {
+        assert_eq!(
+            libc::syscall(libc::SYS_io_setup, count, &raw mut context),
+            0
+        );
+        let submitted = libc::syscall(libc::SYS_io_submit, context, count, pointers.as_mut_ptr());
+        assert_eq!(submitted, count);
         let no_limit = std::ptr::null::<libc::timespec>();
-        let came = libc::syscall(
+        let completed = libc::syscall(
             libc::SYS_io_getevents,
             context,
-            room,
-            room,
+            count,
+            count,
             events.as_mut_ptr(),
             no_limit,
         );
         libc::syscall(libc::SYS_io_destroy, context);
-        came
+        completed
     };
-    assert_eq!(came, room);
+    assert_eq!(completed, count);
     events.sort_by_key(|event| event.data);
     events.iter().map(|event| event.result).collect()
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::Mount;
-use crate::aio::{Block, write_together};
+use crate::aio::{AlignedBlock, submit_and_wait};
 
 const MIB: usize = 1 << 20;
 
@@ -21,7 +21,7 @@ fn open(mount: &Mount, name: &str, flags: i32) -> File {
 }
 
 /// Returns `len` bytes in which every 8-byte word holds its own offset.
-fn numbered(len: usize) -> Vec<u8> {
+fn offset_pattern(len: usize) -> Vec<u8> {
     (0..len as u64)
         .step_by(8)
         .flat_map(u64::to_le_bytes)
@@ -30,21 +30,21 @@ fn numbered(len: usize) -> Vec<u8> {
 
 #[test_macros::needs_root]
 #[test]
-fn an_asynchronous_append_lies_in_one_piece() {
+fn async_append_is_contiguous_and_in_order() {
     for options in ["", "fuse-loop=fuser"] {
         let mount = Mount::with(options);
-        let record = numbered(8 * MIB);
+        let record = offset_pattern(8 * MIB);
         for round in 0..5 {
             let name = format!("{round}");
             fs::write(mount.path(&name), b"before!!").unwrap();
             let file = open(&mount, &name, libc::O_APPEND);
-            let results = write_together(&file, &[(&record, 0)]);
+            let results = submit_and_wait(&file, &[(&record, 0)]);
             assert_eq!(results, [record.len() as i64]);
             let content = fs::read(mount.path(&name)).unwrap();
             assert_eq!(&content[..8], b"before!!");
             assert!(content[8..] == record, "round {round} of {options:?}");
         }
-        mount.assert_quiet();
+        mount.assert_no_warnings();
     }
 }
 
@@ -52,7 +52,7 @@ fn an_asynchronous_append_lies_in_one_piece() {
 /// cache.
 #[test_macros::needs_root]
 #[test]
-fn asynchronous_direct_writes_are_seen_when_they_are_done() {
+fn async_direct_writes_are_visible_on_completion() {
     const BLOCK: usize = 64 << 10;
     const BLOCKS: usize = 16;
     let mount = Mount::new();
@@ -74,11 +74,11 @@ fn asynchronous_direct_writes_are_seen_when_they_are_done() {
             }
         });
         let stale = (1..=60u8).find_map(|round| {
-            let block = Box::new(Block([round; BLOCK]));
+            let block = Box::new(AlignedBlock([round; BLOCK]));
             let writes: Vec<(&[u8], u64)> = (0..BLOCKS)
                 .map(|at| (&block.0[..], (at * BLOCK) as u64))
                 .collect();
-            let results = write_together(&file, &writes);
+            let results = submit_and_wait(&file, &writes);
             assert_eq!(results, [BLOCK as i64; BLOCKS]);
             let old = (0..BLOCKS).find(|at| read(*at) != block.0);
             old.map(|at| format!("block {at} is stale after round {round}"))
@@ -86,18 +86,18 @@ fn asynchronous_direct_writes_are_seen_when_they_are_done() {
         done.store(true, Ordering::Relaxed);
         assert_eq!(stale, None);
     });
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 /// The kernel rolls back a failed write by truncating the file to its cached size. That must not
 /// discard data appended by another mount.
 #[test_macros::needs_root]
 #[test]
-fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
+fn failed_write_does_not_truncate_another_mounts_data() {
     for options in ["", "fuse-loop=fuser", "direct-io-mode=enable"] {
         let mut mount = Mount::with(options);
-        let other = mount.second();
-        let block = Box::new(Block([1; 4096]));
+        let other = mount.second_mount();
+        let block = Box::new(AlignedBlock([1; 4096]));
         let appending = libc::O_APPEND;
         for (number, flags) in [0, libc::O_DIRECT, appending, appending | libc::O_DIRECT]
             .into_iter()
@@ -114,7 +114,7 @@ fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
                 let full = |is_full| mount.fake.shared.tree.lock().unwrap().is_full = is_full;
                 full(true);
                 let error = match asynchronous {
-                    true => write_together(&file, &[(&block.0, 4096)])[0],
+                    true => submit_and_wait(&file, &[(&block.0, 4096)])[0],
                     false => {
                         let refused = file.write_at(&block.0, 4096).unwrap_err();
                         -i64::from(refused.raw_os_error().unwrap())
@@ -124,7 +124,7 @@ fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
                 assert_eq!(error, -i64::from(libc::ENOSPC), "{case}");
                 let len = || {
                     let tree = mount.fake.shared.tree.lock().unwrap();
-                    tree.bytes_of(name.as_bytes()).unwrap().len()
+                    tree.file_contents(name.as_bytes()).unwrap().len()
                 };
                 assert_eq!(len(), 8192, "{case}");
                 for wanted in [4096, 5000, 7] {
@@ -133,7 +133,7 @@ fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
                 }
             }
         }
-        mount.assert_quiet();
+        mount.assert_no_warnings();
     }
 }
 
@@ -141,27 +141,28 @@ fn a_write_that_fails_cuts_off_nothing_of_another_mount() {
 /// must not discard data appended by another mount either.
 #[test_macros::needs_root]
 #[test]
-fn a_write_from_nowhere_cuts_off_nothing_of_another_mount() {
+fn efault_write_does_not_truncate_another_mounts_data() {
     for options in ["", "fuse-loop=fuser"] {
         let mut mount = Mount::with(options);
-        let other = mount.second();
+        let other = mount.second_mount();
         let file = open(&mount, "f", libc::O_DIRECT);
-        file.write_all_at(&Box::new(Block([1; 4096])).0, 0).unwrap();
+        file.write_all_at(&Box::new(AlignedBlock([1; 4096])).0, 0)
+            .unwrap();
         file.metadata().unwrap();
         let others = OpenOptions::new().append(true).open(other.join("f"));
         std::io::Write::write_all(&mut others.unwrap(), &[2; 4096]).unwrap();
-        let nowhere = std::ptr::without_provenance(4096);
+        let bad_address = std::ptr::without_provenance(4096);
         // SAFETY: the kernel validates the pointer and fails with EFAULT.
-        let wrote = unsafe { libc::pwrite(file.as_raw_fd(), nowhere, 4096, 4096) };
+        let wrote = unsafe { libc::pwrite(file.as_raw_fd(), bad_address, 4096, 4096) };
         let error = std::io::Error::last_os_error().raw_os_error();
         assert_eq!((wrote, error), (-1, Some(libc::EFAULT)));
         let len = || {
             let tree = mount.fake.shared.tree.lock().unwrap();
-            tree.bytes_of(b"f").unwrap().len()
+            tree.file_contents(b"f").unwrap().len()
         };
         assert_eq!(len(), 8192, "{options:?}");
         file.set_len(100).unwrap();
         assert_eq!(len(), 100, "{options:?}");
-        mount.assert_quiet();
+        mount.assert_no_warnings();
     }
 }

@@ -14,7 +14,7 @@ use crate::locks::fcntl_lock;
 
 #[test_macros::needs_root]
 #[test]
-fn a_restart_is_a_pause_and_not_an_error() {
+fn brick_restart_pauses_io_without_errors() {
     let mount = Mount::new();
     fs::write(mount.path("before"), b"1").unwrap();
     mount.fake.kill(0);
@@ -32,12 +32,12 @@ fn a_restart_is_a_pause_and_not_an_error() {
     );
     assert_eq!(fs::read(mount.path("before")).unwrap(), b"1");
     assert_eq!(fs::read(mount.path("after")).unwrap(), b"2");
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn a_killed_primary_is_followed_by_the_other_brick_at_once() {
+fn client_fails_over_promptly_from_a_killed_primary() {
     let mount = Mount::new();
     let file = File::create(mount.path("f")).unwrap();
     file.write_all_at(b"old", 0).unwrap();
@@ -54,12 +54,12 @@ fn a_killed_primary_is_followed_by_the_other_brick_at_once() {
     written.unwrap();
     assert!(at.saturating_duration_since(moved_at) < Duration::from_millis(300));
     assert_eq!(fs::read(path).unwrap(), b"new");
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn a_frozen_primary_is_left_when_another_answers() {
+fn client_fails_over_from_a_frozen_primary() {
     let mount = Mount::new();
     fs::write(mount.path("f"), b"1").unwrap();
     // Wait for the kernel's cached attributes to expire.
@@ -77,12 +77,12 @@ fn a_frozen_primary_is_left_when_another_answers() {
         "{:?}",
         began.elapsed()
     );
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn a_request_whose_answer_was_lost_is_not_done_twice() {
+fn request_with_a_lost_reply_is_not_executed_twice() {
     let mount = Mount::new();
     let shared = &mount.fake.shared;
     let path = mount.path("log");
@@ -92,20 +92,20 @@ fn a_request_whose_answer_was_lost_is_not_done_twice() {
         .open(&path)
         .unwrap();
     log.write_all(b"one\n").unwrap();
-    shared.swallow_answer.store(true, Ordering::SeqCst);
+    shared.drop_next_reply.store(true, Ordering::SeqCst);
     log.write_all(b"two\n").unwrap();
-    shared.swallow_answer.store(true, Ordering::SeqCst);
+    shared.drop_next_reply.store(true, Ordering::SeqCst);
     fs::rename(&path, mount.path("log.1")).unwrap();
-    shared.swallow_answer.store(true, Ordering::SeqCst);
+    shared.drop_next_reply.store(true, Ordering::SeqCst);
     fs::create_dir(mount.path("d")).unwrap();
     assert_eq!(fs::read(mount.path("log.1")).unwrap(), b"one\ntwo\n");
     assert_eq!(shared.resent.load(Ordering::SeqCst), 3);
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn a_client_that_was_put_out_goes_on_with_a_new_session() {
+fn evicted_client_continues_with_a_new_session() {
     let mount = Mount::new();
     let plain = File::create(mount.path("plain")).unwrap();
     let locked = File::create(mount.path("locked")).unwrap();
@@ -132,7 +132,7 @@ fn a_client_that_was_put_out_goes_on_with_a_new_session() {
 /// would be visible: never an append, nor a write if other clients may have written since.
 #[test_macros::needs_root]
 #[test]
-fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
+fn change_with_unknown_outcome_is_not_retried_in_a_new_session() {
     use ReplyStatus::{ReplyFenced, ReplyUnknownSession};
     let mount = Mount::new();
     let shared = &mount.fake.shared;
@@ -143,7 +143,7 @@ fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
     plain.write_all_at(b"one\n", 0).unwrap();
     let lose = |by| {
         *shared.ends_session.lock().unwrap() = Some(by);
-        shared.swallow_answer.store(true, Ordering::SeqCst);
+        shared.drop_next_reply.store(true, Ordering::SeqCst);
     };
     let io_error = |outcome: std::io::Result<()>| {
         assert_eq!(outcome.unwrap_err().raw_os_error(), Some(libc::EIO));
@@ -162,65 +162,62 @@ fn a_change_that_was_perhaps_made_is_not_made_again_by_a_new_session() {
     lose(ReplyFenced);
     plain.sync_all().unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"One\ntwo\nsix\n");
-    let told = mount
-        .log()
-        .matches("its outcome is unknown")
-        .count();
-    assert_eq!(told, 4);
+    let reported = mount.log().matches("its outcome is unknown").count();
+    assert_eq!(reported, 4);
 }
 
 /// All bricks restart while the mount is idle. A request issued during their startup was not
 /// executed by any brick, so it blocks and then runs once.
 #[test_macros::needs_root]
 #[test]
-fn what_comes_while_all_bricks_start_is_done_when_they_serve() {
+fn request_during_brick_startup_completes_once_bricks_are_ready() {
     let mount = Mount::new();
     let shared = &mount.fake.shared;
     let path = mount.path("log");
     let log = OpenOptions::new().append(true).create(true).open(&path);
     let log = log.unwrap();
     let (session, _) = shared.tree.lock().unwrap().opens[0];
-    shared.starts.store(true, Ordering::SeqCst);
+    shared.starting.store(true, Ordering::SeqCst);
     shared.forgotten.lock().unwrap().push(session);
     std::thread::scope(|scope| {
-        let waits = scope.spawn(|| (&log).write_all(b"once"));
+        let writer = scope.spawn(|| (&log).write_all(b"once"));
         std::thread::sleep(Duration::from_millis(300));
-        assert!(!waits.is_finished());
-        shared.starts.store(false, Ordering::SeqCst);
-        waits.join().unwrap().unwrap();
+        assert!(!writer.is_finished());
+        shared.starting.store(false, Ordering::SeqCst);
+        writer.join().unwrap().unwrap();
     });
     assert_eq!(fs::read(&path).unwrap(), b"once");
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 /// After a power loss on all hosts, unsynced writes are gone, so fsync must fail once on each file
 /// that was open. Files opened afterwards are unaffected.
 #[test_macros::needs_root]
 #[test]
-fn an_fsync_after_every_page_cache_was_lost_says_so_once() {
+fn fsync_fails_once_after_all_page_caches_were_lost() {
     let mount = Mount::new();
     let shared = &mount.fake.shared;
     let path = mount.path("data");
     let file = File::create(&path).unwrap();
-    let folder = File::open(mount.path("")).unwrap();
+    let dir = File::open(mount.path("")).unwrap();
     let restart_all = |page_cache| {
         *shared.page_cache.lock().unwrap() = page_cache;
         *shared.ends_session.lock().unwrap() = Some(ReplyStatus::ReplyUnknownSession);
-        shared.swallow_answer.store(true, Ordering::SeqCst);
+        shared.drop_next_reply.store(true, Ordering::SeqCst);
         file.write_all_at(b"lost", 0).unwrap();
     };
     restart_all("");
     file.sync_all().unwrap();
     restart_all("of the next boot");
-    for open in [&file, &folder] {
-        let told = open.sync_all().unwrap_err();
-        assert_eq!(told.raw_os_error(), Some(libc::EIO));
+    for open in [&file, &dir] {
+        let reported = open.sync_all().unwrap_err();
+        assert_eq!(reported.raw_os_error(), Some(libc::EIO));
         open.sync_all().unwrap();
     }
     // The fsync is in flight when the page caches are lost.
     *shared.page_cache.lock().unwrap() = "of the one after";
     *shared.ends_session.lock().unwrap() = Some(ReplyStatus::ReplyUnknownSession);
-    shared.swallow_answer.store(true, Ordering::SeqCst);
+    shared.drop_next_reply.store(true, Ordering::SeqCst);
     assert!(file.sync_data().is_err());
     File::open(&path).unwrap().sync_all().unwrap();
     assert_eq!(mount.log().matches("page cache did not survive").count(), 2);
@@ -228,7 +225,7 @@ fn an_fsync_after_every_page_cache_was_lost_says_so_once() {
 
 #[test_macros::needs_root]
 #[test]
-fn a_program_that_waits_for_a_lost_volume_can_be_killed() {
+fn process_blocked_on_an_unavailable_volume_can_be_killed() {
     let mount = Mount::new();
     mount.fake.kill(0);
     mount.fake.kill(1);

@@ -37,7 +37,7 @@ const VOLUME_ID: [u8; 16] = [7; 16];
 pub struct Shared {
     pub tree: Mutex<Tree>,
     /// The reply cache: the last sequence number and reply of each (session, slot).
-    records: Mutex<HashMap<(u64, u32), Record>>,
+    reply_cache: Mutex<HashMap<(u64, u32), CachedReply>>,
     /// Counts per operation and of requests in total, excluding keepalives and retransmissions
     /// served from the reply cache.
     counts: Mutex<BTreeMap<&'static str, u64>>,
@@ -46,7 +46,7 @@ pub struct Shared {
     primary: AtomicU64,
     epoch: AtomicU64,
     /// If set, the next change is applied but the connection is closed instead of replying.
-    pub swallow_answer: AtomicBool,
+    pub drop_next_reply: AtomicBool,
     /// If set, dropping a reply also ends its session, with this status.
     pub ends_session: Mutex<Option<ReplyStatus>>,
     /// The page cache identifier that the bricks report in their `Hello`.
@@ -54,7 +54,7 @@ pub struct Shared {
     /// Evicted sessions.
     pub fenced: Mutex<Vec<u64>>,
     /// If set, the bricks are starting up and reply "not ready".
-    pub starts: AtomicBool,
+    pub starting: AtomicBool,
     /// Sessions that are no longer known to any brick.
     pub forgotten: Mutex<Vec<u64>>,
     view: watch::Sender<View>,
@@ -62,7 +62,7 @@ pub struct Shared {
 }
 
 /// A reply cache entry: sequence number, reply and payload.
-type Record = (u64, Reply, Bytes);
+type CachedReply = (u64, Reply, Bytes);
 
 /// One brick's listener state and connections.
 struct Port {
@@ -72,15 +72,15 @@ struct Port {
 }
 
 /// The fake replica set.
-pub struct Fake {
+pub struct FakeReplicaSet {
     pub shared: Arc<Shared>,
     ports: Mutex<Vec<Port>>,
     pub port_numbers: Vec<u16>,
 }
 
-impl Fake {
+impl FakeReplicaSet {
     /// Starts a fake replica set of two bricks on local ports, with the first as primary.
-    pub fn start() -> Fake {
+    pub fn start() -> FakeReplicaSet {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -89,16 +89,16 @@ impl Fake {
         let (view, _) = watch::channel(View::default());
         let shared = Arc::new(Shared {
             tree: Mutex::default(),
-            records: Mutex::default(),
+            reply_cache: Mutex::default(),
             counts: Mutex::default(),
             resent: AtomicU64::new(0),
             primary: AtomicU64::new(BRICKS[0]),
             epoch: AtomicU64::new(1),
-            swallow_answer: AtomicBool::new(false),
+            drop_next_reply: AtomicBool::new(false),
             ends_session: Mutex::default(),
             page_cache: Mutex::default(),
             fenced: Mutex::default(),
-            starts: AtomicBool::new(false),
+            starting: AtomicBool::new(false),
             forgotten: Mutex::default(),
             view,
             runtime,
@@ -110,7 +110,7 @@ impl Fake {
             .iter()
             .map(|listener| listener.local_addr().unwrap().port())
             .collect();
-        let fake = Fake {
+        let fake = FakeReplicaSet {
             shared,
             ports: Mutex::default(),
             port_numbers,
@@ -269,11 +269,11 @@ fn serve(shared: &Shared, stream: TcpStream, brick: u64, frozen: &AtomicBool, gr
         Ok(4) if first == frame::MAGIC => {
             let _ = serve_data(shared, stream, brick, frozen);
         }
-        _ => pass_on(stream, grpc),
+        _ => proxy_to_grpc(stream, grpc),
     }
 }
 
-fn pass_on(stream: TcpStream, grpc: u16) {
+fn proxy_to_grpc(stream: TcpStream, grpc: u16) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", grpc)) else {
         return;
     };
@@ -299,19 +299,19 @@ fn serve_data(
 ) -> Result<(), frame::FrameError> {
     stream.set_nodelay(true)?;
     let hello: Hello = frame::receive(&mut stream)?.decode()?;
-    let thaw = || {
+    let wait_while_frozen = || {
         while frozen.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(20));
         }
     };
-    thaw();
+    wait_while_frozen();
     let refusal = if hello.volume[..] == VOLUME_ID {
         String::new()
     } else {
         "no such volume".to_owned()
     };
     // Send the `Hello` of release 0.1.0, since clients may be newer than servers.
-    let answer = Hello {
+    let greeting = Hello {
         wire_version: 1,
         from_brick: brick,
         page_caches: vec![PageCache {
@@ -321,16 +321,16 @@ fn serve_data(
         refusal,
         ..Default::default()
     };
-    frame::send(&mut stream, Kind::Hello, &answer, &[])?;
+    frame::send(&mut stream, Kind::Hello, &greeting, &[])?;
     loop {
         let received = frame::receive(&mut stream)?;
         let request: Request = received.decode()?;
-        thaw();
+        wait_while_frozen();
         let session = request.session;
-        let (reply, payload) = shared.judge(brick, request, received.payload);
+        let (reply, payload) = shared.handle_request(brick, request, received.payload);
         if !reply.results.is_empty()
             && reply.seq != 0
-            && shared.swallow_answer.swap(false, Ordering::SeqCst)
+            && shared.drop_next_reply.swap(false, Ordering::SeqCst)
         {
             let ended = match shared.ends_session.lock().unwrap().take() {
                 Some(ReplyStatus::ReplyUnknownSession) => Some(&shared.forgotten),
@@ -348,7 +348,7 @@ fn serve_data(
 }
 
 impl Shared {
-    fn judge(&self, brick: u64, request: Request, mut input: Bytes) -> (Reply, Bytes) {
+    fn handle_request(&self, brick: u64, request: Request, mut input: Bytes) -> (Reply, Bytes) {
         let number = self.epoch.load(Ordering::SeqCst);
         let primary = self.primary.load(Ordering::SeqCst);
         let mut reply = Reply {
@@ -364,7 +364,7 @@ impl Shared {
             reply.untouched = true;
             return (reply, Bytes::new());
         }
-        if self.starts.load(Ordering::SeqCst) {
+        if self.starting.load(Ordering::SeqCst) {
             reply.set_status(ReplyStatus::ReplyNotReady);
             reply.untouched = true;
             return (reply, Bytes::new());
@@ -380,9 +380,12 @@ impl Shared {
         let mut tree = self.tree.lock().unwrap();
         let key = (request.session, request.slot);
         if request.seq != 0
-            && let Some((seq, reply, payload)) = self.records.lock().unwrap().get(&key)
+            && let Some((seq, reply, payload)) = self.reply_cache.lock().unwrap().get(&key)
         {
-            assert!(request.seq >= *seq, "a slot's sequence number must never decrease");
+            assert!(
+                request.seq >= *seq,
+                "a slot's sequence number must never decrease"
+            );
             if request.seq == *seq {
                 self.resent.fetch_add(1, Ordering::SeqCst);
                 return (reply.clone(), payload.clone());
@@ -402,7 +405,7 @@ impl Shared {
         let output = Bytes::from(output);
         if request.seq != 0 {
             let record = (request.seq, reply.clone(), output.clone());
-            self.records.lock().unwrap().insert(key, record);
+            self.reply_cache.lock().unwrap().insert(key, record);
         }
         (reply, output)
     }
@@ -447,10 +450,12 @@ struct Service {
     view: watch::Receiver<View>,
 }
 
-type Answer<T> = Result<tonic::Response<T>, Status>;
+type RpcResult<T> = Result<tonic::Response<T>, Status>;
 
-fn not_here<T>() -> Answer<T> {
-    Err(Status::unimplemented("not implemented by the fake replica set"))
+fn unimplemented_rpc<T>() -> RpcResult<T> {
+    Err(Status::unimplemented(
+        "not implemented by the fake replica set",
+    ))
 }
 
 #[tonic::async_trait]
@@ -461,13 +466,13 @@ impl Pool for Service {
     async fn watch_view(
         &self,
         _: tonic::Request<WatchViewRequest>,
-    ) -> Answer<Self::WatchViewStream> {
+    ) -> RpcResult<Self::WatchViewStream> {
         use tokio_stream::StreamExt;
         let views = WatchStream::new(self.view.clone()).map(Ok);
         Ok(tonic::Response::new(Box::pin(views)))
     }
 
-    async fn identify(&self, _: tonic::Request<Empty>) -> Answer<Identity> {
+    async fn identify(&self, _: tonic::Request<Empty>) -> RpcResult<Identity> {
         let identity = Identity {
             wire_version: 1,
             ..Default::default()
@@ -475,44 +480,44 @@ impl Pool for Service {
         Ok(tonic::Response::new(identity))
     }
 
-    async fn join(&self, _: tonic::Request<JoinRequest>) -> Answer<JoinReply> {
-        not_here()
+    async fn join(&self, _: tonic::Request<JoinRequest>) -> RpcResult<JoinReply> {
+        unimplemented_rpc()
     }
-    async fn get_root_names(&self, _: tonic::Request<RootNamesRequest>) -> Answer<RootNames> {
-        not_here()
+    async fn get_root_names(&self, _: tonic::Request<RootNamesRequest>) -> RpcResult<RootNames> {
+        unimplemented_rpc()
     }
-    async fn status(&self, _: tonic::Request<Empty>) -> Answer<RegistryStatusReply> {
-        not_here()
+    async fn status(&self, _: tonic::Request<Empty>) -> RpcResult<RegistryStatusReply> {
+        unimplemented_rpc()
     }
-    async fn examine(&self, _: tonic::Request<Empty>) -> Answer<Examined> {
-        not_here()
+    async fn examine(&self, _: tonic::Request<Empty>) -> RpcResult<Examined> {
+        unimplemented_rpc()
     }
 
-    async fn recall(&self, _: tonic::Request<RecallRequest>) -> Answer<RecallReply> {
-        not_here()
+    async fn recall(&self, _: tonic::Request<RecallRequest>) -> RpcResult<RecallReply> {
+        unimplemented_rpc()
     }
-    async fn leave(&self, _: tonic::Request<LeaveRequest>) -> Answer<Done> {
-        not_here()
+    async fn leave(&self, _: tonic::Request<LeaveRequest>) -> RpcResult<Done> {
+        unimplemented_rpc()
     }
-    async fn propose(&self, _: tonic::Request<Command>) -> Answer<Outcome> {
-        not_here()
+    async fn propose(&self, _: tonic::Request<Command>) -> RpcResult<Outcome> {
+        unimplemented_rpc()
     }
-    async fn barrier(&self, _: tonic::Request<Empty>) -> Answer<BarrierReply> {
-        not_here()
+    async fn barrier(&self, _: tonic::Request<Empty>) -> RpcResult<BarrierReply> {
+        unimplemented_rpc()
     }
-    async fn local_bricks(&self, _: tonic::Request<VolumeName>) -> Answer<LocalBricksReply> {
-        not_here()
+    async fn local_bricks(&self, _: tonic::Request<VolumeName>) -> RpcResult<LocalBricksReply> {
+        unimplemented_rpc()
     }
     async fn prepare_brick(
         &self,
         _: tonic::Request<PrepareBrickRequest>,
-    ) -> Answer<PrepareBrickReply> {
-        not_here()
+    ) -> RpcResult<PrepareBrickReply> {
+        unimplemented_rpc()
     }
-    async fn local_check(&self, _: tonic::Request<CheckRequest>) -> Answer<CheckPage> {
-        not_here()
+    async fn local_check(&self, _: tonic::Request<CheckRequest>) -> RpcResult<CheckPage> {
+        unimplemented_rpc()
     }
-    async fn local_heal(&self, _: tonic::Request<VolumeHealRequest>) -> Answer<VolumeHealReply> {
-        not_here()
+    async fn local_heal(&self, _: tonic::Request<VolumeHealRequest>) -> RpcResult<VolumeHealReply> {
+        unimplemented_rpc()
     }
 }

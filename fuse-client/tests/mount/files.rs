@@ -9,7 +9,7 @@ use crate::Mount;
 
 #[test_macros::needs_root]
 #[test]
-fn files_are_made_written_read_moved_and_removed() {
+fn create_write_read_rename_and_remove_files() {
     let mount = Mount::new();
     let file = mount.path("a file");
     fs::write(&file, b"hello").unwrap();
@@ -21,7 +21,7 @@ fn files_are_made_written_read_moved_and_removed() {
             .tree
             .lock()
             .unwrap()
-            .bytes_of(b"a file")
+            .file_contents(b"a file")
             .unwrap(),
         b"hello"
     );
@@ -51,7 +51,7 @@ fn files_are_made_written_read_moved_and_removed() {
     assert!(line.starts_with("127.0.0.1:/v01 "), "{line}");
     assert!(line.contains(" fuse.mortar rw,"), "{line}");
     assert!(line.contains("default_permissions,allow_other"), "{line}");
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
@@ -136,12 +136,12 @@ fn attributes_times_space_and_xattrs() {
         fs::metadata(mount.path("dev")).unwrap().rdev(),
         rustix::fs::makedev(1, 300)
     );
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn a_folder_of_1000_entries_is_listed_whole() {
+fn directory_with_1000_entries_is_listed_completely() {
     let mount = Mount::new();
     let dir = mount.path("dir");
     fs::create_dir(&dir).unwrap();
@@ -169,12 +169,12 @@ fn a_folder_of_1000_entries_is_listed_whole() {
     }
     assert_eq!(left.len(), 500);
     assert_eq!(list(&dir), left);
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn seekdir_goes_anywhere() {
+fn seekdir_returns_to_any_position() {
     let mount = Mount::new();
     for n in 0..300 {
         File::create(mount.path(&format!("{n}"))).unwrap();
@@ -203,7 +203,7 @@ fn seekdir_goes_anywhere() {
         assert_eq!(std::iter::from_fn(next).count(), 302);
         libc::closedir(stream);
     }
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
@@ -250,5 +250,5 @@ fn o_excl_and_o_trunc() {
     .unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"yz");
     assert_eq!(fs::read(mount.path("g")).unwrap(), b"second");
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::{Mount, until};
+use crate::{Mount, wait_until};
 
 #[test_macros::needs_root]
 #[test]
 fn appends_from_two_mounts_lose_nothing() {
     let mut mount = Mount::new();
-    let second = mount.second();
+    let second = mount.second_mount();
     let append = |path: PathBuf, word: &'static str| {
         std::thread::spawn(move || {
             let mut file = OpenOptions::new()
@@ -37,7 +37,7 @@ fn appends_from_two_mounts_lose_nothing() {
     let of = |word: &str| text.lines().filter(|line| line.starts_with(word)).count();
     assert_eq!((of("first "), of("second ")), (200, 200));
     assert_eq!(text.lines().count(), 400);
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 pub fn fcntl_lock(file: &File, kind: i32, wait: bool) -> std::io::Result<()> {
@@ -54,10 +54,10 @@ pub fn fcntl_lock(file: &File, kind: i32, wait: bool) -> std::io::Result<()> {
 
 #[test_macros::needs_root]
 #[test]
-fn two_mounts_that_lock_see_each_others_bytes() {
+fn locking_makes_writes_visible_across_mounts() {
     const ROUNDS: usize = 100;
     let mut mount = Mount::new();
-    let second = mount.second();
+    let second = mount.second_mount();
     fs::write(mount.path("counter"), b"0000000000").unwrap();
     let count = |path: PathBuf| {
         std::thread::spawn(move || {
@@ -89,20 +89,20 @@ fn two_mounts_that_lock_see_each_others_bytes() {
         .tree
         .lock()
         .unwrap()
-        .bytes_of(b"counter")
+        .file_contents(b"counter")
         .unwrap();
     assert_eq!(
         String::from_utf8(counted).unwrap(),
         format!("{:010}", 2 * ROUNDS)
     );
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn locks_end_with_the_file_that_held_them_and_waiters_can_be_ended() {
+fn close_releases_locks_and_waiters_can_be_interrupted() {
     let mut mount = Mount::new();
-    let second = mount.second();
+    let second = mount.second_mount();
     let held = File::create(mount.path("f")).unwrap();
     fcntl_lock(&held, libc::F_WRLCK, false).unwrap();
     let other = OpenOptions::new()
@@ -137,15 +137,15 @@ fn locks_end_with_the_file_that_held_them_and_waiters_can_be_ended() {
     drop(held);
     fcntl_lock(&other, libc::F_WRLCK, true).unwrap();
     drop(other);
-    until("the last lock is released", || {
+    wait_until("the last lock is released", || {
         mount.fake.shared.tree.lock().unwrap().locks.is_empty()
     });
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn what_another_mount_wrote_is_seen_after_open() {
+fn open_sees_writes_from_another_mount() {
     let mount = Mount::new();
     let path = mount.path("f");
     fs::write(&path, b"first").unwrap();
@@ -164,9 +164,9 @@ fn what_another_mount_wrote_is_seen_after_open() {
 /// replacement, and the new path must show the replacement's contents at once.
 #[test_macros::needs_root]
 #[test]
-fn what_is_renamed_is_what_the_name_holds_and_found_so_at_once() {
+fn rename_with_a_stale_dentry_moves_the_current_entry() {
     let mut mount = Mount::new();
-    let second = mount.second();
+    let second = mount.second_mount();
     for name in ["one", "two"] {
         fs::create_dir(mount.path(name)).unwrap();
         fs::write(mount.path(name).join("id"), name).unwrap();
@@ -179,16 +179,16 @@ fn what_is_renamed_is_what_the_name_holds_and_found_so_at_once() {
     assert_eq!(fs::read(aside.join("id")).unwrap(), b"two");
     fs::remove_dir_all(&aside).unwrap();
     assert_eq!(fs::read(second.join("elsewhere/id")).unwrap(), b"one");
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 /// RENAME_EXCHANGE must use the current target when another mount has replaced it, although the
 /// kernel does not look up the cached target dentry again.
 #[test_macros::needs_root]
 #[test]
-fn what_is_exchanged_is_what_both_names_hold() {
+fn exchange_with_a_stale_dentry_swaps_the_current_entries() {
     let mut mount = Mount::new();
-    let second = mount.second();
+    let second = mount.second_mount();
     for name in ["one", "two", "three"] {
         fs::create_dir(mount.path(name)).unwrap();
         fs::write(mount.path(name).join("id"), name).unwrap();
@@ -209,5 +209,5 @@ fn what_is_exchanged_is_what_both_names_hold() {
         (id("one"), id("two")),
         ("three".to_owned(), "one".to_owned())
     );
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }

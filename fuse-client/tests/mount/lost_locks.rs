@@ -8,12 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use crate::locks::fcntl_lock;
-use crate::{Mount, until};
+use crate::{Mount, wait_until};
 
 const CONTENT: [u8; 4096] = [b'a'; 4096];
 
 /// Creates a file, write-locks it and reads it into the page cache. Returns the locked file.
-fn locked(mount: &Mount) -> File {
+fn create_locked_file(mount: &Mount) -> File {
     let path = mount.path("locked");
     fs::write(&path, CONTENT).unwrap();
     let file = File::options().read(true).write(true).open(path).unwrap();
@@ -24,7 +24,7 @@ fn locked(mount: &Mount) -> File {
 }
 
 /// Evicts the client's session on the fake bricks and discards all opens and locks.
-fn put_out(mount: &Mount) {
+fn evict_session(mount: &Mount) {
     let shared = &mount.fake.shared;
     let (session, _) = shared.tree.lock().unwrap().opens[0];
     shared.fenced.lock().unwrap().push(session);
@@ -35,10 +35,10 @@ fn put_out(mount: &Mount) {
 
 fn content(mount: &Mount) -> Vec<u8> {
     let tree = mount.fake.shared.tree.lock().unwrap();
-    tree.bytes_of(b"locked").unwrap()
+    tree.file_contents(b"locked").unwrap()
 }
 
-fn outcome(returned: i64) -> io::Result<()> {
+fn syscall_result(returned: i64) -> io::Result<()> {
     match returned {
         0.. => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -63,10 +63,10 @@ impl Mapped {
     fn read(&self) -> io::Result<()> {
         let mut pipe = [0; 2];
         // SAFETY: `pipe` has space for the two descriptors.
-        outcome(i64::from(unsafe { libc::pipe(pipe.as_mut_ptr()) })).unwrap();
+        syscall_result(i64::from(unsafe { libc::pipe(pipe.as_mut_ptr()) })).unwrap();
         // SAFETY: the mapping lives as long as `self`; if it is unreadable, write(2) fails.
         let wrote = unsafe { libc::write(pipe[1], self.0, CONTENT.len()) };
-        let wrote = outcome(wrote as i64);
+        let wrote = syscall_result(wrote as i64);
         for end in pipe {
             // SAFETY: both descriptors are open and owned by this function.
             unsafe { libc::close(end) };
@@ -84,9 +84,9 @@ impl Drop for Mapped {
 
 #[test_macros::needs_root]
 #[test]
-fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
+fn all_io_fails_on_a_descriptor_whose_lock_is_lost() {
     let mount = Mount::new();
-    let file = locked(&mount);
+    let file = create_locked_file(&mount);
     let mapped = Mapped::new(&file);
     mapped.read().unwrap();
     fs::write(mount.path("other"), b"other").unwrap();
@@ -95,28 +95,31 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
         .write(true)
         .open(mount.path("other"))
         .unwrap();
-    put_out(&mount);
+    evict_session(&mount);
     // The next request starts the new session.
     other.sync_all().unwrap();
 
     let copied = |from: &File, to: &File| {
         let (mut at, mut to_at) = (0, 0);
         // SAFETY: both offsets outlive the call.
-        outcome(unsafe {
+        syscall_result(unsafe {
             libc::copy_file_range(from.as_raw_fd(), &mut at, to.as_raw_fd(), &mut to_at, 4, 0)
         } as i64)
     };
     // SAFETY: all arguments are integers.
-    let allocated = outcome(unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, 8192) }.into());
+    let allocated = syscall_result(unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, 8192) }.into());
     // SAFETY: all arguments are integers.
-    let sought = outcome(unsafe { libc::lseek(file.as_raw_fd(), 0, libc::SEEK_DATA) });
+    let sought = syscall_result(unsafe { libc::lseek(file.as_raw_fd(), 0, libc::SEEK_DATA) });
     let refused = [
         ("write", file.write_all_at(b"no", 0)),
         ("write to another file", other.write_all_at(b"no", 0)),
         ("ftruncate", file.set_len(1)),
         ("fallocate", allocated),
         ("copy_file_range to the locked file", copied(&other, &file)),
-        ("copy_file_range from the locked file", copied(&file, &other)),
+        (
+            "copy_file_range from the locked file",
+            copied(&file, &other),
+        ),
         ("lseek", sought),
         ("fsync", file.sync_all()),
         ("lock", fcntl_lock(&file, libc::F_WRLCK, false)),
@@ -127,7 +130,7 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
     }
     assert_eq!(content(&mount), CONTENT);
     // The kernel's cached pages are invalidated asynchronously.
-    until("a read of a cached page fails with EIO", || {
+    wait_until("a read of a cached page fails with EIO", || {
         let read = file.read_exact_at(&mut [0; 4], 0);
         read.is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
     });
@@ -143,24 +146,24 @@ fn nothing_is_changed_or_read_through_a_descriptor_whose_lock_is_lost() {
 /// A change in flight during the eviction must not be retried in the new session without its lock.
 #[test_macros::needs_root]
 #[test]
-fn a_change_under_way_is_not_made_when_its_lock_is_lost() {
+fn in_flight_change_is_not_applied_after_its_lock_is_lost() {
     type Change = fn(&File) -> io::Result<()>;
     let changes: [(&str, Change); 3] = [
         ("write", |file| file.write_all_at(b"no", 0)),
         ("ftruncate", |file| file.set_len(1)),
         ("fallocate", |file| {
             // SAFETY: all arguments are integers.
-            outcome(unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, 8192) }.into())
+            syscall_result(unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, 8192) }.into())
         }),
     ];
     for (what, change) in changes {
         let mount = Mount::new();
-        let file = locked(&mount);
+        let file = create_locked_file(&mount);
         mount.fake.freeze(0);
         let changer = std::thread::spawn(move || (change(&file), file));
         std::thread::sleep(Duration::from_millis(300));
         assert!(!changer.is_finished(), "{what}");
-        put_out(&mount);
+        evict_session(&mount);
         mount.fake.set_primary(1);
         let (changed, _file) = changer.join().unwrap();
         let errno = changed.err().and_then(|error| error.raw_os_error());
@@ -175,8 +178,8 @@ fn a_change_by_path_that_discovers_the_eviction_is_not_retried() {
     let mount = Mount::new();
     let journal = mount.path("journal");
     fs::write(&journal, b"live").unwrap();
-    let file = locked(&mount);
-    put_out(&mount);
+    let file = create_locked_file(&mount);
+    evict_session(&mount);
     let refused = fs::remove_file(&journal).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(libc::EIO));
     assert_eq!(fs::read(&journal).unwrap(), b"live");
@@ -188,21 +191,24 @@ fn a_change_by_path_that_discovers_the_eviction_is_not_retried() {
 /// cache before the write fails.
 #[test_macros::needs_root]
 #[test]
-fn the_bytes_of_a_refused_write_are_not_read() {
+fn data_of_a_failed_write_is_not_readable() {
     let mount = Mount::new();
-    let file = locked(&mount);
+    let file = create_locked_file(&mount);
     let reader = File::open(mount.path("locked")).unwrap();
-    put_out(&mount);
-    until("the lock loss has invalidated the cached pages", || {
+    evict_session(&mount);
+    wait_until("the lock loss has invalidated the cached pages", || {
         file.sync_all().is_err() && file.read_exact_at(&mut [0; 4], 0).is_err()
     });
     for _ in 0..3 {
         assert_eq!(fs::read(mount.path("locked")).unwrap(), CONTENT);
         file.write_all_at(b"refused", 100).unwrap_err();
     }
-    until("an open descriptor reads the data stored on the bricks", || {
-        let mut read = [0; CONTENT.len()];
-        reader.read_exact_at(&mut read, 0).unwrap();
-        read == CONTENT
-    });
+    wait_until(
+        "an open descriptor reads the data stored on the bricks",
+        || {
+            let mut read = [0; CONTENT.len()];
+            reader.read_exact_at(&mut read, 0).unwrap();
+            read == CONTENT
+        },
+    );
 }

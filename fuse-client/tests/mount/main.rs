@@ -2,7 +2,6 @@
 //! replica set.
 
 mod aio;
-mod cost;
 mod direct;
 mod failover;
 mod fake;
@@ -10,6 +9,7 @@ mod files;
 mod locks;
 mod lost_locks;
 mod mounting;
+mod request_counts;
 mod tree;
 
 use std::fs;
@@ -17,14 +17,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use fake::Fake;
+use fake::FakeReplicaSet;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_mount-mortar");
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A mounted test volume, unmounted on drop.
 struct Mount {
-    fake: Fake,
+    fake: FakeReplicaSet,
     folder: tempfile::TempDir,
     extra: Vec<PathBuf>,
 }
@@ -36,7 +36,7 @@ impl Mount {
 
     fn with(options: &str) -> Mount {
         let mount = Mount {
-            fake: Fake::start(),
+            fake: FakeReplicaSet::start(),
             folder: tempfile::tempdir().unwrap(),
             extra: vec![],
         };
@@ -67,7 +67,7 @@ impl Mount {
 
     /// Mounts the same volume a second time, simulating another client, and returns the mount
     /// point.
-    fn second(&mut self) -> PathBuf {
+    fn second_mount(&mut self) -> PathBuf {
         let at = self.folder.path().join("second");
         fs::create_dir(&at).unwrap();
         let output = self.mount_at("127.0.0.1:/v01", &at, "");
@@ -93,13 +93,13 @@ impl Mount {
     }
 
     /// Asserts that the client's log contains no warnings or errors.
-    fn assert_quiet(&self) {
+    fn assert_no_warnings(&self) {
         let log = self.log();
-        let loud: Vec<_> = log
+        let warnings: Vec<_> = log
             .lines()
             .filter(|l| l.contains(" WARN ") || l.contains(" ERROR "))
             .collect();
-        assert!(loud.is_empty(), "{loud:#?}");
+        assert!(warnings.is_empty(), "{warnings:#?}");
     }
 }
 
@@ -115,8 +115,8 @@ impl Drop for Mount {
     }
 }
 
-fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !done() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(10));

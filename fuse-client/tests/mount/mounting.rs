@@ -7,7 +7,7 @@ use std::process::Command;
 
 use mortar_proto::registry::VolumeStatus;
 
-use crate::{Mount, PROGRAM, is_mounted, until};
+use crate::{Mount, PROGRAM, is_mounted, wait_until};
 
 #[test_macros::needs_root]
 #[test]
@@ -22,7 +22,7 @@ fn unmounting_ends_the_session_and_the_process() {
             .unwrap()
             .success()
     );
-    until("the session ends", || {
+    wait_until("the session ends", || {
         mount.fake.take_counts().contains_key("session_close")
     });
     // A foreground mount is unmounted by SIGTERM.
@@ -35,7 +35,7 @@ fn unmounting_ends_the_session_and_the_process() {
         .stdout(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    until("the volume is mounted", || is_mounted(&mount.root()));
+    wait_until("the volume is mounted", || is_mounted(&mount.root()));
     assert_eq!(fs::read(mount.path("f")).unwrap(), b"1");
     let pid = rustix::process::Pid::from_child(&process);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -45,7 +45,7 @@ fn unmounting_ends_the_session_and_the_process() {
 
 #[test_macros::needs_root]
 #[test]
-fn a_folder_of_the_volume_can_be_the_root() {
+fn subdirectory_can_be_mounted() {
     let mut mount = Mount::new();
     fs::create_dir_all(mount.path("a/b")).unwrap();
     fs::write(mount.path("a/b/f"), b"deep").unwrap();
@@ -106,20 +106,23 @@ fn permissions_are_checked_for_every_user() {
     assert_eq!(output.stdout, b"mine\n");
     let own = fs::metadata(mount.path("own")).unwrap();
     assert_eq!((own.uid(), own.mode() & 0o777), (65534, 0o600));
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn what_cannot_be_mounted_is_one_sentence() {
+fn mount_failures_print_a_one_line_error() {
     let mount = Mount::new();
     let at = mount.folder.path().join("other");
     fs::create_dir(&at).unwrap();
-    let refused = |spec: &str, at: &Path, options: &str, words: &str| {
+    let refused = |spec: &str, at: &Path, options: &str, expected: &str| {
         let output = mount.mount_at(spec, at, options);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success(), "{spec}");
-        assert!(said.contains(words) && said.lines().count() == 1, "{said}");
+        assert!(
+            stderr.contains(expected) && stderr.lines().count() == 1,
+            "{stderr}"
+        );
         assert!(!is_mounted(at));
     };
     refused("127.0.0.1:/v02", &at, "", "Volume v02 does not exist");
@@ -142,7 +145,7 @@ fn what_cannot_be_mounted_is_one_sentence() {
 
 #[test_macros::needs_root]
 #[test]
-fn the_library_serves_as_our_own_loop_does() {
+fn fuser_loop_serves_basic_operations() {
     let mount = Mount::with("fuse-loop=fuser");
     fs::create_dir(mount.path("d")).unwrap();
     fs::write(mount.path("d/f"), b"content").unwrap();
@@ -168,12 +171,12 @@ fn the_library_serves_as_our_own_loop_does() {
     file.set_len(3).unwrap();
     assert_eq!(fs::read(mount.path("d/g")).unwrap(), b"con");
     fs::remove_file(mount.path("d/g")).unwrap();
-    mount.assert_quiet();
+    mount.assert_no_warnings();
 }
 
 #[test_macros::needs_root]
 #[test]
-fn a_backup_host_is_asked_when_the_first_does_not_answer() {
+fn backup_volfile_server_is_used_when_the_first_host_is_unreachable() {
     let mount = Mount::new();
     let at = mount.folder.path().join("other");
     fs::create_dir(&at).unwrap();

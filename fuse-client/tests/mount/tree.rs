@@ -74,7 +74,7 @@ impl Tree {
         output: &mut Vec<u8>,
     ) -> OpResult {
         let outcome = match op.op {
-            Some(op) => self.judge(session, caller, op, input, output),
+            Some(op) => self.execute(session, caller, op, input, output),
             None => Err(FsError::Invalid),
         };
         outcome.unwrap_or_else(|e| OpResult {
@@ -85,7 +85,7 @@ impl Tree {
 
     /// Returns the contents of the file `name` in the root directory, or `None` if it does not
     /// exist.
-    pub fn bytes_of(&self, name: &[u8]) -> Option<Vec<u8>> {
+    pub fn file_contents(&self, name: &[u8]) -> Option<Vec<u8>> {
         let gfid = self.nodes[&Gfid::ROOT].children.get(name)?;
         Some(self.nodes[gfid].data.clone())
     }
@@ -93,7 +93,7 @@ impl Tree {
     /// Replaces the contents of the file `name` in the root directory, simulating another client.
     pub fn replace(&mut self, name: &[u8], bytes: &[u8]) {
         let gfid = self.nodes[&Gfid::ROOT].children[name];
-        self.changed(gfid, true).unwrap().data = bytes.to_vec();
+        self.touch(gfid, true).unwrap().data = bytes.to_vec();
         self.node(gfid).unwrap().object.size = bytes.len() as u64;
     }
 
@@ -101,7 +101,7 @@ impl Tree {
         self.nodes.get_mut(&gfid).ok_or(FsError::Stale)
     }
 
-    fn changed(&mut self, gfid: Gfid, content: bool) -> Fallible<&mut Node> {
+    fn touch(&mut self, gfid: Gfid, content: bool) -> Fallible<&mut Node> {
         self.clock += 1;
         let now = Some(Time {
             secs: self.clock as i64,
@@ -117,7 +117,7 @@ impl Tree {
         Ok(node)
     }
 
-    fn done(&mut self, gfids: &[Gfid]) -> Fallible<OpResult> {
+    fn result_with_attrs(&mut self, gfids: &[Gfid]) -> Fallible<OpResult> {
         let objects = gfids
             .iter()
             .filter_map(|gfid| Some(self.nodes.get(gfid)?.object))
@@ -136,7 +136,7 @@ impl Tree {
             .ok_or(FsError::NotFound)
     }
 
-    fn judge(
+    fn execute(
         &mut self,
         session: u64,
         caller: &Caller,
@@ -146,50 +146,50 @@ impl Tree {
     ) -> Fallible<OpResult> {
         match op {
             op::Op::Getlock(_) | op::Op::Setlock(_) | op::Op::ReleaseOwner(_) => {
-                self.judge_lock(session, op)
+                self.execute_lock(session, op)
             }
             op::Op::Getxattr(_)
             | op::Op::Listxattr(_)
             | op::Op::Setxattr(_)
-            | op::Op::Removexattr(_) => self.judge_xattr(op),
+            | op::Op::Removexattr(_) => self.execute_xattr(op),
             op::Op::Create(_)
             | op::Op::Link(_)
             | op::Op::Unlink(_)
             | op::Op::Rmdir(_)
-            | op::Op::Rename(_) => self.judge_names(session, caller, op),
+            | op::Op::Rename(_) => self.execute_namespace(session, caller, op),
             op::Op::SessionOpen(_)
             | op::Op::Keepalive(_)
             | op::Op::SessionClose(_)
             | op::Op::Open(_)
-            | op::Op::Release(_) => self.judge_session(session, op),
+            | op::Op::Release(_) => self.execute_session(session, op),
             op::Op::Setattr(_)
             | op::Op::Write(_)
             | op::Op::Fallocate(_)
             | op::Op::CopyRange(_)
-            | op::Op::Fsync(_) => self.judge_content(op, input),
-            op => self.judge_read(op, output),
+            | op::Op::Fsync(_) => self.execute_content(op, input),
+            op => self.execute_read(op, output),
         }
     }
 
-    fn judge_read(&mut self, op: op::Op, output: &mut Vec<u8>) -> Fallible<OpResult> {
+    fn execute_read(&mut self, op: op::Op, output: &mut Vec<u8>) -> Fallible<OpResult> {
         let need = |gfid: Option<Gfid>| gfid.ok_or(FsError::Invalid);
         match op {
             op::Op::Lookup(o) => {
                 let parent = need(o.parent)?;
                 let child = self.child(parent, &o.name)?;
-                self.done(&[child, parent])
+                self.result_with_attrs(&[child, parent])
             }
             op::Op::Getattr(o) => {
                 let gfid = need(o.gfid)?;
                 self.node(gfid)?;
-                self.done(&[gfid])
+                self.result_with_attrs(&[gfid])
             }
             op::Op::Readlink(o) => {
                 let gfid = need(o.gfid)?;
                 let target = self.node(gfid)?.target.clone();
-                let mut answer = self.done(&[gfid])?;
-                answer.ok = Some(result::Ok::Bytes(target));
-                Ok(answer)
+                let mut response = self.result_with_attrs(&[gfid])?;
+                response.ok = Some(result::Ok::Bytes(target));
+                Ok(response)
             }
             op::Op::Read(o) => {
                 let gfid = need(o.gfid)?;
@@ -200,7 +200,7 @@ impl Tree {
                 let ok = Some(result::Ok::PayloadLen((end - start) as u32));
                 Ok(OpResult {
                     ok,
-                    ..self.done(&[gfid])?
+                    ..self.result_with_attrs(&[gfid])?
                 })
             }
             op::Op::Readdir(o) => self.read_dir(o),
@@ -235,7 +235,7 @@ impl Tree {
         }
     }
 
-    fn judge_session(&mut self, session: u64, op: op::Op) -> Fallible<OpResult> {
+    fn execute_session(&mut self, session: u64, op: op::Op) -> Fallible<OpResult> {
         let need = |gfid: Option<Gfid>| gfid.ok_or(FsError::Invalid);
         match op {
             op::Op::SessionOpen(_) | op::Op::Keepalive(_) => Ok(OpResult::default()),
@@ -248,14 +248,14 @@ impl Tree {
                 let gfid = need(o.gfid)?;
                 self.node(gfid)?;
                 if o.truncate {
-                    let node = self.changed(gfid, true)?;
+                    let node = self.touch(gfid, true)?;
                     node.data.clear();
                     node.object.size = 0;
                 }
                 if !self.opens.contains(&(session, gfid)) {
                     self.opens.push((session, gfid));
                 }
-                self.done(&[gfid])
+                self.result_with_attrs(&[gfid])
             }
             op::Op::Release(o) => {
                 let gfid = need(o.gfid)?;
@@ -266,7 +266,12 @@ impl Tree {
         }
     }
 
-    fn judge_names(&mut self, session: u64, caller: &Caller, op: op::Op) -> Fallible<OpResult> {
+    fn execute_namespace(
+        &mut self,
+        session: u64,
+        caller: &Caller,
+        op: op::Op,
+    ) -> Fallible<OpResult> {
         let need = |gfid: Option<Gfid>| gfid.ok_or(FsError::Invalid);
         match op {
             op::Op::Create(o) => self.create(session, caller, o),
@@ -275,11 +280,11 @@ impl Tree {
                 if self.child(parent, &o.name).is_ok() {
                     return Err(FsError::Exists);
                 }
-                self.changed(parent, true)?
+                self.touch(parent, true)?
                     .children
                     .insert(o.name.to_vec(), gfid);
-                self.changed(gfid, false)?.object.nlink += 1;
-                self.done(&[gfid, parent])
+                self.touch(gfid, false)?.object.nlink += 1;
+                self.result_with_attrs(&[gfid, parent])
             }
             op::Op::Unlink(o) => self.remove(need(o.parent)?, &o.name, o.gfid, false),
             op::Op::Rmdir(o) => self.remove(need(o.parent)?, &o.name, o.gfid, true),
@@ -289,38 +294,38 @@ impl Tree {
                 if o.gfid.is_some_and(|gfid| gfid != moved) {
                     return Err(FsError::Stale);
                 }
-                let there = self.child(to, &o.to_name).ok();
-                match (o.how(), there) {
+                let existing = self.child(to, &o.to_name).ok();
+                match (o.how(), existing) {
                     (RenameMode::RenameNoreplace, Some(_)) => return Err(FsError::Exists),
                     (RenameMode::RenameExchange, None) => return Err(FsError::NotFound),
-                    (RenameMode::RenameExchange, Some(there))
-                        if o.to_gfid.is_some_and(|meant| meant != there) =>
+                    (RenameMode::RenameExchange, Some(existing))
+                        if o.to_gfid.is_some_and(|expected| expected != existing) =>
                     {
                         return Err(FsError::Stale);
                     }
                     _ => {}
                 }
-                self.changed(from, true)?.children.remove(&o.from_name[..]);
-                if let Some(there) = there {
+                self.touch(from, true)?.children.remove(&o.from_name[..]);
+                if let Some(existing) = existing {
                     if o.how() == RenameMode::RenameExchange {
                         self.node(from)?
                             .children
-                            .insert(o.from_name.to_vec(), there);
+                            .insert(o.from_name.to_vec(), existing);
                     } else {
-                        self.changed(there, false)?.object.nlink -= 1;
+                        self.touch(existing, false)?.object.nlink -= 1;
                     }
                 }
-                self.changed(to, true)?
+                self.touch(to, true)?
                     .children
                     .insert(o.to_name.to_vec(), moved);
-                self.changed(moved, false)?;
-                self.done(&[moved, from, to])
+                self.touch(moved, false)?;
+                self.result_with_attrs(&[moved, from, to])
             }
             _ => Err(FsError::NotSupported),
         }
     }
 
-    fn judge_content(&mut self, op: op::Op, input: &mut Bytes) -> Fallible<OpResult> {
+    fn execute_content(&mut self, op: op::Op, input: &mut Bytes) -> Fallible<OpResult> {
         let need = |gfid: Option<Gfid>| gfid.ok_or(FsError::Invalid);
         match op {
             op::Op::Setattr(o) => self.set_attributes(o),
@@ -328,7 +333,7 @@ impl Tree {
             op::Op::Write(o) => {
                 let gfid = need(o.gfid)?;
                 let bytes = input.split_to(o.len as usize);
-                let node = self.changed(gfid, true)?;
+                let node = self.touch(gfid, true)?;
                 let offset = if o.append {
                     node.data.len()
                 } else {
@@ -346,12 +351,12 @@ impl Tree {
                 });
                 Ok(OpResult {
                     ok,
-                    ..self.done(&[gfid])?
+                    ..self.result_with_attrs(&[gfid])?
                 })
             }
             op::Op::Fallocate(o) => {
                 let gfid = need(o.gfid)?;
-                let node = self.changed(gfid, true)?;
+                let node = self.touch(gfid, true)?;
                 let end = (o.offset + o.len) as usize;
                 if o.mode == 0 && node.data.len() < end {
                     node.data.resize(end, 0);
@@ -360,14 +365,14 @@ impl Tree {
                     let end = end.min(node.data.len());
                     node.data[o.offset as usize..end].fill(0);
                 }
-                self.done(&[gfid])
+                self.result_with_attrs(&[gfid])
             }
             op::Op::CopyRange(o) => {
                 let (from, to) = (need(o.from)?, need(o.to)?);
                 let data = &self.node(from)?.data;
                 let start = (o.from_offset as usize).min(data.len());
                 let bytes = data[start..(start + o.len as usize).min(data.len())].to_vec();
-                let node = self.changed(to, true)?;
+                let node = self.touch(to, true)?;
                 let end = o.to_offset as usize + bytes.len();
                 if node.data.len() < end {
                     node.data.resize(end, 0);
@@ -377,10 +382,10 @@ impl Tree {
                 let ok = Some(result::Ok::Count(bytes.len() as u64));
                 Ok(OpResult {
                     ok,
-                    ..self.done(&[to])?
+                    ..self.result_with_attrs(&[to])?
                 })
             }
-            op::Op::Fsync(o) => self.done(&[need(o.gfid)?]),
+            op::Op::Fsync(o) => self.result_with_attrs(&[need(o.gfid)?]),
             _ => Err(FsError::NotSupported),
         }
     }
@@ -397,7 +402,7 @@ impl Tree {
             }),
             None => None,
         };
-        let node = self.changed(gfid, o.size.is_some())?;
+        let node = self.touch(gfid, o.size.is_some())?;
         if let Some(mode) = o.mode {
             node.object.mode = node.object.mode & libc::S_IFMT | mode & 0o7777;
         }
@@ -412,7 +417,7 @@ impl Tree {
         }
         node.object.atime = at(o.atime).or(node.object.atime);
         node.object.mtime = at(o.mtime).or(node.object.mtime);
-        self.done(&[gfid])
+        self.result_with_attrs(&[gfid])
     }
 
     fn create(
@@ -425,11 +430,11 @@ impl Tree {
             o.parent.ok_or(FsError::Invalid)?,
             o.gfid.ok_or(FsError::Invalid)?,
         );
-        if let Ok(there) = self.child(parent, &o.name) {
+        if let Ok(existing) = self.child(parent, &o.name) {
             if o.exclusive {
                 return Err(FsError::Exists);
             }
-            return self.done(&[there, parent]);
+            return self.result_with_attrs(&[existing, parent]);
         }
         let is_dir = o.mode & libc::S_IFMT == libc::S_IFDIR;
         let object = Object {
@@ -450,8 +455,8 @@ impl Tree {
                 ..Default::default()
             },
         );
-        self.changed(gfid, true)?;
-        let dir = self.changed(parent, true)?;
+        self.touch(gfid, true)?;
+        let dir = self.touch(parent, true)?;
         dir.children.insert(o.name.to_vec(), gfid);
         dir.object.nlink += u32::from(is_dir);
         if o.open {
@@ -459,7 +464,7 @@ impl Tree {
         }
         Ok(OpResult {
             created: true,
-            ..self.done(&[gfid, parent])?
+            ..self.result_with_attrs(&[gfid, parent])?
         })
     }
 
@@ -467,21 +472,21 @@ impl Tree {
         &mut self,
         parent: Gfid,
         name: &[u8],
-        meant: Option<Gfid>,
+        expected: Option<Gfid>,
         dir: bool,
     ) -> Fallible<OpResult> {
         let gfid = self.child(parent, name)?;
-        if meant != Some(gfid) {
+        if expected != Some(gfid) {
             return Err(FsError::Stale);
         }
         if dir && !self.node(gfid)?.children.is_empty() {
             return Err(FsError::NotEmpty);
         }
-        let node = self.changed(parent, true)?;
+        let node = self.touch(parent, true)?;
         node.children.remove(name);
         node.object.nlink -= u32::from(dir);
-        self.changed(gfid, false)?.object.nlink -= 1;
-        self.done(&[gfid, parent])
+        self.touch(gfid, false)?.object.nlink -= 1;
+        self.result_with_attrs(&[gfid, parent])
     }
 
     fn read_dir(&mut self, o: mortar_proto::data::ReadDir) -> Fallible<OpResult> {
@@ -521,7 +526,7 @@ impl Tree {
         })
     }
 
-    fn judge_xattr(&mut self, op: op::Op) -> Fallible<OpResult> {
+    fn execute_xattr(&mut self, op: op::Op) -> Fallible<OpResult> {
         let need = |gfid: Option<Gfid>| gfid.ok_or(FsError::Invalid);
         match op {
             op::Op::Getxattr(o) => {
@@ -550,18 +555,18 @@ impl Tree {
             }
             op::Op::Setxattr(o) => {
                 let gfid = need(o.gfid)?;
-                let node = self.changed(gfid, false)?;
+                let node = self.touch(gfid, false)?;
                 node.xattrs.insert(o.name.to_vec(), o.value);
                 node.object.presence |= Presence::User as u32;
-                self.done(&[gfid])
+                self.result_with_attrs(&[gfid])
             }
             op::Op::Removexattr(o) => {
                 let gfid = need(o.gfid)?;
-                let node = self.changed(gfid, false)?;
+                let node = self.touch(gfid, false)?;
                 node.xattrs
                     .remove(&o.name[..])
                     .ok_or(FsError::NoAttribute)?;
-                self.done(&[gfid])
+                self.result_with_attrs(&[gfid])
             }
             _ => Err(FsError::NotSupported),
         }

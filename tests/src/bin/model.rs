@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use tests::model::{Bricks, Run, run};
+use tests::model::{BrickOutages, Run, run};
 
 /// Runs random operation sequences until all pass or one fails. Needs root.
 #[derive(Parser)]
@@ -24,17 +24,17 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let began = Instant::now();
-    let asked = Run {
+    let config = Run {
         cases: arguments.cases,
         seed: arguments.seed.unwrap_or_else(rand::random),
         bricks: if arguments.outages {
-            Bricks::AreLost
+            BrickOutages::Enabled
         } else {
-            Bricks::Stay
+            BrickOutages::Disabled
         },
     };
-    println!("seed {}", asked.seed);
-    match run(asked) {
+    println!("seed {}", config.seed);
+    match run(config) {
         Ok(summary) => {
             println!("{summary}; {:.1} s", began.elapsed().as_secs_f64());
             ExitCode::SUCCESS

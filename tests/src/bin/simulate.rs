@@ -38,7 +38,10 @@ fn main() -> ExitCode {
             Ok(summary) => total.add(&summary),
             Err(failure) if arguments.keep_going => {
                 failures += 1;
-                println!("seed {seed}: {}", failure.what.lines().next().unwrap_or(""));
+                println!(
+                    "seed {seed}: {}",
+                    failure.message.lines().next().unwrap_or("")
+                );
             }
             Err(failure) => {
                 println!("{failure}");

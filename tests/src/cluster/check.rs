@@ -16,12 +16,12 @@ use super::Host;
 
 /// How long to wait for the bricks to converge: a replica writes back timestamps after one idle
 /// second.
-const EQUAL_WITHIN: Duration = Duration::from_secs(15);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of differences or log lines in a failure message.
 const LISTED_MAX: usize = 20;
 /// Mortar's internal xattr: format version, then the gfid. Only the gfid is equal on all replicas.
-const OWN_XATTR: &str = "trusted.mortar";
-const OWN_FOLDER: &str = ".mortar";
+const INTERNAL_XATTR: &str = "trusted.mortar";
+const INTERNAL_DIR: &str = ".mortar";
 
 /// Asserts that two bricks become identical outside `.mortar`: names, types, content, symlink
 /// targets, mode, owner, size, mtime, hard links, xattrs (including ACLs) and gfids.
@@ -32,7 +32,7 @@ const OWN_FOLDER: &str = ".mortar";
 pub fn assert_bricks_equal(a: &Path, b: &Path) {
     let start = Instant::now();
     let mut differences = brick_differences(a, b);
-    while !differences.is_empty() && start.elapsed() < EQUAL_WITHIN {
+    while !differences.is_empty() && start.elapsed() < CONVERGE_TIMEOUT {
         std::thread::sleep(Duration::from_millis(250));
         differences = brick_differences(a, b);
     }
@@ -120,20 +120,20 @@ fn difference(a: &Entry, b: &Entry) -> Option<String> {
 fn entries_of(brick: &Path) -> BTreeMap<PathBuf, Entry> {
     let mut entries = BTreeMap::new();
     let mut first_names: HashMap<u64, PathBuf> = HashMap::new();
-    let mut folders = vec![PathBuf::new()];
+    let mut pending_dirs = vec![PathBuf::new()];
     if let Some(entry) = entry_at(brick, Path::new(""), &mut first_names) {
         entries.insert(PathBuf::new(), entry);
     }
-    while let Some(folder) = folders.pop() {
-        for name in sorted_names(&brick.join(&folder)) {
-            if folder.as_os_str().is_empty() && name == OWN_FOLDER {
+    while let Some(dir) = pending_dirs.pop() {
+        for name in sorted_names(&brick.join(&dir)) {
+            if dir.as_os_str().is_empty() && name == INTERNAL_DIR {
                 continue;
             }
-            let path = folder.join(&name);
+            let path = dir.join(&name);
             // An entry may vanish during a heal; the caller then repeats the comparison.
             if let Some(entry) = entry_at(brick, &path, &mut first_names) {
                 if entry.kind == Kind::Directory {
-                    folders.push(path.clone());
+                    pending_dirs.push(path.clone());
                 }
                 entries.insert(path, entry);
             }
@@ -146,8 +146,8 @@ fn entries_of(brick: &Path) -> BTreeMap<PathBuf, Entry> {
     entries
 }
 
-fn sorted_names(folder: &Path) -> Vec<std::ffi::OsString> {
-    let entries = fs::read_dir(folder).into_iter().flatten();
+fn sorted_names(dir: &Path) -> Vec<std::ffi::OsString> {
+    let entries = fs::read_dir(dir).into_iter().flatten();
     let mut names: Vec<_> = entries
         .filter_map(|entry| Some(entry.ok()?.file_name()))
         .collect();
@@ -170,7 +170,7 @@ fn entry_at(brick: &Path, path: &Path, first_names: &mut HashMap<u64, PathBuf>) 
         (meta.size(), (first, meta.nlink()))
     };
     let mut xattrs = xattrs_of(&full);
-    let own = xattrs.remove(OWN_XATTR);
+    let own = xattrs.remove(INTERNAL_XATTR);
     Some(Entry {
         kind,
         mode: meta.mode(),
@@ -216,16 +216,19 @@ fn xattrs_of(path: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 fn same_content(a: &Path, b: &Path) -> bool {
-    const PIECE: usize = 1 << 20;
+    const CHUNK_BYTES: usize = 1 << 20;
     let (Ok(mut a), Ok(mut b)) = (File::open(a), File::open(b)) else {
         return false;
     };
-    let (mut of_a, mut of_b) = (Vec::with_capacity(PIECE), Vec::with_capacity(PIECE));
+    let (mut of_a, mut of_b) = (
+        Vec::with_capacity(CHUNK_BYTES),
+        Vec::with_capacity(CHUNK_BYTES),
+    );
     loop {
         of_a.clear();
         of_b.clear();
-        let read_a = (&mut a).take(PIECE as u64).read_to_end(&mut of_a);
-        let read_b = (&mut b).take(PIECE as u64).read_to_end(&mut of_b);
+        let read_a = (&mut a).take(CHUNK_BYTES as u64).read_to_end(&mut of_a);
+        let read_b = (&mut b).take(CHUNK_BYTES as u64).read_to_end(&mut of_b);
         if read_a.is_err() || read_b.is_err() || of_a != of_b {
             return false;
         }
@@ -237,7 +240,7 @@ fn same_content(a: &Path, b: &Path) -> bool {
 
 /// A WARN or ERROR log line that a test expects.
 #[derive(Clone, Copy, Debug)]
-pub struct Allowed<'a> {
+pub struct AllowedLogLine<'a> {
     /// Substring of the expected line.
     pub text: &'a str,
     /// Why the line is legitimate. Must not be empty.
@@ -247,7 +250,7 @@ pub struct Allowed<'a> {
 /// Asserts that the logs of `hosts` contain no WARN or ERROR line and no panic, except for lines
 /// matching `allowed`.
 #[track_caller]
-pub(super) fn assert_logs_clean(hosts: &[Host], allowed: &[Allowed<'_>]) {
+pub(super) fn assert_logs_clean(hosts: &[Host], allowed: &[AllowedLogLine<'_>]) {
     assert!(
         allowed.iter().all(|one| !one.why.is_empty()),
         "every allowed log line needs a reason"
@@ -255,7 +258,7 @@ pub(super) fn assert_logs_clean(hosts: &[Host], allowed: &[Allowed<'_>]) {
     let mut unexpected = Vec::new();
     for log in hosts.iter().flat_map(Host::logs) {
         let text = String::from_utf8_lossy(&fs::read(&log).expect("read the log")).into_owned();
-        for line in text.lines().filter(|line| needs_a_human(line)) {
+        for line in text.lines().filter(|line| is_warning_or_worse(line)) {
             if !allowed.iter().any(|one| line.contains(one.text)) {
                 unexpected.push(format!("{}: {line}", log.display()));
             }
@@ -272,7 +275,7 @@ pub(super) fn assert_logs_clean(hosts: &[Host], allowed: &[Allowed<'_>]) {
 
 /// Returns whether a log line has level WARN or ERROR (the field after the timestamp) or reports a
 /// panic.
-fn needs_a_human(line: &str) -> bool {
+fn is_warning_or_worse(line: &str) -> bool {
     let level = line.split_whitespace().nth(1);
     matches!(level, Some("WARN" | "ERROR")) || line.contains("panicked at")
 }
@@ -283,22 +286,22 @@ mod tests {
     use rustix::fs::{XattrFlags, setxattr};
 
     fn brick(gfid: u8) -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join(OWN_FOLDER)).unwrap();
-        own(folder.path(), 1);
-        fs::write(folder.path().join("a"), "content").unwrap();
-        own(&folder.path().join("a"), gfid);
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join(INTERNAL_DIR)).unwrap();
+        set_gfid(dir.path(), 1);
+        fs::write(dir.path().join("a"), "content").unwrap();
+        set_gfid(&dir.path().join("a"), gfid);
         let time = std::time::SystemTime::UNIX_EPOCH;
-        for path in [folder.path().join("a"), folder.path().to_owned()] {
+        for path in [dir.path().join("a"), dir.path().to_owned()] {
             File::open(path).unwrap().set_modified(time).unwrap();
         }
-        folder
+        dir
     }
 
-    fn own(path: &Path, gfid: u8) {
+    fn set_gfid(path: &Path, gfid: u8) {
         setxattr(
             path,
-            OWN_XATTR,
+            INTERNAL_XATTR,
             &[[1; 1].as_slice(), &[gfid; 16]].concat(),
             XattrFlags::empty(),
         )
@@ -307,30 +310,30 @@ mod tests {
 
     #[test_macros::needs_root]
     #[test]
-    fn equal_bricks_are_equal_and_each_difference_is_seen() {
+    fn brick_comparison_detects_each_kind_of_difference() {
         let (a, b) = (brick(7), brick(7));
         fs::write(a.path().join(".mortar/volume"), "its own").unwrap();
         assert_eq!(brick_differences(a.path(), b.path()), Vec::<String>::new());
         assert!(brick_differences(a.path(), brick(8).path())[0].contains("gfids"));
 
-        let seen = |change: &dyn Fn(&Path), what: &str| {
+        let assert_detected = |change: &dyn Fn(&Path), what: &str| {
             let other = brick(7);
             change(other.path());
             let differences = brick_differences(a.path(), other.path()).join("\n");
             assert!(differences.contains(what), "{what} not in {differences}");
         };
-        seen(&|to| fs::write(to.join("a"), "CONTENT").unwrap(), "mtimes");
-        seen(&|to| fs::remove_file(to.join("a")).unwrap(), "a: only in");
-        seen(&|to| fs::write(to.join("b"), "").unwrap(), "b: only in");
-        seen(
+        assert_detected(&|to| fs::write(to.join("a"), "CONTENT").unwrap(), "mtimes");
+        assert_detected(&|to| fs::remove_file(to.join("a")).unwrap(), "a: only in");
+        assert_detected(&|to| fs::write(to.join("b"), "").unwrap(), "b: only in");
+        assert_detected(
             &|to| fs::hard_link(to.join("a"), to.join(".mortar/h")).unwrap(),
             "links",
         );
-        seen(
+        assert_detected(
             &|to| setxattr(to.join("a"), "user.x", b"1", XattrFlags::empty()).unwrap(),
             "xattrs",
         );
-        seen(
+        assert_detected(
             &|to| {
                 fs::write(to.join("a"), "CONTENT").unwrap();
                 let file = File::open(to.join("a")).unwrap();
@@ -342,13 +345,17 @@ mod tests {
     }
 
     #[test]
-    fn only_levels_and_panics_need_a_human() {
-        assert!(needs_a_human(
+    fn only_warn_error_and_panic_lines_are_flagged() {
+        assert!(is_warning_or_worse(
             "2026-01-01T00:00:00Z  WARN brickd: the disk is slow"
         ));
-        assert!(needs_a_human("2026-01-01T00:00:00Z ERROR brickd: lost"));
-        assert!(needs_a_human("thread 'main' panicked at src/main.rs:1:1"));
-        assert!(!needs_a_human(
+        assert!(is_warning_or_worse(
+            "2026-01-01T00:00:00Z ERROR brickd: lost"
+        ));
+        assert!(is_warning_or_worse(
+            "thread 'main' panicked at src/main.rs:1:1"
+        ));
+        assert!(!is_warning_or_worse(
             "2026-01-01T00:00:00Z  INFO brickd: ERROR is a word"
         ));
     }

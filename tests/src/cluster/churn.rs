@@ -23,7 +23,7 @@ const DISK_MIB: u32 = 8 << 10;
 const BALLAST_BYTES: u64 = 3 << 30;
 /// How long the ballast stays on one replica set.
 const FULL_FOR: Duration = Duration::from_secs(6);
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Handle of the thread that rotates the ballast. Dropping it stops the thread.
 pub struct Churn {
@@ -32,7 +32,7 @@ pub struct Churn {
 }
 
 /// Returns whether this test run uses continuous rebalance.
-pub fn is_wanted() -> bool {
+pub fn is_enabled() -> bool {
     Variant::Rebalance.is_active()
 }
 
@@ -40,13 +40,13 @@ impl Cluster {
     /// Creates gfs01 and gfs02 with a volume of two replica sets under continuous rebalance, plus
     /// the client hosts `clients`.
     #[track_caller]
-    pub fn with_files_that_move(clients: &[&str]) -> Self {
+    pub fn with_continuous_rebalance(clients: &[&str]) -> Self {
         let peers = ["gfs01", "gfs02"];
         let hosts: Vec<&str> = peers.iter().chain(clients).copied().collect();
         let cluster = Cluster::new(&hosts);
         let bricks = cluster.bricks_with_disks(&peers, 2);
-        cluster.found_with(&peers, &bricks, peers.len());
-        cluster.have_files_move(&bricks, peers.len());
+        cluster.bootstrap_with_bricks(&peers, &bricks, peers.len());
+        cluster.start_continuous_rebalance(&bricks, peers.len());
         cluster
     }
 
@@ -62,19 +62,19 @@ impl Cluster {
 
     /// Returns whether continuous rebalance was started, in which case a file may be in any replica
     /// set at any time.
-    pub fn files_move(&self) -> bool {
+    pub fn has_continuous_rebalance(&self) -> bool {
         self.churn.get().is_some()
     }
 
     /// Starts a continuous rebalance that migrates files of every size between the replica sets.
-    /// `copies` is the number of bricks per set.
-    pub(super) fn have_files_move(&self, bricks: &[String], copies: usize) {
+    /// `replica_count` is the number of bricks per set.
+    pub(super) fn start_continuous_rebalance(&self, bricks: &[String], replica_count: usize) {
         let host = &self.hosts()[0];
-        for words in [
+        for args in [
             "cluster.rebal-throttle aggressive",
             "cluster.rebal-min-file-size 0",
         ] {
-            host.mortar(&format!("volume set {VOLUME} {words}")).ok();
+            host.mortar(&format!("volume set {VOLUME} {args}")).ok();
         }
         host.mortar(&format!("volume rebalance {VOLUME} start"))
             .ok();
@@ -83,21 +83,24 @@ impl Cluster {
             PathBuf::from(path).with_file_name("ballast")
         };
         let sets: Vec<Vec<PathBuf>> = bricks
-            .chunks(copies)
+            .chunks(replica_count)
             .map(|set| set.iter().map(ballast).collect())
             .collect();
         let stop = Arc::new(AtomicBool::new(false));
-        let ended = stop.clone();
-        let thread = std::thread::spawn(move || fill_in_turn(&sets, &ended));
+        let stopped = stop.clone();
+        let thread = std::thread::spawn(move || rotate_ballast(&sets, &stopped));
         let churn = Churn {
             stop,
             thread: Some(thread),
         };
-        assert!(self.churn.set(churn).is_ok(), "continuous rebalance was already started");
+        assert!(
+            self.churn.set(churn).is_ok(),
+            "continuous rebalance was already started"
+        );
     }
 
     /// Stops the continuous rebalance, if there is one.
-    pub fn end_moves(&self) {
+    pub fn stop_continuous_rebalance(&self) {
         if let Some(churn) = self.churn.get() {
             churn.stop.store(true, Ordering::Relaxed);
             let stop = format!("volume rebalance {VOLUME} stop");
@@ -109,22 +112,22 @@ impl Cluster {
     /// Returns the number of files that the current primaries have migrated to other replica sets.
     #[track_caller]
     pub fn files_migrated(&self) -> u64 {
-        let words = format!("--json volume rebalance {VOLUME} status");
-        let status: Value = serde_json::from_str(&self.hosts()[0].mortar(&words).ok()).unwrap();
+        let args = format!("--json volume rebalance {VOLUME} status");
+        let status: Value = serde_json::from_str(&self.hosts()[0].mortar(&args).ok()).unwrap();
         let sets = status["sets"].as_array().expect("`sets` is not an array");
         sets.iter().map(|set| set["files"].as_u64().unwrap()).sum()
     }
 
     /// Prints the rebalance status to the test output if continuous rebalance was started.
-    pub(super) fn say_what_moved(&self) {
+    pub(super) fn print_rebalance_status(&self) {
         if self.churn.get().is_some() {
-            let words = format!("volume rebalance {VOLUME} status");
-            println!("{}", self.hosts()[0].mortar(&words));
+            let args = format!("volume rebalance {VOLUME} status");
+            println!("{}", self.hosts()[0].mortar(&args));
         }
     }
 }
 
-fn fill_in_turn(sets: &[Vec<PathBuf>], ended: &AtomicBool) {
+fn rotate_ballast(sets: &[Vec<PathBuf>], stopped: &AtomicBool) {
     for full in sets.iter().cycle() {
         for path in sets.iter().flatten() {
             // The disks may already be in teardown.
@@ -135,10 +138,10 @@ fn fill_in_turn(sets: &[Vec<PathBuf>], ended: &AtomicBool) {
         }
         let since = Instant::now();
         while since.elapsed() < FULL_FOR {
-            if ended.load(Ordering::Relaxed) {
+            if stopped.load(Ordering::Relaxed) {
                 return;
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

@@ -24,9 +24,9 @@ use crate::simulator::Random;
 /// The disk's atomic write unit.
 const BLOCK_BYTES: usize = 4096;
 /// Attribute TTL; a disk's attributes never change.
-const ATTRIBUTES_FOR: Duration = Duration::from_secs(3600);
+const ATTRIBUTE_TTL: Duration = Duration::from_secs(3600);
 /// Inode number of the first disk; lower numbers belong to the FUSE file system itself.
-const FIRST_DISK: u64 = 2;
+const FIRST_DISK_INODE: u64 = 2;
 
 type Block = Arc<[u8; BLOCK_BYTES]>;
 
@@ -36,10 +36,10 @@ pub(super) struct Image(HashMap<u64, Block>);
 
 /// The fault mode of a simulated disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum DiskTrouble {
+pub enum DiskFault {
     /// The disk works normally.
     #[default]
-    Nothing,
+    Healthy,
     /// Reads that miss the caches above the disk fail with EIO.
     ReadsFail,
     /// Writes and flushes fail with EIO.
@@ -60,7 +60,7 @@ struct State {
     unflushed: HashMap<u64, Option<Block>>,
     frozen: bool,
     flushes: u64,
-    trouble: DiskTrouble,
+    fault: DiskFault,
     /// Blocks that are unreadable until rewritten, like a disk's pending sectors.
     bad: HashSet<u64>,
     /// Number of failed reads, writes and flushes.
@@ -68,8 +68,8 @@ struct State {
 }
 
 impl State {
-    fn fails(&mut self, when: DiskTrouble) -> Result<(), Errno> {
-        if self.trouble == when {
+    fn check_fault(&mut self, when: DiskFault) -> Result<(), Errno> {
+        if self.fault == when {
             self.failures += 1;
             return Err(Errno::EIO);
         }
@@ -83,7 +83,7 @@ impl Disk {
     }
 
     /// Locks the disk's state, blocking while the disk is frozen.
-    fn ready(&self) -> MutexGuard<'_, State> {
+    fn lock_thawed(&self) -> MutexGuard<'_, State> {
         let state = self.lock();
         let thawed = self.thawed.wait_while(state, |state| state.frozen);
         thawed.unwrap_or_else(PoisonError::into_inner)
@@ -93,8 +93,8 @@ impl Disk {
         let len = len.min(self.bytes.saturating_sub(offset) as usize);
         let mut bytes = vec![0; len];
         let mut state = self.lock();
-        state.fails(DiskTrouble::ReadsFail)?;
-        for (block, within, at) in pieces(offset, len) {
+        state.check_fault(DiskFault::ReadsFail)?;
+        for (block, within, at) in split_into_blocks(offset, len) {
             if state.bad.contains(&block) {
                 state.failures += 1;
                 return Err(Errno::EIO);
@@ -108,9 +108,9 @@ impl Disk {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), Errno> {
-        let mut state = self.ready();
-        state.fails(DiskTrouble::WritesFail)?;
-        for (block, within, at) in pieces(offset, data.len()) {
+        let mut state = self.lock_thawed();
+        state.check_fault(DiskFault::WritesFail)?;
+        for (block, within, at) in split_into_blocks(offset, data.len()) {
             let before = state.written.get(&block).cloned();
             let mut bytes = before.as_deref().copied().unwrap_or([0; BLOCK_BYTES]);
             bytes[within..within + at.len()].copy_from_slice(&data[at]);
@@ -122,21 +122,21 @@ impl Disk {
     }
 
     fn flush(&self) -> Result<(), Errno> {
-        let mut state = self.ready();
-        state.fails(DiskTrouble::WritesFail)?;
+        let mut state = self.lock_thawed();
+        state.check_fault(DiskFault::WritesFail)?;
         state.unflushed.clear();
         state.flushes += 1;
         Ok(())
     }
 
-    /// Flips the bit after `mark` in each block that starts with `mark`. Returns the number of such
+    /// Flips the bit after `marker` in each block that starts with `marker`. Returns the number of such
     /// blocks.
-    fn flip_bit(&self, mark: &[u8]) -> usize {
+    fn flip_bit(&self, marker: &[u8]) -> usize {
         let mut flipped = 0;
         for block in self.lock().written.values_mut() {
-            if block.starts_with(mark) {
+            if block.starts_with(marker) {
                 let mut bytes = **block;
-                bytes[mark.len()] ^= 1;
+                bytes[marker.len()] ^= 1;
                 *block = Arc::new(bytes);
                 flipped += 1;
             }
@@ -149,16 +149,16 @@ impl Disk {
     fn freeze(&self, random: &mut Random) -> Image {
         let mut state = self.lock();
         state.frozen = true;
-        let mut left = state.written.clone();
+        let mut surviving = state.written.clone();
         for (block, flushed) in &state.unflushed {
             if random.chance(50) {
                 match flushed {
-                    Some(bytes) => drop(left.insert(*block, Arc::clone(bytes))),
-                    None => drop(left.remove(block)),
+                    Some(bytes) => drop(surviving.insert(*block, Arc::clone(bytes))),
+                    None => drop(surviving.remove(block)),
                 }
             }
         }
-        Image(left)
+        Image(surviving)
     }
 
     fn thaw(&self) {
@@ -169,7 +169,10 @@ impl Disk {
 
 /// Splits a byte range at block boundaries. Yields the block number, the offset within that block,
 /// and the matching subrange relative to `offset`.
-fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
+fn split_into_blocks(
+    offset: u64,
+    len: usize,
+) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
         if done >= len {
@@ -184,30 +187,30 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops
 }
 
 /// A host's simulated disks, each exposed as a file. At most one is in use by the host.
-pub(super) struct Shelf {
-    folder: PathBuf,
+pub(super) struct DiskStore {
+    dir: PathBuf,
     disks: Arc<Mutex<Vec<Arc<Disk>>>>,
     _session: BackgroundSession,
 }
 
-impl Shelf {
-    /// Mounts an empty disk store at `folder`, which must exist.
+impl DiskStore {
+    /// Mounts an empty disk store at `dir`, which must exist.
     ///
     /// # Panics
     /// If the FUSE mount fails.
-    pub fn new(folder: &Path) -> Self {
+    pub fn new(dir: &Path) -> Self {
         let disks = Arc::default();
-        let served = Served(Arc::clone(&disks));
-        let session = fuser::spawn_mount(served, folder, &Config::default());
-        Shelf {
-            folder: folder.to_owned(),
+        let served = DiskStoreFs(Arc::clone(&disks));
+        let session = fuser::spawn_mount(served, dir, &Config::default());
+        DiskStore {
+            dir: dir.to_owned(),
             disks,
             _session: session.expect("mount the disk store"),
         }
     }
 
     /// Adds a disk of `mib` MiB with the content `image`, and returns its path.
-    pub fn put(&self, image: Image, mib: u32) -> PathBuf {
+    pub fn add(&self, image: Image, mib: u32) -> PathBuf {
         let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
         disks.push(Arc::new(Disk {
             bytes: u64::from(mib) << 20,
@@ -217,7 +220,7 @@ impl Shelf {
             }),
             thawed: Condvar::new(),
         }));
-        self.folder.join(disks.len().to_string())
+        self.dir.join(disks.len().to_string())
     }
 
     /// Blocks writes to the newest disk, and returns the image that a power cut would leave now.
@@ -237,8 +240,8 @@ impl Shelf {
     }
 
     /// Sets the fault mode of the newest disk.
-    pub fn trouble(&self, trouble: DiskTrouble) {
-        self.newest().lock().trouble = trouble;
+    pub fn set_fault(&self, fault: DiskFault) {
+        self.newest().lock().fault = fault;
     }
 
     /// Returns the number of failed reads, writes and flushes on the newest disk.
@@ -246,21 +249,21 @@ impl Shelf {
         self.newest().lock().failures
     }
 
-    /// Flips the bit after `mark` in each block of the newest disk that starts with `mark`. Returns
+    /// Flips the bit after `marker` in each block of the newest disk that starts with `marker`. Returns
     /// the number of such blocks.
-    pub fn flip_bit(&self, mark: &[u8]) -> usize {
-        self.newest().flip_bit(mark)
+    pub fn flip_bit(&self, marker: &[u8]) -> usize {
+        self.newest().flip_bit(marker)
     }
 
-    /// Makes each block of the newest disk that starts with `mark` unreadable. Returns the number
+    /// Makes each block of the newest disk that starts with `marker` unreadable. Returns the number
     /// of newly unreadable blocks.
-    pub fn spoil_block(&self, mark: &[u8]) -> usize {
+    pub fn make_block_unreadable(&self, marker: &[u8]) -> usize {
         let disk = self.newest();
         let state = &mut *disk.lock();
         let marked = state
             .written
             .iter()
-            .filter(|(_, bytes)| bytes.starts_with(mark));
+            .filter(|(_, bytes)| bytes.starts_with(marker));
         marked
             .filter(|(block, _)| state.bad.insert(**block))
             .count()
@@ -269,7 +272,7 @@ impl Shelf {
     /// Returns the path of the newest disk.
     pub fn newest_path(&self) -> PathBuf {
         let disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
-        self.folder.join(disks.len().to_string())
+        self.dir.join(disks.len().to_string())
     }
 
     /// Frees the memory of all disks but the newest.
@@ -287,23 +290,25 @@ impl Shelf {
 }
 
 /// The FUSE file system behind the disk store: one directory with a numbered file per disk.
-struct Served(Arc<Mutex<Vec<Arc<Disk>>>>);
+struct DiskStoreFs(Arc<Mutex<Vec<Arc<Disk>>>>);
 
-impl Served {
+impl DiskStoreFs {
     fn disk(&self, number: u64) -> Option<Arc<Disk>> {
         let disks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        disks.get(number.checked_sub(FIRST_DISK)? as usize).cloned()
+        disks
+            .get(number.checked_sub(FIRST_DISK_INODE)? as usize)
+            .cloned()
     }
 }
 
-impl Filesystem for Served {
+impl Filesystem for DiskStoreFs {
     fn lookup(&self, _req: &Request, _parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let number = name.to_str().and_then(|name| name.parse::<u64>().ok());
-        let inode = number.map(|number| number - 1 + FIRST_DISK);
+        let inode = number.map(|number| number - 1 + FIRST_DISK_INODE);
         match inode.and_then(|inode| Some((inode, self.disk(inode)?))) {
             Some((inode, disk)) => {
                 let attributes = attributes(inode, disk.bytes);
-                reply.entry(&ATTRIBUTES_FOR, &attributes, Generation(0));
+                reply.entry(&ATTRIBUTE_TTL, &attributes, Generation(0));
             }
             None => reply.error(Errno::ENOENT),
         }
@@ -311,7 +316,7 @@ impl Filesystem for Served {
 
     fn getattr(&self, _req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let bytes = self.disk(ino.into()).map_or(0, |disk| disk.bytes);
-        reply.attr(&ATTRIBUTES_FOR, &attributes(ino.into(), bytes));
+        reply.attr(&ATTRIBUTE_TTL, &attributes(ino.into(), bytes));
     }
 
     fn read(
@@ -382,7 +387,7 @@ impl Filesystem for Served {
 }
 
 fn attributes(inode: u64, bytes: u64) -> FileAttr {
-    let is_disk = inode >= FIRST_DISK;
+    let is_disk = inode >= FIRST_DISK_INODE;
     FileAttr {
         ino: INodeNo(inode),
         size: bytes,
@@ -419,15 +424,18 @@ mod tests {
     }
 
     #[test]
-    fn what_was_flushed_is_left_and_of_the_rest_a_part() {
+    fn power_cut_keeps_flushed_blocks_and_some_unflushed_ones() {
         let disk = disk();
         disk.write(0, &[1; 64 * BLOCK_BYTES]).unwrap();
         disk.flush().unwrap();
         disk.write(100, &[2; 63 * BLOCK_BYTES]).unwrap();
         assert_eq!(disk.read(99, 2).unwrap(), [1, 2]);
-        let Image(left) = disk.freeze(&mut Random::new(1));
-        let new = left.values().filter(|block| block.contains(&2)).count();
-        assert_eq!(left.len(), 64);
+        let Image(surviving) = disk.freeze(&mut Random::new(1));
+        let new = surviving
+            .values()
+            .filter(|block| block.contains(&2))
+            .count();
+        assert_eq!(surviving.len(), 64);
         assert!(
             (10..54).contains(&new),
             "{new} of 64 unflushed blocks survived"
@@ -435,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_disk_writes_nothing_until_it_thaws() {
+    fn frozen_disk_blocks_writes_until_thawed() {
         let disk = disk();
         disk.freeze(&mut Random::new(1));
         std::thread::scope(|scope| {
@@ -449,15 +457,15 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_in_trouble_fails_as_it_is_told_and_counts_it() {
+    fn injected_faults_fail_io_and_are_counted() {
         let disk = disk();
         disk.write(0, b"mark0").unwrap();
-        disk.lock().trouble = DiskTrouble::ReadsFail;
+        disk.lock().fault = DiskFault::ReadsFail;
         assert!(disk.read(0, 1).is_err() && disk.write(5, &[1]).is_ok() && disk.flush().is_ok());
-        disk.lock().trouble = DiskTrouble::WritesFail;
+        disk.lock().fault = DiskFault::WritesFail;
         assert!(disk.read(0, 1).is_ok() && disk.write(5, &[2]).is_err() && disk.flush().is_err());
         assert_eq!(disk.lock().failures, 3);
-        disk.lock().trouble = DiskTrouble::Nothing;
+        disk.lock().fault = DiskFault::Healthy;
         assert_eq!(disk.read(0, 6).unwrap(), b"mark0\x01");
         assert_eq!((disk.flip_bit(b"mark"), disk.flip_bit(b"other")), (1, 0));
         assert_eq!(disk.read(0, 6).unwrap(), b"mark1\x01");

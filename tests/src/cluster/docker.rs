@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::net::Place;
-use super::process::{Process, Ran, program, run, wait_until};
+use super::net::NetNamespace;
+use super::process::{CommandOutput, Process, program, run, wait_until};
 use super::{Cable, Cluster};
 
-const DAEMON_WITHIN: Duration = Duration::from_secs(60);
-const COMMAND_WITHIN: Duration = Duration::from_secs(60);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const IMAGE: &str = "mortar-test:latest";
 /// Programs in the test image besides `mortar` and `mount.mortar`.
 const TOOLS: [&str; 12] = [
@@ -24,7 +24,7 @@ const TOOLS: [&str; 12] = [
 
 /// A private dockerd. Dropping it stops the daemon and its containers.
 pub struct Docker {
-    folder: PathBuf,
+    dir: PathBuf,
     daemon: Process,
 }
 
@@ -56,18 +56,18 @@ impl Docker {
     /// verified nothing.
     #[track_caller]
     pub fn start(cluster: &Cluster) -> Self {
-        let folder = cluster.folder("docker");
+        let dir = cluster.scratch_dir("docker");
         let mut command = Command::new("dockerd");
         for (flag, name) in [
             ("--data-root", "data"),
             ("--exec-root", "exec"),
             ("--pidfile", "pid"),
         ] {
-            command.arg(flag).arg(folder.join(name));
+            command.arg(flag).arg(dir.join(name));
         }
-        command.arg("--host").arg(socket_of(&folder));
+        command.arg("--host").arg(socket_of(&dir));
         command.args(["--bridge=none", "--iptables=false", "--ip6tables=false"]);
-        let namespace = folder
+        let namespace = dir
             .to_string_lossy()
             .replace('/', "-")
             .trim_matches('-')
@@ -77,18 +77,18 @@ impl Docker {
             "--containerd-plugins-namespace",
             &format!("{namespace}-plugins"),
         ]);
-        let mut daemon = Process::start(command, &folder.join("log"));
-        wait_until(DAEMON_WITHIN, "dockerd responds", || {
+        let mut daemon = Process::start(command, &dir.join("log"));
+        wait_until(DAEMON_TIMEOUT, "dockerd responds", || {
             assert!(
                 daemon.is_running(),
                 "dockerd cannot run here:\n{}",
                 daemon.log_tail()
             );
             let mut version = Command::new("docker");
-            version.args(["--host", &socket_of(&folder), "version"]);
-            run(version, COMMAND_WITHIN).status.success()
+            version.args(["--host", &socket_of(&dir), "version"]);
+            run(version, COMMAND_TIMEOUT).status.success()
         });
-        let docker = Docker { folder, daemon };
+        let docker = Docker { dir, daemon };
         docker.import();
         docker
     }
@@ -122,15 +122,15 @@ impl Docker {
             command.args(["--hostname", name]);
         }
         command.args([IMAGE, "/bin/sleep", "3600"]);
-        let id = run(command, COMMAND_WITHIN).ok().trim().to_owned();
+        let id = run(command, COMMAND_TIMEOUT).ok().trim().to_owned();
         let mut inspect = self.command();
         inspect.args(["inspect", "--format", "{{.State.Pid}}", &id]);
-        let pid = run(inspect, COMMAND_WITHIN)
+        let pid = run(inspect, COMMAND_TIMEOUT)
             .ok()
             .trim()
             .parse()
             .expect("parse the container's pid");
-        let cable = cluster.plug(&Place::Process(pid));
+        let cable = cluster.plug(&NetNamespace::Process(pid));
         Container {
             docker: self,
             id,
@@ -140,18 +140,18 @@ impl Docker {
 
     fn command(&self) -> Command {
         let mut command = Command::new("docker");
-        command.args(["--host", &socket_of(&self.folder)]);
+        command.args(["--host", &socket_of(&self.dir)]);
         command
     }
 
     /// Builds the test image from the tools, `mortar`, `mount.mortar` and their shared libraries.
     #[track_caller]
     fn import(&self) {
-        let root = self.folder.join("root");
-        for folder in [
+        let root = self.dir.join("root");
+        for dir in [
             "bin", "sbin", "dev", "etc", "mnt", "proc", "root", "sys", "tmp",
         ] {
-            fs::create_dir_all(root.join(folder)).expect("create an image directory");
+            fs::create_dir_all(root.join(dir)).expect("create an image directory");
         }
         let mut libraries = BTreeSet::new();
         for tool in TOOLS {
@@ -168,17 +168,22 @@ impl Docker {
             copy(&ours, &root.join(to));
         }
         for library in libraries {
-            let to = root.join(library.strip_prefix("/").expect("ldd prints absolute paths"));
-            fs::create_dir_all(to.parent().expect("library directory")).expect("create the directory");
+            let to = root.join(
+                library
+                    .strip_prefix("/")
+                    .expect("ldd prints absolute paths"),
+            );
+            fs::create_dir_all(to.parent().expect("library directory"))
+                .expect("create the directory");
             copy(&library, &to);
         }
-        let archive = self.folder.join("image.tar");
+        let archive = self.dir.join("image.tar");
         let mut tar = Command::new("tar");
         tar.arg("-C").arg(&root).arg("-cf").arg(&archive).arg(".");
-        run(tar, COMMAND_WITHIN).ok();
+        run(tar, COMMAND_TIMEOUT).ok();
         let mut import = self.command();
         import.arg("import").arg(&archive).arg(IMAGE);
-        run(import, COMMAND_WITHIN).ok();
+        run(import, COMMAND_TIMEOUT).ok();
     }
 }
 
@@ -188,7 +193,7 @@ impl Drop for Docker {
         // rest.
         self.daemon.signal(Signal::TERM);
         let start = std::time::Instant::now();
-        while self.daemon.is_running() && start.elapsed() < COMMAND_WITHIN {
+        while self.daemon.is_running() && start.elapsed() < COMMAND_TIMEOUT {
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -197,8 +202,8 @@ impl Drop for Docker {
 impl Container<'_> {
     /// Runs a shell script in the container and waits for it to exit.
     #[track_caller]
-    pub fn sh(&self, script: &str) -> Ran {
-        run(self.sh_command(script), COMMAND_WITHIN)
+    pub fn sh(&self, script: &str) -> CommandOutput {
+        run(self.sh_command(script), COMMAND_TIMEOUT)
     }
 
     /// Kills all processes in the container.
@@ -206,7 +211,7 @@ impl Container<'_> {
     pub fn kill(&self) {
         let mut kill = self.docker.command();
         kill.args(["kill", &self.id]);
-        run(kill, COMMAND_WITHIN).ok();
+        run(kill, COMMAND_TIMEOUT).ok();
     }
 
     /// Returns a command that runs a shell script in the container, for running it concurrently.
@@ -222,23 +227,23 @@ impl Drop for Container<'_> {
         let mut remove = self.docker.command();
         remove.args(["rm", "--force", &self.id]);
         if !std::thread::panicking() {
-            run(remove, COMMAND_WITHIN).ok();
+            run(remove, COMMAND_TIMEOUT).ok();
         } else {
             let _ = remove.output();
         }
     }
 }
 
-fn socket_of(folder: &Path) -> String {
-    format!("unix://{}", folder.join("sock").display())
+fn socket_of(dir: &Path) -> String {
+    format!("unix://{}", dir.join("sock").display())
 }
 
 #[track_caller]
 fn path_of(tool: &str) -> PathBuf {
-    let folders = ["/bin", "/usr/bin", "/sbin", "/usr/sbin"];
-    let found = folders
+    let dirs = ["/bin", "/usr/bin", "/sbin", "/usr/sbin"];
+    let found = dirs
         .iter()
-        .map(|folder| Path::new(folder).join(tool))
+        .map(|dir| Path::new(dir).join(tool))
         .find(|path| path.exists());
     found.unwrap_or_else(|| panic!("{tool} is not installed"))
 }
@@ -247,7 +252,7 @@ fn path_of(tool: &str) -> PathBuf {
 fn libraries_of(file: &Path) -> Vec<PathBuf> {
     let mut ldd = Command::new("ldd");
     ldd.arg(file);
-    let listed = run(ldd, COMMAND_WITHIN).ok();
+    let listed = run(ldd, COMMAND_TIMEOUT).ok();
     listed
         .split_whitespace()
         .filter(|word| word.starts_with('/'))
@@ -257,5 +262,6 @@ fn libraries_of(file: &Path) -> Vec<PathBuf> {
 
 #[track_caller]
 fn copy(from: &Path, to: &Path) {
-    fs::copy(from, to).unwrap_or_else(|error| panic!("cannot copy {} into the image: {error}", from.display()));
+    fs::copy(from, to)
+        .unwrap_or_else(|error| panic!("cannot copy {} into the image: {error}", from.display()));
 }

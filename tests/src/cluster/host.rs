@@ -23,10 +23,11 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::mount::Mount;
 use super::net::{
-    Cable, Direction, Place, Switch, add_namespace, c_path, command_in, in_network, processes_in,
+    Cable, Direction, NetNamespace, Switch, add_namespace, c_path, command_in, in_network,
+    processes_in,
 };
-use super::power::PowerDisk;
-use super::process::{Process, Ran, program, run, signal_process, wait_until};
+use super::power::SimulatedDisk;
+use super::process::{CommandOutput, Process, program, run, signal_process, wait_until};
 
 /// The port that every brickd listens on.
 pub const PORT: u16 = 24017;
@@ -35,10 +36,10 @@ pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.
 /// The file that holds the kernel's boot id.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Timeout for one CLI command.
-pub const CLI_WITHIN: Duration = Duration::from_secs(60);
-const START_WITHIN: Duration = Duration::from_secs(30);
-const STOP_WITHIN: Duration = Duration::from_secs(20);
-const DIE_WITHIN: Duration = Duration::from_secs(10);
+pub const CLI_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A simulated host with its own processes, directories and network link.
 pub struct Host {
@@ -53,16 +54,16 @@ pub struct Host {
     hosts_file: PathBuf,
     brickd: Mutex<Option<Process>>,
     mounts: Mutex<u32>,
-    pub(super) power: Mutex<Option<PowerDisk>>,
+    pub(super) power: Mutex<Option<SimulatedDisk>>,
     /// Wall clock offset in libfaketime's syntax; empty for none.
-    clock: Mutex<String>,
+    clock_offset: Mutex<String>,
 }
 
 impl Host {
     pub(super) fn new(id: &str, name: &str, base: &Path, switch: &Switch) -> Self {
         let namespace = format!("{id}-{name}");
         add_namespace(&namespace);
-        let cable = switch.plug(&Place::Namespace(namespace.clone()));
+        let cable = switch.plug(&NetNamespace::Named(namespace.clone()));
         let dir = base.join(name);
         fs::create_dir_all(dir.join("log")).expect("create the host directory");
         Host {
@@ -75,7 +76,7 @@ impl Host {
             brickd: Mutex::new(None),
             mounts: Mutex::new(0),
             power: Mutex::new(None),
-            clock: Mutex::default(),
+            clock_offset: Mutex::default(),
         }
     }
 
@@ -85,7 +86,7 @@ impl Host {
 
     /// Returns a command that runs `program` on this host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = command_in(&Place::Namespace(self.namespace.clone()), program);
+        let mut command = command_in(&NetNamespace::Named(self.namespace.clone()), program);
         let mut binds = vec![PrivateBind::new(
             &self.hosts_file,
             "/etc/hosts",
@@ -108,36 +109,36 @@ impl Host {
     }
 
     /// Returns a command that runs the script `text` with `sh -e` on this host, in the directory
-    /// `folder`.
-    pub fn script(&self, folder: &Path, text: &str) -> Command {
+    /// `dir`.
+    pub fn script(&self, dir: &Path, text: &str) -> Command {
         let mut command = self.command("/bin/sh");
-        command.args(["-ec", text]).current_dir(folder);
+        command.args(["-ec", text]).current_dir(dir);
         command.env("LC_ALL", "C.UTF-8");
         command
     }
 
-    /// Runs the command line `words`, split at whitespace, on this host and waits for it to exit.
+    /// Runs the command line `args`, split at whitespace, on this host and waits for it to exit.
     #[track_caller]
-    pub fn run(&self, words: &str, within: Duration) -> Ran {
-        let mut words = words.split_whitespace();
-        let mut command = self.command(words.next().expect("empty command line"));
-        command.args(words);
-        run(command, within)
+    pub fn run(&self, args: &str, timeout: Duration) -> CommandOutput {
+        let mut args = args.split_whitespace();
+        let mut command = self.command(args.next().expect("empty command line"));
+        command.args(args);
+        run(command, timeout)
     }
 
-    /// Runs `mortar` in script mode on this host, with `words` split at whitespace as its
+    /// Runs `mortar` in script mode on this host, with `args` split at whitespace as its
     /// arguments.
     #[track_caller]
-    pub fn mortar(&self, words: &str) -> Ran {
-        self.mortar_words(&words.split_whitespace().collect::<Vec<_>>())
+    pub fn mortar(&self, args: &str) -> CommandOutput {
+        self.mortar_args(&args.split_whitespace().collect::<Vec<_>>())
     }
 
-    /// Runs `mortar` in script mode on this host, passing `words` unchanged as its arguments.
+    /// Runs `mortar` in script mode on this host, passing `args` unchanged as its arguments.
     #[track_caller]
-    pub fn mortar_words<Word: AsRef<OsStr>>(&self, words: &[Word]) -> Ran {
+    pub fn mortar_args<Word: AsRef<OsStr>>(&self, args: &[Word]) -> CommandOutput {
         let mut command = self.command(program("mortar"));
-        command.arg("--mode=script").args(words);
-        run(command, CLI_WITHIN)
+        command.arg("--mode=script").args(args);
+        run(command, CLI_TIMEOUT)
     }
 
     /// Returns brickd's data directory, which holds its state outside the bricks.
@@ -167,22 +168,23 @@ impl Host {
 
     /// Returns the brick at `path` as `HOST:/PATH` for the CLI, and creates its parent directory.
     pub fn brick_spec(&self, path: &str) -> String {
-        let folder = self.brick(path);
-        fs::create_dir_all(folder.parent().expect("brick path has a parent")).expect("create directories");
-        format!("{}:{}", self.name, folder.display())
+        let dir = self.brick(path);
+        fs::create_dir_all(dir.parent().expect("brick path has a parent"))
+            .expect("create directories");
+        format!("{}:{}", self.name, dir.display())
     }
 
     /// Mounts a loop-backed ext4 of `mib` MiB on this host, and returns the `HOST:/PATH` of a brick
     /// on it. The disk is visible to brickd and is removed with the cluster.
     #[track_caller]
     pub fn small_disk(&self, mib: u32, options: &str) -> String {
-        self.small_disk_made_by("mkfs.ext4 -q -F", mib, options)
+        self.small_disk_with_mkfs("mkfs.ext4 -q -F", mib, options)
     }
 
-    /// Like [`Host::small_disk`], but creates the file system with the mkfs command line `make`.
+    /// Like [`Host::small_disk`], but creates the file system with the mkfs command line `mkfs`.
     #[track_caller]
-    pub fn small_disk_made_by(&self, make: &str, mib: u32, options: &str) -> String {
-        self.disk_at("disk", make, mib, options)
+    pub fn small_disk_with_mkfs(&self, mkfs: &str, mib: u32, options: &str) -> String {
+        self.disk_at("disk", mkfs, mib, options)
     }
 
     /// Mounts a dedicated ext4 disk for this host's brick of replica set `set`, and returns the
@@ -193,16 +195,16 @@ impl Host {
     }
 
     #[track_caller]
-    fn disk_at(&self, name: &str, make: &str, mib: u32, options: &str) -> String {
+    fn disk_at(&self, name: &str, mkfs: &str, mib: u32, options: &str) -> String {
         let (image, point) = (self.dir.join(format!("{name}.img")), self.dir.join(name));
         fs::create_dir_all(&point).expect("create the mount point");
         let (image, point) = (image.display(), point.display());
-        for words in [
+        for args in [
             format!("truncate -s {mib}M {image}"),
-            format!("{make} {image}"),
+            format!("{mkfs} {image}"),
             format!("mount -o loop,{options} {image} {point}"),
         ] {
-            self.run(&words, CLI_WITHIN).ok();
+            self.run(&args, CLI_TIMEOUT).ok();
         }
         self.brick_spec(&format!("{name}/brick"))
     }
@@ -221,7 +223,10 @@ impl Host {
     }
 
     pub(super) fn with_clock(&self, mut command: Command) -> Command {
-        let clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let clock = self
+            .clock_offset
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if !clock.is_empty() {
             command
                 .env("LD_PRELOAD", FAKETIME)
@@ -231,11 +236,14 @@ impl Host {
         command
     }
 
-    /// Skews the wall clock of this host's brickd and mounts by `off`, such as `+3h`, from their
+    /// Skews the wall clock of this host's brickd and mounts by `offset`, such as `+3h`, from their
     /// next start. An empty string removes the skew. Monotonic clocks are not affected.
     #[track_caller]
-    pub fn set_clock(&self, off: &str) {
-        *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = off.to_owned();
+    pub fn set_clock(&self, offset: &str) {
+        *self
+            .clock_offset
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = offset.to_owned();
     }
 
     /// Starts brickd and waits until its port and its admin socket accept connections.
@@ -245,10 +253,14 @@ impl Host {
     #[track_caller]
     pub fn start_brickd(&self) {
         let mut brickd = self.lock_brickd();
-        assert!(brickd.is_none(), "brickd is already running on {}", self.name);
+        assert!(
+            brickd.is_none(),
+            "brickd is already running on {}",
+            self.name
+        );
         let mut process = Process::start(self.brickd_command(), &self.log());
         let what = format!("brickd on {} listens on {}:{PORT}", self.name, self.address);
-        wait_until(START_WITHIN, &what, || {
+        wait_until(START_TIMEOUT, &what, || {
             let ended = !process.is_running();
             assert!(
                 !ended,
@@ -287,7 +299,7 @@ impl Host {
     pub fn stop_brickd(&self) -> ExitStatus {
         self.signal_brickd(Signal::TERM);
         let mut brickd = self.lock_brickd();
-        let status = brickd.as_mut().expect("checked above").wait(STOP_WITHIN);
+        let status = brickd.as_mut().expect("checked above").wait(STOP_TIMEOUT);
         *brickd = None;
         status
     }
@@ -300,7 +312,7 @@ impl Host {
     pub fn kill_brickd(&self) {
         self.signal_brickd(Signal::KILL);
         let mut brickd = self.lock_brickd();
-        brickd.as_mut().expect("checked above").wait(DIE_WITHIN);
+        brickd.as_mut().expect("checked above").wait(KILL_TIMEOUT);
         *brickd = None;
     }
 
@@ -321,7 +333,7 @@ impl Host {
     pub fn shut_down(&self) {
         self.lock_brickd().take().iter_mut().for_each(Process::kill);
         wait_until(
-            DIE_WITHIN,
+            KILL_TIMEOUT,
             &format!("all processes on {} exit", self.name),
             || {
                 let left = processes_in(std::slice::from_ref(&self.namespace));
@@ -382,7 +394,7 @@ impl Host {
     }
 
     /// Returns the number of packets dropped by this host's filters since the last
-    /// [`Host::drop_nothing`].
+    /// [`Host::clear_packet_filters`].
     #[track_caller]
     pub fn dropped_packets(&self) -> u64 {
         self.cable.dropped_packets()
@@ -390,14 +402,15 @@ impl Host {
 
     /// Removes all packet filters of this host.
     #[track_caller]
-    pub fn drop_nothing(&self) {
-        self.cable.drop_nothing();
+    pub fn clear_packet_filters(&self) {
+        self.cable.clear_packet_filters();
     }
 
     /// Returns the bytes (received, sent) on this host's link since the host was created.
     pub fn network_bytes(&self) -> (u64, u64) {
         self.in_network(|| {
-            let table = fs::read_to_string("/proc/thread-self/net/dev").expect("read the network counters");
+            let table =
+                fs::read_to_string("/proc/thread-self/net/dev").expect("read the network counters");
             let line = table
                 .lines()
                 .find_map(|line| line.trim().strip_prefix("eth0:"));
@@ -417,9 +430,9 @@ impl Host {
     }
 
     /// Opens a TCP connection from this host to its own brickd.
-    pub fn connect(&self, within: Duration) -> std::io::Result<TcpStream> {
+    pub fn connect(&self, timeout: Duration) -> std::io::Result<TcpStream> {
         let to = SocketAddr::from((self.address, PORT));
-        self.in_network(move || TcpStream::connect_timeout(&to, within))
+        self.in_network(move || TcpStream::connect_timeout(&to, timeout))
     }
 
     /// Mounts the volume `source` on this host at a new mount point.
@@ -432,20 +445,20 @@ impl Host {
     #[track_caller]
     pub fn mount(&self, source: &str, options: &str) -> Mount {
         self.try_mount(source, options)
-            .unwrap_or_else(|ran| panic!("cannot mount {source}: {ran}"))
+            .unwrap_or_else(|output| panic!("cannot mount {source}: {output}"))
     }
 
     /// Like [`Host::mount`], but returns the output of `mount.mortar` on failure instead of
     /// panicking.
     #[track_caller]
-    pub fn try_mount(&self, source: &str, options: &str) -> Result<Mount, Ran> {
+    pub fn try_mount(&self, source: &str, options: &str) -> Result<Mount, CommandOutput> {
         let number = {
             let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
             *mounts += 1;
             *mounts
         };
         let log = self.dir.join(format!("log/mount-{number}.log"));
-        Mount::make(
+        Mount::create(
             self,
             source,
             options,
@@ -461,8 +474,8 @@ impl Host {
 
     /// Returns the paths of the logs of this host's brickd and mounts.
     pub fn logs(&self) -> Vec<PathBuf> {
-        let folder = fs::read_dir(self.dir.join("log")).expect("list the log directory");
-        let mut logs: Vec<_> = folder.map(|entry| entry.expect("log entry").path()).collect();
+        let dir = fs::read_dir(self.dir.join("log")).expect("list the log directory");
+        let mut logs: Vec<_> = dir.map(|entry| entry.expect("log entry").path()).collect();
         logs.sort();
         logs
     }
@@ -509,6 +522,6 @@ fn mount_of_etc_hosts() -> &'static str {
             "--target",
             "/etc/hosts",
         ]);
-        run(command, CLI_WITHIN).ok().trim().to_owned()
+        run(command, CLI_TIMEOUT).ok().trim().to_owned()
     })
 }

@@ -11,13 +11,13 @@ use rustix::process::Signal;
 
 use super::host::Host;
 use super::net::processes_in;
-use super::process::{Ran, program, run, signal_process, wait_until};
+use super::process::{CommandOutput, program, run, signal_process, wait_until};
 use crate::runner::Variant;
 
 const CLIENT: &str = "mount-mortar";
 /// Timeout for `mount.mortar` to report success or failure.
-const MOUNT_WITHIN: Duration = Duration::from_secs(60);
-const UNMOUNT_WITHIN: Duration = Duration::from_secs(20);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The error that `umount` prints for a mount in use.
 const BUSY: &str = "target is busy";
 
@@ -29,13 +29,13 @@ pub struct Mount {
 }
 
 impl Mount {
-    pub(super) fn make(
+    pub(super) fn create(
         host: &Host,
         source: &str,
         options: &str,
         path: &Path,
         log: &Path,
-    ) -> Result<Mount, Ran> {
+    ) -> Result<Mount, CommandOutput> {
         fs::create_dir_all(path).expect("create the mount point");
         let mut all = format!("log-level=info,log-file={}", log.display());
         if Variant::Fuser.is_active() {
@@ -46,9 +46,9 @@ impl Mount {
         }
         let mut command = host.with_clock(host.command(program(CLIENT)));
         command.arg(source).arg(path).args(["-o", &all]);
-        let ran = run(command, MOUNT_WITHIN);
-        if !ran.status.success() {
-            return Err(ran);
+        let output = run(command, MOUNT_TIMEOUT);
+        if !output.status.success() {
+            return Err(output);
         }
         let mount = Mount {
             path: path.to_owned(),
@@ -57,7 +57,7 @@ impl Mount {
         };
         assert!(
             mount_line(path).is_some(),
-            "mount.mortar reported success, but nothing is mounted: {ran}"
+            "mount.mortar reported success, but nothing is mounted: {output}"
         );
         Ok(mount)
     }
@@ -111,18 +111,18 @@ impl Mount {
     #[track_caller]
     pub fn unmount(mut self) {
         // The kernel releases closed files asynchronously.
-        wait_until(UNMOUNT_WITHIN, "the mount is no longer busy", || {
+        wait_until(UNMOUNT_TIMEOUT, "the mount is no longer busy", || {
             let mut command = Command::new("umount");
             command.arg(&self.path);
-            let ran = run(command, UNMOUNT_WITHIN);
-            if !ran.stderr.contains(BUSY) {
-                ran.ok();
+            let output = run(command, UNMOUNT_TIMEOUT);
+            if !output.stderr.contains(BUSY) {
+                output.ok();
                 return true;
             }
             false
         });
         self.mounted = false;
-        wait_until(UNMOUNT_WITHIN, "the client exits after umount", || {
+        wait_until(UNMOUNT_TIMEOUT, "the client exits after umount", || {
             self.find_pid().is_none()
         });
     }
@@ -138,7 +138,7 @@ impl Mount {
     /// Kills the FUSE client with SIGKILL and waits for it to exit. The dead mount stays in place.
     pub fn kill_client(&self) {
         signal_process(self.pid(), Signal::KILL);
-        wait_until(UNMOUNT_WITHIN, "the client exits after SIGKILL", || {
+        wait_until(UNMOUNT_TIMEOUT, "the client exits after SIGKILL", || {
             self.find_pid().is_none()
         });
     }
@@ -160,7 +160,7 @@ impl Drop for Mount {
         }
         if !std::thread::panicking() && unmount(&self.path, UnmountFlags::empty()).is_ok() {
             let start = std::time::Instant::now();
-            while self.find_pid().is_some() && start.elapsed() < UNMOUNT_WITHIN {
+            while self.find_pid().is_some() && start.elapsed() < UNMOUNT_TIMEOUT {
                 std::thread::sleep(Duration::from_millis(10));
             }
         }

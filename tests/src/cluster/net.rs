@@ -23,13 +23,13 @@ use super::process::run;
 
 /// The directory where `ip netns` keeps its namespaces.
 pub(super) const NAMESPACES: &str = "/run/netns";
-const COMMAND_WITHIN: Duration = Duration::from_secs(20);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A network namespace that can be connected to the switch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum NetNamespace {
     /// A namespace created by `ip netns`, by name.
-    Namespace(String),
+    Named(String),
     /// The namespace of the process with this pid, such as a container's init process.
     Process(u32),
 }
@@ -46,7 +46,7 @@ pub(super) struct Switch {
 pub struct Cable {
     /// The IP address of the end opposite the switch.
     pub address: Ipv4Addr,
-    switch: Place,
+    switch: NetNamespace,
     port: String,
 }
 
@@ -83,7 +83,7 @@ impl Switch {
         let namespace = format!("{id}-switch");
         add_namespace(&namespace);
         let commands = "link add bridge type bridge\nlink set bridge up\nlink set lo up";
-        batch("ip", &Place::Namespace(namespace.clone()), commands);
+        batch("ip", &NetNamespace::Named(namespace.clone()), commands);
         let subnet = [10, rand::random(), rand::random()];
         Switch {
             namespace,
@@ -92,18 +92,18 @@ impl Switch {
         }
     }
 
-    /// Links `place` to the switch with a veth pair, which appears there as `eth0` with a new
+    /// Links `netns` to the switch with a veth pair, which appears there as `eth0` with a new
     /// address.
-    pub(super) fn plug(&self, place: &Place) -> Cable {
+    pub(super) fn plug(&self, netns: &NetNamespace) -> Cable {
         let number = 1 + self.cables.fetch_add(1, Ordering::Relaxed);
         let host_part = 10 + u8::try_from(number).expect("too many hosts for one subnet");
         let [a, b, c] = self.subnet;
         let address = Ipv4Addr::new(a, b, c, host_part);
         let port = format!("port{number}");
-        let switch = Place::Namespace(self.namespace.clone());
-        let peer = match place {
-            Place::Namespace(name) => name.clone(),
-            Place::Process(pid) => pid.to_string(),
+        let switch = NetNamespace::Named(self.namespace.clone());
+        let peer = match netns {
+            NetNamespace::Named(name) => name.clone(),
+            NetNamespace::Process(pid) => pid.to_string(),
         };
         let at_switch = format!(
             "link add {port} type veth peer name eth0 netns {peer}\n\
@@ -112,7 +112,7 @@ impl Switch {
         batch("ip", &switch, &at_switch);
         batch("tc", &switch, &format!("qdisc add dev {port} clsact"));
         let at_host = format!("addr add {address}/24 dev eth0\nlink set lo up\nlink set eth0 up");
-        batch("ip", place, &at_host);
+        batch("ip", netns, &at_host);
         Cable {
             address,
             switch,
@@ -152,8 +152,8 @@ impl Cable {
     pub(super) fn dropped_packets(&self) -> u64 {
         // "Sent 30 bytes 1 pkt (dropped 0, ..."
         let packets = |line: &str| {
-            let mut words = line.trim().strip_prefix("Sent ")?.split_whitespace();
-            words.nth(2)?.parse::<u64>().ok()
+            let mut args = line.trim().strip_prefix("Sent ")?.split_whitespace();
+            args.nth(2)?.parse::<u64>().ok()
         };
         let listing = self.filter("show", &Direction::BOTH, "");
         listing.lines().filter_map(packets).sum()
@@ -161,7 +161,7 @@ impl Cable {
 
     /// Removes all packet filters from the link.
     #[track_caller]
-    pub(super) fn drop_nothing(&self) {
+    pub(super) fn clear_packet_filters(&self) {
         self.filter("del", &Direction::BOTH, "");
     }
 
@@ -181,31 +181,31 @@ pub(super) fn add_namespace(name: &str) {
     ip(&format!("netns add {name}"));
 }
 
-/// Runs `ip` with `words`, split at whitespace, and asserts that it succeeds.
+/// Runs `ip` with `args`, split at whitespace, and asserts that it succeeds.
 #[track_caller]
-pub(super) fn ip(words: &str) {
+pub(super) fn ip(args: &str) {
     let mut command = Command::new("ip");
-    command.args(words.split_whitespace());
-    run(command, COMMAND_WITHIN).ok();
+    command.args(args.split_whitespace());
+    run(command, COMMAND_TIMEOUT).ok();
 }
 
-/// Runs a batch of `ip` or `tc` commands, one per line, in the namespace `place`, and returns the
+/// Runs a batch of `ip` or `tc` commands, one per line, in the namespace `netns`, and returns the
 /// output. Avoids their `-netns` option, which remounts /sys and can take a second on a busy
 /// machine.
 #[track_caller]
-fn batch(program: &str, place: &Place, commands: &str) -> String {
+fn batch(program: &str, netns: &NetNamespace, commands: &str) -> String {
     let file = tempfile::NamedTempFile::new().expect("create a temporary file");
     fs::write(&file, commands).expect("write the batch file");
-    let mut command = command_in(place, program);
+    let mut command = command_in(netns, program);
     command.args(["-statistics", "-batch"]).arg(file.path());
-    let ran = run(command, COMMAND_WITHIN);
-    assert!(ran.status.success(), "{commands}: {ran}");
-    ran.stdout
+    let output = run(command, COMMAND_TIMEOUT);
+    assert!(output.status.success(), "{commands}: {output}");
+    output.stdout
 }
 
-/// Returns a command that runs `program` in the network namespace `place`.
-pub(super) fn command_in(place: &Place, program: impl AsRef<OsStr>) -> Command {
-    let file = c_path(network_file(place));
+/// Returns a command that runs `program` in the network namespace `netns`.
+pub(super) fn command_in(netns: &NetNamespace, program: impl AsRef<OsStr>) -> Command {
+    let file = c_path(network_file(netns));
     let enter = move || {
         let network = open(&*file, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
         Ok(move_into_link_name_space(
@@ -225,16 +225,16 @@ pub(super) fn c_path(path: impl AsRef<Path>) -> CString {
     CString::new(path.as_ref().as_os_str().as_bytes()).expect("path contains NUL")
 }
 
-fn network_file(place: &Place) -> PathBuf {
-    match place {
-        Place::Namespace(name) => PathBuf::from(NAMESPACES).join(name),
-        Place::Process(pid) => PathBuf::from(format!("/proc/{pid}/ns/net")),
+fn network_file(netns: &NetNamespace) -> PathBuf {
+    match netns {
+        NetNamespace::Named(name) => PathBuf::from(NAMESPACES).join(name),
+        NetNamespace::Process(pid) => PathBuf::from(format!("/proc/{pid}/ns/net")),
     }
 }
 
 /// Runs `work` on a thread in the network namespace `namespace`.
 pub(super) fn in_network<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
-    let file = network_file(&Place::Namespace(namespace.to_owned()));
+    let file = network_file(&NetNamespace::Named(namespace.to_owned()));
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
             let network =

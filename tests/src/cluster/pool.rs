@@ -16,7 +16,7 @@ use mortar_proto::control::{
 use mortar_proto::registry::{Command, Outcome, ReplicaSet, View, Volume};
 use tonic::transport::{Channel, Endpoint};
 
-use super::{CLI_WITHIN, Cluster, FileSystem, Host, PORT, churn, program, run, wait_until};
+use super::{CLI_TIMEOUT, Cluster, FileSystem, Host, PORT, churn, program, run, wait_until};
 use crate::scale;
 
 /// Name of the volume created by constructors such as [`Cluster::two_hosts`] and
@@ -25,21 +25,21 @@ pub const VOLUME: &str = "v01";
 /// Default brick path, relative to the host's directory.
 const BRICK: &str = "glusterfs/distributed";
 /// Timeout for `volume check` at full scale, with millions of files.
-const CHECK_WITHIN: Duration = Duration::from_secs(3600);
-const ASK_WITHIN: Duration = Duration::from_secs(5);
-const IN_SYNC_WITHIN: Duration = Duration::from_secs(180);
-const LEADER_WITHIN: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3600);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
+const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(180);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the number of replica sets in test volumes: `MORTAR_TEST_SETS`, by default 1.
-fn sets_of_this_run() -> usize {
+fn default_set_count() -> usize {
     let sets = std::env::var("MORTAR_TEST_SETS").ok();
     sets.map_or(1, |sets| sets.parse().expect("parse MORTAR_TEST_SETS"))
 }
 
 /// Returns the brick path of replica set `set`, relative to the host's directory.
-fn folder_of_set(set: usize) -> String {
+fn brick_path_of_set(set: usize) -> String {
     match set {
-        _ if churn::is_wanted() && sets_of_this_run() > 1 => format!("disk-{set}/brick"),
+        _ if churn::is_enabled() && default_set_count() > 1 => format!("disk-{set}/brick"),
         0 => BRICK.to_owned(),
         set => format!("{BRICK}-{set}"),
     }
@@ -50,7 +50,7 @@ impl Cluster {
     #[track_caller]
     pub fn two_hosts() -> Self {
         let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
-        cluster.found(&["gfs01", "gfs02"], 2);
+        cluster.bootstrap(&["gfs01", "gfs02"], 2);
         cluster
     }
 
@@ -59,7 +59,7 @@ impl Cluster {
     #[track_caller]
     pub fn three_peers() -> Self {
         let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
-        cluster.found(&["gfs01", "gfs02", "gfs03"], 2);
+        cluster.bootstrap(&["gfs01", "gfs02", "gfs03"], 2);
         cluster
     }
 
@@ -75,7 +75,7 @@ impl Cluster {
             .iter()
             .map(|peer| cluster.host(peer).power_disk(file_system))
             .collect();
-        cluster.found_on(peers, &specs[..2]);
+        cluster.bootstrap_single_set(peers, &specs[..2]);
         cluster
     }
 
@@ -89,18 +89,18 @@ impl Cluster {
             .iter()
             .map(|peer| cluster.host(peer).brick_disk(file_system))
             .collect();
-        cluster.found_on(&peers, &specs);
+        cluster.bootstrap_single_set(&peers, &specs);
         cluster
     }
 
-    /// Creates peers gfs01 to gfs03 with a started volume replicated on the first `copies` of them,
+    /// Creates peers gfs01 to gfs03 with a started volume replicated on the first `replicas` of them,
     /// plus the client hosts `clients`.
     #[track_caller]
-    pub fn three_peers_and(copies: usize, clients: &[&str]) -> Self {
+    pub fn three_peers_and(replicas: usize, clients: &[&str]) -> Self {
         let peers = ["gfs01", "gfs02", "gfs03"];
         let hosts: Vec<&str> = peers.iter().chain(clients).copied().collect();
         let cluster = Cluster::new(&hosts);
-        cluster.found(&peers, copies);
+        cluster.bootstrap(&peers, replicas);
         cluster
     }
 
@@ -108,45 +108,45 @@ impl Cluster {
     #[track_caller]
     pub fn one_host() -> Self {
         let cluster = Cluster::new(&["gfs01", "client"]);
-        cluster.found(&["gfs01"], 1);
+        cluster.bootstrap(&["gfs01"], 1);
         cluster
     }
 
     /// Starts brickd on `peers`, joins them into a pool, and starts [`VOLUME`] with bricks on the
     /// first `replica` of them.
     #[track_caller]
-    pub fn found(&self, peers: &[&str], replica: usize) {
-        self.found_sets(peers, replica, sets_of_this_run());
+    pub fn bootstrap(&self, peers: &[&str], replica: usize) {
+        self.bootstrap_sets(peers, replica, default_set_count());
     }
 
     /// Joins `peers` into a pool and starts [`VOLUME`] with `sets` replica sets, each on the first
     /// `replica` peers.
     #[track_caller]
-    pub fn found_sets(&self, peers: &[&str], replica: usize, sets: usize) {
+    pub fn bootstrap_sets(&self, peers: &[&str], replica: usize, sets: usize) {
         let of_set = |set| {
             let hosts = peers[..replica].iter();
-            hosts.map(move |peer| self.host(peer).brick_spec(&folder_of_set(set)))
+            hosts.map(move |peer| self.host(peer).brick_spec(&brick_path_of_set(set)))
         };
-        if sets > 1 && churn::is_wanted() {
+        if sets > 1 && churn::is_enabled() {
             let bricks = self.bricks_with_disks(&peers[..replica], sets);
-            self.found_with(peers, &bricks, replica);
-            return self.have_files_move(&bricks, replica);
+            self.bootstrap_with_bricks(peers, &bricks, replica);
+            return self.start_continuous_rebalance(&bricks, replica);
         }
         let bricks: Vec<String> = (0..sets).flat_map(of_set).collect();
-        self.found_with(peers, &bricks, replica);
+        self.bootstrap_with_bricks(peers, &bricks, replica);
     }
 
     /// Joins `peers` into a pool and starts [`VOLUME`] with `bricks` (`HOST:/PATH`) as its only
     /// replica set.
     #[track_caller]
-    pub fn found_on(&self, peers: &[&str], bricks: &[String]) {
-        self.found_with(peers, bricks, bricks.len());
+    pub fn bootstrap_single_set(&self, peers: &[&str], bricks: &[String]) {
+        self.bootstrap_with_bricks(peers, bricks, bricks.len());
     }
 
     /// Starts brickd on `peers`, joins them into a pool, and starts [`VOLUME`] on `bricks`, with
     /// `replica` bricks per replica set. Waits until all replicas are in sync.
     #[track_caller]
-    pub fn found_with(&self, peers: &[&str], bricks: &[String], replica: usize) {
+    pub fn bootstrap_with_bricks(&self, peers: &[&str], bricks: &[String], replica: usize) {
         for peer in peers {
             self.host(peer).start_brickd();
         }
@@ -173,39 +173,39 @@ impl Cluster {
 
     /// Returns the path of `host`'s brick in the first replica set of [`VOLUME`].
     pub fn brick(&self, host: &str) -> std::path::PathBuf {
-        self.host(host).brick(&folder_of_set(0))
+        self.host(host).brick(&brick_path_of_set(0))
     }
 
     /// Returns the paths of all of `host`'s bricks of [`VOLUME`], ordered by replica set.
     pub fn bricks(&self, host: &str) -> Vec<std::path::PathBuf> {
-        let sets = 1..sets_of_this_run();
-        let others = sets.map(|set| self.host(host).brick(&folder_of_set(set)));
+        let sets = 1..default_set_count();
+        let others = sets.map(|set| self.host(host).brick(&brick_path_of_set(set)));
         std::iter::once(self.brick(host)).chain(others).collect()
     }
 
-    /// Returns the backend path on `host` of the volume's top-level directory `folder`. With
+    /// Returns the backend path on `host` of the volume's top-level directory `dir`. With
     /// several replica sets, the directory is on the brick of its home set, possibly under an
     /// internal name.
     ///
     /// # Panics
     /// If no brick of the host has the directory.
     #[track_caller]
-    pub fn kept(&self, host: &str, folder: &str) -> std::path::PathBuf {
+    pub fn backend_dir(&self, host: &str, dir: &str) -> std::path::PathBuf {
         let first = self.brick(host);
-        if first.join(folder).exists() {
-            return first.join(folder);
+        if first.join(dir).exists() {
+            return first.join(dir);
         }
-        let is_it = |entry: &std::fs::DirEntry| {
+        let is_match = |entry: &std::fs::DirEntry| {
             let name = entry.file_name().to_string_lossy().into_owned();
-            name.rsplit_once('~')
-                .is_some_and(|(name, _)| name == folder)
+            name.rsplit_once('~').is_some_and(|(name, _)| name == dir)
         };
-        let sets = 1..sets_of_this_run();
-        let kept = sets.map(|set| format!("{}/.mortar-set-{set}", folder_of_set(set)));
-        let entries = kept.filter_map(|kept| std::fs::read_dir(self.host(host).brick(&kept)).ok());
-        let found = entries.flatten().flatten().find(is_it);
+        let sets = 1..default_set_count();
+        let set_dir = sets.map(|set| format!("{}/.mortar-set-{set}", brick_path_of_set(set)));
+        let entries =
+            set_dir.filter_map(|set_dir| std::fs::read_dir(self.host(host).brick(&set_dir)).ok());
+        let found = entries.flatten().flatten().find(is_match);
         found
-            .unwrap_or_else(|| panic!("no brick on {host} has the directory {folder}"))
+            .unwrap_or_else(|| panic!("no brick on {host} has the directory {dir}"))
             .path()
     }
 
@@ -231,30 +231,27 @@ impl Cluster {
     /// Returns the host of the primary of the volume's first replica set.
     #[track_caller]
     pub fn primary(&self, volume: &str) -> &Host {
-        let (primary, _backups) = self.copies(volume);
+        let (primary, _backups) = self.replica_hosts(volume);
         primary
     }
 
     /// Returns the host of the first in-sync backup in the volume's first replica set.
     #[track_caller]
     pub fn backup(&self, volume: &str) -> &Host {
-        let (_primary, backups) = self.copies(volume);
-        backups
-            .first()
-            .copied()
-            .expect("no backup is in sync")
+        let (_primary, backups) = self.replica_hosts(volume);
+        backups.first().copied().expect("no backup is in sync")
     }
 
     /// Waits for a registry leader and returns its host.
     #[track_caller]
     pub fn leader(&self) -> &Host {
         let mut leader = None;
-        wait_until(LEADER_WITHIN, "the registry has a leader", || {
-            let asked = self
+        wait_until(LEADER_TIMEOUT, "the registry has a leader", || {
+            let running = self
                 .hosts()
                 .iter()
                 .filter(|host| host.brickd_pid().is_some());
-            leader = asked
+            leader = running
                 .filter_map(|host| host.registry_status().ok())
                 .find_map(|status| {
                     let member = status
@@ -276,10 +273,10 @@ impl Cluster {
         let peer = self.any_peer();
         let start = std::time::Instant::now();
         while let Err(why) = peer.in_sync(volume) {
-            let late = start.elapsed() > IN_SYNC_WITHIN;
+            let late = start.elapsed() > IN_SYNC_TIMEOUT;
             assert!(
                 !late,
-                "{volume} is still not in sync after {IN_SYNC_WITHIN:?}: {why}"
+                "{volume} is still not in sync after {IN_SYNC_TIMEOUT:?}: {why}"
             );
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -290,7 +287,7 @@ impl Cluster {
     #[track_caller]
     pub fn wait_healed(&self, volume: &str) {
         let what = format!("`volume heal {volume} info` lists no entries");
-        wait_until(IN_SYNC_WITHIN, &what, || {
+        wait_until(IN_SYNC_TIMEOUT, &what, || {
             let info = self
                 .any_peer()
                 .mortar(&format!("volume heal {volume} info"))
@@ -307,7 +304,8 @@ impl Cluster {
                 return false;
             }
             let status = self.any_peer().volume_status(volume);
-            let status = status.unwrap_or_else(|error| panic!("cannot get the status of {volume}: {error}"));
+            let status =
+                status.unwrap_or_else(|error| panic!("cannot get the status of {volume}: {error}"));
             if !status.note.is_empty() {
                 // Without quorum the peer's status may be stale.
                 return false;
@@ -323,26 +321,26 @@ impl Cluster {
     /// identical and that `volume check` finds no problem. Stops any continuous rebalance first.
     #[track_caller]
     pub fn assert_healed_and_equal(&self) {
-        self.end_moves();
+        self.stop_continuous_rebalance();
         self.wait_healed(VOLUME);
         for (one, other) in self.bricks("gfs01").iter().zip(self.bricks("gfs02")) {
             super::assert_bricks_equal(one, &other);
         }
-        self.assert_check_finds_nothing(VOLUME);
+        self.assert_volume_check_clean(VOLUME);
     }
 
     /// Asserts that `volume check` finds no replica mismatch, orphan, wrong link count or leftover.
     /// Stops any continuous rebalance first.
     #[track_caller]
-    pub fn assert_check_finds_nothing(&self, volume: &str) {
-        self.end_moves();
+    pub fn assert_volume_check_clean(&self, volume: &str) {
+        self.stop_continuous_rebalance();
         let mut check = self.any_peer().command(program("mortar"));
         check.args(["volume", "check", volume]);
-        run(check, scale::pick(CLI_WITHIN, CHECK_WITHIN)).ok();
+        run(check, scale::pick(CLI_TIMEOUT, CHECK_TIMEOUT)).ok();
     }
 
     #[track_caller]
-    fn copies(&self, volume: &str) -> (&Host, Vec<&Host>) {
+    fn replica_hosts(&self, volume: &str) -> (&Host, Vec<&Host>) {
         let view = self.any_peer().view();
         let view = view.unwrap_or_else(|error| panic!("cannot read the registry: {error}"));
         let volume = &view.volumes[volume];
@@ -361,10 +359,10 @@ impl Cluster {
         let others = epoch
             .in_sync
             .iter()
-            .filter(|copy| copy.brick != epoch.primary);
+            .filter(|member| member.brick != epoch.primary);
         (
             primary,
-            others.filter_map(|copy| host_of(copy.brick)).collect(),
+            others.filter_map(|member| host_of(member.brick)).collect(),
         )
     }
 }
@@ -374,7 +372,7 @@ impl Host {
     pub fn view(&self) -> Result<View, String> {
         let to = format!("http://{}:{PORT}", self.address);
         self.in_network(|| {
-            ask(async {
+            block_on_rpc(async {
                 let mut pool = PoolClient::new(connect(to).await?);
                 let views = pool.watch_view(WatchViewRequest { after_index: 0 }).await;
                 let first = views
@@ -396,7 +394,7 @@ impl Host {
     pub fn check(&self, request: CheckRequest) -> CheckPage {
         let to = format!("http://{}:{PORT}", self.address);
         let page = self.in_network(|| {
-            ask(async {
+            block_on_rpc(async {
                 let mut pool = PoolClient::new(connect(to).await?);
                 let page = pool.local_check(request).await;
                 page.map_err(|status| status.to_string())
@@ -410,7 +408,7 @@ impl Host {
     pub fn propose_at(&self, other: &Host, command: Command) -> Result<Outcome, String> {
         let to = format!("http://{}:{PORT}", other.address);
         self.in_network(|| {
-            ask(async {
+            block_on_rpc(async {
                 let outcome = PoolClient::new(connect(to).await?).propose(command).await;
                 let outcome = outcome.map(tonic::Response::into_inner);
                 outcome.map_err(|status| status.message().to_owned())
@@ -425,7 +423,7 @@ impl Host {
     pub fn prepare_at(&self, other: &Host, request: PrepareBrickRequest) -> PrepareBrickReply {
         let to = format!("http://{}:{PORT}", other.address);
         let reply = self.in_network(|| {
-            ask(async {
+            block_on_rpc(async {
                 let reply = PoolClient::new(connect(to).await?)
                     .prepare_brick(request)
                     .await;
@@ -446,7 +444,7 @@ impl Host {
             volume: volume.id.clone(),
         };
         let names = self.in_network(|| {
-            ask(async {
+            block_on_rpc(async {
                 let mut pool = PoolClient::new(connect(to).await?);
                 let names = pool.get_root_names(request).await;
                 names.map_err(|status| status.to_string())
@@ -457,7 +455,7 @@ impl Host {
 
     /// Returns the gRPC reply behind `registry status`.
     pub fn registry_status(&self) -> Result<RegistryStatusReply, String> {
-        self.ask_admin(async |mut admin| admin.registry_status(Empty {}).await)
+        self.call_admin(async |mut admin| admin.registry_status(Empty {}).await)
     }
 
     /// Returns the gRPC reply behind `volume heal V info`.
@@ -467,7 +465,7 @@ impl Host {
             action: HealAction::HealInfo.into(),
             ..Default::default()
         };
-        self.ask_admin(async |mut admin| admin.volume_heal(request).await)
+        self.call_admin(async |mut admin| admin.volume_heal(request).await)
     }
 
     /// Returns the brick states from the gRPC reply behind `volume status V`.
@@ -479,7 +477,7 @@ impl Host {
         let request = VolumeName {
             volume: volume.to_owned(),
         };
-        self.ask_admin(async |mut admin| admin.volume_status(request).await)
+        self.call_admin(async |mut admin| admin.volume_status(request).await)
     }
 
     /// Checks that the epoch lists the running incarnation of every replica of `volume`. The error
@@ -492,12 +490,12 @@ impl Host {
         all_in_sync(volume, &status)
     }
 
-    fn ask_admin<Reply>(
+    fn call_admin<Reply>(
         &self,
         call: impl AsyncFnOnce(AdminClient<Channel>) -> Result<tonic::Response<Reply>, tonic::Status>,
     ) -> Result<Reply, String> {
         let to = format!("unix://{}", self.socket().display());
-        ask(async {
+        block_on_rpc(async {
             let reply = call(AdminClient::new(connect(to).await?)).await;
             reply
                 .map(tonic::Response::into_inner)
@@ -525,7 +523,7 @@ fn set_in_sync(set: &ReplicaSet, states: &[BrickState]) -> Result<(), String> {
         let listed = epoch
             .in_sync
             .iter()
-            .any(|copy| copy.brick == *brick && copy.incarnation == state.incarnation);
+            .any(|member| member.brick == *brick && member.incarnation == state.incarnation);
         if !(state.online && serves && listed) {
             let role = state.role().as_str_name();
             return Err(format!(
@@ -539,7 +537,7 @@ fn set_in_sync(set: &ReplicaSet, states: &[BrickState]) -> Result<(), String> {
 
 async fn connect(to: String) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(to).map_err(|error| error.to_string())?;
-    let endpoint = endpoint.connect_timeout(ASK_WITHIN).timeout(ASK_WITHIN);
+    let endpoint = endpoint.connect_timeout(RPC_TIMEOUT).timeout(RPC_TIMEOUT);
     endpoint
         .connect()
         .await
@@ -548,14 +546,14 @@ async fn connect(to: String) -> Result<Channel, String> {
 
 /// Runs an RPC with a timeout on the calling thread, so that its sockets are in that thread's
 /// network namespace.
-fn ask<T>(question: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+fn block_on_rpc<T>(rpc: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     runtime.block_on(async {
-        let answered = tokio::time::timeout(ASK_WITHIN, question).await;
-        answered.unwrap_or_else(|_late| Err(format!("no reply within {ASK_WITHIN:?}")))
+        let result = tokio::time::timeout(RPC_TIMEOUT, rpc).await;
+        result.unwrap_or_else(|_late| Err(format!("no reply within {RPC_TIMEOUT:?}")))
     })
 }
 

@@ -9,8 +9,8 @@ use std::sync::{MutexGuard, PoisonError};
 
 use rustix::process::Signal;
 
-use super::disk::{Image, Shelf};
-use super::host::{CLI_WITHIN, Host};
+use super::disk::{DiskStore, Image};
+use super::host::{CLI_TIMEOUT, Host};
 use super::process::{run, wait_until};
 use crate::scale;
 use crate::simulator::Random;
@@ -41,14 +41,14 @@ impl fmt::Display for FileSystem {
 }
 
 impl FileSystem {
-    fn make(self, disk: &Path) {
-        let words: &[&str] = match self {
+    fn mkfs(self, disk: &Path) {
+        let args: &[&str] = match self {
             FileSystem::Ext4 => &["mkfs.ext4", "-q", "-F", "-E", "nodiscard"],
             FileSystem::Xfs => &["mkfs.xfs", "-q", "-f", "-K"],
         };
-        let mut command = Command::new(words[0]);
-        command.args(&words[1..]).arg(disk);
-        run(command, CLI_WITHIN).ok();
+        let mut command = Command::new(args[0]);
+        command.args(&args[1..]).arg(disk);
+        run(command, CLI_TIMEOUT).ok();
     }
 
     fn mount(self, disk: &Path, at: &Path) {
@@ -61,7 +61,7 @@ impl FileSystem {
         let mut command = Command::new("mount");
         command.args(["-t", &self.to_string(), "-o", options]);
         command.arg(disk).arg(at);
-        run(command, CLI_WITHIN).ok();
+        run(command, CLI_TIMEOUT).ok();
     }
 }
 
@@ -70,14 +70,14 @@ fn disk_mib() -> u32 {
 }
 
 /// A host's simulated disk and the type of its file system.
-pub(super) struct PowerDisk {
-    pub(super) shelf: Shelf,
+pub(super) struct SimulatedDisk {
+    pub(super) store: DiskStore,
     file_system: FileSystem,
 }
 
 /// How a power cut appears to the other hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Signs {
+pub enum PowerCutSymptom {
     /// The host stops responding, as in a real power cut.
     Silence,
     /// The host's connections are closed, as when only the process dies. Failover is faster, so
@@ -100,14 +100,14 @@ impl Host {
     /// Puts only the brick of this host on a simulated disk. Returns the brick's `HOST:/PATH`.
     #[track_caller]
     pub fn brick_disk(&self, file_system: FileSystem) -> String {
-        let (folder, point) = (self.dir.join("shelf"), self.dir.join("disk"));
-        fs::create_dir_all(&folder).expect("create the disk store directory");
+        let (store_dir, point) = (self.dir.join("shelf"), self.dir.join("disk"));
+        fs::create_dir_all(&store_dir).expect("create the disk store directory");
         fs::create_dir_all(&point).expect("create the mount point");
-        let shelf = Shelf::new(&folder);
-        let disk = shelf.put(Image::default(), disk_mib());
-        file_system.make(&disk);
+        let store = DiskStore::new(&store_dir);
+        let disk = store.add(Image::default(), disk_mib());
+        file_system.mkfs(&disk);
         file_system.mount(&disk, &point);
-        *self.lock_power() = Some(PowerDisk { shelf, file_system });
+        *self.lock_power() = Some(SimulatedDisk { store, file_system });
         self.brick_spec("disk/brick")
     }
 
@@ -117,57 +117,57 @@ impl Host {
     /// If the host has no [`Host::power_disk`].
     #[track_caller]
     pub fn disk_flushes(&self) -> u64 {
-        self.with_power(|power| power.shelf.flushes())
+        self.with_disk(|power| power.store.flushes())
     }
 
     #[track_caller]
-    pub(super) fn with_power<T>(&self, then: impl FnOnce(&PowerDisk) -> T) -> T {
+    pub(super) fn with_disk<T>(&self, then: impl FnOnce(&SimulatedDisk) -> T) -> T {
         let power = self.lock_power();
         then(power.as_ref().expect("the host has no simulated disk"))
     }
 
-    fn lock_power(&self) -> MutexGuard<'_, Option<PowerDisk>> {
+    fn lock_power(&self) -> MutexGuard<'_, Option<SimulatedDisk>> {
         self.power.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Unmounts the host's disk, retrying while it is busy. No process may still be using it.
     #[track_caller]
-    pub(super) fn take_out(&self) {
+    pub(super) fn unmount_disk(&self) {
         // A process's exit is visible shortly before its last descriptors are closed.
-        wait_until(CLI_WITHIN, "the old disk is no longer busy", || {
+        wait_until(CLI_TIMEOUT, "the old disk is no longer busy", || {
             let mut command = Command::new("umount");
             command.arg(self.dir.join("disk"));
-            run(command, CLI_WITHIN).status.success()
+            run(command, CLI_TIMEOUT).status.success()
         });
     }
 
-    /// Remounts the host's disk after [`Host::take_out`].
+    /// Remounts the host's disk after [`Host::unmount_disk`].
     #[track_caller]
-    pub(super) fn put_back(&self) {
+    pub(super) fn remount_disk(&self) {
         let point = self.dir.join("disk");
-        self.with_power(|power| power.file_system.mount(&power.shelf.newest_path(), &point));
+        self.with_disk(|power| power.file_system.mount(&power.store.newest_path(), &point));
     }
 
     /// Creates and mounts an empty file system in place of the host's unmounted disk.
     #[track_caller]
-    pub(super) fn put_in_new(&self) {
+    pub(super) fn mount_new_disk(&self) {
         let point = self.dir.join("disk");
-        self.with_power(|power| {
-            let disk = power.shelf.put(Image::default(), disk_mib());
-            power.file_system.make(&disk);
+        self.with_disk(|power| {
+            let disk = power.store.add(Image::default(), disk_mib());
+            power.file_system.mkfs(&disk);
             power.file_system.mount(&disk, &point);
-            power.shelf.drop_old();
+            power.store.drop_old();
         });
     }
 
     /// Replaces the host's disk with the post-cut `image`, and gives the host a new boot id.
-    fn put_in(&self, image: Image) {
+    fn reboot_from_image(&self, image: Image) {
         let point = self.dir.join("disk");
-        self.take_out();
-        self.with_power(|power| {
-            let disk = power.shelf.put(image, disk_mib());
+        self.unmount_disk();
+        self.with_disk(|power| {
+            let disk = power.store.add(image, disk_mib());
             power.file_system.mount(&disk, &point);
-            power.shelf.drop_old();
+            power.store.drop_old();
         });
         let boot = fs::read_to_string(NEW_UUID).expect("generate a boot id");
         fs::write(self.boot_id(), boot).expect("write the boot id");
@@ -182,12 +182,12 @@ impl Host {
 /// then is the old disk thawed for the kernel's remaining writeback. So every fsync acknowledged
 /// before a process died also precedes the cut.
 #[track_caller]
-pub fn cut_power(hosts: &[&Host], signs: Signs, random: &mut Random) {
+pub fn cut_power(hosts: &[&Host], symptom: PowerCutSymptom, random: &mut Random) {
     let images: Vec<Image> = hosts
         .iter()
-        .map(|host| host.with_power(|power| power.shelf.freeze(random)))
+        .map(|host| host.with_disk(|power| power.store.freeze(random)))
         .collect();
-    if signs == Signs::Silence {
+    if symptom == PowerCutSymptom::Silence {
         hosts.iter().for_each(|host| host.cut_link());
     }
     hosts
@@ -195,9 +195,9 @@ pub fn cut_power(hosts: &[&Host], signs: Signs, random: &mut Random) {
         .for_each(|host| host.signal_brickd(Signal::KILL));
     hosts
         .iter()
-        .for_each(|host| host.with_power(|power| power.shelf.thaw()));
+        .for_each(|host| host.with_disk(|power| power.store.thaw()));
     for (host, image) in hosts.iter().zip(images) {
         host.kill_brickd();
-        host.put_in(image);
+        host.reboot_from_image(image);
     }
 }

@@ -18,14 +18,14 @@ const POLL: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(200);
 /// How long to wait for a process to exit after SIGKILL. One that is stuck in the kernel is left to
 /// the cluster's cleanup.
-const REAP_WITHIN: Duration = Duration::from_secs(5);
+const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls until `condition` returns true.
 ///
 /// # Panics
-/// If `deadline` elapses first. `what` describes the condition in the message.
+/// If `timeout` elapses first. `what` describes the condition in the message.
 #[track_caller]
-pub fn wait_until(deadline: Duration, what: &str, mut condition: impl FnMut() -> bool) {
+pub fn wait_until(timeout: Duration, what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     loop {
         let checked = Instant::now();
@@ -33,8 +33,8 @@ pub fn wait_until(deadline: Duration, what: &str, mut condition: impl FnMut() ->
             return;
         }
         assert!(
-            start.elapsed() < deadline,
-            "timed out after {deadline:?} waiting until: {what}"
+            start.elapsed() < timeout,
+            "timed out after {timeout:?} waiting until: {what}"
         );
         // Back off, so that an expensive condition does not starve the work it waits for.
         std::thread::sleep((2 * checked.elapsed()).clamp(POLL, POLL_MAX));
@@ -43,7 +43,7 @@ pub fn wait_until(deadline: Duration, what: &str, mut condition: impl FnMut() ->
 
 /// The exit status and captured output of a finished command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     /// The command line, for messages.
     pub command: String,
     /// The exit status.
@@ -53,10 +53,10 @@ pub struct Ran {
     /// Captured standard error.
     pub stderr: String,
     /// Wall-clock run time.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts that the command succeeded, and returns its standard output.
     ///
     /// # Panics
@@ -73,29 +73,26 @@ impl Ran {
     /// If the command succeeded, printed nothing or panicked.
     #[track_caller]
     pub fn refused(self) -> String {
+        assert!(!self.status.success(), "command should have failed: {self}");
+        let text = self.combined_output();
         assert!(
-            !self.status.success(),
-            "command should have failed: {self}"
-        );
-        let said = self.said();
-        assert!(
-            !said.trim().is_empty(),
+            !text.trim().is_empty(),
             "command failed without an error message: {self}"
         );
         assert!(
-            !said.contains("panicked at"),
+            !text.contains("panicked at"),
             "command panicked instead of reporting an error: {self}"
         );
-        said
+        text
     }
 
     /// Returns stdout followed by stderr.
-    pub fn said(&self) -> String {
+    pub fn combined_output(&self) -> String {
         format!("{}{}", self.stdout, self.stderr)
     }
 }
 
-impl fmt::Display for Ran {
+impl fmt::Display for CommandOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "`{}` ended with {}", self.command, self.status)?;
         write!(
@@ -112,13 +109,13 @@ impl fmt::Display for Ran {
 /// # Panics
 /// If the command cannot be started, or if it times out, in which case it is killed.
 #[track_caller]
-pub fn run(command: Command, within: Duration) -> Ran {
-    let running = Running::start(command);
-    running.finish(within)
+pub fn run(command: Command, timeout: Duration) -> CommandOutput {
+    let running = RunningCommand::start(command);
+    running.finish(timeout)
 }
 
 /// A command running in the background. It is killed when dropped.
-pub struct Running {
+pub struct RunningCommand {
     child: Option<Child>,
     command: String,
     stdout: File,
@@ -126,7 +123,7 @@ pub struct Running {
     since: Instant,
 }
 
-impl Running {
+impl RunningCommand {
     /// Starts `command` in the background, capturing its output.
     ///
     /// # Panics
@@ -141,15 +138,15 @@ impl Running {
             (file, copy)
         };
         let ((stdout, to_stdout), (stderr, to_stderr)) = (output(), output());
-        let words = words_of(&command);
+        let cmdline = format_command(&command);
         command
             .stdin(Stdio::null())
             .stdout(to_stdout)
             .stderr(to_stderr);
-        let child = spawn(command).unwrap_or_else(|error| panic!("`{words}`: {error}"));
-        Running {
+        let child = spawn(command).unwrap_or_else(|error| panic!("`{cmdline}`: {error}"));
+        RunningCommand {
             child: Some(child),
-            command: words,
+            command: cmdline,
             stdout,
             stderr,
             since: Instant::now(),
@@ -161,7 +158,10 @@ impl Running {
     /// # Panics
     /// If the command has already been finished.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("only finish takes the child").id()
+        self.child
+            .as_ref()
+            .expect("only finish takes the child")
+            .id()
     }
 
     /// Returns whether the command is still running.
@@ -174,33 +174,33 @@ impl Running {
     /// Waits for the command to exit and returns its output.
     ///
     /// # Panics
-    /// If the command is still running after `within`, in which case it is killed.
+    /// If the command is still running after `timeout`, in which case it is killed.
     #[track_caller]
-    pub fn finish(mut self, within: Duration) -> Ran {
+    pub fn finish(mut self, timeout: Duration) -> CommandOutput {
         let mut child = self.child.take().expect("only finish takes the child");
-        let Some(status) = wait_for(&mut child, within) else {
-            end(&mut child);
+        let Some(status) = wait_for(&mut child, timeout) else {
+            kill_and_reap(&mut child);
             panic!(
-                "`{}` did not exit within {within:?}; output so far:\n{}{}",
+                "`{}` did not exit within {timeout:?}; output so far:\n{}{}",
                 self.command,
-                whole(&mut self.stdout),
-                whole(&mut self.stderr)
+                read_output(&mut self.stdout),
+                read_output(&mut self.stderr)
             );
         };
-        Ran {
-            took: self.since.elapsed(),
+        CommandOutput {
+            elapsed: self.since.elapsed(),
             status,
-            stdout: whole(&mut self.stdout),
-            stderr: whole(&mut self.stderr),
+            stdout: read_output(&mut self.stdout),
+            stderr: read_output(&mut self.stderr),
             command: std::mem::take(&mut self.command),
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            end(child);
+            kill_and_reap(child);
         }
     }
 }
@@ -242,17 +242,17 @@ impl Process {
     /// If the command cannot be started or the log cannot be opened.
     #[track_caller]
     pub fn start(mut command: Command, log: &Path) -> Self {
-        let words = words_of(&command);
+        let cmdline = format_command(&command);
         let open = || File::options().create(true).append(true).open(log);
         let to_log = || open().unwrap_or_else(|error| panic!("{}: {error}", log.display()));
         command
             .stdin(Stdio::null())
             .stdout(to_log())
             .stderr(to_log());
-        let child = spawn(command).unwrap_or_else(|error| panic!("`{words}`: {error}"));
+        let child = spawn(command).unwrap_or_else(|error| panic!("`{cmdline}`: {error}"));
         Process {
             child,
-            command: words,
+            command: cmdline,
             log: log.to_owned(),
         }
     }
@@ -275,12 +275,12 @@ impl Process {
     /// Waits for the process to exit and returns its status.
     ///
     /// # Panics
-    /// If the process is still running after `within`.
+    /// If the process is still running after `timeout`.
     #[track_caller]
-    pub fn wait(&mut self, within: Duration) -> ExitStatus {
-        wait_for(&mut self.child, within).unwrap_or_else(|| {
+    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
+        wait_for(&mut self.child, timeout).unwrap_or_else(|| {
             panic!(
-                "`{}` did not exit within {within:?}:\n{}",
+                "`{}` did not exit within {timeout:?}:\n{}",
                 self.command,
                 self.log_tail()
             )
@@ -289,7 +289,7 @@ impl Process {
 
     /// Kills the process with SIGKILL and waits for it to exit.
     pub fn kill(&mut self) {
-        end(&mut self.child);
+        kill_and_reap(&mut self.child);
     }
 
     /// Returns the last lines of the process's log.
@@ -300,7 +300,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        end(&mut self.child);
+        kill_and_reap(&mut self.child);
     }
 }
 
@@ -335,23 +335,23 @@ pub fn tail(file: &Path) -> String {
 /// If the build fails.
 #[track_caller]
 pub fn program(name: &str) -> PathBuf {
-    static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    FOLDER.get_or_init(programs_folder).join(name)
+    static BIN_DIR: OnceLock<PathBuf> = OnceLock::new();
+    BIN_DIR.get_or_init(bin_dir).join(name)
 }
 
-fn programs_folder() -> PathBuf {
-    if let Some(folder) = std::env::var_os("MORTAR_TEST_BIN_DIR") {
-        return PathBuf::from(folder);
+fn bin_dir() -> PathBuf {
+    if let Some(dir) = std::env::var_os("MORTAR_TEST_BIN_DIR") {
+        return PathBuf::from(dir);
     }
     let test = std::env::current_exe().expect("locate this executable");
     // Test executables are in target/PROFILE/deps, this package's binaries in target/PROFILE.
-    let folder = test
+    let dir = test
         .ancestors()
         .skip(1)
-        .find(|folder| !folder.ends_with("deps"))
+        .find(|dir| !dir.ends_with("deps"))
         .expect("the executable has a parent directory")
         .to_owned();
-    let profile = match folder.file_name().and_then(|name| name.to_str()) {
+    let profile = match dir.file_name().and_then(|name| name.to_str()) {
         Some("debug") | None => "dev",
         Some(profile) => profile,
     };
@@ -367,34 +367,33 @@ fn programs_folder() -> PathBuf {
             "--target-dir",
         ])
         .arg(
-            folder
-                .parent()
+            dir.parent()
                 .expect("the profile directory is inside the target directory"),
         )
         .current_dir(env!("CARGO_MANIFEST_DIR"));
     run(build, Duration::from_secs(1800)).ok();
-    folder
+    dir
 }
 
-fn wait_for(child: &mut Child, within: Duration) -> Option<ExitStatus> {
+fn wait_for(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
     let start = Instant::now();
     loop {
         if let Some(status) = child.try_wait().expect("poll the child process") {
             return Some(status);
         }
-        if start.elapsed() >= within {
+        if start.elapsed() >= timeout {
             return None;
         }
         std::thread::sleep(POLL);
     }
 }
 
-fn end(child: &mut Child) {
+fn kill_and_reap(child: &mut Child) {
     let _ = child.kill();
-    wait_for(child, REAP_WITHIN);
+    wait_for(child, REAP_TIMEOUT);
 }
 
-fn whole(file: &mut File) -> String {
+fn read_output(file: &mut File) -> String {
     let mut bytes = Vec::new();
     let read = file.rewind().and_then(|()| file.read_to_end(&mut bytes));
     read.expect("read the command's output");
@@ -402,10 +401,10 @@ fn whole(file: &mut File) -> String {
 }
 
 /// Formats the command line for messages.
-fn words_of(command: &Command) -> String {
-    let words: Vec<String> = std::iter::once(command.get_program())
+fn format_command(command: &Command) -> String {
+    let cmdline: Vec<String> = std::iter::once(command.get_program())
         .chain(command.get_args())
         .map(|word| word.to_string_lossy().into_owned())
         .collect();
-    words.join(" ")
+    cmdline.join(" ")
 }

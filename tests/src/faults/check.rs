@@ -15,7 +15,7 @@ mod sections;
 use std::fmt;
 use std::time::Duration;
 
-use super::history::{ClientId, Entry, Held, Time};
+use super::history::{ClientId, Entry, LockHold, Time};
 
 /// Maximum number of operations shown as context for a violation.
 const SHOWN_MAX: usize = 40;
@@ -24,16 +24,16 @@ const SHOWN_MAX: usize = 40;
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
     /// Dentry cache TTL of each client, indexed by client number.
-    pub believes_names: Vec<Duration>,
+    pub entry_ttls: Vec<Duration>,
     /// Intervals in which a client was paused, so that its cache went stale.
-    pub still: Vec<Span>,
+    pub pauses: Vec<ClientInterval>,
     /// Intervals in which a client may see errors.
-    pub excuses: Vec<Excuse>,
+    pub error_windows: Vec<ErrorWindow>,
 }
 
 /// A time interval that applies to one client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Span {
+pub struct ClientInterval {
     /// The client that the interval applies to.
     pub client: ClientId,
     /// Start of the interval.
@@ -44,7 +44,7 @@ pub struct Span {
 
 /// The reason why an error is not a violation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Why {
+pub enum ErrorCause {
     /// The client was killed, so its operations may fail with any error from the kernel.
     ClientKilled,
     /// The client may have been evicted after a timeout, or all replicas restarted. An in-flight
@@ -54,20 +54,20 @@ pub enum Why {
 
 /// A time window in which a client may see errors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Excuse {
+pub struct ErrorWindow {
     /// The client and the interval.
-    pub span: Span,
+    pub span: ClientInterval,
     /// The cause, which determines the errors that are allowed.
-    pub why: Why,
+    pub cause: ErrorCause,
 }
 
 /// A broken consistency guarantee.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     /// One-sentence description of the violation.
-    pub what: String,
+    pub message: String,
     /// The related operations around the time of the violation.
-    pub around: Vec<String>,
+    pub context: Vec<String>,
 }
 
 impl Violation {
@@ -88,14 +88,17 @@ impl Violation {
             around.drain(..skipped);
             around.insert(0, format!("({skipped} earlier operations omitted)"));
         }
-        Violation { what, around }
+        Violation {
+            message: what,
+            context: around,
+        }
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.what)?;
-        self.around
+        write!(f, "{}", self.message)?;
+        self.context
             .iter()
             .try_for_each(|line| write!(f, "\n    {line}"))
     }
@@ -112,14 +115,14 @@ pub struct Verdict {
 
 /// Runs all checks on a history. The history must end by reading everything after the last change
 /// has finished.
-pub fn judge(entries: &[Entry], rules: &Rules) -> Verdict {
-    let mut verdict = names::judge(entries, rules);
+pub fn check_history(entries: &[Entry], rules: &Rules) -> Verdict {
+    let mut verdict = names::check_names(entries, rules);
     for found in [
-        errors::judge(entries, rules),
-        cells::judge(entries),
-        journal::judge(entries),
-        sections::judge(entries, rules),
-        rows::judge(entries),
+        errors::check_errors(entries, rules),
+        cells::check_cells(entries),
+        journal::check_journal(entries),
+        sections::check_locks(entries, rules),
+        rows::check_rows(entries),
     ] {
         verdict.violations.extend(found);
     }
@@ -127,25 +130,25 @@ pub fn judge(entries: &[Entry], rules: &Rules) -> Verdict {
 }
 
 impl Rules {
-    fn believes(&self, client: ClientId) -> Duration {
-        let believes = self.believes_names.get(usize::from(client.0));
-        believes.copied().unwrap_or_default()
+    fn entry_ttl(&self, client: ClientId) -> Duration {
+        let ttl = self.entry_ttls.get(usize::from(client.0));
+        ttl.copied().unwrap_or_default()
     }
 
     /// Returns how stale the dentry cache of `client` may be at time `at`, including its pauses.
     fn staleness(&self, client: ClientId, at: Time) -> Duration {
-        let believes = self.believes(client);
-        if believes.is_zero() {
-            return believes;
+        let ttl = self.entry_ttl(client);
+        if ttl.is_zero() {
+            return ttl;
         }
         // A dentry cached before a pause may be used for another full TTL after the pause.
-        let mut reach = at.before(believes);
-        for _ in 0..self.still.len() {
-            let earlier = self.still.iter();
+        let mut reach = at.before(ttl);
+        for _ in 0..self.pauses.len() {
+            let earlier = self.pauses.iter();
             let earlier = earlier.filter(|span| {
-                span.client == client && span.from < reach && span.to.after(believes) >= reach
+                span.client == client && span.from < reach && span.to.after(ttl) >= reach
             });
-            match earlier.map(|span| span.from.before(believes)).min() {
+            match earlier.map(|span| span.from.before(ttl)).min() {
                 Some(further) if further < reach => reach = further,
                 _ => break,
             }
@@ -156,20 +159,24 @@ impl Rules {
     /// Returns the last time at which `client` certainly held the lock. That is when its write was
     /// acknowledged, unless the client was paused before then: the acknowledgement may have been
     /// delivered late, after the lock was lost.
-    fn held_until(&self, client: ClientId, held: Held) -> Time {
-        let meanwhile =
-            |span: &&Span| span.client == client && held.since < span.to && span.from < held.until;
-        let stood_still = self.still.iter().filter(meanwhile);
-        let from = stood_still.map(|span| span.from.max(held.since)).min();
+    fn held_until(&self, client: ClientId, held: LockHold) -> Time {
+        let overlaps = |span: &&ClientInterval| {
+            span.client == client && held.since < span.to && span.from < held.until
+        };
+        let pauses = self.pauses.iter().filter(overlaps);
+        let from = pauses.map(|span| span.from.max(held.since)).min();
         from.unwrap_or(held.until)
     }
 
-    fn excused(&self, entry: &Entry) -> bool {
+    fn allows_error(&self, entry: &Entry) -> bool {
         let end = entry.end.unwrap_or(Time::NEVER);
-        self.excuses.iter().any(|Excuse { span, why }| {
-            let within = span.client == entry.client && span.from <= end && entry.start <= span.to;
-            within && (*why == Why::ClientKilled || errors::is_of_a_lost_session(entry))
-        })
+        self.error_windows
+            .iter()
+            .any(|ErrorWindow { span, cause: why }| {
+                let within =
+                    span.client == entry.client && span.from <= end && entry.start <= span.to;
+                within && (*why == ErrorCause::ClientKilled || errors::is_lost_session_error(entry))
+            })
     }
 }
 

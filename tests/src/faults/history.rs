@@ -18,7 +18,7 @@ pub struct Token(pub u64);
 
 /// A group of names whose operations are checked together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Space {
+pub enum Namespace {
     /// Regular files, spread over two directories.
     Files,
     /// Directories that each contain one file.
@@ -29,7 +29,7 @@ pub enum Space {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Name {
     /// The namespace of the entry.
-    pub space: Space,
+    pub space: Namespace,
     /// The index of the entry within its namespace.
     pub index: u8,
 }
@@ -52,19 +52,19 @@ pub enum Lock {
 pub enum Op {
     /// Creates a name exclusively: a file with `O_EXCL`, or a directory by renaming a complete one
     /// into place.
-    Make(Name, Token),
+    Create(Name, Token),
     /// Writes the content of a newly created file.
     Fill(Token),
     /// Renames a complete file over the name.
-    Put(Name, Token),
+    Replace(Name, Token),
     /// Removes the file or directory.
     Remove(Name),
     /// Renames an entry. A file replaces an existing target; a directory does not.
-    Move(Name, Name),
+    Rename(Name, Name),
     /// Opens the name and reads its content.
-    Look(Name),
+    Lookup(Name),
     /// Lists all names of a namespace.
-    List(Space),
+    List(Namespace),
     /// Overwrites a cell.
     Write(Cell, Token),
     /// Opens the cell file and reads one cell.
@@ -74,7 +74,7 @@ pub enum Op {
     /// Opens the journal and reads all of it.
     ReadJournal,
     /// Runs a critical section: takes the lock, reads the value, writes a new one and unlocks.
-    Section(Lock, Token),
+    CriticalSection(Lock, Token),
     /// Runs a transaction that inserts a row and increments the row counter.
     Insert(Token),
     /// Reads the whole database.
@@ -85,20 +85,20 @@ pub enum Op {
 
 /// The result of an operation that completed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum OpResult {
     /// The operation succeeded.
     Done,
     /// The name already exists.
-    Taken,
+    Exists,
     /// The name does not exist.
-    Absent,
+    NotFound,
     /// The file is empty.
     Empty,
     /// The content that was read.
     Token(Token),
     /// The names that were listed.
     Names(Vec<Name>),
-    /// A prefix of the journal, summarized by its length and [`sum_of`].
+    /// A prefix of the journal, summarized by its length and [`checksum_of`].
     Prefix {
         /// Number of records read.
         records: usize,
@@ -108,7 +108,7 @@ pub enum Answer {
     /// All records of the journal.
     Records(Vec<Token>),
     /// A critical section ran at least until its write was acknowledged.
-    Section(Held),
+    Section(LockHold),
     /// The counter value that the transaction produced.
     Number(u64),
     /// All rows, and the value of the row counter.
@@ -119,7 +119,7 @@ pub enum Answer {
 
 /// The record of one critical section.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Held {
+pub struct LockHold {
     /// When the lock call returned.
     pub since: Time,
     /// When the write under the lock was acknowledged. The lock was held until then.
@@ -134,7 +134,7 @@ pub enum Outcome {
     /// The operation has not returned.
     Pending,
     /// The operation returned this result.
-    Answered(Answer),
+    Completed(OpResult),
     /// The operation failed with this error, and may or may not have taken effect.
     Failed(String),
 }
@@ -216,15 +216,15 @@ impl Entry {
     /// [`Time::NEVER`] if it is pending or failed.
     pub fn effect_until(&self) -> Time {
         match self.outcome {
-            Outcome::Answered(_) => self.end.unwrap_or(Time::NEVER),
+            Outcome::Completed(_) => self.end.unwrap_or(Time::NEVER),
             Outcome::Pending | Outcome::Failed(_) => Time::NEVER,
         }
     }
 
     /// Returns the operation's result, or `None` if it is pending or failed.
-    pub fn answer(&self) -> Option<&Answer> {
+    pub fn result(&self) -> Option<&OpResult> {
         match &self.outcome {
-            Outcome::Answered(answer) => Some(answer),
+            Outcome::Completed(answer) => Some(answer),
             Outcome::Pending | Outcome::Failed(_) => None,
         }
     }
@@ -255,12 +255,14 @@ fn nanos(duration: Duration) -> u64 {
 }
 
 /// Returns an order-sensitive checksum of `records`.
-pub fn sum_of(records: &[Token]) -> u64 {
-    records.iter().fold(0, |sum, record| next_sum(sum, *record))
+pub fn checksum_of(records: &[Token]) -> u64 {
+    records
+        .iter()
+        .fold(0, |sum, record| extend_checksum(sum, *record))
 }
 
 /// Returns the checksum `sum` extended by one more record.
-pub fn next_sum(sum: u64, record: Token) -> u64 {
+pub fn extend_checksum(sum: u64, record: Token) -> u64 {
     let bytes = [sum.to_le_bytes(), record.0.to_le_bytes()].concat();
     xxhash_rust::xxh3::xxh3_64(&bytes)
 }
@@ -289,13 +291,13 @@ impl fmt::Display for Entry {
         )?;
         match &self.outcome {
             Outcome::Pending => f.write_str(": pending"),
-            Outcome::Answered(Answer::Records(records)) => {
+            Outcome::Completed(OpResult::Records(records)) => {
                 write!(f, ": {} records", records.len())
             }
-            Outcome::Answered(Answer::Rows(rows, counted)) => {
+            Outcome::Completed(OpResult::Rows(rows, counted)) => {
                 write!(f, ": {} rows, {counted} counted", rows.len())
             }
-            Outcome::Answered(answer) => write!(f, ": {answer:?}"),
+            Outcome::Completed(answer) => write!(f, ": {answer:?}"),
             Outcome::Failed(error) => write!(f, ": failed ({error})"),
         }
     }

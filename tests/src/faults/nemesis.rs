@@ -1,41 +1,41 @@
 //! The nemesis: injects the faults of a plan into a cluster and records what it did and when.
 
-mod act;
+mod injection;
 mod roles;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::check::{Excuse, Span, Why};
+use super::check::{ClientInterval, ErrorCause, ErrorWindow};
+use super::clients::Client;
 use super::history::{History, Time};
-use super::plan::{Fault, Group, Plan, Then, Timed};
-use super::seats::Client;
+use super::plan::{AfterGroup, Fault, FaultGroup, Plan, TimedFault};
 use crate::cluster::{Cluster, VOLUME};
 
-use act::Hold;
+use injection::ActiveFault;
 use roles::Roles;
 
 /// Timeout for I/O to resume once all faults are cleared, even on a slow machine.
-const GOES_ON_WITHIN: Duration = Duration::from_secs(120);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a heal to finish once all faults are cleared.
-const HEALS_WITHIN: Duration = Duration::from_secs(240);
+const HEAL_TIMEOUT: Duration = Duration::from_secs(240);
 /// A heal that is not observed within this time is assumed to have finished already.
-const HEAL_SEEN_WITHIN: Duration = Duration::from_secs(10);
+const HEAL_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of operations that each client must complete to count as making progress.
-const PROGRESS: u64 = 12;
+const PROGRESS_OPS: u64 = 12;
 /// If a fault lasts at least this long, I/O must resume while it is still active.
-const LONG: Duration = Duration::from_secs(6);
+const LONG_FAULT: Duration = Duration::from_secs(6);
 /// A client that is silent for this long may be evicted (8 s, less a margin for in-flight
 /// messages).
-const SILENT: Duration = Duration::from_secs(5);
+const EVICTION_SILENCE: Duration = Duration::from_secs(5);
 /// How long a client may still see errors after a fault is cleared.
 const AFTERMATH: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The record of an executed fault group.
 #[derive(Clone, Debug)]
-pub(super) struct Done {
+pub(super) struct GroupRecord {
     /// Description of the group, for the table of stalls.
     pub label: String,
     pub from: Time,
@@ -48,16 +48,16 @@ pub(super) struct Done {
 /// The record of what the nemesis did in one round.
 #[derive(Debug, Default)]
 pub(super) struct Report {
-    pub groups: Vec<Done>,
+    pub groups: Vec<GroupRecord>,
     /// Each injected fault, with the names of its hosts.
     pub faults: Vec<(Fault, String)>,
-    pub excuses: Vec<Excuse>,
+    pub error_windows: Vec<ErrorWindow>,
     /// Intervals in which clients were frozen.
-    pub still: Vec<Span>,
+    pub pauses: Vec<ClientInterval>,
     /// Number of heals that finished before a fault could interrupt them.
     pub heals_missed: u64,
     /// Liveness guarantees that were violated.
-    pub broken: Vec<String>,
+    pub violations: Vec<String>,
     /// One line per action taken.
     pub log: Vec<String>,
 }
@@ -67,10 +67,10 @@ pub(super) struct Nemesis<'a> {
     clients: &'a [Arc<Client>],
     history: &'a History,
     report: Report,
-    copies: usize,
-    lost: Lost,
+    replicas: usize,
+    disrupted: DisruptedReplicas,
     /// Time of the first fault since the cluster was last healthy; `None` while it is healthy.
-    unwell_since: Option<Time>,
+    degraded_since: Option<Time>,
 }
 
 impl<'a> Nemesis<'a> {
@@ -78,40 +78,40 @@ impl<'a> Nemesis<'a> {
         cluster: &'a Cluster,
         clients: &'a [Arc<Client>],
         history: &'a History,
-        copies: usize,
+        replicas: usize,
     ) -> Self {
         Nemesis {
             cluster,
             clients,
             history,
             report: Report::default(),
-            copies,
-            lost: Lost::default(),
-            unwell_since: None,
+            replicas,
+            disrupted: DisruptedReplicas::default(),
+            degraded_since: None,
         }
     }
 
     /// Injects the fault groups of `plan` in order, stopping at the first liveness violation.
-    pub fn carry_out(mut self, plan: &Plan) -> Report {
-        self.go_on("at the start", &[]);
+    pub fn execute(mut self, plan: &Plan) -> Report {
+        self.wait_for_progress("at the start", &[]);
         for group in &plan.groups {
-            if !self.report.broken.is_empty() {
+            if !self.report.violations.is_empty() {
                 break;
             }
-            self.cluster.lives_on();
-            self.group(group);
+            self.cluster.reset_watchdog();
+            self.run_group(group);
         }
         self.report
     }
 
-    fn group(&mut self, group: &Group) {
+    fn run_group(&mut self, group: &FaultGroup) {
         let from = self.history.now();
-        self.unwell_since.get_or_insert(from);
+        self.degraded_since.get_or_insert(from);
         let mut label = String::new();
         let mut hit = Vec::new();
         for (number, phase) in group.phases.iter().enumerate() {
             if number > 0 {
-                self.wait_for_a_heal();
+                self.wait_for_heal_start();
             }
             let roles = Roles::find(self.cluster);
             if number == 0 {
@@ -119,33 +119,33 @@ impl<'a> Nemesis<'a> {
             }
             hit.extend(phase.iter().filter_map(|one| one.fault.client()));
             // A replica that is not yet healed cannot take over.
-            let single = group.single().filter(|_| self.is_whole());
-            self.phase(phase, &roles, single);
+            let single = group.single().filter(|_| self.is_in_sync());
+            self.run_phase(phase, &roles, single);
         }
-        self.go_on(&label, &[]);
-        if group.then == Then::Calm {
-            self.heal(&label);
+        self.wait_for_progress(&label, &[]);
+        if group.then == AfterGroup::WaitForHeal {
+            self.wait_until_healed(&label);
         }
         let to = self.history.now();
-        if self.lost.may_have_lost_sessions() {
-            let since = self.unwell_since.unwrap_or(from);
+        if self.disrupted.may_have_lost_sessions() {
+            let since = self.degraded_since.unwrap_or(from);
             for client in self.clients {
-                let span = Span {
+                let span = ClientInterval {
                     client: client.id,
                     from: since,
                     to: to.after(AFTERMATH),
                 };
-                self.report.excuses.push(Excuse {
+                self.report.error_windows.push(ErrorWindow {
                     span,
-                    why: Why::SessionLost,
+                    cause: ErrorCause::SessionLost,
                 });
             }
         }
-        if group.then == Then::Calm {
-            self.lost = Lost::default();
-            self.unwell_since = None;
+        if group.then == AfterGroup::WaitForHeal {
+            self.disrupted = DisruptedReplicas::default();
+            self.degraded_since = None;
         }
-        self.report.groups.push(Done {
+        self.report.groups.push(GroupRecord {
             label,
             from,
             to,
@@ -155,9 +155,9 @@ impl<'a> Nemesis<'a> {
 
     /// Injects and clears each fault of `phase` at its scheduled time. `single` is set if the phase
     /// is a lone fault on a healthy cluster, in which case I/O may have to resume during the fault.
-    fn phase(&mut self, phase: &[Timed], roles: &Roles, single: Option<Fault>) {
+    fn run_phase(&mut self, phase: &[TimedFault], roles: &Roles, single: Option<Fault>) {
         let start = Instant::now();
-        let mut holds: Vec<Option<Hold>> = phase.iter().map(|_| None).collect();
+        let mut holds: Vec<Option<ActiveFault>> = phase.iter().map(|_| None).collect();
         let mut events: Vec<(u64, u8, usize)> = Vec::new();
         for (at, one) in phase.iter().enumerate() {
             events.push((one.after_ms, 0, at));
@@ -169,31 +169,31 @@ impl<'a> Nemesis<'a> {
             std::thread::sleep(due.saturating_sub(start.elapsed()));
             let one = &phase[at];
             if kind == 0 {
-                holds[at] = self.make(one.fault, roles);
+                holds[at] = self.inject(one.fault, roles);
                 continue;
             }
-            let long = one.for_ms >= u64::try_from(LONG.as_millis()).unwrap_or(u64::MAX);
-            if long && single.is_some_and(Fault::must_go_on) {
-                self.go_on(&format!("during the fault: {}", one.fault), &[]);
+            let long = one.for_ms >= u64::try_from(LONG_FAULT.as_millis()).unwrap_or(u64::MAX);
+            if long && single.is_some_and(Fault::requires_progress) {
+                self.wait_for_progress(&format!("during the fault: {}", one.fault), &[]);
             }
             if let Some(hold) = holds[at].take() {
-                self.let_go(hold);
+                self.clear(hold);
             }
         }
     }
 
-    fn make(&mut self, fault: Fault, roles: &Roles) -> Option<Hold> {
+    fn inject(&mut self, fault: Fault, roles: &Roles) -> Option<ActiveFault> {
         let from = self.history.now();
-        let hold = act::make(self.cluster, self.clients, fault, roles, from);
+        let hold = injection::inject(self.cluster, self.clients, fault, roles, from);
         match &hold {
             Some(hold) => {
                 let bricks = hold.hosts.iter().filter(|host| self.has_brick(host));
                 let bricks: Vec<String> = bricks.cloned().collect();
-                self.lost.add(fault, bricks);
+                self.disrupted.add(fault, bricks);
                 self.report
                     .log
-                    .push(format!("{from} {fault}: {}", hold.whom));
-                self.report.faults.push((fault, hold.whom.clone()));
+                    .push(format!("{from} {fault}: {}", hold.targets));
+                self.report.faults.push((fault, hold.targets.clone()));
             }
             None => self
                 .report
@@ -204,104 +204,104 @@ impl<'a> Nemesis<'a> {
     }
 
     fn has_brick(&self, host: &str) -> bool {
-        let with_bricks = &self.cluster.hosts()[..self.copies];
+        let with_bricks = &self.cluster.hosts()[..self.replicas];
         with_bricks.iter().any(|one| one.name == host)
     }
 
-    fn let_go(&mut self, hold: Hold) {
+    fn clear(&mut self, hold: ActiveFault) {
         let (from, fault) = (hold.from, hold.fault);
-        if let Err(why) = act::let_go(self.cluster, self.clients, &hold) {
+        if let Err(why) = injection::clear(self.cluster, self.clients, &hold) {
             self.report
-                .broken
-                .push(format!("after {fault} of {}: {why}", hold.whom));
+                .violations
+                .push(format!("after {fault} of {}: {why}", hold.targets));
         }
         let to = self.history.now();
         self.report.log.push(format!("{to} … cleared"));
         let Some(client) = fault.client().map(|at| self.clients[at].id) else {
             return;
         };
-        let span = Span {
+        let span = ClientInterval {
             client,
             from,
             to: to.after(AFTERMATH),
         };
         match fault {
             Fault::KillClient(_) => {
-                self.report.excuses.push(Excuse {
-                    span: Span { to, ..span },
-                    why: Why::ClientKilled,
+                self.report.error_windows.push(ErrorWindow {
+                    span: ClientInterval { to, ..span },
+                    cause: ErrorCause::ClientKilled,
                 });
             }
-            _ if to.since(from) > SILENT => {
-                self.report.excuses.push(Excuse {
+            _ if to.since(from) > EVICTION_SILENCE => {
+                self.report.error_windows.push(ErrorWindow {
                     span,
-                    why: Why::SessionLost,
+                    cause: ErrorCause::SessionLost,
                 });
             }
             _ => {}
         }
         if matches!(fault, Fault::FreezeClient(_)) {
-            self.report.still.push(Span { client, from, to });
+            self.report.pauses.push(ClientInterval { client, from, to });
         }
     }
 
     /// Waits until every client not listed in `but` has completed some more operations. On timeout,
     /// records a violation labelled with `when`.
-    fn go_on(&mut self, when: &str, but: &[usize]) {
+    fn wait_for_progress(&mut self, when: &str, but: &[usize]) {
         let others = || {
             self.clients
                 .iter()
                 .enumerate()
                 .filter(|(at, _)| !but.contains(at))
         };
-        let before: Vec<u64> = others().map(|(_, client)| client.done()).collect();
-        let goes_on = || {
+        let before: Vec<u64> = others().map(|(_, client)| client.completed()).collect();
+        let progressed = || {
             others()
                 .zip(&before)
-                .all(|((_, client), before)| client.done() >= before + PROGRESS)
+                .all(|((_, client), before)| client.completed() >= before + PROGRESS_OPS)
         };
-        if !self.wait(GOES_ON_WITHIN, goes_on) {
-            self.report.broken.push(format!(
-                "I/O did not resume within {GOES_ON_WITHIN:?} ({when})"
+        if !self.wait(PROGRESS_TIMEOUT, progressed) {
+            self.report.violations.push(format!(
+                "I/O did not resume within {PROGRESS_TIMEOUT:?} ({when})"
             ));
         }
     }
 
     /// Returns whether every replica is in sync.
-    fn is_whole(&self) -> bool {
-        roles::peers(self.cluster)
+    fn is_in_sync(&self) -> bool {
+        roles::running_peers(self.cluster)
             .next()
             .is_some_and(|host| host.in_sync(VOLUME).is_ok())
     }
 
-    fn heal(&mut self, label: &str) {
+    fn wait_until_healed(&mut self, label: &str) {
         let start = Instant::now();
         loop {
-            match roles::peers(self.cluster)
+            match roles::running_peers(self.cluster)
                 .next()
                 .map(|host| host.in_sync(VOLUME))
             {
                 Some(Ok(())) => return,
-                why if start.elapsed() > HEALS_WITHIN => {
-                    let what = format!("not healed within {HEALS_WITHIN:?} after {label}: {why:?}");
-                    self.report.broken.push(what);
+                why if start.elapsed() > HEAL_TIMEOUT => {
+                    let what = format!("not healed within {HEAL_TIMEOUT:?} after {label}: {why:?}");
+                    self.report.violations.push(what);
                     return;
                 }
-                _ => std::thread::sleep(LOOK_EVERY),
+                _ => std::thread::sleep(POLL_INTERVAL),
             }
         }
     }
 
-    fn wait_for_a_heal(&mut self) {
+    fn wait_for_heal_start(&mut self) {
         let start = Instant::now();
         loop {
-            if roles::a_heal_runs(self.cluster) {
+            if roles::is_healing(self.cluster) {
                 self.report
                     .log
                     .push(format!("{} heal in progress", self.history.now()));
                 return;
             }
-            if self.is_whole() || start.elapsed() > HEAL_SEEN_WITHIN {
+            if self.is_in_sync() || start.elapsed() > HEAL_START_TIMEOUT {
                 self.report.heals_missed += 1;
                 return;
             }
@@ -314,7 +314,7 @@ impl<'a> Nemesis<'a> {
             if start.elapsed() > within {
                 return false;
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         true
     }
@@ -322,14 +322,14 @@ impl<'a> Nemesis<'a> {
 
 /// The replicas that were disrupted since the cluster was last healthy.
 #[derive(Debug, Default)]
-struct Lost {
+struct DisruptedReplicas {
     /// Hosts whose replica was restarted or may have been evicted.
     hosts: BTreeSet<String>,
     /// Number of partitioned pairs of replicas. One of each pair may have been evicted.
     pairs: usize,
 }
 
-impl Lost {
+impl DisruptedReplicas {
     fn add(&mut self, fault: Fault, bricks: Vec<String>) {
         match fault {
             Fault::CutPair(..) => self.pairs += usize::from(bricks.len() > 1),
@@ -346,7 +346,7 @@ impl Lost {
     }
 }
 
-fn label_of(group: &Group, roles: &Roles) -> String {
+fn label_of(group: &FaultGroup, roles: &Roles) -> String {
     match (group.single(), group.phases.len()) {
         (Some(fault), _) => {
             let leads = fault

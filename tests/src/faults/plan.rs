@@ -7,7 +7,7 @@ use crate::simulator::Random;
 
 /// The role by which a fault selects its target peer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Peer {
+pub enum PeerRole {
     /// The host of the primary replica.
     Primary,
     /// The host of an in-sync replica other than the primary.
@@ -17,12 +17,12 @@ pub enum Peer {
     /// The third peer: a witness, or the third replica.
     Third,
     /// The host of the replica that is being healed.
-    Healed,
+    Healing,
 }
 
 /// The direction in which a network partition drops packets.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Way {
+pub enum Direction {
     /// Both directions.
     Both,
     /// Incoming packets only.
@@ -35,17 +35,17 @@ pub enum Way {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Fault {
     /// SIGKILL of a brickd, which is restarted when the fault is cleared.
-    Kill(Peer),
+    Kill(PeerRole),
     /// SIGTERM of a brickd, which is restarted when the fault is cleared.
-    Stop(Peer),
+    Stop(PeerRole),
     /// SIGSTOP of a brickd, with SIGCONT when the fault is cleared.
-    Freeze(Peer),
+    Freeze(PeerRole),
     /// Partitions a host from the whole network.
-    Cut(Peer, Way),
+    Cut(PeerRole, Direction),
     /// Partitions a peer from all other peers. Clients still reach it.
-    Isolate(Peer),
+    Isolate(PeerRole),
     /// Partitions two peers from each other.
-    CutPair(Peer, Peer, Way),
+    CutPair(PeerRole, PeerRole, Direction),
     /// SIGKILL of every peer's brickd at once.
     KillAll,
     /// SIGSTOP of every peer's brickd at once.
@@ -55,14 +55,14 @@ pub enum Fault {
     /// SIGSTOP of a client.
     FreezeClient(usize),
     /// Partitions a client's host from the whole network.
-    CutClient(usize, Way),
+    CutClient(usize, Direction),
     /// Partitions a client from the primary's host.
     CutClientFromPrimary(usize),
 }
 
 /// A fault with its start time and duration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Timed {
+pub struct TimedFault {
     /// The fault to inject.
     pub fault: Fault,
     /// Delay from the start of the phase, in ms.
@@ -73,27 +73,27 @@ pub struct Timed {
 
 /// Faults that are injected together, and those injected during the heals that follow.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Group {
+pub struct FaultGroup {
     /// The first phase starts with the group; each later one as soon as a replica is being healed.
-    pub phases: Vec<Vec<Timed>>,
+    pub phases: Vec<Vec<TimedFault>>,
     /// Whether to wait for the heal before the next group.
-    pub then: Then,
+    pub then: AfterGroup,
 }
 
 /// What the nemesis does after a fault group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Then {
+pub enum AfterGroup {
     /// Waits until all replicas are in sync.
-    Calm,
+    WaitForHeal,
     /// Starts the next group without waiting for the heal.
-    Hurry,
+    Continue,
 }
 
 /// The fault schedule of one round.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
     /// The fault groups, in execution order.
-    pub groups: Vec<Group>,
+    pub groups: Vec<FaultGroup>,
 }
 
 /// Range of the number of groups per round, not counting the one that isolates the primary.
@@ -108,22 +108,22 @@ impl Plan {
     pub fn new(seed: u64, round: u64, clients: usize) -> Self {
         let mut random = Random::new(seed.rotate_left(32) ^ round.wrapping_mul(0x9e37_79b9));
         let count = random.between(GROUPS.0, GROUPS.1);
-        let mut groups: Vec<Group> = (0..count).map(|_| group(&mut random, clients)).collect();
+        let mut groups: Vec<FaultGroup> = (0..count).map(|_| group(&mut random, clients)).collect();
         // Only isolation reliably exposes a primary that acknowledges without its backups.
         let at = random.below(groups.len() + 1);
         groups.insert(at, isolation(&mut random));
         if let Some(last) = groups.last_mut() {
-            last.then = Then::Calm;
+            last.then = AfterGroup::WaitForHeal;
         }
         Plan { groups }
     }
 }
 
-fn group(random: &mut Random, clients: usize) -> Group {
+fn group(random: &mut Random, clients: usize) -> FaultGroup {
     let then = if random.chance(75) {
-        Then::Calm
+        AfterGroup::WaitForHeal
     } else {
-        Then::Hurry
+        AfterGroup::Continue
     };
     let phases = match random.below(100) {
         0..50 => vec![vec![timed(random, clients, 0)]],
@@ -135,8 +135,11 @@ fn group(random: &mut Random, clients: usize) -> Group {
             ]]
         }
         kind => {
-            let lost = [Fault::Kill(Peer::Backup), Fault::Kill(Peer::Primary)][random.below(2)];
-            let mut phases = vec![vec![Timed {
+            let lost = [
+                Fault::Kill(PeerRole::Backup),
+                Fault::Kill(PeerRole::Primary),
+            ][random.below(2)];
+            let mut phases = vec![vec![TimedFault {
                 fault: lost,
                 after_ms: 0,
                 for_ms: random.between(2_000, 6_000),
@@ -148,81 +151,91 @@ fn group(random: &mut Random, clients: usize) -> Group {
             phases
         }
     };
-    Group { phases, then }
+    FaultGroup { phases, then }
 }
 
 /// Generates a group that partitions the primary from its peers while clients still reach it.
 /// Usually the primary is then killed or frozen until another replica has taken over and served
 /// reads.
-fn isolation(random: &mut Random) -> Group {
-    let timed = |fault, after_ms, for_ms| Timed {
+fn isolation(random: &mut Random) -> FaultGroup {
+    let timed = |fault, after_ms, for_ms| TimedFault {
         fault,
         after_ms,
         for_ms,
     };
     let lasts = random.between(LONG_MS.0, LONG_MS.1);
-    let mut faults = vec![timed(Fault::Isolate(Peer::Primary), 0, lasts)];
+    let mut faults = vec![timed(Fault::Isolate(PeerRole::Primary), 0, lasts)];
     // An isolated primary serves until its lease expires, after at most 3 s.
     let later = random.between(200, 2_800);
     faults.extend(match random.below(5) {
         0 => None,
-        1 | 2 => Some(timed(Fault::Kill(Peer::Primary), later, lasts)),
-        3 => Some(timed(Fault::Freeze(Peer::Primary), later, lasts)),
-        _ => Some(timed(Fault::Kill(Peer::Primary), later, 0)),
+        1 | 2 => Some(timed(Fault::Kill(PeerRole::Primary), later, lasts)),
+        3 => Some(timed(Fault::Freeze(PeerRole::Primary), later, lasts)),
+        _ => Some(timed(Fault::Kill(PeerRole::Primary), later, 0)),
     });
-    Group {
+    FaultGroup {
         phases: vec![faults],
-        then: Then::Calm,
+        then: AfterGroup::WaitForHeal,
     }
 }
 
-fn during_heal(random: &mut Random) -> Timed {
-    let whom = [Peer::Healed, Peer::Healed, Peer::Primary, Peer::Leader][random.below(4)];
-    let way = [Way::Both, Way::In, Way::Out][random.below(3)];
+fn during_heal(random: &mut Random) -> TimedFault {
+    let target = [
+        PeerRole::Healing,
+        PeerRole::Healing,
+        PeerRole::Primary,
+        PeerRole::Leader,
+    ][random.below(4)];
+    let direction = [Direction::Both, Direction::In, Direction::Out][random.below(3)];
     let fault = match random.below(6) {
-        0..3 => Fault::Kill(whom),
-        3 => Fault::Freeze(whom),
-        4 => Fault::Cut(whom, way),
-        _ => Fault::CutPair(Peer::Primary, Peer::Healed, way),
+        0..3 => Fault::Kill(target),
+        3 => Fault::Freeze(target),
+        4 => Fault::Cut(target, direction),
+        _ => Fault::CutPair(PeerRole::Primary, PeerRole::Healing, direction),
     };
-    Timed {
+    TimedFault {
         fault,
         after_ms: random.between(0, 150),
         for_ms: random.between(0, 3_000),
     }
 }
 
-fn timed(random: &mut Random, clients: usize, after_ms: u64) -> Timed {
-    const PEERS: [Peer; 4] = [Peer::Primary, Peer::Backup, Peer::Leader, Peer::Third];
-    const PAIRS: [(Peer, Peer); 4] = [
-        (Peer::Primary, Peer::Backup),
-        (Peer::Primary, Peer::Third),
-        (Peer::Backup, Peer::Third),
-        (Peer::Primary, Peer::Leader),
+fn timed(random: &mut Random, clients: usize, after_ms: u64) -> TimedFault {
+    const PEERS: [PeerRole; 4] = [
+        PeerRole::Primary,
+        PeerRole::Backup,
+        PeerRole::Leader,
+        PeerRole::Third,
     ];
-    const WAYS: [Way; 3] = [Way::Both, Way::In, Way::Out];
+    const PAIRS: [(PeerRole, PeerRole); 4] = [
+        (PeerRole::Primary, PeerRole::Backup),
+        (PeerRole::Primary, PeerRole::Third),
+        (PeerRole::Backup, PeerRole::Third),
+        (PeerRole::Primary, PeerRole::Leader),
+    ];
+    const WAYS: [Direction; 3] = [Direction::Both, Direction::In, Direction::Out];
     let peer = PEERS[random.below(PEERS.len())];
     let (a, b) = PAIRS[random.below(PAIRS.len())];
-    let way = WAYS[random.below(WAYS.len())];
+    let direction = WAYS[random.below(WAYS.len())];
     let client = random.below(clients);
     let fault = match random.below(100) {
         0..25 => Fault::Kill(peer),
         25..29 => Fault::Stop(peer),
         29..42 => Fault::Freeze(peer),
-        42..58 => Fault::Cut(peer, way),
+        42..58 => Fault::Cut(peer, direction),
         58..62 => Fault::Isolate(peer),
-        62..70 => Fault::CutPair(a, b, way),
+        62..70 => Fault::CutPair(a, b, direction),
         70..75 => Fault::KillAll,
         75..78 => Fault::FreezeAll,
         78..85 => Fault::KillClient(client),
         85..90 => Fault::FreezeClient(client),
-        90..95 => Fault::CutClient(client, way),
+        90..95 => Fault::CutClient(client, direction),
         _ => Fault::CutClientFromPrimary(client),
     };
     let (low, high) = if random.chance(50) { SHORT_MS } else { LONG_MS };
     // A restart within 200 ms is a separate case.
     let at_once = matches!(fault, Fault::Kill(_) | Fault::KillAll) && random.chance(30);
-    Timed {
+    TimedFault {
         fault,
         after_ms,
         for_ms: if at_once {
@@ -233,16 +246,16 @@ fn timed(random: &mut Random, clients: usize, after_ms: u64) -> Timed {
     }
 }
 
-impl Group {
+impl FaultGroup {
     /// Returns the faults of all phases of the group.
-    pub fn faults(&self) -> impl Iterator<Item = &Timed> {
+    pub fn faults(&self) -> impl Iterator<Item = &TimedFault> {
         self.phases.iter().flatten()
     }
 
     /// Returns whether the group starts by partitioning the primary from its peers.
     pub fn is_isolation(&self) -> bool {
         let first = self.faults().next();
-        first.is_some_and(|one| one.fault == Fault::Isolate(Peer::Primary))
+        first.is_some_and(|one| one.fault == Fault::Isolate(PeerRole::Primary))
     }
 
     /// Returns the group's only fault, or `None` if it has several.
@@ -259,12 +272,12 @@ impl Group {
 
 impl Fault {
     /// Returns whether every client must keep making progress while this is the only active fault.
-    pub fn must_go_on(self) -> bool {
+    pub fn requires_progress(self) -> bool {
         !matches!(self, Fault::KillAll | Fault::FreezeAll) && self.client().is_none()
     }
 
     /// Returns the peer that the fault targets, or `None` unless it targets exactly one peer.
-    pub fn peer(self) -> Option<Peer> {
+    pub fn peer(self) -> Option<PeerRole> {
         match self {
             Fault::Kill(peer)
             | Fault::Stop(peer)
@@ -293,37 +306,39 @@ impl fmt::Display for Fault {
             Fault::Kill(peer) => write!(f, "kill {peer}"),
             Fault::Stop(peer) => write!(f, "stop {peer}"),
             Fault::Freeze(peer) => write!(f, "freeze {peer}"),
-            Fault::Cut(peer, way) => write!(f, "cut {peer}, {way}"),
+            Fault::Cut(peer, direction) => write!(f, "cut {peer}, {direction}"),
             Fault::Isolate(peer) => write!(f, "cut {peer} from all peers"),
-            Fault::CutPair(one, other, way) => write!(f, "cut {one} from {other}, {way}"),
+            Fault::CutPair(one, other, direction) => {
+                write!(f, "cut {one} from {other}, {direction}")
+            }
             Fault::KillAll => f.write_str("kill all brickds"),
             Fault::FreezeAll => f.write_str("freeze all brickds"),
             Fault::KillClient(_) => f.write_str("kill a client"),
             Fault::FreezeClient(_) => f.write_str("freeze a client"),
-            Fault::CutClient(_, way) => write!(f, "cut a client, {way}"),
+            Fault::CutClient(_, direction) => write!(f, "cut a client, {direction}"),
             Fault::CutClientFromPrimary(_) => f.write_str("cut a client from the primary"),
         }
     }
 }
 
-impl fmt::Display for Peer {
+impl fmt::Display for PeerRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Peer::Primary => "primary",
-            Peer::Backup => "backup",
-            Peer::Leader => "leader",
-            Peer::Third => "third peer",
-            Peer::Healed => "healed copy",
+            PeerRole::Primary => "primary",
+            PeerRole::Backup => "backup",
+            PeerRole::Leader => "leader",
+            PeerRole::Third => "third peer",
+            PeerRole::Healing => "healed copy",
         })
     }
 }
 
-impl fmt::Display for Way {
+impl fmt::Display for Direction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Way::Both => "both ways",
-            Way::In => "incoming",
-            Way::Out => "outgoing",
+            Direction::Both => "both ways",
+            Direction::In => "incoming",
+            Direction::Out => "outgoing",
         })
     }
 }
@@ -357,7 +372,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_follows_from_its_seed_and_seeds_bring_everything() {
+    fn plans_are_deterministic_and_cover_all_faults() {
         assert_eq!(Plan::new(7, 3, 2), Plan::new(7, 3, 2));
         assert_ne!(Plan::new(7, 3, 2), Plan::new(7, 4, 2));
         assert_ne!(Plan::new(7, 3, 2), Plan::new(8, 3, 2));
@@ -390,7 +405,10 @@ mod tests {
         for kind in wanted {
             assert!(kinds.contains(kind), "{kind} is never planned");
         }
-        assert!(isolations >= 500, "{isolations} isolations, expected one per round");
+        assert!(
+            isolations >= 500,
+            "{isolations} isolations, expected one per round"
+        );
         assert!(
             together > 100 && heals_of_heals > 50,
             "{together}, {heals_of_heals}"

@@ -10,48 +10,48 @@ use std::time::{Duration, Instant};
 use mortar_proto::control::VolumeHealReply;
 
 use super::check::{self, Rules, Violation};
+use super::clients::{CacheMode, Client};
 use super::history::{Entry, History};
 use super::nemesis::{Nemesis, Report};
 use super::plan::Plan;
-use super::seats::{Belief, Client};
 use super::summary::Summary;
-use super::work::{self, Works};
-use crate::cluster::{Allowed, Cluster, Host, VOLUME, brick_differences};
+use super::workload::{self, Workers};
+use crate::cluster::{AllowedLogLine, Cluster, Host, VOLUME, brick_differences};
 use crate::simulator::Random;
 
 const CLIENTS: usize = 2;
 /// Dentry TTL that the checker allows. A default mount caches for 1 s; the rest is a margin for
 /// replies that queue on a loaded machine.
-const BELIEVES: Duration = Duration::from_secs(4);
+const ENTRY_TTL: Duration = Duration::from_secs(4);
 /// Timeout for the workloads to exit once all faults are cleared.
-const ENDS_WITHIN: Duration = Duration::from_secs(120);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the bricks to become identical. A replica writes timestamps back after one idle
 /// second.
-const EQUAL_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the final heal.
-const HEALS_WITHIN: Duration = Duration::from_secs(240);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const HEAL_TIMEOUT: Duration = Duration::from_secs(240);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SHOWN_MAX: usize = 5;
 
 /// Log messages that the injected faults are expected to cause.
-const ALLOWED: [Allowed<'static>; 5] = [
-    Allowed {
+const ALLOWED: [AllowedLogLine<'static>; 5] = [
+    AllowedLogLine {
         text: "the root directory is down",
         why: "some faults kill all of its bricks",
     },
-    Allowed {
+    AllowedLogLine {
         text: "locks are lost: the locked files return EIO",
         why: "logged by a client that was evicted while holding locks",
     },
-    Allowed {
+    AllowedLogLine {
         text: "a modification was in flight when this client timed out and was evicted",
         why: "the application gets EIO, which the checker verifies",
     },
-    Allowed {
+    AllowedLogLine {
         text: "all replicas restarted and the primary's page cache did not survive",
         why: "all replicas died, and the new primary never served this client",
     },
-    Allowed {
+    AllowedLogLine {
         text: "no brick of the replica set is serving yet; I/O on the mount blocks",
         why: "a client may be mounted while a fault affects the bricks",
     },
@@ -61,7 +61,7 @@ const ALLOWED: [Allowed<'static>; 5] = [
 pub struct Rig {
     cluster: Cluster,
     clients: Vec<Arc<Client>>,
-    copies: usize,
+    replicas: usize,
 }
 
 /// The plan, fault log and violations of a failed round.
@@ -73,16 +73,16 @@ pub struct RoundFailed {
 }
 
 impl Rig {
-    /// Starts three peers and two mounts of a volume with `copies` replicas. With two replicas, the
+    /// Starts three peers and two mounts of a volume with `replicas` replicas. With two replicas, the
     /// third peer is a witness.
     ///
     /// # Panics
     /// Panics if the volume cannot be created or mounted.
-    pub fn new(copies: usize) -> Self {
-        let cluster = Cluster::three_peers_and(copies, &["client1", "client2"]);
+    pub fn new(replicas: usize) -> Self {
+        let cluster = Cluster::three_peers_and(replicas, &["client1", "client2"]);
         let clients = vec![
-            Arc::new(Client::new(0, "client1", Belief::Default)),
-            Arc::new(Client::new(1, "client2", Belief::None)),
+            Arc::new(Client::new(0, "client1", CacheMode::Default)),
+            Arc::new(Client::new(1, "client2", CacheMode::None)),
         ];
         for client in &clients {
             client.mount(&cluster).unwrap_or_else(|why| panic!("{why}"));
@@ -90,7 +90,7 @@ impl Rig {
         Rig {
             cluster,
             clients,
-            copies,
+            replicas,
         }
     }
 
@@ -101,24 +101,24 @@ impl Rig {
     pub fn round(&self, seed: u64, round: u64) -> Result<Summary, Box<RoundFailed>> {
         let plan = Plan::new(seed, round, CLIENTS);
         let mut random = Random::new(seed ^ round);
-        self.cluster.lives_on();
+        self.cluster.reset_watchdog();
         let history = Arc::new(History::default());
-        let folder = format!("round-{round}");
-        let works = Works::start(&self.clients, &history, &folder, &mut random);
-        let nemesis = Nemesis::new(&self.cluster, &self.clients, &history, self.copies);
-        let report = nemesis.carry_out(&plan);
-        works.stop();
-        let mut violations: Vec<Violation> = report.broken.iter().map(broken).collect();
-        if end(works) {
-            violations.extend(self.rest(&history, &folder));
+        let directory = format!("round-{round}");
+        let workers = Workers::start(&self.clients, &history, &directory, &mut random);
+        let nemesis = Nemesis::new(&self.cluster, &self.clients, &history, self.replicas);
+        let report = nemesis.execute(&plan);
+        workers.stop();
+        let mut violations: Vec<Violation> = report.violations.iter().map(violation).collect();
+        if join_workers(workers) {
+            violations.extend(self.final_checks(&history, &directory));
         } else {
-            violations.push(broken(format!(
-                "the workloads did not exit within {ENDS_WITHIN:?}"
+            violations.push(violation(format!(
+                "the workloads did not exit within {EXIT_TIMEOUT:?}"
             )));
         }
         let entries = history.entries();
         let rules = rules_of(&report);
-        let verdict = check::judge(&entries, &rules);
+        let verdict = check::check_history(&entries, &rules);
         violations.extend(verdict.violations);
         if !violations.is_empty() {
             return Err(Box::new(RoundFailed {
@@ -129,9 +129,9 @@ impl Rig {
         }
         let removed = self.clients[0]
             .root()
-            .map(|root| fs::remove_dir_all(root.path.join(&folder)));
+            .map(|root| fs::remove_dir_all(root.path.join(&directory)));
         if let Some(Err(error)) = removed {
-            violations.push(broken(format!(
+            violations.push(violation(format!(
                 "cannot remove the round's directory: {error}"
             )));
             return Err(Box::new(RoundFailed {
@@ -141,7 +141,7 @@ impl Rig {
             }));
         }
         Ok(Summary::of(
-            self.copies,
+            self.replicas,
             &entries,
             &report,
             verdict.undecided,
@@ -150,27 +150,27 @@ impl Rig {
 
     /// Runs the final checks after the workloads have exited: waits for the heal, reads all data
     /// into `history`, and compares the bricks.
-    fn rest(&self, history: &Arc<History>, folder: &str) -> Vec<Violation> {
-        self.cluster.lives_on();
+    fn final_checks(&self, history: &Arc<History>, directory: &str) -> Vec<Violation> {
+        self.cluster.reset_watchdog();
         let since = Instant::now();
-        if let Err(why) = self.healed() {
-            return vec![broken(why)];
+        if let Err(why) = self.wait_until_healed() {
+            return vec![violation(why)];
         }
         // Let all dentries that were cached during the workload expire.
-        std::thread::sleep(BELIEVES.saturating_sub(since.elapsed()));
-        work::read_all(&self.clients, history, folder);
+        std::thread::sleep(ENTRY_TTL.saturating_sub(since.elapsed()));
+        workload::read_all(&self.clients, history, directory);
         let mut found = Vec::new();
         for (first, other) in self.bricks_to_compare() {
             let start = Instant::now();
             let mut differences = brick_differences(&first, &other);
-            while !differences.is_empty() && start.elapsed() < EQUAL_WITHIN {
-                std::thread::sleep(LOOK_EVERY);
+            while !differences.is_empty() && start.elapsed() < CONVERGE_TIMEOUT {
+                std::thread::sleep(POLL_INTERVAL);
                 differences = brick_differences(&first, &other);
             }
             if !differences.is_empty() {
                 found.push(Violation {
-                    what: format!("{} and {} differ", first.display(), other.display()),
-                    around: differences,
+                    message: format!("{} and {} differ", first.display(), other.display()),
+                    context: differences,
                 });
             }
         }
@@ -178,7 +178,7 @@ impl Rig {
     }
 
     /// Waits until every replica is in sync and the heal log is empty.
-    fn healed(&self) -> Result<(), String> {
+    fn wait_until_healed(&self) -> Result<(), String> {
         let peer = self.cluster.any_peer();
         let healed = || {
             peer.in_sync(VOLUME)?;
@@ -193,12 +193,12 @@ impl Rig {
         };
         let start = Instant::now();
         while let Err(why) = healed() {
-            if start.elapsed() > HEALS_WITHIN {
+            if start.elapsed() > HEAL_TIMEOUT {
                 return Err(format!(
-                    "not healed {HEALS_WITHIN:?} after the last fault: {why}"
+                    "not healed {HEAL_TIMEOUT:?} after the last fault: {why}"
                 ));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -206,7 +206,7 @@ impl Rig {
     /// Returns the pairs of brick paths to compare: the first brick of each replica set with every
     /// other brick of that set.
     fn bricks_to_compare(&self) -> Vec<(PathBuf, PathBuf)> {
-        let hosts = &self.cluster.hosts()[..self.copies];
+        let hosts = &self.cluster.hosts()[..self.replicas];
         let bricks_of = |host: &Host| self.cluster.bricks(&host.name);
         let firsts = bricks_of(&hosts[0]);
         let others = hosts[1..].iter().map(bricks_of);
@@ -232,32 +232,32 @@ impl Rig {
     }
 }
 
-fn broken(what: impl ToString) -> Violation {
+fn violation(what: impl ToString) -> Violation {
     Violation {
-        what: what.to_string(),
-        around: Vec::new(),
+        message: what.to_string(),
+        context: Vec::new(),
     }
 }
 
 /// Waits for the workers to exit and returns `false` on timeout. Hung workers end when their mounts
 /// are removed.
-fn end(works: Works) -> bool {
+fn join_workers(workers: Workers) -> bool {
     let start = Instant::now();
-    while !works.have_ended() {
-        if start.elapsed() > ENDS_WITHIN {
+    while !workers.have_exited() {
+        if start.elapsed() > EXIT_TIMEOUT {
             return false;
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    works.join();
+    workers.join();
     true
 }
 
 fn rules_of(report: &Report) -> Rules {
     Rules {
-        believes_names: vec![BELIEVES, Duration::ZERO],
-        still: report.still.clone(),
-        excuses: report.excuses.clone(),
+        entry_ttls: vec![ENTRY_TTL, Duration::ZERO],
+        pauses: report.pauses.clone(),
+        error_windows: report.error_windows.clone(),
     }
 }
 
@@ -278,7 +278,10 @@ impl fmt::Display for RoundFailed {
 
 /// Returns whether the latency of `entry` counts towards the stall statistics. Operations that wait
 /// for another client's lock do not.
-pub(super) fn is_timed(entry: &Entry) -> bool {
+pub(super) fn counts_as_stall(entry: &Entry) -> bool {
     use super::history::Op;
-    !matches!(entry.op, Op::Section(..) | Op::Insert(_) | Op::ReadRows)
+    !matches!(
+        entry.op,
+        Op::CriticalSection(..) | Op::Insert(_) | Op::ReadRows
+    )
 }

@@ -7,7 +7,7 @@
 mod disaster;
 mod events;
 mod ledger;
-mod program;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,15 +18,15 @@ use crate::cluster::{Cluster, Mount};
 use crate::simulator::Random;
 use events::{Event, Pool};
 use ledger::Tree;
-use program::Program;
+use worker::Worker;
 
 const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
 const CLIENTS: [&str; 2] = ["client1", "client2"];
 const SOURCE: &str = "gfs01,gfs02,gfs03,gfs04:/v01";
 const SKEWS: [&str; 5] = ["", "+2m", "-2m", "+3h", "-3h"];
 /// Timeout for an interrupted operation or a heal to complete.
-const SETTLES_WITHIN: Duration = Duration::from_secs(150);
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(150);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Named counters of the operations and events in one or more histories.
 #[derive(Default, Debug)]
@@ -74,19 +74,19 @@ pub fn run(seed: u64, round: u64) -> Result<Counts, String> {
         host.set_clock(skew);
         counts.add("skewed clocks", u64::from(!skew.is_empty()));
     }
-    let mut pool = Pool::found(&cluster, &mut random);
-    let mut programs: Vec<Program> = (0..4).map(|id| Program::new(id, random.id())).collect();
+    let mut pool = Pool::create(&cluster, &mut random);
+    let mut workers: Vec<Worker> = (0..4).map(|id| Worker::new(id, random.id())).collect();
     let mut done = Vec::new();
     for event in Event::plan(&mut random) {
         done.push(event);
-        cluster.lives_on();
-        disturb(&mut pool, &mut programs, event, &mut random)
-            .and_then(|()| verify(&cluster, &programs))
+        cluster.reset_watchdog();
+        run_with_event(&mut pool, &mut workers, event, &mut random)
+            .and_then(|()| verify(&cluster, &workers))
             .map_err(|why| format!("after {done:?}: {why}"))?;
         counts.add(event.name(), 1);
     }
-    programs.iter().for_each(|it| counts.add_all(&it.counts));
-    disaster::strike(&pool, &programs, &mut random, &mut counts)
+    workers.iter().for_each(|it| counts.add_all(&it.counts));
+    disaster::inject_and_verify(&pool, &workers, &mut random, &mut counts)
         .map_err(|why| format!("after {done:?}: {why}"))?;
     counts.add("histories", 1);
     Ok(counts)
@@ -97,9 +97,9 @@ fn mount(cluster: &Cluster, client: usize) -> Mount {
     cluster.mount(CLIENTS[client], SOURCE, ["", "io-timeout=3"][client])
 }
 
-fn disturb(
+fn run_with_event(
     pool: &mut Pool<'_>,
-    programs: &mut [Program],
+    workers: &mut [Worker],
     event: Event,
     random: &mut Random,
 ) -> Result<(), String> {
@@ -108,14 +108,14 @@ fn disturb(
     let stop = AtomicBool::new(false);
     let outcome = std::thread::scope(|scope| {
         let (tree, stop) = (&tree, &stop);
-        let work = programs.iter_mut().zip(mounts.iter().cycle());
+        let work = workers.iter_mut().zip(mounts.iter().cycle());
         let threads: Vec<_> = work
-            .map(|(program, mount)| scope.spawn(move || program.work(mount.path(), tree, stop)))
+            .map(|(worker, mount)| scope.spawn(move || worker.work(mount.path(), tree, stop)))
             .collect();
         {
             let _ends = StopOnDrop(stop, &mounts);
             std::thread::sleep(Duration::from_millis(random.between(500, 2_000)));
-            pool.during_work(event, random);
+            pool.inject_online(event, random);
         }
         threads.into_iter().try_for_each(|thread| {
             let ended = thread.join();
@@ -123,7 +123,7 @@ fn disturb(
         })
     });
     mounts.into_iter().for_each(Mount::unmount);
-    pool.after_work(event);
+    pool.inject_offline(event);
     outcome
 }
 
@@ -140,13 +140,13 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-fn verify(cluster: &Cluster, programs: &[Program]) -> Result<(), String> {
+fn verify(cluster: &Cluster, workers: &[Worker]) -> Result<(), String> {
     let mount = mount(cluster, 0);
     let verified = eventually(|| {
         let tree = Tree::read(mount.path());
         match tree.errors.first() {
             Some(error) => Err(error.clone()),
-            None => programs.iter().try_for_each(|it| it.ledger.verify(&tree)),
+            None => workers.iter().try_for_each(|it| it.ledger.verify(&tree)),
         }
     });
     mount.unmount();
@@ -158,7 +158,7 @@ fn eventually<T>(mut check: impl FnMut() -> Result<T, String>) -> Result<T, Stri
     let began = Instant::now();
     loop {
         match check() {
-            Err(_) if began.elapsed() < SETTLES_WITHIN => std::thread::sleep(LOOK_EVERY),
+            Err(_) if began.elapsed() < SETTLE_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
             outcome => return outcome,
         }
     }

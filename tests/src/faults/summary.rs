@@ -7,15 +7,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::history::{Entry, Op, Outcome};
-use super::nemesis::{Done, Report};
-use super::round::is_timed;
+use super::nemesis::{GroupRecord, Report};
+use super::round::counts_as_stall;
 
 /// Statistics of one or more rounds.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     rounds: u64,
     /// How many of the rounds used three replicas.
-    rounds_of_three_copies: u64,
+    three_replica_rounds: u64,
     faults: BTreeMap<String, u64>,
     operations: BTreeMap<&'static str, u64>,
     /// Number of errors that the rules allowed.
@@ -31,10 +31,15 @@ pub struct Summary {
 
 impl Summary {
     /// Computes the statistics of one round from its history and the nemesis report.
-    pub(super) fn of(copies: usize, entries: &[Entry], report: &Report, undecided: usize) -> Self {
+    pub(super) fn of(
+        replicas: usize,
+        entries: &[Entry],
+        report: &Report,
+        undecided: usize,
+    ) -> Self {
         let mut summary = Summary {
             rounds: 1,
-            rounds_of_three_copies: u64::from(copies == 3),
+            three_replica_rounds: u64::from(replicas == 3),
             heals_missed: report.heals_missed,
             undecided,
             ..Summary::default()
@@ -47,18 +52,19 @@ impl Summary {
             summary.errors += u64::from(matches!(entry.outcome, Outcome::Failed(_)));
         }
         for group in &report.groups {
-            summary.stalled(&group.label, Duration::ZERO, 1);
+            summary.record_stall(&group.label, Duration::ZERO, 1);
         }
-        for entry in entries.iter().filter(|entry| is_timed(entry)) {
+        for entry in entries.iter().filter(|entry| counts_as_stall(entry)) {
             let Some(end) = entry.end else { continue };
             // An operation that spans two groups is attributed to the one it overlaps most.
-            let shared = |group: &&Done| end.min(group.to).since(entry.start.max(group.from));
+            let shared =
+                |group: &&GroupRecord| end.min(group.to).since(entry.start.max(group.from));
             let Some(group) = report.groups.iter().max_by_key(shared) else {
                 continue;
             };
             let is_hit = group.hit.contains(&usize::from(entry.client.0));
             if !is_hit && !shared(&group).is_zero() {
-                summary.stalled(&group.label, end.since(entry.start), 0);
+                summary.record_stall(&group.label, end.since(entry.start), 0);
             }
         }
         summary
@@ -81,7 +87,7 @@ impl Summary {
     /// Merges `other` into this summary: adds the counters and keeps the longest stalls.
     pub fn add(&mut self, other: &Summary) {
         self.rounds += other.rounds;
-        self.rounds_of_three_copies += other.rounds_of_three_copies;
+        self.three_replica_rounds += other.three_replica_rounds;
         for (fault, count) in &other.faults {
             *self.faults.entry(fault.clone()).or_default() += count;
         }
@@ -89,7 +95,7 @@ impl Summary {
             *self.operations.entry(kind).or_default() += count;
         }
         for (label, (longest, count)) in &other.stalls {
-            self.stalled(label, *longest, *count);
+            self.record_stall(label, *longest, *count);
         }
         self.errors += other.errors;
         self.failovers += other.failovers;
@@ -99,7 +105,7 @@ impl Summary {
         self.undecided += other.undecided;
     }
 
-    fn stalled(&mut self, label: &str, longest: Duration, count: u64) {
+    fn record_stall(&mut self, label: &str, longest: Duration, count: u64) {
         let known = self.stalls.entry(label.to_owned()).or_default();
         known.0 = known.0.max(longest);
         known.1 += count;
@@ -123,7 +129,7 @@ impl Summary {
         let mut lines = vec![
             format!(
                 "{} rounds, {} of them with three replicas",
-                self.rounds, self.rounds_of_three_copies
+                self.rounds, self.three_replica_rounds
             ),
             format!("{} faults: {}", self.faults(), list(self.faults.iter())),
             format!(
@@ -161,18 +167,18 @@ impl Summary {
 
 fn kind_of(op: &Op) -> &'static str {
     match op {
-        Op::Make(..) => "make",
+        Op::Create(..) => "make",
         Op::Fill(_) => "fill",
-        Op::Put(..) => "replace",
+        Op::Replace(..) => "replace",
         Op::Remove(_) => "remove",
-        Op::Move(..) => "rename",
-        Op::Look(_) => "look",
+        Op::Rename(..) => "rename",
+        Op::Lookup(_) => "look",
         Op::List(_) => "list",
         Op::Write(..) => "overwrite",
         Op::Read(_) => "read",
         Op::Append(_) => "append",
         Op::ReadJournal => "read the journal",
-        Op::Section(..) => "locked section",
+        Op::CriticalSection(..) => "locked section",
         Op::Insert(_) => "transaction",
         Op::ReadRows => "read the database",
         Op::Other(what) => what,

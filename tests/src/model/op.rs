@@ -18,14 +18,14 @@ pub const NAMES: usize = 4;
 #[derive(Clone, Debug)]
 pub struct Op {
     /// The calling user.
-    pub who: Who,
+    pub caller: Caller,
     /// The system call or outage.
-    pub act: Act,
+    pub action: Action,
 }
 
 /// The user who performs an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who {
+pub enum Caller {
     /// The superuser.
     Root,
     /// An unprivileged user.
@@ -34,18 +34,18 @@ pub enum Who {
     Bob,
 }
 
-impl Who {
+impl Caller {
     /// Returns the uid, gid, supplementary groups and umask of this user.
     pub fn user(self) -> User {
         match self {
-            Who::Root => User::ROOT,
-            Who::Alice => User {
+            Caller::Root => User::ROOT,
+            Caller::Alice => User {
                 uid: 1001,
                 gid: 1001,
                 groups: &[1003],
                 umask: 0o022,
             },
-            Who::Bob => User {
+            Caller::Bob => User {
                 uid: 1002,
                 gid: 1002,
                 groups: &[1003],
@@ -57,9 +57,9 @@ impl Who {
 
 /// A path relative to the sequence's directory, as indexes into the table of names.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Spot(pub Vec<usize>);
+pub struct RelPath(pub Vec<usize>);
 
-impl Spot {
+impl RelPath {
     /// Converts the name indexes to a relative path.
     pub fn path(&self) -> PathBuf {
         self.names().collect()
@@ -73,7 +73,7 @@ impl Spot {
 
 const NAME: [&str; NAMES] = ["a", "b", "c", "d"];
 
-impl fmt::Debug for Spot {
+impl fmt::Debug for RelPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.path().display())
     }
@@ -81,7 +81,7 @@ impl fmt::Debug for Spot {
 
 /// The flags with which a file is opened into a descriptor slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum OpenMode {
     /// O_RDONLY.
     Read,
     /// O_RDWR.
@@ -98,7 +98,7 @@ pub enum How {
 
 /// The type of node that mknod(2) creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Special {
+pub enum NodeType {
     /// A FIFO.
     Fifo,
     /// A socket.
@@ -113,7 +113,7 @@ pub enum Special {
 
 /// A timestamp argument of utimensat(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum When {
+pub enum TimeArg {
     /// UTIME_NOW.
     Now,
     /// UTIME_OMIT.
@@ -133,80 +133,80 @@ pub enum Acl {
     /// Grants the shared group full access, but the mask removes write access.
     Group,
     /// An invalid ACL with a valid length.
-    Broken,
+    Invalid,
 }
 
 /// A system call with its arguments, or a brick outage.
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "each variant is named after its system call")]
-pub enum Act {
+pub enum Action {
     Mkdir {
-        at: Spot,
+        at: RelPath,
         mode: u32,
     },
     Mknod {
-        at: Spot,
-        special: Special,
+        at: RelPath,
+        special: NodeType,
         mode: u32,
     },
     Symlink {
-        at: Spot,
+        at: RelPath,
         target: &'static str,
     },
     Link {
-        from: Spot,
-        to: Spot,
+        from: RelPath,
+        to: RelPath,
     },
     Rename {
-        from: Spot,
-        to: Spot,
+        from: RelPath,
+        to: RelPath,
         flags: RenameFlags,
     },
     Unlink {
-        at: Spot,
+        at: RelPath,
     },
     Rmdir {
-        at: Spot,
+        at: RelPath,
     },
     List {
-        at: Spot,
+        at: RelPath,
     },
     Chmod {
-        at: Spot,
+        at: RelPath,
         mode: u32,
     },
     Chown {
-        at: Spot,
+        at: RelPath,
         uid: Option<u32>,
         gid: Option<u32>,
     },
     Utimens {
-        at: Spot,
-        mtime: When,
+        at: RelPath,
+        mtime: TimeArg,
     },
     Resize {
-        at: Spot,
+        at: RelPath,
         len: u32,
     },
     SetXattr {
-        at: Spot,
+        at: RelPath,
         name: &'static str,
         len: u16,
-        flags: XattrHow,
+        flags: XattrMode,
     },
     RemoveXattr {
-        at: Spot,
+        at: RelPath,
         name: &'static str,
     },
     SetAcl {
-        at: Spot,
+        at: RelPath,
         name: &'static str,
         acl: Acl,
     },
     Open {
         slot: usize,
-        at: Spot,
-        how: How,
+        at: RelPath,
+        how: OpenMode,
         mode: u32,
     },
     Close {
@@ -274,7 +274,7 @@ pub enum Act {
 
 /// The flags of setxattr(2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum XattrHow {
+pub enum XattrMode {
     /// No flags: creates or replaces the attribute.
     Set,
     /// XATTR_CREATE.
@@ -291,5 +291,5 @@ pub enum Outage {
     /// SIGKILL of the backup's brickd, after any previously killed brick is back in sync.
     KillBackup,
     /// Restarts the killed brickd. The sequence continues during the heal.
-    Return,
+    Restart,
 }

@@ -7,17 +7,17 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Expect, Work};
+use super::{Expect, Workload};
 use crate::simulator::Random;
 
 const BLOCKS: usize = 64;
 const BLOCK_BYTES: usize = 4096;
-const BLOCKS_A_STEP: u64 = 3;
+const MAX_BLOCKS_PER_STEP: u64 = 3;
 
 pub(super) struct Blocks {
     file: Option<File>,
     random: Random,
-    tried: [u64; BLOCKS],
+    attempted: [u64; BLOCKS],
     acknowledged: [u64; BLOCKS],
 }
 
@@ -26,52 +26,52 @@ impl Blocks {
         Blocks {
             file: None,
             random: Random::new(seed),
-            tried: [0; BLOCKS],
+            attempted: [0; BLOCKS],
             acknowledged: [0; BLOCKS],
         }
     }
 }
 
-impl Work for Blocks {
+impl Workload for Blocks {
     fn name(&self) -> &'static str {
         "blocks"
     }
 
-    fn begin(&mut self, folder: &Path) -> io::Result<()> {
-        let path = folder.join("blocks");
+    fn setup(&mut self, dir: &Path) -> io::Result<()> {
+        let path = dir.join("blocks");
         let file = File::options().write(true).create_new(true).open(path)?;
         for number in 0..BLOCKS {
             file.write_all_at(&block(number, 0), (number * BLOCK_BYTES) as u64)?;
         }
         file.sync_all()?;
-        File::open(folder)?.sync_all()?;
+        File::open(dir)?.sync_all()?;
         self.file = Some(file);
         Ok(())
     }
 
     fn step(&mut self) -> io::Result<()> {
         let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        for _ in 0..self.random.between(1, BLOCKS_A_STEP) {
+        for _ in 0..self.random.between(1, MAX_BLOCKS_PER_STEP) {
             let number = self.random.below(BLOCKS);
-            self.tried[number] += 1;
-            let bytes = block(number, self.tried[number]);
+            self.attempted[number] += 1;
+            let bytes = block(number, self.attempted[number]);
             file.write_all_at(&bytes, (number * BLOCK_BYTES) as u64)?;
         }
         file.sync_data()?;
-        self.acknowledged = self.tried;
+        self.acknowledged = self.attempted;
         Ok(())
     }
 
-    fn check(&mut self, folder: &Path, _expect: Expect) -> Result<(), String> {
-        let bytes = fs::read(folder.join("blocks")).map_err(|error| error.to_string())?;
+    fn check(&mut self, dir: &Path, _expect: Expect) -> Result<(), String> {
+        let bytes = fs::read(dir.join("blocks")).map_err(|error| error.to_string())?;
         if bytes.len() != BLOCKS * BLOCK_BYTES {
             return Err(format!("wrong file size: {} bytes", bytes.len()));
         }
         for (number, found) in bytes.chunks(BLOCK_BYTES).enumerate() {
-            let (least, most) = (self.acknowledged[number], self.tried[number]);
+            let (least, most) = (self.acknowledged[number], self.attempted[number]);
             // A block that was being overwritten may be torn, as on any disk.
-            let whole = (least..=most).any(|version| found == block(number, version));
-            if !whole && least == most {
+            let intact = (least..=most).any(|version| found == block(number, version));
+            if !intact && least == most {
                 let version = u64::from_le_bytes(found[..8].try_into().expect("8 bytes"));
                 return Err(format!(
                     "block {number} was fsynced at version {least}, but has version {version}"

@@ -7,53 +7,53 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Expect, Work};
+use super::{Expect, Workload};
 
 const RECORD_BYTES: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Log {
     file: Option<File>,
-    tried: u64,
+    attempted: u64,
     acknowledged: u64,
 }
 
-impl Work for Log {
+impl Workload for Log {
     fn name(&self) -> &'static str {
         "log"
     }
 
-    fn begin(&mut self, folder: &Path) -> io::Result<()> {
-        let path = folder.join("log");
+    fn setup(&mut self, dir: &Path) -> io::Result<()> {
+        let path = dir.join("log");
         let file = File::options().append(true).create_new(true).open(path)?;
-        File::open(folder)?.sync_all()?;
+        File::open(dir)?.sync_all()?;
         self.file = Some(file);
         Ok(())
     }
 
     fn step(&mut self) -> io::Result<()> {
-        let record = record(self.tried);
-        self.tried += 1;
+        let record = record(self.attempted);
+        self.attempted += 1;
         let mut file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
         file.write_all(&record)?;
         file.sync_data()?;
-        self.acknowledged = self.tried;
+        self.acknowledged = self.attempted;
         Ok(())
     }
 
-    fn check(&mut self, folder: &Path, _expect: Expect) -> Result<(), String> {
-        let bytes = fs::read(folder.join("log")).map_err(|error| error.to_string())?;
-        let whole = bytes
+    fn check(&mut self, dir: &Path, _expect: Expect) -> Result<(), String> {
+        let bytes = fs::read(dir.join("log")).map_err(|error| error.to_string())?;
+        let intact = bytes
             .chunks(RECORD_BYTES)
             .zip(0..)
             .take_while(|(found, number)| **found == record(*number))
             .count() as u64;
-        let most = self.tried * RECORD_BYTES as u64;
-        if whole < self.acknowledged || bytes.len() as u64 > most {
+        let most = self.attempted * RECORD_BYTES as u64;
+        if intact < self.acknowledged || bytes.len() as u64 > most {
             return Err(format!(
-                "{} records fsynced, {} attempted; found {whole} intact records in {} bytes",
+                "{} records fsynced, {} attempted; found {intact} intact records in {} bytes",
                 self.acknowledged,
-                self.tried,
+                self.attempted,
                 bytes.len()
             ));
         }

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use brickd::replica::core::{Core, Role};
 use mortar_proto::data::Recorded;
 
-use super::faults::CLIENTS_GO_ON_MS;
-use super::message::{Ask, Event, HostNo, Key, Outcome};
-use super::moving::Stage;
+use super::faults::CLIENT_RUNOUT_MS;
+use super::message::{ClientOp, Event, HostNo, Key, Outcome};
+use super::migration::MigrationStage;
 use super::world::{KEYS, LOCKS, World};
 
 /// Timeout after the last fault for all replicas to be in sync and all requests to complete.
@@ -19,48 +19,51 @@ const OPERATOR_MS: u64 = 40_000;
 /// One client operation, with the logical timestamps of its call and return, and its outcome.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
-    pub ask: Ask,
+    pub op: ClientOp,
     pub start: u64,
     pub end: Option<(u64, Outcome)>,
 }
 
 /// The reason why the replica set has not converged yet; empty once it has.
-type Complaint = String;
+type PendingReason = String;
 
 impl World {
     /// Ends the run if the cluster has converged, or fails it on timeout. Otherwise performs any
     /// operator actions that are due and schedules the next check.
-    pub fn watch(&mut self) {
-        let complaint = self.complaint();
-        if complaint.is_empty() {
+    pub fn check_convergence(&mut self) {
+        let reason = self.pending_reason();
+        if reason.is_empty() {
             self.finished = true;
             return;
         }
-        if self.now > self.calm_at + CONVERGE_MS {
-            return self.fail(format!("the cluster did not converge: {complaint}"));
+        if self.now > self.faults_end_at + CONVERGE_MS {
+            return self.fail(format!("the cluster did not converge: {reason}"));
         }
-        self.call_operator();
-        self.start_again_what_gave_up();
-        self.at(self.now + 250, Event::Watch);
+        self.resolve_stuck_split_brain();
+        self.restart_stopped_bricks();
+        self.schedule(self.now + 250, Event::CheckConvergence);
     }
 
     fn role(&self, host: HostNo) -> Option<&Role> {
-        self.copies[host].core.as_ref().map(Core::role)
+        self.replicas[host].core.as_ref().map(Core::role)
     }
 
-    fn complaint(&self) -> Complaint {
-        if self.now < self.calm_at + CLIENTS_GO_ON_MS {
+    fn pending_reason(&self) -> PendingReason {
+        if self.now < self.faults_end_at + CLIENT_RUNOUT_MS {
             return "clients are still running".to_owned();
         }
-        if self.moves.is_some_and(|stage| stage != Stage::Done) {
-            return format!("migration in progress: {:?}", self.moves);
+        if self
+            .migration
+            .is_some_and(|stage| stage != MigrationStage::Done)
+        {
+            return format!("migration in progress: {:?}", self.migration);
         }
-        let primaries: Vec<HostNo> = (0..self.copies.len())
+        let primaries: Vec<HostNo> = (0..self.replicas.len())
             .filter(|host| self.role(*host) == Some(&Role::Primary))
             .collect();
         let roles = || {
-            let each = (0..self.copies.len()).map(|host| {
-                let epoch = self.copies[host]
+            let each = (0..self.replicas.len()).map(|host| {
+                let epoch = self.replicas[host]
                     .core
                     .as_ref()
                     .map_or(0, |core| core.epoch().number);
@@ -71,30 +74,30 @@ impl World {
         let &[primary] = &primaries[..] else {
             return roles();
         };
-        let Some(core) = &self.copies[primary].core else {
+        let Some(core) = &self.replicas[primary].core else {
             return roles();
         };
         let in_sync = core.in_sync();
         for host in self.registry.bricks.iter().copied() {
-            let copy = &self.copies[host];
-            let Some(theirs) = &copy.core else {
+            let replica = &self.replicas[host];
+            let Some(theirs) = &replica.core else {
                 return roles();
             };
-            let listed = in_sync
-                .iter()
-                .any(|(brick, life)| *brick == World::brick(host) && life.0 == copy.life);
+            let listed = in_sync.iter().any(|(brick, incarnation)| {
+                *brick == World::brick(host) && incarnation.0 == replica.incarnation
+            });
             let follows = host == primary || *theirs.role() == Role::Backup;
             if !listed || !follows || theirs.epoch_ref() != core.epoch_ref() {
                 return roles();
             }
-            if !copy.memory.jobs.is_empty() {
+            if !replica.memory.jobs.is_empty() {
                 return format!("host {host} is still applying changes");
             }
         }
         if let Some(client) = self
             .clients
             .iter()
-            .position(|client| client.waits.is_some())
+            .position(|client| client.pending.is_some())
         {
             return format!("client {client} is waiting for a reply; {}", roles());
         }
@@ -107,8 +110,8 @@ impl World {
 
     /// Restarts, as an operator would, each brick that stopped itself after its disk hung for too
     /// long.
-    fn start_again_what_gave_up(&mut self) {
-        for host in 0..self.copies.len() {
+    fn restart_stopped_bricks(&mut self) {
+        for host in 0..self.replicas.len() {
             if matches!(self.role(host), Some(Role::Stopped(_))) {
                 self.end_host(host, true);
                 self.start_host(host);
@@ -118,9 +121,9 @@ impl World {
 
     /// Has the operator choose a random surviving replica once a two-voter split-brain has stayed
     /// unresolved for too long.
-    fn call_operator(&mut self) {
-        let closed = (0..self.copies.len()).any(|host| self.role(host) == Some(&Role::Split));
-        if !closed || self.registry.voters != 2 {
+    fn resolve_stuck_split_brain(&mut self) {
+        let fenced = (0..self.replicas.len()).any(|host| self.role(host) == Some(&Role::Split));
+        if !fenced || self.registry.voters != 2 {
             self.stuck_since = None;
             return;
         }
@@ -129,21 +132,21 @@ impl World {
             return;
         }
         self.stuck_since = None;
-        let chosen = self.random.below(self.copies.len());
+        let chosen = self.random.below(self.replicas.len());
         self.summary.operator = true;
         self.trace(|| format!("the operator chooses host {chosen} as the survivor"));
-        self.with_core(chosen, |core, now| core.operator_trusts_me(now));
+        self.with_core(chosen, |core, now| core.choose_as_survivor(now));
     }
 
     /// Records a rollback: `host` takes over after losing unsynced changes, because no other
     /// replica survived. Fails the run if fsynced data is missing.
     pub fn roll_back(&mut self, host: HostNo) {
-        self.copies[host].lost = false;
-        if self.went_two_ways() {
+        self.replicas[host].lost = false;
+        if self.has_diverged() {
             return;
         }
         for (key, version) in self.fsynced.clone() {
-            let held = self.copies[host].disk.cells[key as usize].version;
+            let held = self.replicas[host].disk.cells[key as usize].version;
             if held < version {
                 self.fail(format!(
                     "host {host} takes over with version {held} of register {key}, but version \
@@ -153,7 +156,7 @@ impl World {
         }
         self.summary.rolled_back = true;
         self.stamp += 1;
-        let held = self.copies[host]
+        let held = self.replicas[host]
             .disk
             .cells
             .iter()
@@ -163,17 +166,17 @@ impl World {
         self.rollbacks.push((self.stamp, held));
     }
 
-    pub fn check_at_the_end(&mut self) {
-        self.summary.split = self.is_split();
-        self.summary.moves += usize::from(self.moves.is_some());
+    pub fn check_final_state(&mut self) {
+        self.summary.split_brain = self.is_split_brain();
+        self.summary.migrations += usize::from(self.migration.is_some());
         let bricks = self.registry.bricks.clone();
         let first = bricks[0];
         for host in bricks.into_iter().skip(1) {
             if let Some(what) = self.sessions_differ(first, host) {
                 return self.fail(what);
             }
-            if self.copies[host].disk != self.copies[first].disk {
-                let (a, b) = (&self.copies[first].disk, &self.copies[host].disk);
+            if self.replicas[host].disk != self.replicas[first].disk {
+                let (a, b) = (&self.replicas[first].disk, &self.replicas[host].disk);
                 return self.fail(format!(
                     "the replicas differ:\n  {first}: {a:?}\n  {host}: {b:?}"
                 ));
@@ -183,11 +186,11 @@ impl World {
             return;
         }
         self.check_nothing_lost();
-        if self.went_two_ways() {
+        if self.has_diverged() {
             return;
         }
         for key in 0..KEYS + LOCKS {
-            if let Some(segment) = self.unexplained(key) {
+            if let Some(segment) = self.non_linearizable_segment(key) {
                 return self.fail(format!("register {key} is not linearizable:\n{segment}"));
             }
         }
@@ -197,7 +200,7 @@ impl World {
     /// description if they differ.
     fn sessions_differ(&self, first: HostNo, host: HostNo) -> Option<String> {
         let replicated = |host: HostNo| {
-            let (table, mut states) = self.copies[host].memory.sessions.export();
+            let (table, mut states) = self.replicas[host].memory.sessions.export();
             // Only the primary knows a slot's sequence number if no change has used the slot since.
             states.iter_mut().for_each(|state| state.slots.clear());
             // Two sessions may end in either order.
@@ -219,13 +222,14 @@ impl World {
         };
         let mut needed = primary.iter().filter(is_needed);
         let lacks = concerned.contains(&true) && !needed.all(|result| both(&result));
-        (lacks || a.1 != b.1)
-            .then(|| format!("the session state of the replicas differs:\n  {first}: {a:?}\n  {host}: {b:?}"))
+        (lacks || a.1 != b.1).then(|| {
+            format!("the session state of the replicas differs:\n  {first}: {a:?}\n  {host}: {b:?}")
+        })
     }
 
     /// Checks that the history of register `key` is linearizable between rollbacks. Returns the
     /// operations of the first segment that is not, or `None`.
-    fn unexplained(&self, key: Key) -> Option<String> {
+    fn non_linearizable_segment(&self, key: Key) -> Option<String> {
         let mut initial = None;
         let mut from = 0;
         let cuts = self
@@ -237,7 +241,7 @@ impl World {
             let mut operations: Vec<Operation> = self
                 .operations
                 .iter()
-                .filter(|operation| operation.ask.key() == key && operation.start < until)
+                .filter(|operation| operation.op.key() == key && operation.start < until)
                 .filter(|operation| operation.end.is_none_or(|end| end.0 > from))
                 .map(|operation| {
                     // An operation that spans a rollback may have been applied, undone and applied
@@ -250,13 +254,13 @@ impl World {
                 .collect();
             if until == u64::MAX && key < KEYS {
                 let first = self.registry.bricks[0];
-                let value = self.copies[first].disk.cells[key as usize].value;
+                let value = self.replicas[first].disk.cells[key as usize].value;
                 let (start, end) = (self.stamp + 1, self.stamp + 2);
-                let ask = Ask::Read(key);
+                let op = ClientOp::Read(key);
                 let end = Some((end, Outcome::Value(value)));
-                operations.push(Operation { ask, start, end });
+                operations.push(Operation { op, start, end });
             }
-            if !is_explained(&operations, initial) {
+            if !is_linearizable(&operations, initial) {
                 let lines = operations
                     .iter()
                     .map(|operation| format!("  {operation:?}"));
@@ -272,7 +276,7 @@ impl World {
 
 /// Returns whether `operations` on one register with the value `initial` are linearizable. An
 /// operation without a reply may or may not have taken effect.
-pub fn is_explained(operations: &[Operation], initial: Option<u64>) -> bool {
+pub fn is_linearizable(operations: &[Operation], initial: Option<u64>) -> bool {
     let words = operations.len().div_ceil(64);
     let required: Vec<usize> = (0..operations.len())
         .filter(|at| operations[*at].end.is_some())
@@ -293,11 +297,13 @@ pub fn is_explained(operations: &[Operation], initial: Option<u64>) -> bool {
             if is_done(at) || operation.start > first_end {
                 continue;
             }
-            let (mut outcome, mut after) = Outcome::of(operation.ask, held);
+            let (mut outcome, mut after) = Outcome::of(operation.op, held);
             if operation.end.is_some_and(|end| end.1 == Outcome::NoSpace) {
                 (outcome, after) = (Outcome::NoSpace, held);
             }
-            let fits = operation.end.is_none_or(|(_, told)| told == outcome);
+            let fits = operation
+                .end
+                .is_none_or(|(_, reported)| reported == outcome);
             let idle = operation.end.is_none() && after == held;
             if !fits || idle {
                 continue;
@@ -316,40 +322,40 @@ pub fn is_explained(operations: &[Operation], initial: Option<u64>) -> bool {
 mod tests {
     use super::*;
 
-    fn operation(ask: Ask, start: u64, end: u64, outcome: Outcome) -> Operation {
+    fn operation(op: ClientOp, start: u64, end: u64, outcome: Outcome) -> Operation {
         Operation {
-            ask,
+            op,
             start,
             end: Some((end, outcome)),
         }
     }
 
     #[test]
-    fn a_stale_read_is_not_explained() {
-        let write = operation(Ask::Write(0, 7), 1, 2, Outcome::Done);
-        let fresh = operation(Ask::Read(0), 3, 4, Outcome::Value(Some(7)));
-        let stale = operation(Ask::Read(0), 3, 4, Outcome::Value(None));
-        assert!(is_explained(&[write, fresh], None));
-        assert!(!is_explained(&[write, stale], None));
+    fn stale_read_is_not_linearizable() {
+        let write = operation(ClientOp::Write(0, 7), 1, 2, Outcome::Done);
+        let fresh = operation(ClientOp::Read(0), 3, 4, Outcome::Value(Some(7)));
+        let stale = operation(ClientOp::Read(0), 3, 4, Outcome::Value(None));
+        assert!(is_linearizable(&[write, fresh], None));
+        assert!(!is_linearizable(&[write, stale], None));
         let beside = Operation { start: 1, ..stale };
-        assert!(is_explained(&[write, beside], None));
+        assert!(is_linearizable(&[write, beside], None));
     }
 
     #[test]
-    fn an_unanswered_write_may_have_been_done_or_not() {
+    fn unacknowledged_write_may_or_may_not_take_effect() {
         let write = Operation {
             end: None,
-            ..operation(Ask::Write(0, 7), 1, 2, Outcome::Done)
+            ..operation(ClientOp::Write(0, 7), 1, 2, Outcome::Done)
         };
         for value in [None, Some(7)] {
-            let read = operation(Ask::Read(0), 3, 4, Outcome::Value(value));
-            assert!(is_explained(&[write, read], None));
+            let read = operation(ClientOp::Read(0), 3, 4, Outcome::Value(value));
+            assert!(is_linearizable(&[write, read], None));
         }
     }
 
     #[test]
-    fn a_create_that_was_done_twice_is_not_explained() {
-        let create = operation(Ask::Create(0, 7), 1, 2, Outcome::Exists);
-        assert!(!is_explained(&[create], None));
+    fn create_applied_twice_is_not_linearizable() {
+        let create = operation(ClientOp::Create(0, 7), 1, 2, Outcome::Exists);
+        assert!(!is_linearizable(&[create], None));
     }
 }

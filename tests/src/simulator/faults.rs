@@ -1,6 +1,6 @@
 //! Schedules, injects and clears the simulated faults.
 
-use brickd::replica::core::Gone;
+use brickd::replica::core::DeathCause;
 
 use super::Bug;
 use super::message::{ClientNo, Event, HostNo};
@@ -16,11 +16,11 @@ const CLOCK_STEP_MAX_MS: u64 = 3 * 3_600_000;
 /// Latest start time of a fault.
 const LAST_FAULT_MS: u64 = 22_000;
 /// Range of the duration of a partition between two hosts with colocated clients.
-const APART_MS: (u64, u64) = (6_000, 18_000);
+const PARTITION_MS: (u64, u64) = (6_000, 18_000);
 /// Time after which a partitioned replica has usually continued standalone.
-const ALONE_MS: u64 = 5_000;
+const STANDALONE_AFTER_MS: u64 = 5_000;
 /// How long clients keep issuing operations after the last fault is cleared.
-pub const CLIENTS_GO_ON_MS: u64 = 3_000;
+pub const CLIENT_RUNOUT_MS: u64 = 3_000;
 
 /// A temporary fault.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub enum Fault {
     /// it rejoins the pool.
     Wipe(HostNo),
     /// A one-way partition from the first host to the second.
-    CutWay(HostNo, HostNo),
+    CutOneWay(HostNo, HostNo),
     /// A two-way partition between two hosts.
     CutLink(HostNo, HostNo),
     /// A host is partitioned from all others.
@@ -85,7 +85,7 @@ impl Fault {
             Fault::Freeze(..) => 8,
             Fault::ClockJumps(..) => 9,
             Fault::Wipe(_) => 10,
-            Fault::CutWay(..) => 11,
+            Fault::CutOneWay(..) => 11,
             Fault::CutLink(..) => 12,
             Fault::Isolate(_) => 13,
             Fault::Refuse(..) => 14,
@@ -120,16 +120,16 @@ impl World {
     pub fn plan_faults(&mut self) {
         let count = self.random.between(1, 7);
         self.summary.faults = count as usize;
-        self.calm_at = FIRST_FAULT_MS;
+        self.faults_end_at = FIRST_FAULT_MS;
         let mut begin = FIRST_FAULT_MS;
-        if self.seated {
+        if self.clients_colocated {
             // Long enough for a split-brain, which the other faults then overlap.
             let cut = begin + self.random.between(0, 1_000);
-            let lasts = self.random.between(APART_MS.0, APART_MS.1);
+            let lasts = self.random.between(PARTITION_MS.0, PARTITION_MS.1);
             self.add_fault(Fault::CutLink(0, 1), cut, cut + lasts);
             if self.random.chance(50) {
-                let host = self.random.below(self.copies.len());
-                let at = cut + self.random.between(ALONE_MS, APART_MS.1);
+                let host = self.random.below(self.replicas.len());
+                let at = cut + self.random.between(STANDALONE_AFTER_MS, PARTITION_MS.1);
                 let back = at + self.random.between(50, 2_000);
                 self.add_fault(Fault::PowerCut(host), at, back);
             }
@@ -165,41 +165,45 @@ impl World {
         let number = self.faults.len();
         self.summary.kinds |= 1 << fault.kind();
         self.faults.push(fault);
-        self.at(begin, Event::Fault(number));
-        self.at(end, Event::Mend(number));
-        self.calm_at = self.calm_at.max(end);
+        self.schedule(begin, Event::Fault(number));
+        self.schedule(end, Event::ClearFault(number));
+        self.faults_end_at = self.faults_end_at.max(end);
     }
 
     fn pick_fault(&mut self, begin: u64, until: u64) -> Fault {
         let host = self.random.below(self.hosts.len());
-        let copy = self.random.below(self.copies.len());
+        let replica = self.random.below(self.replicas.len());
         let other = (host + 1 + self.random.below(self.hosts.len() - 1)) % self.hosts.len();
         match self.random.below(26) {
-            0..6 => Fault::Kill(if self.random.chance(80) { copy } else { host }),
-            6..10 => Fault::PowerCut(copy),
-            10 | 11 => Fault::Pause(copy, until),
-            12 => Fault::CutWay(host, other),
+            0..6 => Fault::Kill(if self.random.chance(80) {
+                replica
+            } else {
+                host
+            }),
+            6..10 => Fault::PowerCut(replica),
+            10 | 11 => Fault::Pause(replica, until),
+            12 => Fault::CutOneWay(host, other),
             13 | 14 => Fault::CutLink(host, other),
             15 => Fault::Refuse(host, other),
             16 | 17 => Fault::Isolate(host),
-            18 => Fault::Stop(copy),
-            19 => Fault::DiskFails(copy),
-            20 => Fault::DiskHangs(copy, until),
-            21 => Fault::DiskSlow(copy, until),
-            22 => Fault::DiskFull(copy),
-            23 => self.pick_fault_of_time(copy, begin),
+            18 => Fault::Stop(replica),
+            19 => Fault::DiskFails(replica),
+            20 => Fault::DiskHangs(replica, until),
+            21 => Fault::DiskSlow(replica, until),
+            22 => Fault::DiskFull(replica),
+            23 => self.pick_clock_fault(replica, begin),
             24 => self.pick_wipe(host),
-            _ => Fault::CutClient(self.random.below(2), copy),
+            _ => Fault::CutClient(self.random.below(2), replica),
         }
     }
 
-    fn pick_fault_of_time(&mut self, copy: HostNo, begin: u64) -> Fault {
+    fn pick_clock_fault(&mut self, replica: HostNo, begin: u64) -> Fault {
         match self.random.below(3) {
-            0 => Fault::ClockJumps(copy, self.random.between(100, CLOCK_STEP_MAX_MS)),
-            1 => Fault::Freeze(copy, begin + self.random.between(50, FREEZE_MAX_MS)),
+            0 => Fault::ClockJumps(replica, self.random.between(100, CLOCK_STEP_MAX_MS)),
+            1 => Fault::Freeze(replica, begin + self.random.between(50, FREEZE_MAX_MS)),
             _ => {
                 let step_ms = self.random.between(1, CLOCK_STEP_MAX_MS);
-                Fault::WallClockSteps(copy, step_ms, self.random.chance(50))
+                Fault::WallClockSteps(replica, step_ms, self.random.chance(50))
             }
         }
     }
@@ -232,7 +236,7 @@ impl World {
             }
             Fault::DiskHangs(host, until) => {
                 let host = &mut self.hosts[host];
-                host.disk_until = host.disk_until.max(until);
+                host.hung_until = host.hung_until.max(until);
             }
             Fault::DiskSlow(host, until) => {
                 let host = &mut self.hosts[host];
@@ -240,11 +244,11 @@ impl World {
             }
             Fault::DiskFull(host) => self.hosts[host].full += 1,
             Fault::Freeze(host, until) => {
-                let still_ms = until.saturating_sub(self.now);
+                let frozen_ms = until.saturating_sub(self.now);
                 let host = &mut self.hosts[host];
                 if host.paused_until <= self.now {
                     host.paused_until = until;
-                    host.frozen_ms += still_ms;
+                    host.frozen_ms += frozen_ms;
                 }
             }
             Fault::ClockJumps(host, ahead_ms) => self.hosts[host].offset_ms += ahead_ms,
@@ -260,9 +264,9 @@ impl World {
                 self.end_host(host, true);
                 self.hosts[host].wiped = true;
             }
-            Fault::CutWay(from, to) => self.network.cut(from, to),
+            Fault::CutOneWay(from, to) => self.network.cut(from, to),
             Fault::CutLink(..) | Fault::Isolate(_) => {
-                for (from, to) in self.ways(&fault) {
+                for (from, to) in self.cut_directions(&fault) {
                     self.network.cut(from, to);
                 }
             }
@@ -275,7 +279,7 @@ impl World {
         }
     }
 
-    pub fn mend(&mut self, number: usize) {
+    pub fn clear_fault(&mut self, number: usize) {
         let fault = self.faults[number].clone();
         self.trace(|| format!("fault {number} cleared: {fault:?}"));
         match fault {
@@ -291,30 +295,30 @@ impl World {
             | Fault::DiskHangs(..)
             | Fault::DiskSlow(..) => {}
             Fault::DiskFull(host) => self.hosts[host].full -= 1,
-            Fault::Wipe(host) => self.take_back(number, host),
+            Fault::Wipe(host) => self.readmit_wiped_host(number, host),
             Fault::Refuse(a, b) => {
-                self.network.mend(a, b);
-                self.network.mend(b, a);
+                self.network.restore(a, b);
+                self.network.restore(b, a);
             }
-            Fault::CutWay(from, to) => self.network.mend(from, to),
+            Fault::CutOneWay(from, to) => self.network.restore(from, to),
             Fault::CutLink(..) | Fault::Isolate(_) => {
-                for (from, to) in self.ways(&fault) {
-                    self.network.mend(from, to);
+                for (from, to) in self.cut_directions(&fault) {
+                    self.network.restore(from, to);
                 }
             }
-            Fault::CutClient(client, host) => self.network.mend_client(client, host),
+            Fault::CutClient(client, host) => self.network.restore_client(client, host),
         }
     }
 
     /// Readmits the wiped `host` as a new peer and restarts its brick. Retries clearing fault
     /// `number` later if no other host has quorum.
-    fn take_back(&mut self, number: usize, host: HostNo) {
+    fn readmit_wiped_host(&mut self, number: usize, host: HostNo) {
         let decided = (0..self.hosts.len()).any(|other| other != host && self.has_quorum(other));
         if decided {
             self.hosts[host].wiped = false;
             self.start_host(host);
         } else {
-            self.at(self.now + 500, Event::Mend(number));
+            self.schedule(self.now + 500, Event::ClearFault(number));
         }
     }
 
@@ -327,7 +331,7 @@ impl World {
             }
         }
         for (host, other) in [(a, b), (b, a)] {
-            if host.max(other) < self.copies.len() && self.runs(host) {
+            if host.max(other) < self.replicas.len() && self.is_running(host) {
                 self.on_refused(host, other);
             }
         }
@@ -341,14 +345,14 @@ impl World {
             self.with_core(host, |core, now| {
                 let in_sync = core.in_sync();
                 let listed = in_sync.iter().find(|(of, _)| *of == brick);
-                listed.map_or_else(Vec::new, |(_, life)| {
-                    core.gone(brick, *life, Gone::ProcessDied, now)
+                listed.map_or_else(Vec::new, |(_, incarnation)| {
+                    core.on_replica_gone(brick, *incarnation, DeathCause::ProcessDied, now)
                 })
             });
         }
     }
 
-    fn ways(&self, fault: &Fault) -> Vec<(HostNo, HostNo)> {
+    fn cut_directions(&self, fault: &Fault) -> Vec<(HostNo, HostNo)> {
         match fault {
             Fault::CutLink(a, b) => vec![(*a, *b), (*b, *a)],
             Fault::Isolate(host) => (0..self.hosts.len())

@@ -3,25 +3,27 @@
 
 use std::ops::Range;
 
-use brickd::heal::journal::WentOut;
-use brickd::heal::links::Held;
-use brickd::heal::marks::MarkState;
-use brickd::heal::record::MarkRecord;
-use brickd::heal::touch::{Lacks, Touch};
-use brickd::heal::{Marks, PartnerMarks};
-use brickd::replica::absent::Ordered;
-use brickd::replica::core::{Answer, Core, Role, WaitFor};
+use brickd::heal::dirty::DirtyState;
+use brickd::heal::footprint::{Footprint, StaleMetadata};
+use brickd::heal::journal::EvictionInfo;
+use brickd::heal::links::EntryBinding;
+use brickd::heal::record::DirtyBatch;
+use brickd::heal::{DirtyRecords, HealLog};
+use brickd::replica::core::{ChangeAck, Core, Role, WaitFor};
+use brickd::replica::heal_tracker::Ordered;
 use mortar_common::{BrickId, Gfid, Incarnation};
 
 use super::Bug;
-use super::index::{bytes_of, key_of_name, keys_of, marked, name_of, object_of, product_change};
-use super::message::{Cell, Change, Event, HostNo, Key, Message, Step};
+use super::heal_store::{
+    bytes_of, dirty_registers, key_of_name, keys_of, name_of, object_of, product_change,
+};
+use super::message::{Cell, Change, Event, HostNo, Key, Step, StreamMessage};
 use super::world::{KEYS, World};
 
 /// Maximum number of heal changes sent in one step.
-const AT_ONCE: usize = 3;
+const HEAL_BATCH: usize = 3;
 /// Number of dirty objects scanned for the next item to heal.
-const LOOKED_AT: usize = 16;
+const SCAN_LIMIT: usize = 16;
 
 /// A heal in progress.
 #[derive(Debug, Default)]
@@ -32,7 +34,7 @@ pub struct Heal {
 
 /// A dirty item that can be healed now.
 #[derive(Debug)]
-enum Carry {
+enum HealItem {
     Everything(u64),
     Listing(Gfid),
     Object(Gfid),
@@ -43,19 +45,21 @@ enum Carry {
 impl World {
     /// Records `change` in the heal log of `host` for offline replicas. Called before the change is
     /// applied.
-    pub fn note_for_absent(&mut self, host: HostNo, change: &Change) {
-        let core = self.copies[host].core.as_ref();
-        if self.bug == Bug::MarkOnOne && core.is_some_and(|core| *core.role() != Role::Primary) {
+    pub fn record_dirty(&mut self, host: HostNo, change: &Change) {
+        let core = self.replicas[host].core.as_ref();
+        if self.bug == Bug::DirtyOnPrimaryOnly
+            && core.is_some_and(|core| *core.role() != Role::Primary)
+        {
             return;
         }
-        let noted = self.copies[host]
+        let noted = self.replicas[host]
             .memory
             .absent
-            .note(&product_change(change));
-        self.must_write(host, noted.is_ok());
+            .record_change(&product_change(change));
+        self.check_heal_log_written(host, noted.is_ok());
     }
 
-    pub fn must_write(&mut self, host: HostNo, written: bool) {
+    pub fn check_heal_log_written(&mut self, host: HostNo, written: bool) {
         if !written {
             self.fail(format!("host {host} failed to write its heal log"));
         }
@@ -63,19 +67,19 @@ impl World {
 
     /// Starts the heal log on `host` for the evicted replica `brick`, marking as dirty every
     /// in-flight change that it may lack.
-    pub fn mark(&mut self, host: HostNo, brick: BrickId, went_out: WentOut) {
+    pub fn start_heal_log(&mut self, host: HostNo, brick: BrickId, went_out: EvictionInfo) {
         self.trace(|| {
             format!(
                 "host {host} starts a heal log for {brick}, evicted from epoch {}",
                 went_out.epoch.number
             )
         });
-        let memory = &self.copies[host].memory;
-        let kept = memory.kept.values();
-        let sent = memory.unanswered.get(&World::host_of(brick));
+        let memory = &self.replicas[host].memory;
+        let kept = memory.tail.values();
+        let sent = memory.unacked.get(&World::host_of(brick));
         let sent = sent.into_iter().flat_map(|sent| sent.values());
         let changes: Vec<_> = kept.chain(sent).map(product_change).collect();
-        let core = self.copies[host].core.as_ref();
+        let core = self.replicas[host].core.as_ref();
         let is_primary = core.is_some_and(|core| *core.role() == Role::Primary);
         let ordered = match is_primary {
             true => Ordered::Here,
@@ -85,126 +89,136 @@ impl World {
         if self.registry.voters == 2 {
             written = memory
                 .absent
-                .goes_on_alone(brick, went_out, ordered, changes.iter());
+                .start_standalone_log(brick, went_out, ordered, changes.iter());
         }
         let marked = memory
             .absent
-            .went_out(brick, went_out.epoch, changes.iter());
-        self.must_write(host, written.and(marked).is_ok());
+            .on_partner_evicted(brick, went_out.epoch, changes.iter());
+        self.check_heal_log_written(host, written.and(marked).is_ok());
     }
 
     /// Ensures that `host` has a heal log for every replica that is not in sync. Called before
     /// `host` starts serving.
-    pub fn ensure_marks(&mut self, host: HostNo) {
-        let core = self.copies[host].core.as_ref();
+    pub fn ensure_heal_logs(&mut self, host: HostNo) {
+        let core = self.replicas[host].core.as_ref();
         let listed = core.map_or(Vec::new(), Core::in_sync);
         for brick in self.bricks() {
-            if listed.iter().all(|copy| copy.0 != brick) {
+            if listed.iter().all(|replica| replica.0 != brick) {
                 let last = self.last_in_sync(host, brick);
-                let absent = &self.copies[host].memory.absent;
-                let mut written = absent.ensure(brick, last).map(drop);
-                if self.registry.voters == 2 && self.bug != Bug::ForgetAlone {
-                    written = written.and_then(|()| absent.stays_alone(brick));
+                let absent = &self.replicas[host].memory.absent;
+                let mut written = absent.ensure_heal_log(brick, last).map(drop);
+                if self.registry.voters == 2 && self.bug != Bug::ForgetStandalone {
+                    written = written.and_then(|()| absent.resume_standalone_log(brick));
                 }
-                self.must_write(host, written.is_ok());
+                self.check_heal_log_written(host, written.is_ok());
             }
         }
     }
 
     /// Notifies the heal log of `host` that the replica `from` has reconnected for a heal and is
     /// durable up to change `synced`.
-    pub fn returned(&mut self, host: HostNo, from: HostNo, synced: u64) {
-        let absent = &self.copies[host].memory.absent;
-        let written = absent.returned(World::brick(from), synced);
-        self.must_write(host, written.is_ok());
+    pub fn on_replica_returned(&mut self, host: HostNo, from: HostNo, synced: u64) {
+        let absent = &self.replicas[host].memory.absent;
+        let written = absent.check_rollback(World::brick(from), synced);
+        self.check_heal_log_written(host, written.is_ok());
     }
 
     /// Marks as dirty the changes that the healing replica `to` had not acknowledged when its
     /// stream broke. Does nothing if `to` is in sync.
-    pub fn mark_unanswered_of_syncing(&mut self, host: HostNo, to: HostNo) {
+    pub fn mark_unacked_dirty(&mut self, host: HostNo, to: HostNo) {
         let brick = World::brick(to);
-        let core = self.copies[host].core.as_ref();
-        if core.is_some_and(|core| core.in_sync().iter().any(|copy| copy.0 == brick)) {
+        let core = self.replicas[host].core.as_ref();
+        if core.is_some_and(|core| core.in_sync().iter().any(|replica| replica.0 == brick)) {
             return;
         }
-        let memory = &mut self.copies[host].memory;
-        for change in memory.unanswered.remove(&to).unwrap_or_default().values() {
-            memory.absent.mark_again(brick, &product_change(change));
+        let memory = &mut self.replicas[host].memory;
+        for change in memory.unacked.remove(&to).unwrap_or_default().values() {
+            memory.absent.log_unapplied(brick, &product_change(change));
         }
     }
 
     pub fn start_heal(&mut self, host: HostNo, target: HostNo) {
-        if self.copies[host].memory.heals.contains_key(&target) {
+        if self.replicas[host].memory.heals.contains_key(&target) {
             return;
         }
         let brick = World::brick(target);
         let last_in_sync = self.last_in_sync(host, brick);
-        let number = self.copies[host].core.as_ref().map_or(0, Core::last_number);
-        let its_own = &self.copies[target].memory.absent;
-        let told = its_own.changed_alone(World::brick(host));
-        let told = told.unwrap_or_default().map(|told| told.look(Marks::clone));
-        let memory = &mut self.copies[host].memory;
-        let Ok(marks) = memory.absent.ensure(brick, last_in_sync) else {
-            return self.must_write(host, false);
+        let number = self.replicas[host]
+            .core
+            .as_ref()
+            .map_or(0, Core::last_number);
+        let its_own = &self.replicas[target].memory.absent;
+        let standalone_changes = its_own.standalone_log(World::brick(host));
+        let standalone_changes = standalone_changes
+            .unwrap_or_default()
+            .map(|standalone_changes| standalone_changes.with_records(DirtyRecords::clone));
+        let memory = &mut self.replicas[host].memory;
+        let Ok(marks) = memory.absent.ensure_heal_log(brick, last_in_sync) else {
+            return self.check_heal_log_written(host, false);
         };
-        if told.is_some_and(|told| marks.take_in_all(&told).is_err()) {
-            return self.must_write(host, false);
+        if standalone_changes
+            .is_some_and(|standalone_changes| marks.merge_all(&standalone_changes).is_err())
+        {
+            return self.check_heal_log_written(host, false);
         }
-        let in_flight: Vec<_> = memory.kept.values().map(product_change).collect();
-        let begun = memory.absent.heal_begins(brick, number, in_flight.iter());
+        let in_flight: Vec<_> = memory.tail.values().map(product_change).collect();
+        let begun = memory
+            .absent
+            .on_heal_started(brick, number, in_flight.iter());
         if begun.is_err() {
-            return self.must_write(host, false);
+            return self.check_heal_log_written(host, false);
         }
         memory.synced.remove(&target);
         memory.heals.insert(target, Heal::default());
-        let whole = marks.look(|marks| marks.everything().is_some());
+        let is_full_heal = marks.with_records(|marks| marks.comparison_generation().is_some());
         self.summary.heals += 1;
-        self.summary.whole += usize::from(whole);
+        self.summary.full_heals += usize::from(is_full_heal);
         self.trace(|| {
-            let what = marks.look(marked);
-            format!("host {host} heals host {target}, dirty: {what:?}, full heal: {whole}")
+            let what = marks.with_records(dirty_registers);
+            format!("host {host} heals host {target}, dirty: {what:?}, full heal: {is_full_heal}")
         });
         if self.bug == Bug::JoinUnhealed {
-            self.with_core(host, |core, now| core.heal_quiet(brick, now));
+            self.with_core(host, |core, now| core.on_heal_complete(brick, now));
         }
-        let life = self.copies[host].life;
-        self.at(self.now + 1, Event::Heal { host, life });
+        let incarnation = self.replicas[host].incarnation;
+        self.schedule(self.now + 1, Event::Heal { host, incarnation });
     }
 
     pub fn stop_heal(&mut self, host: HostNo, target: HostNo) {
         let brick = World::brick(target);
-        let core = self.copies[host].core.as_ref();
-        let joined = core.is_some_and(|core| core.in_sync().iter().any(|copy| copy.0 == brick));
-        let memory = &mut self.copies[host].memory;
+        let core = self.replicas[host].core.as_ref();
+        let joined =
+            core.is_some_and(|core| core.in_sync().iter().any(|replica| replica.0 == brick));
+        let memory = &mut self.replicas[host].memory;
         memory.heals.remove(&target);
         if joined {
-            memory.absent.is_back(brick);
+            memory.absent.on_partner_in_sync(brick);
             self.sync_and_confirm(host);
             self.summary.joins += 1;
         } else {
-            memory.absent.heal_ends(brick);
+            memory.absent.on_heal_aborted(brick);
         }
     }
 
-    pub fn on_heal(&mut self, host: HostNo, life: u64) {
-        let targets: Vec<HostNo> = self.copies[host].memory.heals.keys().copied().collect();
+    pub fn on_heal(&mut self, host: HostNo, incarnation: u64) {
+        let targets: Vec<HostNo> = self.replicas[host].memory.heals.keys().copied().collect();
         for target in &targets {
             self.heal_step(host, *target);
         }
         if !targets.is_empty() {
             let at = self.now + self.random.between(5, 60);
-            self.at(at, Event::Heal { host, life });
+            self.schedule(at, Event::Heal { host, incarnation });
         }
     }
 
     fn heal_step(&mut self, host: HostNo, target: HostNo) {
         let brick = World::brick(target);
-        let Some(marks) = self.copies[host].memory.absent.marks(brick) else {
+        let Some(marks) = self.replicas[host].memory.absent.heal_log(brick) else {
             return;
         };
-        for _ in 0..AT_ONCE {
-            match self.next_to_carry(host, &marks) {
-                Some(carry) => self.carry(host, target, &marks, carry),
+        for _ in 0..HEAL_BATCH {
+            match self.next_heal_item(host, &marks) {
+                Some(item) => self.heal_item(host, target, &marks, item),
                 None => return self.confirm_heal(host, target, &marks),
             }
         }
@@ -212,82 +226,86 @@ impl World {
 
     /// Returns the next dirty item in `marks` that no ordered but unapplied change touches, or
     /// `None` if there is none.
-    fn next_to_carry(&self, host: HostNo, marks: &PartnerMarks) -> Option<Carry> {
-        let memory = &self.copies[host].memory;
+    fn next_heal_item(&self, host: HostNo, marks: &HealLog) -> Option<HealItem> {
+        let memory = &self.replicas[host].memory;
         let busy = |key: Key| {
             let queued = || memory.jobs.values().any(|job| job.change.key == key);
             memory.ahead.contains_key(&key) || queued()
         };
-        marks.look(|marks| {
-            if let Some(generation) = marks.everything() {
-                return Some(Carry::Everything(generation));
+        marks.with_records(|marks| {
+            if let Some(generation) = marks.comparison_generation() {
+                return Some(HealItem::Everything(generation));
             }
-            marks.oldest(LOOKED_AT).into_iter().find_map(|gfid| {
-                let wanted = marks.wanted(gfid);
-                if wanted.attributes {
-                    return (!keys_of(gfid).any(busy)).then_some(Carry::Object(gfid));
-                }
-                if wanted.listing {
-                    return Some(Carry::Listing(gfid));
-                }
-                let names = marks.pending_names(gfid, b"", KEYS as usize);
-                let free = |name: &Vec<u8>| key_of_name(name).is_none_or(|key| !busy(key));
-                let name = names.into_iter().map(|(name, _)| name).find(free);
-                let blocks = || {
-                    let pending = |key: &Key| {
-                        let bytes = bytes_of(*key);
-                        let first = marks.pending_range(gfid, bytes.start);
-                        first.is_some_and(|range| range.start < bytes.end) && !busy(*key)
+            marks
+                .oldest_pending(SCAN_LIMIT)
+                .into_iter()
+                .find_map(|gfid| {
+                    let wanted = marks.pending_parts(gfid);
+                    if wanted.attributes {
+                        return (!keys_of(gfid).any(busy)).then_some(HealItem::Object(gfid));
+                    }
+                    if wanted.listing {
+                        return Some(HealItem::Listing(gfid));
+                    }
+                    let names = marks.pending_entries(gfid, b"", KEYS as usize);
+                    let free = |name: &Vec<u8>| key_of_name(name).is_none_or(|key| !busy(key));
+                    let name = names.into_iter().map(|(name, _)| name).find(free);
+                    let blocks = || {
+                        let pending = |key: &Key| {
+                            let bytes = bytes_of(*key);
+                            let first = marks.pending_range(gfid, bytes.start);
+                            first.is_some_and(|range| range.start < bytes.end) && !busy(*key)
+                        };
+                        keys_of(gfid).filter(|_| wanted.bytes).find(pending)
                     };
-                    keys_of(gfid).filter(|_| wanted.bytes).find(pending)
-                };
-                name.map(Carry::Name).or_else(|| blocks().map(Carry::Block))
-            })
+                    name.map(HealItem::Name)
+                        .or_else(|| blocks().map(HealItem::Block))
+                })
         })
     }
 
-    fn carry(&mut self, host: HostNo, target: HostNo, marks: &PartnerMarks, carry: Carry) {
-        match carry {
-            Carry::Everything(generation) => {
+    fn heal_item(&mut self, host: HostNo, target: HostNo, marks: &HealLog, item: HealItem) {
+        match item {
+            HealItem::Everything(generation) => {
                 let marked = marks.edit(mark_all);
-                let written = marked.and_then(|()| marks.compared_everything(generation));
-                self.must_write(host, written.is_ok());
+                let written = marked.and_then(|()| marks.finish_comparison(generation));
+                self.check_heal_log_written(host, written.is_ok());
             }
-            Carry::Listing(gfid) => {
-                marks.carried(|marks| marks.listing_begun(gfid));
+            HealItem::Listing(gfid) => {
+                marks.edit_in_memory(|marks| marks.begin_dir_scan(gfid));
                 let written = marks.edit(mark_names);
-                self.must_write(host, written.is_ok());
-                marks.carried(|marks| marks.listing_done(gfid));
+                self.check_heal_log_written(host, written.is_ok());
+                marks.edit_in_memory(|marks| marks.finish_dir_scan(gfid));
             }
-            Carry::Object(gfid) => {
+            HealItem::Object(gfid) => {
                 if let Some(number) = self.send_heal(host, target, keys_of(gfid).start, None) {
-                    let state = MarkState::Carried(number);
-                    marks.carried(|marks| marks.carried_object(gfid, state));
-                    self.believe_too_early(marks, number);
+                    let state = DirtyState::Sent(number);
+                    marks.edit_in_memory(|marks| marks.set_attributes_sent(gfid, state));
+                    self.maybe_clear_early(marks, number);
                 }
             }
-            Carry::Name(name) => {
+            HealItem::Name(name) => {
                 let key = key_of_name(&name);
-                let cell = key.map(|key| self.copies[host].disk.cells[key as usize]);
+                let cell = key.map(|key| self.replicas[host].disk.cells[key as usize]);
                 let number = self.send_heal(host, target, key.unwrap_or(KEYS - 1), cell);
                 if let Some(number) = number {
-                    marks.carried(|marks| marks.carried_name(Gfid::ROOT, &name, number));
-                    self.believe_too_early(marks, number);
+                    marks.edit_in_memory(|marks| marks.set_entry_sent(Gfid::ROOT, &name, number));
+                    self.maybe_clear_early(marks, number);
                 }
             }
-            Carry::Block(key) => {
-                let cell = self.copies[host].disk.cells[key as usize];
+            HealItem::Block(key) => {
+                let cell = self.replicas[host].disk.cells[key as usize];
                 if let Some(number) = self.send_heal(host, target, key, Some(cell)) {
                     let (gfid, bytes): (Gfid, Range<u64>) = (object_of(key), bytes_of(key));
-                    marks.carried(|marks| marks.carried_bytes(gfid, bytes, number));
-                    self.believe_too_early(marks, number);
+                    marks.edit_in_memory(|marks| marks.set_range_sent(gfid, bytes, number));
+                    self.maybe_clear_early(marks, number);
                 }
             }
         }
     }
 
-    fn believe_too_early(&mut self, marks: &PartnerMarks, number: u64) {
-        if self.bug == Bug::ClearEarly && marks.synced(number).is_err() {
+    fn maybe_clear_early(&mut self, marks: &HealLog, number: u64) {
+        if self.bug == Bug::ClearEarly && marks.drop_synced(number).is_err() {
             self.fail("failed to clear a dirty record".to_owned());
         }
     }
@@ -304,7 +322,7 @@ impl World {
 
     fn send_step(&mut self, host: HostNo, target: HostNo, key: Key, step: Step) -> Option<u64> {
         let now = self.clock(host);
-        let core = self.copies[host].core.as_mut()?;
+        let core = self.replicas[host].core.as_mut()?;
         let ordered = core.order(WaitFor::Heal(World::brick(target)), now).ok()?;
         let change = Change {
             number: ordered.number,
@@ -323,15 +341,15 @@ impl World {
             )
         });
         self.send_change(host, target, change, ordered.complete);
-        self.carry_out(host, ordered.commands);
+        self.execute_commands(host, ordered.commands);
         Some(ordered.number)
     }
 
     /// Advances a heal that has nothing left to send: requests a sync from `target`, clears the
     /// dirty records once it is confirmed, and notifies the core when the heal log is empty.
-    fn confirm_heal(&mut self, host: HostNo, target: HostNo, marks: &PartnerMarks) {
+    fn confirm_heal(&mut self, host: HostNo, target: HostNo, marks: &HealLog) {
         let brick = World::brick(target);
-        let memory = &mut self.copies[host].memory;
+        let memory = &mut self.replicas[host].memory;
         let confirmed = memory.synced.get(&target).copied().unwrap_or(0);
         let Some(heal) = memory.heals.get_mut(&target) else {
             return;
@@ -339,37 +357,39 @@ impl World {
         match heal.sync {
             _ if marks.is_empty() => {
                 heal.sync = None;
-                self.with_core(host, |core, now| core.heal_quiet(brick, now));
+                self.with_core(host, |core, now| core.on_heal_complete(brick, now));
             }
             Some(number) if confirmed >= number => {
                 heal.sync = None;
-                let written = marks.synced(number).is_ok();
-                self.trace(|| format!("host {host} learns that {number} is durable on host {target}"));
-                self.must_write(host, written);
-                self.check_index(host);
+                let written = marks.drop_synced(number).is_ok();
+                self.trace(|| {
+                    format!("host {host} learns that {number} is durable on host {target}")
+                });
+                self.check_heal_log_written(host, written);
+                self.check_heal_log(host);
             }
             Some(_) => {}
             None => {
                 let number = self.send_step(host, target, 0, Step::Sync);
-                if let Some(heal) = self.copies[host].memory.heals.get_mut(&target) {
+                if let Some(heal) = self.replicas[host].memory.heals.get_mut(&target) {
                     heal.sync = number;
                 }
             }
         }
     }
 
-    pub fn send_table(&mut self, host: HostNo, target: HostNo) {
+    pub fn send_session_state(&mut self, host: HostNo, target: HostNo) {
         let brick = World::brick(target);
-        let lacks_nothing = self.copies[host].memory.absent.lacks_nothing(brick);
+        let lacks_nothing = self.replicas[host].memory.absent.is_heal_log_empty(brick);
         if !lacks_nothing && self.bug != Bug::JoinUnhealed {
             return self.with_core(host, |core, now| core.heal_failed(brick, now));
         }
-        let (table, mut states) = self.copies[host].memory.sessions.export();
-        if matches!(self.bug, Bug::ForgetSlots | Bug::ForgetTable) {
+        let (table, mut states) = self.replicas[host].memory.sessions.export();
+        if matches!(self.bug, Bug::ForgetSlots | Bug::ForgetReplyCache) {
             states.iter_mut().for_each(|state| state.slots.clear());
         }
-        if let Some(conn) = self.copies[host].memory.streams.get(&target).copied() {
-            self.send(conn, host, Message::Table(table, states));
+        if let Some(conn) = self.replicas[host].memory.streams.get(&target).copied() {
+            self.send(conn, host, StreamMessage::SessionSnapshot(table, states));
         }
     }
 
@@ -377,16 +397,16 @@ impl World {
 
     /// Makes all applied changes and the heal log of `host` durable.
     pub fn sync(&mut self, host: HostNo) {
-        let copy = &mut self.copies[host];
-        copy.durable = copy.disk.clone();
-        copy.records.sync();
+        let replica = &mut self.replicas[host];
+        replica.durable = replica.disk.clone();
+        replica.records.sync();
     }
 
     /// Executes and acknowledges each requested sync on `host` whose preceding changes are all
     /// applied.
-    pub fn sync_as_asked(&mut self, host: HostNo) {
-        while let Some((number, conn)) = self.copies[host].memory.syncs.first().copied() {
-            let memory = &mut self.copies[host].memory;
+    pub fn run_requested_syncs(&mut self, host: HostNo) {
+        while let Some((number, conn)) = self.replicas[host].memory.syncs.first().copied() {
+            let memory = &mut self.replicas[host].memory;
             if memory
                 .unapplied
                 .first()
@@ -397,43 +417,46 @@ impl World {
             memory.syncs.remove(0);
             memory.unapplied.remove(&number);
             self.sync(host);
-            let ack = Message::Ack {
+            let ack = StreamMessage::Ack {
                 number,
-                answer: Answer::Applied,
+                answer: ChangeAck::Applied,
                 synced: number,
             };
             self.send(conn, host, ack);
         }
     }
 
-    pub fn on_sync(&mut self, host: HostNo, life: u64) {
+    pub fn on_sync(&mut self, host: HostNo, incarnation: u64) {
         let at = self.now + self.random.between(self.sync_ms.0, self.sync_ms.1);
-        self.at(at, Event::Sync { host, life });
+        self.schedule(at, Event::Sync { host, incarnation });
         self.sync_and_confirm(host);
     }
 
     /// Syncs the disk of `host` and records the durable change number. A backup also reports the
     /// number to the primary.
     fn sync_and_confirm(&mut self, host: HostNo) {
-        let copy = &mut self.copies[host];
-        let Some(core) = &copy.core else { return };
-        if copy.memory.disk_failed {
+        let replica = &mut self.replicas[host];
+        let Some(core) = &replica.core else { return };
+        if replica.memory.disk_failed {
             return;
         }
         let is_primary = *core.role() == Role::Primary;
         let up_to = if is_primary {
             core.complete()
         } else {
-            let first = copy.memory.unapplied.first();
-            first.map_or(copy.memory.received_to, |first| first - 1)
+            let first = replica.memory.unapplied.first();
+            first.map_or(replica.memory.received_to, |first| first - 1)
         };
-        copy.stored.synced = copy.stored.synced.max(up_to);
-        copy.stored.last_number = copy.stored.last_number.max(core.last_number());
-        copy.memory.absent.confirmed(World::brick(host), up_to);
-        let incoming = copy.memory.incoming;
+        replica.stored.synced = replica.stored.synced.max(up_to);
+        replica.stored.last_number = replica.stored.last_number.max(core.last_number());
+        replica
+            .memory
+            .absent
+            .confirm_sync(World::brick(host), up_to);
+        let incoming = replica.memory.incoming;
         self.sync(host);
         if let Some(conn) = incoming.filter(|_| !is_primary) {
-            self.send(conn, host, Message::Confirm(up_to));
+            self.send(conn, host, StreamMessage::Confirm(up_to));
         }
     }
 
@@ -441,22 +464,22 @@ impl World {
     /// `number`.
     pub fn on_confirm(&mut self, host: HostNo, from: HostNo, number: u64) {
         let brick = World::brick(from);
-        let memory = &mut self.copies[host].memory;
+        let memory = &mut self.replicas[host].memory;
         if number > 0 {
-            memory.absent.confirmed(brick, number);
+            memory.absent.confirm_sync(brick, number);
             let newest = memory.synced.entry(from).or_default();
             *newest = number.max(*newest);
         }
-        memory.absent.recorded(brick, number);
+        memory.absent.confirm_recorded_sync(brick, number);
     }
 
     /// Clears the lost-changes flag of the replica on `host` once it is an in-sync backup.
-    pub fn note_in_sync(&mut self, host: HostNo) {
-        let Some(core) = &self.copies[host].core else {
+    pub fn clear_lost_if_in_sync(&mut self, host: HostNo) {
+        let Some(core) = &self.replicas[host].core else {
             return;
         };
         let backup = *core.role() == Role::Backup;
-        self.copies[host].lost &= !backup;
+        self.replicas[host].lost &= !backup;
     }
 
     // ------------------------------------------------------------ checks
@@ -464,38 +487,42 @@ impl World {
     /// Checks that the heal log of the in-sync replica `host` covers everything that each other
     /// replica would lack after a power cut now. Also checks its reply cache. Skipped after a
     /// split-brain.
-    pub fn check_index(&mut self, host: HostNo) {
-        if self.went_two_ways() || self.summary.operator {
+    pub fn check_heal_log(&mut self, host: HostNo) {
+        if self.has_diverged() || self.summary.operator {
             return;
         }
-        let copy = &self.copies[host];
-        let Some(core) = &copy.core else { return };
-        let me = (World::brick(host), Incarnation(copy.life));
+        let replica = &self.replicas[host];
+        let Some(core) = &replica.core else { return };
+        let me = (World::brick(host), Incarnation(replica.incarnation));
         let newest = &self.registry.epoch;
         let listed = newest
             .in_sync
             .iter()
-            .any(|copy| (copy.brick, copy.incarnation) == (me.0.0, me.1.0));
+            .any(|replica| (replica.brick, replica.incarnation) == (me.0.0, me.1.0));
         let acts = matches!(core.role(), Role::Primary | Role::Backup);
         if !listed || !acts {
             return;
         }
         // With two voters, the registry may not know yet that the other replica continued
         // standalone.
-        if self.lone.iter().all(|lone| lone.1.number <= newest.number) {
-            self.check_results(host);
+        if self
+            .standalone_epochs
+            .iter()
+            .all(|lone| lone.1.number <= newest.number)
+        {
+            self.check_reply_cache(host);
         }
-        let copy = &self.copies[host];
-        let Some(core) = &copy.core else { return };
-        for other in (0..self.copies.len()).filter(|other| *other != host) {
-            let Some(marks) = copy.memory.absent.may_lack(World::brick(other)) else {
+        let replica = &self.replicas[host];
+        let Some(core) = &replica.core else { return };
+        for other in (0..self.replicas.len()).filter(|other| *other != host) {
+            let Some(marks) = replica.memory.absent.possibly_missing(World::brick(other)) else {
                 continue;
             };
-            let marked = marked(&marks);
+            let marked = dirty_registers(&marks);
             for key in 0..KEYS {
                 let (here, there) = (
-                    copy.disk.cells[key as usize],
-                    self.copies[other].durable.cells[key as usize],
+                    replica.disk.cells[key as usize],
+                    self.replicas[other].durable.cells[key as usize],
                 );
                 if here.version > there.version && !marked[key as usize] {
                     let epoch = core.epoch().number;
@@ -509,17 +536,23 @@ impl World {
     }
 }
 
-fn mark_all(marks: &mut Marks, record: &mut MarkRecord) {
+fn mark_all(marks: &mut DirtyRecords, record: &mut DirtyBatch) {
     for key in (0..KEYS).filter(|key| object_of(*key) != Gfid::ROOT) {
-        marks.mark(Touch::Object(object_of(key), Lacks::Attributes), record);
-        marks.mark(Touch::Bytes(object_of(key), bytes_of(key)), record);
+        marks.mark(
+            Footprint::Object(object_of(key), StaleMetadata::Attributes),
+            record,
+        );
+        marks.mark(Footprint::Bytes(object_of(key), bytes_of(key)), record);
     }
     mark_names(marks, record);
 }
 
-fn mark_names(marks: &mut Marks, record: &mut MarkRecord) {
+fn mark_names(marks: &mut DirtyRecords, record: &mut DirtyBatch) {
     for key in (0..KEYS).filter(|key| object_of(*key) == Gfid::ROOT) {
         let name = name_of(key);
-        marks.mark(Touch::Name(Gfid::ROOT, &name, Held::Unknown), record);
+        marks.mark(
+            Footprint::Name(Gfid::ROOT, &name, EntryBinding::Unknown),
+            record,
+        );
     }
 }

@@ -3,7 +3,7 @@
 use mortar_proto::data::{CopyState, CopySynced, EpochRef, Recorded, SessionState, Time};
 use mortar_proto::registry::Epoch;
 
-use brickd::replica::core::{Answer, Proposed, RegistryView};
+use brickd::replica::core::{ChangeAck, ProposalOutcome, RegistryView};
 
 /// Index of a host. Hosts with a replica come first.
 pub type HostNo = usize;
@@ -18,13 +18,13 @@ pub type Key = u8;
 pub struct Cell {
     pub version: u64,
     /// The [`Change::id`] of that change.
-    pub made_by: u64,
+    pub change_id: u64,
     pub value: Option<u64>,
 }
 
 /// An operation that a client requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ask {
+pub enum ClientOp {
     Read(Key),
     /// Sets the value unconditionally.
     Write(Key, u64),
@@ -44,32 +44,32 @@ pub enum Ask {
     Expire(Key, u64),
 }
 
-impl Ask {
+impl ClientOp {
     pub fn is_fsync(self) -> bool {
-        matches!(self, Ask::Fsync(_))
+        matches!(self, ClientOp::Fsync(_))
     }
 
     /// Returns this operation with its lock owner replaced by `session`. Operations other than lock
     /// and unlock are unchanged.
     pub fn in_session(self, session: u64) -> Self {
         match self {
-            Ask::Lock(key, _) => Ask::Lock(key, session),
-            Ask::Unlock(key, _) => Ask::Unlock(key, session),
+            ClientOp::Lock(key, _) => ClientOp::Lock(key, session),
+            ClientOp::Unlock(key, _) => ClientOp::Unlock(key, session),
             other => other,
         }
     }
 
     pub fn key(self) -> Key {
         match self {
-            Ask::Read(key)
-            | Ask::Write(key, _)
-            | Ask::Create(key, _)
-            | Ask::Unlink(key)
-            | Ask::Fsync(key)
-            | Ask::Lock(key, _)
-            | Ask::Unlock(key, _)
-            | Ask::Expire(key, _) => key,
-            Ask::Open => Key::MAX,
+            ClientOp::Read(key)
+            | ClientOp::Write(key, _)
+            | ClientOp::Create(key, _)
+            | ClientOp::Unlink(key)
+            | ClientOp::Fsync(key)
+            | ClientOp::Lock(key, _)
+            | ClientOp::Unlock(key, _)
+            | ClientOp::Expire(key, _) => key,
+            ClientOp::Open => Key::MAX,
         }
     }
 }
@@ -82,7 +82,7 @@ pub enum Outcome {
     NotFound,
     NoSpace,
     /// Another session holds the lock.
-    Again,
+    WouldBlock,
     Value(Option<u64>),
 }
 
@@ -94,18 +94,18 @@ impl Outcome {
             Outcome::Exists => libc::EEXIST,
             Outcome::NotFound => libc::ENOENT,
             Outcome::NoSpace => libc::ENOSPC,
-            Outcome::Again => libc::EAGAIN,
+            Outcome::WouldBlock => libc::EAGAIN,
         }
     }
 
     /// Converts an errno from the reply cache back to an outcome. Any unknown value maps to
     /// success.
-    pub fn of_errno(errno: i32) -> Self {
+    pub fn from_errno(errno: i32) -> Self {
         let refusals = [
             Outcome::Exists,
             Outcome::NotFound,
             Outcome::NoSpace,
-            Outcome::Again,
+            Outcome::WouldBlock,
         ];
         let found = refusals.into_iter().find(|it| it.errno() == errno);
         found.unwrap_or(Outcome::Done)
@@ -114,10 +114,10 @@ impl Outcome {
 
 /// The content of a reply to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Told {
+pub enum ReplyBody {
     Outcome(Outcome),
-    Elsewhere(Option<HostNo>),
-    Later,
+    Redirect(Option<HostNo>),
+    RetryLater,
     /// The session is unknown or has ended.
     Fenced,
 }
@@ -178,7 +178,7 @@ pub struct Change {
 
 /// A message on a replication stream, in either direction.
 #[derive(Clone, Debug)]
-pub enum Message {
+pub enum StreamMessage {
     Change {
         change: Change,
         complete: u64,
@@ -188,24 +188,24 @@ pub enum Message {
     /// Acknowledges a change. All changes up to `synced` are durable; 0 reports nothing.
     Ack {
         number: u64,
-        answer: Answer,
+        answer: ChangeAck,
         synced: u64,
     },
     /// The reply cache, sessions and locks for a joining replica.
-    Table(Vec<Recorded>, Vec<SessionState>),
-    TableHeld,
+    SessionSnapshot(Vec<Recorded>, Vec<SessionState>),
+    SessionSnapshotAck,
     /// Confirms that the sender has synced all changes up to this number, and recorded that.
     Confirm(u64),
 }
 
 /// A message between two processes outside a replication stream.
 #[derive(Clone, Debug)]
-pub enum Note {
-    Beacon {
+pub enum PeerMessage {
+    Heartbeat {
         epoch: EpochRef,
         sent: u64,
     },
-    BeaconAnswer {
+    HeartbeatReply {
         epoch: EpochRef,
         sent: u64,
         /// Whether the sender's disk is full.
@@ -230,7 +230,7 @@ pub enum Note {
         /// The change number up to which the sender has recorded durability.
         synced: u64,
     },
-    NotOpened {
+    OpenRejected {
         conn: usize,
     },
     TailRequest {
@@ -247,17 +247,17 @@ pub enum Note {
 pub struct Stored {
     pub epoch: Epoch,
     pub history: Vec<EpochRef>,
-    pub alone: bool,
+    pub standalone: bool,
 }
 
 /// An epoch proposal in flight to the registry.
 #[derive(Clone, Debug)]
-pub struct Decision {
+pub struct EpochProposal {
     pub host: HostNo,
-    pub life: u64,
+    pub incarnation: u64,
     pub expect: EpochRef,
     pub next: Epoch,
-    pub lone: Vec<Epoch>,
+    pub standalone_epochs: Vec<Epoch>,
     /// Whether the proposer was already told that there is no quorum. The proposal may still
     /// commit.
     pub late: bool,
@@ -269,7 +269,7 @@ pub struct Request {
     pub client: ClientNo,
     pub session: u64,
     pub seq: u64,
-    pub ask: Ask,
+    pub op: ClientOp,
     /// Number of earlier attempts to send this request.
     pub attempt: u32,
 }
@@ -282,7 +282,7 @@ pub struct Reply {
     pub session: u64,
     pub seq: u64,
     pub attempt: u32,
-    pub told: Told,
+    pub body: ReplyBody,
     pub by_primary: bool,
 }
 
@@ -291,12 +291,12 @@ pub struct Reply {
 pub enum Event {
     Tick {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
     },
     Stream {
         conn: usize,
         to: HostNo,
-        message: Message,
+        message: StreamMessage,
     },
     StreamDown {
         conn: usize,
@@ -305,56 +305,56 @@ pub enum Event {
     Note {
         from: HostNo,
         to: HostNo,
-        note: Note,
+        note: PeerMessage,
     },
     Apply {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
         number: u64,
     },
     Stored {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
         stored: Stored,
     },
     Gone {
         at: HostNo,
-        life: u64,
+        incarnation: u64,
         of: HostNo,
-        of_life: u64,
+        dead_incarnation: u64,
     },
     Sync {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
     },
     Heal {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
     },
     /// A fenced replica merges the next part of its standalone changes.
     Merge {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
     },
-    Decide(Decision),
+    Decide(EpochProposal),
     Decided {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
         expect: EpochRef,
-        what: Proposed,
+        what: ProposalOutcome,
     },
     Read {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
     },
     View {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
         view: Box<RegistryView>,
     },
-    Ask(HostNo, Request),
-    Tell(Reply),
-    Heard {
+    ClientRequest(HostNo, Request),
+    ClientReply(Reply),
+    PrimaryReachable {
         host: HostNo,
     },
     Client {
@@ -362,17 +362,17 @@ pub enum Event {
         turn: u64,
     },
     Fault(usize),
-    Mend(usize),
+    ClearFault(usize),
     Start(HostNo),
     /// The process of a gracefully stopped brick exits.
     End {
         host: HostNo,
-        life: u64,
+        incarnation: u64,
     },
     /// A paused process resumes.
     Resume(HostNo),
 
     /// The administrator checks and advances the migration of the replica set.
-    Move,
-    Watch,
+    Migrate,
+    CheckConvergence,
 }

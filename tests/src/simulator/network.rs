@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::message::{ClientNo, Event, HostNo, Message, Note};
+use super::message::{ClientNo, Event, HostNo, PeerMessage, StreamMessage};
 use super::world::World;
 
 /// A replication stream between two replica incarnations.
@@ -24,7 +24,7 @@ pub struct Network {
     pub conns: Vec<Conn>,
     /// Time of the last delivery in each direction, which keeps messages in order.
     last: BTreeMap<(usize, HostNo), u64>,
-    last_note: BTreeMap<(HostNo, HostNo), u64>,
+    last_peer_message: BTreeMap<(HostNo, HostNo), u64>,
 }
 
 impl Network {
@@ -46,7 +46,7 @@ impl Network {
         *self.cuts.entry((from, to)).or_default() += 1;
     }
 
-    pub fn mend(&mut self, from: HostNo, to: HostNo) {
+    pub fn restore(&mut self, from: HostNo, to: HostNo) {
         if let Some(cuts) = self.cuts.get_mut(&(from, to)) {
             *cuts -= 1;
         }
@@ -56,7 +56,7 @@ impl Network {
         *self.client_cuts.entry((client, host)).or_default() += 1;
     }
 
-    pub fn mend_client(&mut self, client: ClientNo, host: HostNo) {
+    pub fn restore_client(&mut self, client: ClientNo, host: HostNo) {
         if let Some(cuts) = self.client_cuts.get_mut(&(client, host)) {
             *cuts -= 1;
         }
@@ -75,7 +75,7 @@ impl World {
 
     /// Sends `message` from host `from` to the other end of stream `conn`. A partition loses the
     /// message and breaks the stream.
-    pub fn send(&mut self, conn: usize, from: HostNo, message: Message) {
+    pub fn send(&mut self, conn: usize, from: HostNo, message: StreamMessage) {
         let ends = &self.network.conns[conn];
         let to = if ends.from.0 == from {
             ends.to.0
@@ -93,7 +93,7 @@ impl World {
         let last = self.network.last.entry((conn, to)).or_default();
         *last = at.max(*last);
         let at = *last;
-        self.at(at, Event::Stream { conn, to, message });
+        self.schedule(at, Event::Stream { conn, to, message });
     }
 
     /// Breaks stream `conn`. Each end notices after a random delay between `low_ms` and `high_ms`.
@@ -108,30 +108,44 @@ impl World {
         ];
         for end in ends {
             let at = self.now + self.random.between(low_ms, high_ms);
-            self.at(at, Event::StreamDown { conn, at: end });
+            self.schedule(at, Event::StreamDown { conn, at: end });
         }
     }
 
     /// Sends a message from host `from` to host `to` outside any stream. It is lost if that
     /// direction is partitioned.
-    pub fn note(&mut self, from: HostNo, to: HostNo, note: Note) {
+    pub fn send_to_peer(&mut self, from: HostNo, to: HostNo, message: PeerMessage) {
         if self.network.is_cut(from, to) {
             return;
         }
         let at = self.now + self.delay();
-        let last = self.network.last_note.entry((from, to)).or_default();
+        let last = self
+            .network
+            .last_peer_message
+            .entry((from, to))
+            .or_default();
         *last = at.max(*last);
         let at = *last;
-        self.at(at, Event::Note { from, to, note });
+        self.schedule(
+            at,
+            Event::Note {
+                from,
+                to,
+                note: message,
+            },
+        );
     }
 
     /// Breaks the streams of an incarnation of `host` that has ended. After a kill (`by_kill`),
     /// reachable peers notice at once and usually get proof of death; after a power cut they only
     /// time out.
-    pub fn notice_end(&mut self, host: HostNo, life: u64, by_kill: bool) {
+    pub fn propagate_exit(&mut self, host: HostNo, incarnation: u64, by_kill: bool) {
         for conn in 0..self.network.conns.len() {
             let ends = &self.network.conns[conn];
-            let other = match (ends.from == (host, life), ends.to == (host, life)) {
+            let other = match (
+                ends.from == (host, incarnation),
+                ends.to == (host, incarnation),
+            ) {
                 (true, _) => ends.to.0,
                 (_, true) => ends.from.0,
                 _ => continue,
@@ -142,22 +156,22 @@ impl World {
                 self.break_conn(conn, 1_000, 6_000);
             }
         }
-        for other in 0..self.copies.len() {
+        for other in 0..self.replicas.len() {
             let hidden = self.random.chance(25);
             if other == host || !by_kill || hidden || !self.network.connected(host, other) {
                 continue;
             }
             // A FIN, then a refused connection. A quick restart may hide the latter.
             let at = self.now + self.random.between(1, 8);
-            let other_life = self.copies[other].life;
-            if other_life != 0 {
-                self.at(
+            let other_incarnation = self.replicas[other].incarnation;
+            if other_incarnation != 0 {
+                self.schedule(
                     at,
                     Event::Gone {
                         at: other,
-                        life: other_life,
+                        incarnation: other_incarnation,
                         of: host,
-                        of_life: life,
+                        dead_incarnation: incarnation,
                     },
                 );
             }

@@ -7,10 +7,10 @@ use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
-use brickd::replica::core::{Proposed, RegistryView, Votes};
+use brickd::replica::core::{ProposalOutcome, RegistryView, VotingMode};
 
 use super::Bug;
-use super::message::{Decision, Event, HostNo};
+use super::message::{EpochProposal, Event, HostNo};
 use super::world::World;
 
 /// The registry's state, and each host's view of it.
@@ -29,26 +29,31 @@ pub struct Registry {
 }
 
 impl Registry {
-    pub fn new(voters: usize, hosts: usize, copies: usize) -> Self {
+    pub fn new(voters: usize, hosts: usize, replicas: usize) -> Self {
         Registry {
-            bricks: (0..copies).collect(),
+            bricks: (0..replicas).collect(),
             voters,
             seen: vec![Default::default(); hosts],
             ..Registry::default()
         }
     }
 
-    fn compare_and_set(&mut self, expect: EpochRef, next: &Epoch, lone: &[Epoch]) -> Proposed {
+    fn compare_and_set(
+        &mut self,
+        expect: EpochRef,
+        next: &Epoch,
+        standalone_epochs: &[Epoch],
+    ) -> ProposalOutcome {
         let current = EpochRef {
             number: self.epoch.number,
             id: self.epoch.id,
         };
         if current != expect {
-            return Proposed::Refused(self.epoch.clone());
+            return ProposalOutcome::Refused(self.epoch.clone());
         }
         for epoch in [current]
             .into_iter()
-            .chain(lone.iter().map(|epoch| EpochRef {
+            .chain(standalone_epochs.iter().map(|epoch| EpochRef {
                 number: epoch.number,
                 id: epoch.id,
             }))
@@ -60,16 +65,16 @@ impl Registry {
         let surplus = self.history.len().saturating_sub(64);
         self.history.drain(..surplus);
         self.epoch = next.clone();
-        for epoch in lone.iter().chain([next]) {
+        for epoch in standalone_epochs.iter().chain([next]) {
             let named = EpochRef {
                 number: epoch.number,
                 id: epoch.id,
             };
-            for copy in &epoch.in_sync {
-                self.listed.entry(copy.brick).or_default().push(named);
+            for replica in &epoch.in_sync {
+                self.listed.entry(replica.brick).or_default().push(named);
             }
         }
-        Proposed::Committed
+        ProposalOutcome::Committed
     }
 
     /// Returns the latest epoch among `newest` and `history` in which `brick` was in sync, if any.
@@ -93,12 +98,12 @@ impl World {
         let voters = self.registry.voters;
         let reached = (0..voters)
             .filter(|voter| {
-                self.runs(*voter)
+                self.is_running(*voter)
                     && !self.hosts[*voter].wiped
                     && (*voter == host || self.network.connected(host, *voter))
             })
             .count();
-        self.runs(host) && reached * 2 > voters
+        self.is_running(host) && reached * 2 > voters
     }
 
     fn view_of(&self, epoch: &Epoch, history: &[EpochRef], linearizable: bool) -> RegistryView {
@@ -108,9 +113,9 @@ impl World {
             history: history.to_vec(),
             bricks: self.bricks(),
             votes: if self.registry.voters == 2 {
-                Votes::Two
+                VotingMode::Two
             } else {
-                Votes::Quorum
+                VotingMode::Quorum
             },
             linearizable,
         }
@@ -131,12 +136,12 @@ impl World {
 
     /// Schedules a linearizable registry read for the replica on `host`.
     pub fn read_registry(&mut self, host: HostNo) {
-        let life = self.copies[host].life;
+        let incarnation = self.replicas[host].incarnation;
         let at = self.now + self.random.between(1, 12);
-        self.at(at, Event::Read { host, life });
+        self.schedule(at, Event::Read { host, incarnation });
     }
 
-    pub fn on_read(&mut self, host: HostNo, life: u64) {
+    pub fn on_read(&mut self, host: HostNo, incarnation: u64) {
         if self.has_quorum(host) {
             let newest = (self.registry.epoch.clone(), self.registry.history.clone());
             self.registry.seen[host] = newest;
@@ -145,32 +150,45 @@ impl World {
         let (epoch, history) = self.registry.seen[host].clone();
         let view = Box::new(self.view_of(&epoch, &history, linearizable));
         let at = self.now + self.random.between(1, 6);
-        self.at(at, Event::View { host, life, view });
+        self.schedule(
+            at,
+            Event::View {
+                host,
+                incarnation,
+                view,
+            },
+        );
     }
 
-    pub fn propose(&mut self, host: HostNo, expect: EpochRef, next: Epoch, lone: Vec<Epoch>) {
-        let life = self.copies[host].life;
+    pub fn propose(
+        &mut self,
+        host: HostNo,
+        expect: EpochRef,
+        next: Epoch,
+        standalone_epochs: Vec<Epoch>,
+    ) {
+        let incarnation = self.replicas[host].incarnation;
         let at = self.now + self.random.between(1, 15);
-        self.at(
+        self.schedule(
             at,
-            Event::Decide(Decision {
+            Event::Decide(EpochProposal {
                 host,
-                life,
+                incarnation,
                 expect,
                 next,
-                lone,
+                standalone_epochs,
                 late: false,
             }),
         );
     }
 
-    pub fn on_decide(&mut self, decision: Decision) {
-        let Decision {
+    pub fn on_decide(&mut self, decision: EpochProposal) {
+        let EpochProposal {
             host,
-            life,
+            incarnation,
             expect,
             ref next,
-            ref lone,
+            ref standalone_epochs,
             late,
         } = decision;
         if !self.has_quorum(host) {
@@ -180,44 +198,46 @@ impl World {
             // A proposal without a reply is not aborted: the log may commit it when quorum returns.
             if self.random.chance(30) {
                 let at = self.now + self.random.between(200, 9_000);
-                self.at(
+                self.schedule(
                     at,
-                    Event::Decide(Decision {
+                    Event::Decide(EpochProposal {
                         late: true,
                         ..decision
                     }),
                 );
             }
             let at = self.now + self.random.between(20, 400);
-            self.at(
+            self.schedule(
                 at,
                 Event::Decided {
                     host,
-                    life,
+                    incarnation,
                     expect,
-                    what: Proposed::NoQuorum,
+                    what: ProposalOutcome::NoQuorum,
                 },
             );
             return;
         }
-        let mut what = self.registry.compare_and_set(expect, next, lone);
+        let mut what = self
+            .registry
+            .compare_and_set(expect, next, standalone_epochs);
         if self.bug == Bug::SameNumber && self.registry.epoch.number == next.number {
-            what = Proposed::Committed;
+            what = ProposalOutcome::Committed;
         }
         self.trace(|| {
             let (number, id) = (next.number, next.id & 0xffff);
-            let word = if what == Proposed::Committed {
+            let word = if what == ProposalOutcome::Committed {
                 "commits"
             } else {
                 "refuses"
             };
-            let members: Vec<u64> = next.in_sync.iter().map(|copy| copy.brick).collect();
+            let members: Vec<u64> = next.in_sync.iter().map(|replica| replica.brick).collect();
             format!(
                 "registry {word} epoch {number}/{id:04x} {members:?} primary {} of host {host}",
                 next.primary
             )
         });
-        if what == Proposed::Committed {
+        if what == ProposalOutcome::Committed {
             self.summary.epochs += 1;
             self.push_views();
         }
@@ -225,11 +245,11 @@ impl World {
             return;
         }
         let at = self.now + self.random.between(1, 10);
-        self.at(
+        self.schedule(
             at,
             Event::Decided {
                 host,
-                life,
+                incarnation,
                 expect,
                 what,
             },
@@ -239,16 +259,23 @@ impl World {
     /// Sends the current registry view to each replica whose host has quorum, dropping a few at
     /// random.
     pub fn push_views(&mut self) {
-        for host in 0..self.copies.len() {
+        for host in 0..self.replicas.len() {
             if !self.has_quorum(host) || self.random.chance(5) {
                 continue;
             }
             let newest = (self.registry.epoch.clone(), self.registry.history.clone());
             self.registry.seen[host] = newest.clone();
             let view = Box::new(self.view_of(&newest.0, &newest.1, false));
-            let life = self.copies[host].life;
+            let incarnation = self.replicas[host].incarnation;
             let at = self.now + self.random.between(1, 30);
-            self.at(at, Event::View { host, life, view });
+            self.schedule(
+                at,
+                Event::View {
+                    host,
+                    incarnation,
+                    view,
+                },
+            );
         }
     }
 

@@ -1,81 +1,83 @@
 //! Handles the messages between replicas, and opens and closes replication streams.
 
-use brickd::replica::core::{Core, Gone, Role};
+use brickd::replica::core::{Core, DeathCause, Role};
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{CopyState, EpochRef};
 
 use super::Bug;
-use super::message::{Change, HostNo, Message, Note};
+use super::message::{Change, HostNo, PeerMessage, StreamMessage};
 use super::network::Conn;
 use super::world::World;
 
 impl World {
-    pub fn on_note(&mut self, from: HostNo, host: HostNo, note: Note) {
+    pub fn on_peer_message(&mut self, from: HostNo, host: HostNo, note: PeerMessage) {
         let brick = World::brick(from);
-        if self.copies[host].life == 0 {
+        if self.replicas[host].incarnation == 0 {
             return;
         }
         match note {
-            Note::Beacon { epoch, sent } => {
-                self.with_core(host, |core, now| core.beacon(brick, epoch, sent, now));
+            PeerMessage::Heartbeat { epoch, sent } => {
+                self.with_core(host, |core, now| core.on_heartbeat(brick, epoch, sent, now));
             }
-            Note::BeaconAnswer { epoch, sent, full } => {
-                let memory = &mut self.copies[host].memory;
+            PeerMessage::HeartbeatReply { epoch, sent, full } => {
+                let memory = &mut self.replicas[host].memory;
                 if full {
                     memory.full.insert(from);
                 } else {
                     memory.full.remove(&from);
                 }
                 self.with_core(host, |core, now| {
-                    core.beacon_answer(brick, epoch, sent, now)
+                    core.on_heartbeat_reply(brick, epoch, sent, now)
                 });
             }
-            Note::Goodbye {
+            PeerMessage::Goodbye {
                 incarnation,
                 process,
             } => {
-                let how = Gone::Goodbye { process };
+                let how = DeathCause::Goodbye { process };
                 let life = Incarnation(incarnation);
-                self.with_core(host, |core, now| core.gone(brick, life, how, now));
+                self.with_core(host, |core, now| {
+                    core.on_replica_gone(brick, life, how, now)
+                });
             }
-            Note::Query(id) => {
+            PeerMessage::Query(id) => {
                 let state = Box::new(self.state_of(host));
-                self.note(host, from, Note::State(id, state));
+                self.send_to_peer(host, from, PeerMessage::State(id, state));
             }
-            Note::State(id, state) => {
-                if self.copies[host].memory.queries.get(&from) == Some(&id) {
-                    self.with_core(host, |core, now| core.copy_state(*state, now));
+            PeerMessage::State(id, state) => {
+                if self.replicas[host].memory.queries.get(&from) == Some(&id) {
+                    self.with_core(host, |core, now| core.on_partner_state(*state, now));
                 }
             }
-            Note::Open {
+            PeerMessage::Open {
                 conn,
                 incarnation,
                 from_incarnation,
                 epoch,
                 joined,
             } => {
-                if self.copies[host].life != incarnation {
+                if self.replicas[host].incarnation != incarnation {
                     return;
                 }
-                let epoch = self.as_named_here(host, epoch);
+                let epoch = self.interpret_epoch(host, epoch);
                 self.on_open(host, from, from_incarnation, conn, epoch, joined);
             }
-            Note::Opened {
+            PeerMessage::Opened {
                 conn,
                 last_number,
                 synced,
             } => {
                 self.on_opened(host, from, conn, last_number, synced);
             }
-            Note::NotOpened { conn } => {
-                self.copies[host]
+            PeerMessage::OpenRejected { conn } => {
+                self.replicas[host]
                     .memory
                     .opening
                     .retain(|_, opening| *opening != conn);
             }
-            Note::TailRequest { epoch } => self.on_tail_request(host, from, epoch),
-            Note::Tail { epoch, changes } => {
-                let core = self.copies[host].core.as_ref();
+            PeerMessage::TailRequest { epoch } => self.on_tail_request(host, from, epoch),
+            PeerMessage::Tail { epoch, changes } => {
+                let core = self.replicas[host].core.as_ref();
                 if core.is_some_and(|core| core.epoch_ref() == epoch) {
                     self.on_tail(host, from, changes);
                 }
@@ -85,8 +87,8 @@ impl World {
 
     /// Returns `epoch` unchanged, unless [`Bug::SameNumber`] makes `host` mistake it for its own
     /// epoch of the same number.
-    pub fn as_named_here(&self, host: HostNo, epoch: EpochRef) -> EpochRef {
-        let core = self.copies[host].core.as_ref();
+    pub fn interpret_epoch(&self, host: HostNo, epoch: EpochRef) -> EpochRef {
+        let core = self.replicas[host].core.as_ref();
         let mine = core.map_or(epoch, Core::epoch_ref);
         if self.bug == Bug::SameNumber && mine.number == epoch.number {
             mine
@@ -98,72 +100,72 @@ impl World {
     /// Sends the changes that the backup `host` retains to the new primary `from`. Replies only
     /// once `host` is in `epoch`, since only then is the old primary's stream closed for good.
     fn on_tail_request(&mut self, host: HostNo, from: HostNo, epoch: EpochRef) {
-        let core = self.copies[host].core.as_ref();
+        let core = self.replicas[host].core.as_ref();
         if core.is_some_and(|core| core.epoch_ref() == epoch && *core.role() == Role::Backup) {
-            let changes = self.copies[host].memory.kept.values().copied().collect();
-            self.note(host, from, Note::Tail { epoch, changes });
+            let changes = self.replicas[host].memory.tail.values().copied().collect();
+            self.send_to_peer(host, from, PeerMessage::Tail { epoch, changes });
         }
     }
 
     fn state_of(&self, host: HostNo) -> CopyState {
-        let Some(core) = &self.copies[host].core else {
+        let Some(core) = &self.replicas[host].core else {
             return CopyState::default();
         };
         CopyState {
             brick: World::brick(host).0,
-            incarnation: self.copies[host].life,
+            incarnation: self.replicas[host].incarnation,
             epoch: Some(core.epoch_ref()),
             history: core.history().to_vec(),
-            alone: core.alone(),
+            alone: core.standalone(),
             serving: *core.role() == Role::Primary,
             last_number: core.last_number(),
-            applied_at_start: core.candidacy(),
+            applied_at_start: core.takeover_rank(),
             ..CopyState::default()
         }
     }
 
-    pub fn on_stream(&mut self, conn: usize, host: HostNo, message: Message) {
+    pub fn on_stream(&mut self, conn: usize, host: HostNo, message: StreamMessage) {
         let ends = self.network.conns[conn].clone();
         let (side, other) = if ends.from.0 == host {
             (ends.from, ends.to)
         } else {
             (ends.to, ends.from)
         };
-        if !ends.alive || self.copies[host].life != side.1 || side.1 == 0 {
+        if !ends.alive || self.replicas[host].incarnation != side.1 || side.1 == 0 {
             return;
         }
         match message {
-            Message::Change {
+            StreamMessage::Change {
                 change,
                 complete,
                 synced,
             } => {
                 self.on_change(host, conn, other.0, change, complete, &synced);
             }
-            Message::Ack {
+            StreamMessage::Ack {
                 number,
                 answer,
                 synced,
             } => {
-                if self.copies[host].memory.streams.get(&other.0) == Some(&conn) {
+                if self.replicas[host].memory.streams.get(&other.0) == Some(&conn) {
                     self.on_ack(host, other.0, number, answer, synced);
                 }
             }
-            Message::Table(table, states) => {
-                let forgets = self.bug == Bug::ForgetTable;
-                let sessions = &mut self.copies[host].memory.sessions;
+            StreamMessage::SessionSnapshot(table, states) => {
+                let forgets = self.bug == Bug::ForgetReplyCache;
+                let sessions = &mut self.replicas[host].memory.sessions;
                 sessions.clear();
                 sessions.import(if forgets { &[] } else { &table }, &states);
-                self.send(conn, host, Message::TableHeld);
+                self.send(conn, host, StreamMessage::SessionSnapshotAck);
             }
-            Message::TableHeld => {
+            StreamMessage::SessionSnapshotAck => {
                 let brick = World::brick(other.0);
-                if self.copies[host].memory.streams.get(&other.0) == Some(&conn) {
-                    self.with_core(host, |core, now| core.table_held(brick, now));
+                if self.replicas[host].memory.streams.get(&other.0) == Some(&conn) {
+                    self.with_core(host, |core, now| core.on_session_state_acked(brick, now));
                 }
             }
-            Message::Confirm(number) => {
-                if self.copies[host].memory.streams.get(&other.0) == Some(&conn) {
+            StreamMessage::Confirm(number) => {
+                if self.replicas[host].memory.streams.get(&other.0) == Some(&conn) {
                     self.on_confirm(host, other.0, number);
                 }
             }
@@ -172,7 +174,7 @@ impl World {
 
     pub fn on_stream_down(&mut self, conn: usize, host: HostNo) {
         let ends = self.network.conns[conn].clone();
-        let memory = &mut self.copies[host].memory;
+        let memory = &mut self.replicas[host].memory;
         if memory.incoming == Some(conn) {
             memory.incoming = None;
         }
@@ -181,15 +183,15 @@ impl World {
         } else {
             ends.to
         };
-        if self.copies[host].life != side.1 {
+        if self.replicas[host].incarnation != side.1 {
             return;
         }
         let other = ends.to.0;
-        let memory = &mut self.copies[host].memory;
+        let memory = &mut self.replicas[host].memory;
         memory.opening.retain(|_, opening| *opening != conn);
         if ends.from.0 == host && memory.streams.get(&other) == Some(&conn) {
             memory.streams.remove(&other);
-            self.mark_unanswered_of_syncing(host, other);
+            self.mark_unacked_dirty(host, other);
             let brick: BrickId = World::brick(other);
             self.with_core(host, |core, now| core.stream_down(brick, now));
         }
@@ -204,11 +206,11 @@ impl World {
         epoch: EpochRef,
     ) {
         let to = World::host_of(to);
-        let life = self.copies[host].life;
-        if self.copies[host].memory.streams.contains_key(&to) {
+        let life = self.replicas[host].incarnation;
+        if self.replicas[host].memory.streams.contains_key(&to) {
             return;
         }
-        if let Some(conn) = self.copies[host].memory.opening.get(&to) {
+        if let Some(conn) = self.replicas[host].memory.opening.get(&to) {
             // Usually let a pending attempt continue, but abandon some in case they were lost.
             if self.random.chance(70) {
                 return;
@@ -223,22 +225,22 @@ impl World {
             alive: true,
             open: false,
         });
-        self.copies[host].memory.opening.insert(to, conn);
-        let note = Note::Open {
+        self.replicas[host].memory.opening.insert(to, conn);
+        let note = PeerMessage::Open {
             conn,
             incarnation: incarnation.0,
             from_incarnation: life,
             epoch,
             joined,
         };
-        self.note(host, to, note);
+        self.send_to_peer(host, to, note);
     }
 
     pub fn on_open(
         &mut self,
         host: HostNo,
         from: HostNo,
-        from_life: u64,
+        from_incarnation: u64,
         conn: usize,
         epoch: EpochRef,
         joined: bool,
@@ -247,27 +249,27 @@ impl World {
             return;
         }
         let now = self.clock(host);
-        let Some(core) = self.copies[host].core.as_mut() else {
+        let Some(core) = self.replicas[host].core.as_mut() else {
             return;
         };
         let brick = World::brick(from);
-        match core.accepts_stream(brick, Incarnation(from_life), epoch, joined, now) {
+        match core.accept_stream(brick, Incarnation(from_incarnation), epoch, joined, now) {
             Err(why) => {
                 self.trace(|| format!("host {host} rejects the stream from host {from}: {why}"));
-                self.note(host, from, Note::NotOpened { conn });
+                self.send_to_peer(host, from, PeerMessage::OpenRejected { conn });
             }
             Ok(commands) => {
-                if let Some(old) = self.copies[host].memory.incoming.replace(conn) {
+                if let Some(old) = self.replicas[host].memory.incoming.replace(conn) {
                     self.break_conn(old, 1, 20);
                 }
                 self.network.conns[conn].open = true;
-                let opened = Note::Opened {
+                let opened = PeerMessage::Opened {
                     conn,
-                    last_number: self.copies[host].memory.received_to,
-                    synced: self.copies[host].stored.synced,
+                    last_number: self.replicas[host].memory.received_to,
+                    synced: self.replicas[host].stored.synced,
                 };
-                self.note(host, from, opened);
-                self.carry_out(host, commands);
+                self.send_to_peer(host, from, opened);
+                self.execute_commands(host, commands);
             }
         }
     }
@@ -282,42 +284,46 @@ impl World {
     ) {
         let ends = self.network.conns[conn].clone();
         if !ends.alive
-            || ends.from != (host, self.copies[host].life)
-            || self.copies[host].memory.opening.get(&from) != Some(&conn)
+            || ends.from != (host, self.replicas[host].incarnation)
+            || self.replicas[host].memory.opening.get(&from) != Some(&conn)
         {
             return;
         }
-        let memory = &mut self.copies[host].memory;
+        let memory = &mut self.replicas[host].memory;
         memory.opening.remove(&from);
         memory.streams.insert(from, conn);
         let brick = World::brick(from);
         let life = Incarnation(ends.to.1);
-        let required = self.copies[host]
+        let required = self.replicas[host]
             .core
             .as_ref()
-            .is_some_and(|core| core.required().contains(&brick));
+            .is_some_and(|core| core.required_replicas().contains(&brick));
         // Resend unacknowledged and unsent changes before any new one.
         if required {
-            let complete = self.copies[host].core.as_ref().map_or(0, Core::complete);
-            let memory = &self.copies[host].memory;
-            let resend: Vec<Change> = memory.kept.values().copied().collect();
+            let complete = self.replicas[host].core.as_ref().map_or(0, Core::complete);
+            let memory = &self.replicas[host].memory;
+            let resend: Vec<Change> = memory.tail.values().copied().collect();
             for change in resend {
                 self.send_change(host, from, change, complete);
             }
         } else {
-            self.returned(host, from, synced);
+            self.on_replica_returned(host, from, synced);
         }
-        self.trace(|| format!("host {host} opened a stream to host {from}, whose last change is {last_number}"));
+        self.trace(|| {
+            format!(
+                "host {host} opened a stream to host {from}, whose last change is {last_number}"
+            )
+        });
         self.with_core(host, |core, now| {
             core.stream_up(brick, life, last_number, now)
         });
     }
 
     pub fn close_stream(&mut self, host: HostNo, to: HostNo) {
-        let memory = &mut self.copies[host].memory;
+        let memory = &mut self.replicas[host].memory;
         let opening = memory.opening.remove(&to);
         let stream = memory.streams.remove(&to);
-        memory.unanswered.remove(&to);
+        memory.unacked.remove(&to);
         for conn in opening.into_iter().chain(stream) {
             self.break_conn(conn, 1, 20);
         }

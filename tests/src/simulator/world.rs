@@ -6,19 +6,19 @@ use mortar_proto::data::{EpochRef, Time};
 
 use super::check::Operation;
 use super::client::Client;
-use super::copy::Copy;
+use super::driver::ReplicaDriver;
 use super::faults::Fault;
 use super::message::{ClientNo, Event, HostNo, Key};
-use super::moving::Stage;
+use super::migration::MigrationStage;
 use super::network::Network;
 use super::random::Random;
 use super::registry::Registry;
 use super::split::Lineage;
-use super::{Bug, Failure, MOVES, Summary, TWO_VOTERS, Tracing};
+use super::{Bug, Failure, MIGRATION_SEEDS, Summary, TWO_VOTER_SEEDS, Tracing};
 
 /// One seed in this many checks the heal log after every event, which makes the run ten times
 /// slower. Other seeds check it on a tenth of the ticks and when a heal is confirmed.
-const WATCHED_EVERY: u64 = 100;
+const FULL_CHECK_EVERY: u64 = 100;
 
 /// Number of data registers that clients use.
 pub const KEYS: Key = 6;
@@ -40,7 +40,7 @@ pub struct Host {
     /// Total time for which the clock was frozen.
     pub frozen_ms: u64,
     /// The disk hangs until this time.
-    pub disk_until: u64,
+    pub hung_until: u64,
     /// The disk is slow until this time.
     pub slow_until: u64,
     /// Number of active disk-full faults.
@@ -66,11 +66,11 @@ pub struct World {
     pub network: Network,
     pub registry: Registry,
     pub hosts: Vec<Host>,
-    pub copies: Vec<Copy>,
+    pub replicas: Vec<ReplicaDriver>,
     pub clients: Vec<Client>,
     pub faults: Vec<Fault>,
     /// The time at which the last fault is cleared.
-    pub calm_at: u64,
+    pub faults_end_at: u64,
     pub summary: Summary,
     pub failure: Option<String>,
     pub finished: bool,
@@ -84,23 +84,23 @@ pub struct World {
     /// The version of each register that an acknowledged fsync covers.
     pub fsynced: BTreeMap<Key, u64>,
     /// The newest epoch in which a reply was sent.
-    pub answered_in: u64,
+    pub last_reply_epoch: u64,
     /// The newest timestamp of an acknowledged change, as seconds and nanoseconds.
     pub newest_time: (i64, u32),
     /// The host and incarnation that replied in each epoch.
-    pub answered_by: BTreeMap<(u64, u64), (HostNo, u64)>,
+    pub responders: BTreeMap<(u64, u64), (HostNo, u64)>,
     /// Each standalone epoch, with its host and its history.
-    pub lone: Vec<(HostNo, EpochRef, Vec<EpochRef>)>,
+    pub standalone_epochs: Vec<(HostNo, EpochRef, Vec<EpochRef>)>,
     pub stuck_since: Option<u64>,
     /// The ancestry and sync state of all changes.
     pub lineage: Lineage,
     /// Whether each client runs on a replica's host, so that a partition between hosts also
     /// separates it from the other replica.
-    pub seated: bool,
+    pub clients_colocated: bool,
     /// Range of the interval between two background syncs.
     pub sync_ms: (u64, u64),
     /// The progress of the replica set's migration, if this run has one.
-    pub moves: Option<Stage>,
+    pub migration: Option<MigrationStage>,
 }
 
 impl World {
@@ -108,20 +108,20 @@ impl World {
     /// replicas (4 for a migration) and 2, 3 or 5 voters.
     pub fn new(seed: u64, bug: Bug, tracing: Tracing) -> Self {
         let mut random = Random::new(seed);
-        let (copies, voters) = match (random.chance(35), random.below(100)) {
-            (three, _) if seed >= MOVES => (4, if three { 5 } else { 3 }),
-            _ if seed >= TWO_VOTERS => (2, 2),
+        let (replicas, voters) = match (random.chance(35), random.below(100)) {
+            (three, _) if seed >= MIGRATION_SEEDS => (4, if three { 5 } else { 3 }),
+            _ if seed >= TWO_VOTER_SEEDS => (2, 2),
             (false, 0..26) => (2, 2),
             (three, 26..40) => (if three { 3 } else { 2 }, 5),
             (three, _) => (if three { 3 } else { 2 }, 3),
         };
-        let seated = voters == 2 && random.chance(80);
+        let clients_colocated = voters == 2 && random.chance(80);
         // The product may take 30 s to sync, so a power cut may lose everything since the start.
-        let sync_ms = match seated && random.chance(50) {
+        let sync_ms = match clients_colocated && random.chance(50) {
             true => (5_000, 30_000),
             false => (500, 2_500),
         };
-        let count = copies.max(voters);
+        let count = replicas.max(voters);
         let hosts = (0..count)
             .map(|_| Host {
                 up: true,
@@ -129,7 +129,7 @@ impl World {
                 backlog: VecDeque::new(),
                 offset_ms: random.between(1_000, 10_000_000),
                 frozen_ms: 0,
-                disk_until: 0,
+                hung_until: 0,
                 slow_until: 0,
                 full: 0,
                 wiped: false,
@@ -146,12 +146,12 @@ impl World {
             events: BTreeMap::new(),
             random,
             network: Network::default(),
-            registry: Registry::new(voters, count, copies),
+            registry: Registry::new(voters, count, replicas),
             hosts,
-            copies: (0..copies).map(Copy::new).collect(),
+            replicas: (0..replicas).map(ReplicaDriver::new).collect(),
             clients: Vec::new(),
             faults: Vec::new(),
-            calm_at: 0,
+            faults_end_at: 0,
             summary: Summary::default(),
             failure: None,
             finished: false,
@@ -160,27 +160,27 @@ impl World {
             stamp: 0,
             rollbacks: Vec::new(),
             fsynced: BTreeMap::new(),
-            answered_in: 0,
+            last_reply_epoch: 0,
             newest_time: (0, 0),
-            answered_by: BTreeMap::new(),
-            lone: Vec::new(),
+            responders: BTreeMap::new(),
+            standalone_epochs: Vec::new(),
             stuck_since: None,
             lineage: Lineage::default(),
-            seated,
+            clients_colocated,
             sync_ms,
-            moves: None,
+            migration: None,
         };
-        if seed >= MOVES {
-            world.plan_move();
+        if seed >= MIGRATION_SEEDS {
+            world.plan_migration();
         }
         world.plan_faults();
         world.add_clients();
         for host in world.registry.bricks.clone() {
             let at = world.random.between(0, 300);
-            world.at(at, Event::Start(host));
+            world.schedule(at, Event::Start(host));
         }
-        let watch = world.calm_at;
-        world.at(watch, Event::Watch);
+        let watch = world.faults_end_at;
+        world.schedule(watch, Event::CheckConvergence);
         world
     }
 
@@ -196,34 +196,34 @@ impl World {
                     state.backlog.push_back(event);
                     if state.backlog.len() == 1 {
                         let until = state.paused_until;
-                        self.at(until, Event::Resume(host));
+                        self.schedule(until, Event::Resume(host));
                     }
                 }
                 _ => self.handle(event),
             }
-            if self.seed.is_multiple_of(WATCHED_EVERY) {
-                (0..self.copies.len()).for_each(|host| self.check_index(host));
+            if self.seed.is_multiple_of(FULL_CHECK_EVERY) {
+                (0..self.replicas.len()).for_each(|host| self.check_heal_log(host));
             }
             if self.failure.is_some() || self.finished {
                 break;
             }
         }
         if self.failure.is_none() {
-            self.check_at_the_end();
+            self.check_final_state();
         }
         self.summary.operations = self.operations.iter().filter(|op| op.end.is_some()).count();
         match self.failure.take() {
             None => Ok(self.summary),
             Some(what) => Err(Box::new(Failure {
                 seed: self.seed,
-                what,
+                message: what,
                 trace: self.trace.take().unwrap_or_default().into(),
             })),
         }
     }
 
     /// Schedules `event` at the simulated `time`, or now if that has passed.
-    pub fn at(&mut self, time: u64, event: Event) {
+    pub fn schedule(&mut self, time: u64, event: Event) {
         self.order += 1;
         self.events.insert((time.max(self.now), self.order), event);
     }
@@ -254,30 +254,30 @@ impl World {
     /// Returns the timestamp for the next change that `host` orders, based on its wall clock.
     pub fn next_time(&mut self, host: HostNo) -> Time {
         let wall_ms = self.hosts[host].wall_ms + self.now;
-        let times = &mut self.copies[host].memory.times;
+        let times = &mut self.replicas[host].memory.times;
         times.next(i128::from(wall_ms) * 1_000_000)
     }
 
     /// Returns whether the process on `host` is up and not paused.
-    pub fn runs(&self, host: HostNo) -> bool {
+    pub fn is_running(&self, host: HostNo) -> bool {
         self.hosts[host].up && self.hosts[host].paused_until <= self.now
     }
 
     /// Returns whether `client` is partitioned from `host`.
     pub fn client_is_cut(&self, client: ClientNo, host: HostNo) -> bool {
-        let seat = client % self.copies.len();
-        let apart = self.seated && !self.network.connected(seat, host);
-        apart || self.network.client_is_cut(client, host)
+        let local_host = client % self.replicas.len();
+        let partitioned = self.clients_colocated && !self.network.connected(local_host, host);
+        partitioned || self.network.client_is_cut(client, host)
     }
 
     /// Returns whether a split-brain occurred: two hosts created standalone epochs, neither of
     /// which descends from the other.
-    pub fn is_split(&self) -> bool {
-        self.lone
+    pub fn is_split_brain(&self) -> bool {
+        self.standalone_epochs
             .iter()
             .enumerate()
             .any(|(at, (host, epoch, history))| {
-                self.lone[..at]
+                self.standalone_epochs[..at]
                     .iter()
                     .any(|(other, theirs, their_history)| {
                         host != other && !history.contains(theirs) && !their_history.contains(epoch)
@@ -286,15 +286,15 @@ impl World {
     }
 
     /// Returns whether the replicas have ever diverged into more than one order of changes.
-    pub fn went_two_ways(&self) -> bool {
-        self.is_split() || self.is_overtaken() || self.summary.merges > 0
+    pub fn has_diverged(&self) -> bool {
+        self.is_split_brain() || self.is_overtaken() || self.summary.merges > 0
     }
 
     /// Returns whether a replica created a standalone epoch that the registry superseded without
     /// including it.
     fn is_overtaken(&self) -> bool {
         let newest = &self.registry.epoch;
-        self.lone.iter().any(|(_, epoch, _)| {
+        self.standalone_epochs.iter().any(|(_, epoch, _)| {
             let known = (epoch.number, epoch.id) == (newest.number, newest.id);
             epoch.number <= newest.number && !known && !self.registry.history.contains(epoch)
         })
@@ -303,7 +303,7 @@ impl World {
     fn resume(&mut self, host: HostNo) {
         if self.hosts[host].paused_until > self.now {
             let until = self.hosts[host].paused_until;
-            return self.at(until, Event::Resume(host));
+            return self.schedule(until, Event::Resume(host));
         }
         for event in std::mem::take(&mut self.hosts[host].backlog) {
             self.handle(event);
@@ -312,77 +312,94 @@ impl World {
 
     fn handle(&mut self, event: Event) {
         // Drop events addressed to an incarnation that has ended.
-        let over = |(host, life): (HostNo, u64)| {
-            !self.hosts[host].up || life == 0 || self.copies[host].life != life
+        let over = |(host, incarnation): (HostNo, u64)| {
+            !self.hosts[host].up
+                || incarnation == 0
+                || self.replicas[host].incarnation != incarnation
         };
-        if event_life(&event).is_some_and(over) {
+        if event_incarnation(&event).is_some_and(over) {
             return;
         }
         // A hung disk defers its events and keeps their order.
         if let Some(host) = disk_of(&event)
-            && self.hosts[host].disk_until > self.now
+            && self.hosts[host].hung_until > self.now
         {
-            let until = self.hosts[host].disk_until;
-            return self.at(until, event);
+            let until = self.hosts[host].hung_until;
+            return self.schedule(until, event);
         }
         match event {
             Event::Start(host) => self.start_host(host),
             Event::End { host, .. } => self.end_host(host, true),
             Event::Resume(host) => self.resume(host),
-            Event::Tick { host, life } => self.on_tick(host, life),
+            Event::Tick { host, incarnation } => self.on_tick(host, incarnation),
             Event::Stream { conn, to, message } => self.on_stream(conn, to, message),
             Event::StreamDown { conn, at } => self.on_stream_down(conn, at),
-            Event::Note { from, to, note } => self.on_note(from, to, note),
+            Event::Note { from, to, note } => self.on_peer_message(from, to, note),
             Event::Apply { host, number, .. } => self.on_apply(host, number),
             Event::Stored { host, stored, .. } => self.on_stored(host, stored),
             Event::Gone {
-                at, of, of_life, ..
-            } => self.on_gone(at, of, of_life),
-            Event::Sync { host, life } => self.on_sync(host, life),
-            Event::Heal { host, life } => self.on_heal(host, life),
-            Event::Merge { host, life } => self.on_merge(host, life),
+                at,
+                of,
+                dead_incarnation,
+                ..
+            } => self.on_gone(at, of, dead_incarnation),
+            Event::Sync { host, incarnation } => self.on_sync(host, incarnation),
+            Event::Heal { host, incarnation } => self.on_heal(host, incarnation),
+            Event::Merge { host, incarnation } => self.on_merge(host, incarnation),
             Event::Decide(decision) => self.on_decide(decision),
             Event::Decided {
                 host, expect, what, ..
             } => {
-                self.with_core(host, |core, now| core.proposed(expect, what, now));
+                self.with_core(host, |core, now| {
+                    core.on_proposal_outcome(expect, what, now)
+                });
             }
-            Event::Read { host, life } => self.on_read(host, life),
+            Event::Read { host, incarnation } => self.on_read(host, incarnation),
             Event::View { host, view, .. } => {
                 self.with_core(host, |core, now| core.view(*view, now));
             }
-            Event::Ask(host, request) => self.on_ask(host, request),
-            Event::Tell(reply) => self.on_tell(reply),
-            Event::Heard { host } => {
+            Event::ClientRequest(host, request) => self.on_request(host, request),
+            Event::ClientReply(reply) => self.on_reply(reply),
+            Event::PrimaryReachable { host } => {
                 let now = self.clock(host);
-                if let Some(core) = &mut self.copies[host].core {
-                    core.client_heard(now);
+                if let Some(core) = &mut self.replicas[host].core {
+                    core.note_client_reached_primary(now);
                 }
             }
             Event::Client { client, turn } => self.on_client(client, turn),
             Event::Fault(number) => self.inject(number),
-            Event::Mend(number) => self.mend(number),
-            Event::Move => self.on_move(),
-            Event::Watch => self.watch(),
+            Event::ClearFault(number) => self.clear_fault(number),
+            Event::Migrate => self.on_migrate(),
+            Event::CheckConvergence => self.check_convergence(),
         }
     }
 }
 
 /// Returns the host and incarnation that `event` is addressed to, or `None` if it is not tied to an
 /// incarnation.
-fn event_life(event: &Event) -> Option<(HostNo, u64)> {
+fn event_incarnation(event: &Event) -> Option<(HostNo, u64)> {
     match event {
-        Event::Tick { host, life }
-        | Event::Apply { host, life, .. }
-        | Event::Stored { host, life, .. }
-        | Event::Sync { host, life }
-        | Event::Heal { host, life }
-        | Event::Merge { host, life }
-        | Event::Decided { host, life, .. }
-        | Event::Read { host, life }
-        | Event::View { host, life, .. }
-        | Event::End { host, life } => Some((*host, *life)),
-        Event::Gone { at, life, .. } => Some((*at, *life)),
+        Event::Tick { host, incarnation }
+        | Event::Apply {
+            host, incarnation, ..
+        }
+        | Event::Stored {
+            host, incarnation, ..
+        }
+        | Event::Sync { host, incarnation }
+        | Event::Heal { host, incarnation }
+        | Event::Merge { host, incarnation }
+        | Event::Decided {
+            host, incarnation, ..
+        }
+        | Event::Read { host, incarnation }
+        | Event::View {
+            host, incarnation, ..
+        }
+        | Event::End { host, incarnation } => Some((*host, *incarnation)),
+        Event::Gone {
+            at, incarnation, ..
+        } => Some((*at, *incarnation)),
         _ => None,
     }
 }
@@ -409,8 +426,8 @@ fn event_host(event: &Event) -> Option<HostNo> {
         | Event::Decided { host, .. }
         | Event::Read { host, .. }
         | Event::View { host, .. }
-        | Event::Ask(host, _)
-        | Event::Heard { host } => Some(*host),
+        | Event::ClientRequest(host, _)
+        | Event::PrimaryReachable { host } => Some(*host),
         Event::Stream { to, .. } | Event::Note { to, .. } => Some(*to),
         Event::StreamDown { at, .. } | Event::Gone { at, .. } => Some(*at),
         _ => None,

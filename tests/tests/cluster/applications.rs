@@ -1,4 +1,4 @@
 //! Third-party applications on a mount, with and without a brick failure.
 
-mod programs;
-mod real_input;
+mod developer_tools;
+mod workloads;

@@ -1,5 +1,5 @@
 //! Cache coherence and locks between mounts.
 
-mod lost_names;
-mod mixed_loops;
+mod mixed_fuse_loops;
+mod stale_dentries;
 mod two_mounts;

@@ -4,5 +4,5 @@ mod bad_blocks;
 mod failing_disk;
 mod full_disk;
 mod power_cut;
-mod reserved_space;
+mod preallocation;
 mod without_acls;

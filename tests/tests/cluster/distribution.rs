@@ -1,15 +1,15 @@
 //! Volumes of several replica sets: placement, cross-set operations, rebalance and brick changes.
 
 mod bricks;
-mod clocks;
+mod clock_skew;
+mod cross_set;
+mod fixture;
 mod forwarding;
-mod habits;
-mod hidden_names;
-mod late_renames;
+mod hidden_directories;
+mod interrupted_renames;
 mod lost_set;
+mod operation_cost;
 mod placement;
 mod quarantine;
 mod set_down;
-mod sets_cost;
-mod several_sets;
-mod two_sets;
+mod workload_cost;

@@ -1,16 +1,16 @@
 //! Failover tests: killed, frozen and partitioned hosts and clients.
 
+mod basic_scenario;
 mod client_death;
 mod client_eviction;
-mod cut_off_client;
-mod failover_posix;
-mod founding;
-mod long_silence;
-mod lost_answers;
-mod orderly_stop;
+mod clock_skew;
+mod graceful_stop;
+mod long_partition;
+mod lost_replies;
+mod open_state;
+mod partitioned_client;
 mod partitions;
-mod short_silence;
+mod short_partition;
 mod stall;
-mod three_copies;
 mod three_peers;
-mod wrong_clock;
+mod three_replicas;

@@ -10,53 +10,58 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tests::cluster::FAKETIME;
-use tests::faults::apart::{self, Told};
 use tests::faults::sets::{self, Counts};
+use tests::faults::split_brain::{self, HistoryStats};
 use tests::faults::{Rig, Summary};
 use tests::{report, scale};
 
 /// Number of rounds in an ordinary run. The last one uses three replicas.
 const ROUNDS: u64 = FIRST_ROUNDS + 1;
 /// Number of histories of two hosts without a witness in an ordinary run.
-const APART_ROUNDS: u64 = 3;
+const STANDALONE_ROUNDS: u64 = 3;
 /// Number of histories that run concurrently. Each spends most of its time waiting.
-const AT_ONCE: u64 = 3;
+const CONCURRENT_HISTORIES: u64 = 3;
 /// Number of rounds on each of the first two clusters, which have two and three replicas.
 const FIRST_ROUNDS: u64 = 2;
 /// Number of rounds on each later cluster before its hosts are recreated.
-const ROUNDS_A_CLUSTER: u64 = 5;
+const ROUNDS_PER_CLUSTER: u64 = 5;
 /// One in this many clusters has three replicas.
-const THREE_COPIES_EVERY: u64 = 3;
+const THREE_REPLICAS_EVERY: u64 = 3;
 
 /// Selects the rounds to run.
 #[derive(Clone, Copy)]
-enum Extent {
+enum RoundSelection {
     Rounds(u64),
     Until(Instant),
     Only(u64),
 }
 
-impl Extent {
+impl RoundSelection {
     fn from_environment(rounds: u64) -> Self {
-        match (number("MORTAR_FAULT_ROUND"), number("MORTAR_FAULT_SECONDS")) {
-            (Some(round), _) => Extent::Only(round),
-            (None, Some(seconds)) => Extent::Until(Instant::now() + Duration::from_secs(seconds)),
-            (None, None) => Extent::Rounds(rounds),
+        match (
+            env_number("MORTAR_FAULT_ROUND"),
+            env_number("MORTAR_FAULT_SECONDS"),
+        ) {
+            (Some(round), _) => RoundSelection::Only(round),
+            (None, Some(seconds)) => {
+                RoundSelection::Until(Instant::now() + Duration::from_secs(seconds))
+            }
+            (None, None) => RoundSelection::Rounds(rounds),
         }
     }
 
     fn first(self) -> u64 {
         match self {
-            Extent::Only(round) => round,
-            Extent::Rounds(_) | Extent::Until(_) => 0,
+            RoundSelection::Only(round) => round,
+            RoundSelection::Rounds(_) | RoundSelection::Until(_) => 0,
         }
     }
 
     fn includes(self, round: u64) -> bool {
         match self {
-            Extent::Rounds(count) => round < count,
-            Extent::Until(end) => Instant::now() < end,
-            Extent::Only(only) => round == only,
+            RoundSelection::Rounds(count) => round < count,
+            RoundSelection::Until(end) => Instant::now() < end,
+            RoundSelection::Only(only) => round == only,
         }
     }
 }
@@ -65,36 +70,36 @@ impl Extent {
 fn cluster_of(round: u64) -> (u64, usize) {
     let number = match round / FIRST_ROUNDS {
         first @ 0..2 => first,
-        _ => 2 + (round - 2 * FIRST_ROUNDS) / ROUNDS_A_CLUSTER,
+        _ => 2 + (round - 2 * FIRST_ROUNDS) / ROUNDS_PER_CLUSTER,
     };
-    match number % THREE_COPIES_EVERY {
+    match number % THREE_REPLICAS_EVERY {
         1 => (number, 3),
         _ => (number, 2),
     }
 }
 
 #[test(also(Rebalance, Sqlite), long)]
-fn no_promise_is_broken_by_what_happens_to_hosts() {
+fn guarantees_hold_under_host_faults() {
     let seed = scale::seed("MORTAR_FAULT_SEED");
-    let extent = Extent::from_environment(ROUNDS);
-    report::say(&format!("MORTAR_FAULT_SEED={seed}"));
-    let mut replay = Replay { seed, round: 0 };
+    let extent = RoundSelection::from_environment(ROUNDS);
+    report::measurement(&format!("MORTAR_FAULT_SEED={seed}"));
+    let mut replay = ReproductionHint { seed, round: 0 };
     let mut total = Summary::default();
     let start = Instant::now();
     let mut rig: Option<(u64, Rig)> = None;
     for round in (extent.first()..).take_while(|round| extent.includes(*round)) {
         replay.round = round;
-        let (number, copies) = cluster_of(round);
+        let (number, replicas) = cluster_of(round);
         if rig.as_ref().is_none_or(|(of, _)| *of != number) {
             if let Some((_, old)) = rig.take() {
                 total.add(&old.finish());
             }
-            rig = Some((number, Rig::new(copies)));
+            rig = Some((number, Rig::new(replicas)));
         }
         let Some((_, rig)) = &rig else { continue };
         match rig.round(seed, round) {
             Ok(summary) => {
-                report::say(&format!("round {round} passed: {}", summary.line()));
+                report::measurement(&format!("round {round} passed: {}", summary.line()));
                 total.add(&summary);
             }
             Err(failed) => panic!("round {round}: {failed}"),
@@ -107,7 +112,7 @@ fn no_promise_is_broken_by_what_happens_to_hosts() {
     total
         .lines()
         .iter()
-        .for_each(|line| report::say(&format!("in {seconds} s: {line}")));
+        .for_each(|line| report::measurement(&format!("in {seconds} s: {line}")));
     assert!(
         total.faults() > 0 && total.operations() > 0,
         "nothing was tested"
@@ -116,8 +121,8 @@ fn no_promise_is_broken_by_what_happens_to_hosts() {
 
 /// Two hosts without a witness continue standalone, restart, lose power and are recovered.
 #[test(long, busy)]
-fn what_was_synced_is_kept_when_two_hosts_go_on_alone() {
-    let total = histories(APART_ROUNDS, apart::run, Told::add);
+fn synced_data_survives_when_two_hosts_continue_standalone() {
+    let total = run_histories(STANDALONE_ROUNDS, split_brain::run, HistoryStats::add);
     assert!(total.synced > 0, "nothing was tested");
 }
 
@@ -125,20 +130,20 @@ fn what_was_synced_is_kept_when_two_hosts_go_on_alone() {
 /// a restored or lost replica set.
 #[test(requires(FAKETIME), long)]
 fn faults_between_sets_destroy_nothing() {
-    let total = histories(1, sets::run, Counts::add_all);
+    let total = run_histories(1, sets::run, Counts::add_all);
     assert!(total.of("operations") > 0, "nothing was tested");
 }
 
 /// Runs independent histories concurrently, `rounds` of them by default, and returns their combined
 /// totals. Stops and panics if one fails.
-fn histories<Total: Default + Display + Send>(
+fn run_histories<Total: Default + Display + Send>(
     rounds: u64,
     run: fn(u64, u64) -> Result<Total, String>,
     add: fn(&mut Total, &Total),
 ) -> Total {
     let seed = scale::seed("MORTAR_FAULT_SEED");
-    let extent = Extent::from_environment(rounds);
-    report::say(&format!("MORTAR_FAULT_SEED={seed}"));
+    let extent = RoundSelection::from_environment(rounds);
+    report::measurement(&format!("MORTAR_FAULT_SEED={seed}"));
     let start = Instant::now();
     let next = AtomicU64::new(extent.first());
     let total = Mutex::new(Total::default());
@@ -150,28 +155,28 @@ fn histories<Total: Default + Display + Send>(
             if !extent.includes(round) {
                 return;
             }
-            let replay = Replay { seed, round };
+            let replay = ReproductionHint { seed, round };
             match run(seed, round) {
                 Ok(one) => add(
                     &mut total.lock().unwrap_or_else(PoisonError::into_inner),
                     &one,
                 ),
                 Err(why) => {
-                    replay.say();
+                    replay.print();
                     // Report immediately, because a concurrent history may panic.
-                    report::say(&format!("history {round}: {why}"));
+                    report::measurement(&format!("history {round}: {why}"));
                     lock_failures().push(format!("history {round}: {why}"));
                 }
             }
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENT_HISTORIES {
             scope.spawn(work);
         }
     });
     let total = total.into_inner().unwrap_or_else(PoisonError::into_inner);
-    report::say(&format!("in {} s: {total}", start.elapsed().as_secs()));
+    report::measurement(&format!("in {} s: {total}", start.elapsed().as_secs()));
     let failures = failures
         .into_inner()
         .unwrap_or_else(PoisonError::into_inner);
@@ -180,29 +185,29 @@ fn histories<Total: Default + Display + Send>(
 }
 
 /// Prints the settings that reproduce a round, also when dropped during a panic.
-struct Replay {
+struct ReproductionHint {
     seed: u64,
     round: u64,
 }
 
-impl Replay {
-    fn say(&self) {
-        report::say(&format!(
+impl ReproductionHint {
+    fn print(&self) {
+        report::measurement(&format!(
             "to repeat only this round, set MORTAR_FAULT_SEED={} MORTAR_FAULT_ROUND={}",
             self.seed, self.round
         ));
     }
 }
 
-impl Drop for Replay {
+impl Drop for ReproductionHint {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.say();
+            self.print();
         }
     }
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(
         text.parse()

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, Docker, Host, Process, RunOptions, Running, wait_until};
+use tests::cluster::{Cluster, Docker, Host, Process, RunOptions, RunningCommand, wait_until};
 
 const SOON: Duration = Duration::from_secs(10);
 
@@ -16,11 +16,11 @@ fn pings(cluster: &Cluster, from: &str, to: &str) -> bool {
     let mut command = cluster.host(from).command("timeout");
     command.args(["1", "bash", "-c", &script]);
     let ran = tests::cluster::run(command, SOON);
-    ran.status.code() != Some(124) && ran.said().contains("refused")
+    ran.status.code() != Some(124) && ran.combined_output().contains("refused")
 }
 
 #[test]
-fn hosts_reach_each_other_by_name_until_the_cable_is_cut() {
+fn hosts_reach_each_other_by_name_unless_partitioned() {
     let cluster = Cluster::new(&["gfs01", "gfs02"]);
     assert!(pings(&cluster, "gfs01", "gfs02"));
     cluster.host("gfs02").cut_link();
@@ -31,17 +31,17 @@ fn hosts_reach_each_other_by_name_until_the_cable_is_cut() {
     });
     cluster.host("gfs02").drop_incoming();
     assert!(!pings(&cluster, "gfs01", "gfs02"));
-    cluster.host("gfs02").drop_nothing();
+    cluster.host("gfs02").clear_packet_filters();
     assert!(pings(&cluster, "gfs01", "gfs02"));
     cluster.host("gfs01").drop_outgoing();
     assert!(!pings(&cluster, "gfs01", "gfs02"));
-    cluster.host("gfs01").drop_nothing();
+    cluster.host("gfs01").clear_packet_filters();
     let (received, sent) = cluster.host("gfs01").network_bytes();
     assert!(received > 0 && sent > 0);
 }
 
 #[test]
-fn two_clusters_do_not_see_each_other_nor_the_machine() {
+fn clusters_are_isolated_from_each_other_and_from_the_machine() {
     let (one, other) = (
         Cluster::new(&["gfs01", "gfs02"]),
         Cluster::new(&["gfs01", "gfs02"]),
@@ -59,7 +59,7 @@ fn two_clusters_do_not_see_each_other_nor_the_machine() {
 }
 
 #[test]
-fn a_mount_made_on_a_host_is_seen_by_the_test_and_by_later_programs_of_the_host() {
+fn mount_on_a_host_is_visible_to_the_test_and_to_later_processes() {
     let cluster = Cluster::new(&["gfs01"]);
     let host = cluster.host("gfs01");
     let point = host.dir.join("mnt");
@@ -76,9 +76,9 @@ fn a_mount_made_on_a_host_is_seen_by_the_test_and_by_later_programs_of_the_host(
 }
 
 #[test]
-fn shutting_a_host_down_ends_all_its_processes_and_no_others() {
+fn host_shutdown_kills_all_its_processes_and_no_others() {
     let cluster = Cluster::new(&["gfs01", "gfs02"]);
-    let log = cluster.folder("log").join("log");
+    let log = cluster.scratch_dir("log").join("log");
     let sleep = |host: &str| {
         let mut command = cluster.host(host).command("sleep");
         command.arg("600");
@@ -107,14 +107,17 @@ fn nothing_of_a_cluster_is_left_after_a_panic() {
             .ok();
         let mut sleep = host.command("sleep");
         sleep.arg("600");
-        let running = Running::start(sleep);
+        let running = RunningCommand::start(sleep);
         wait_until_only_sleep_runs(host);
         *left.lock().unwrap() = Some((host.dir.clone(), host.processes()));
         std::mem::forget(running);
         panic!("deliberate panic");
     });
     assert!(panicked.is_err());
-    let (dir, processes) = left.into_inner().unwrap().expect("the cluster's directory and processes were recorded");
+    let (dir, processes) = left
+        .into_inner()
+        .unwrap()
+        .expect("the cluster's directory and processes were recorded");
     let base = dir.parent().unwrap();
     assert!(!base.exists(), "{} still exists", base.display());
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
@@ -137,7 +140,7 @@ fn nothing_of_a_cluster_is_left_after_a_panic() {
 }
 
 #[test]
-fn a_command_that_hangs_is_an_error_not_a_standstill() {
+fn hanging_command_times_out() {
     let start = Instant::now();
     let hung = std::panic::catch_unwind(|| {
         let mut sleep = Command::new("sleep");

@@ -1,9 +1,9 @@
 //! Heal, scrub and `volume check`.
 
+mod bit_rot;
 mod check;
 mod corrupt_source;
-mod flipped_bit;
 mod heal_cost;
-mod heal_off;
+mod heal_disabled;
 mod lost_brick;
 mod restored_brick;

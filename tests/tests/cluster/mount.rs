@@ -3,6 +3,6 @@
 mod cpu_latency;
 mod fstab;
 mod inode_limit;
-mod other_network;
-mod requests;
+mod namespaces_and_networks;
+mod request_counts;
 mod signals;

@@ -2,7 +2,7 @@
 //! releases.
 
 mod demo;
-mod founding_docker;
+mod docker_failover;
 mod images;
 mod package;
 mod releases;

@@ -3,7 +3,7 @@
 mod edges;
 mod fsx;
 mod kernel_interface;
-mod like_the_disk;
+mod local_fs_parity;
 mod model;
 mod pjdfstest;
 mod posix_basics;

@@ -47,7 +47,7 @@ impl Process {
 
 /// A snapshot of the process tree.
 pub struct Descendants {
-    this: i32,
+    own_pid: i32,
     by_parent: BTreeMap<i32, Vec<Process>>,
 }
 
@@ -63,12 +63,15 @@ impl Descendants {
             }
         }
         let this = Process::read("self")?.pid;
-        Ok(Descendants { this, by_parent })
+        Ok(Descendants {
+            own_pid: this,
+            by_parent,
+        })
     }
 
     /// Returns the direct children of the calling process, including adopted orphans.
     pub fn children(&self) -> &[Process] {
-        self.by_parent.get(&self.this).map_or(&[], Vec::as_slice)
+        self.by_parent.get(&self.own_pid).map_or(&[], Vec::as_slice)
     }
 
     /// Sends SIGKILL to all descendants except the subtrees rooted at the PIDs in `spared`, and
@@ -76,7 +79,7 @@ impl Descendants {
     /// must repeat with new snapshots until the count is 0.
     pub fn kill(mut self, spared: &BTreeSet<i32>) -> usize {
         let mut alive = 0;
-        let mut pending = vec![self.this];
+        let mut pending = vec![self.own_pid];
         while let Some(parent) = pending.pop() {
             for child in self.by_parent.remove(&parent).unwrap_or_default() {
                 if !spared.contains(&child.pid) {
@@ -96,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_name_cannot_fake_the_fields_behind_it() {
+    fn command_name_cannot_spoof_later_stat_fields() {
         let process = Process::parse("7 (a) Z 1 1 (b) S 5 6 6 0").unwrap();
         let fields = (process.pid, process.parent, process.group);
         assert_eq!((fields, process.is_zombie), ((7, 5, 6), false));

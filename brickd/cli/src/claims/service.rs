@@ -11,25 +11,25 @@ use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, wait};
 use tokio::process::{Child, Command};
 
+use super::child::{Signals, wait_exit_code};
 use super::descendants::Descendants;
-use super::keeper::Keeper;
-use super::program::{Signals, code_of};
+use super::renewal::ClaimRenewer;
 use super::supervisor::{self, HEARTBEAT};
 
 /// Interval between heartbeats, and between lease checks.
 const TICK: Duration = Duration::from_millis(100);
 /// The supervisor kills the service after the TTL divided by this value passes without a heartbeat.
-const SILENCES: u32 = 4;
+const HEARTBEAT_TIMEOUT_DIVISOR: u32 = 4;
 /// Percentage of the TTL without a renewal at which the service gets SIGTERM.
 const STOP_PERCENT: u128 = 60;
 /// Percentage of the TTL without a renewal at which the service gets SIGKILL.
 const KILL_PERCENT: u128 = 85;
 
 /// Why the last process of a service ended.
-pub enum Ended {
-    ByItself(ExitCode),
+pub enum ServiceExit {
+    Exited(ExitCode),
     /// The service was stopped because the lock was lost or about to expire; contains the reason.
-    WithoutLock(String),
+    LockLost(String),
 }
 
 /// A running service.
@@ -44,7 +44,7 @@ pub struct Service {
 impl Service {
     /// Starts a command line under a supervisor process, which kills it if heartbeats stop for a
     /// quarter of the lock's `ttl`.
-    pub fn start(words: &[OsString], ttl: Duration) -> io::Result<Self> {
+    pub fn start(argv: &[OsString], ttl: Duration) -> io::Result<Self> {
         // If the supervisor is killed, this process inherits its children.
         set_child_subreaper(Some(getpid()))?;
         let before = Descendants::find()?;
@@ -56,10 +56,10 @@ impl Service {
         let mut command = Command::new("/proc/self/exe");
         command.arg(supervisor::COMMAND);
         command.arg(reader.as_raw_fd().to_string());
-        command.arg((ttl / SILENCES).as_millis().to_string());
+        command.arg((ttl / HEARTBEAT_TIMEOUT_DIVISOR).as_millis().to_string());
         // Use a separate process group: the supervisor must keep running when this group is stopped
         // or killed.
-        let supervisor = command.arg("--").args(words).process_group(0).spawn()?;
+        let supervisor = command.arg("--").args(argv).process_group(0).spawn()?;
         Ok(Service {
             supervisor,
             pipe,
@@ -69,8 +69,8 @@ impl Service {
 
     /// Runs the service until it exits or the lock is lost or about to expire, forwarding signals
     /// to it. Then kills its remaining processes, and returns why it ended once none is left.
-    pub async fn run(mut self, signals: &mut Signals, keeper: &mut Keeper) -> Ended {
-        let ended = self.run_while_held(signals, keeper).await;
+    pub async fn run(mut self, signals: &mut Signals, renewer: &mut ClaimRenewer) -> ServiceExit {
+        let ended = self.run_while_held(signals, renewer).await;
         self.send(Signal::KILL.as_raw() as u8);
         let status = self.supervisor.wait().await;
         if !status.is_ok_and(|status| status.code().is_some()) {
@@ -82,18 +82,22 @@ impl Service {
         ended
     }
 
-    async fn run_while_held(&mut self, signals: &mut Signals, keeper: &mut Keeper) -> Ended {
-        while keeper.spent_percent() < STOP_PERCENT {
+    async fn run_while_held(
+        &mut self,
+        signals: &mut Signals,
+        renewer: &mut ClaimRenewer,
+    ) -> ServiceExit {
+        while renewer.ttl_elapsed_percent() < STOP_PERCENT {
             self.send(HEARTBEAT);
             tokio::select! {
-                status = self.supervisor.wait() => return Ended::ByItself(code_of(status)),
+                status = self.supervisor.wait() => return ServiceExit::Exited(wait_exit_code(status)),
                 signal = signals.next() => self.send(signal.as_raw() as u8),
-                why = keeper.lost() => return Ended::WithoutLock(why),
+                why = renewer.lost() => return ServiceExit::LockLost(why),
                 () = tokio::time::sleep(TICK) => {}
             }
         }
         self.send(Signal::TERM.as_raw() as u8);
-        while keeper.spent_percent() < KILL_PERCENT {
+        while renewer.ttl_elapsed_percent() < KILL_PERCENT {
             if tokio::time::timeout(TICK, self.supervisor.wait())
                 .await
                 .is_ok()
@@ -102,7 +106,7 @@ impl Service {
             }
         }
         let why = "the pool is unreachable and the lock is about to expire";
-        Ended::WithoutLock(why.to_owned())
+        ServiceExit::LockLost(why.to_owned())
     }
 
     /// Sends a heartbeat or a signal number to the supervisor. Errors are ignored, since the

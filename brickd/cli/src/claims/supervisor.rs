@@ -17,10 +17,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, set_child_subreaper, wait};
 
-use super::super::{Failure, tell};
+use super::super::{Failure, print_status};
+use super::child::{self, ProcessGroup, forwarded_signals};
 use super::descendants::Descendants;
-use super::keeper::now;
-use super::program::{self, Group, forwarded_signals};
+use super::renewal::now;
 
 /// The hidden `mortar` subcommand that runs the supervisor.
 pub const COMMAND: &str = "supervise";
@@ -43,7 +43,7 @@ enum Phase {
 
 struct Supervisor {
     command: Pid,
-    group: Group,
+    group: ProcessGroup,
     /// The command's exit status, once it has been reaped.
     status: Option<ExitCode>,
     phase: Phase,
@@ -53,22 +53,26 @@ struct Supervisor {
 
 /// Runs a command until it and all its descendants have exited, and returns the command's exit
 /// status. Kills them all if the heartbeat `pipe` closes or stays silent for the given timeout.
-pub fn run(pipe: RawFd, silence: Duration, words: &[OsString]) -> Result<ExitCode, Failure> {
+pub fn run(
+    pipe: RawFd,
+    heartbeat_timeout: Duration,
+    argv: &[OsString],
+) -> Result<ExitCode, Failure> {
     let failed = |error: io::Error| Failure(format!("cannot supervise the command: {error}"));
     let (pipe, wakeups) = prepare(pipe).map_err(failed)?;
-    let group = Group::for_stdin();
+    let group = ProcessGroup::for_stdin();
     // SAFETY: getpgid(2) has no preconditions. It returns 0 for a group of an outer PID namespace.
     let terminal_group = unsafe { libc::getpgid(libc::getppid()) }.max(0);
     let spawn = |mut command: std::process::Command| {
-        if group == Group::Shared {
+        if group == ProcessGroup::Shared {
             command.process_group(terminal_group);
         }
         command.spawn()
     };
-    let child = match program::spawn(words, group, spawn) {
+    let child = match child::spawn(argv, group, spawn) {
         Ok(child) => child,
         Err((failure, status)) => {
-            tell(&failure.0);
+            print_status(&failure.0);
             return Ok(status);
         }
     };
@@ -79,7 +83,7 @@ pub fn run(pipe: RawFd, silence: Duration, words: &[OsString]) -> Result<ExitCod
         phase: Phase::Running,
         signalled: BTreeSet::new(),
     };
-    Ok(supervisor.supervise(&pipe, &wakeups, silence))
+    Ok(supervisor.supervise(&pipe, &wakeups, heartbeat_timeout))
 }
 
 /// Makes this process a subreaper and installs its signal handlers. Returns the pipe inherited from
@@ -105,9 +109,9 @@ impl Supervisor {
         mut self,
         pipe: &OwnedFd,
         mut wakeups: &UnixStream,
-        silence: Duration,
+        heartbeat_timeout: Duration,
     ) -> ExitCode {
-        let mut heard = now();
+        let mut last_heartbeat = now();
         let mut bytes = [0; 64];
         loop {
             if let Some(status) = self.reap() {
@@ -125,13 +129,15 @@ impl Supervisor {
             match has_message.then(|| rustix::io::read(pipe, &mut bytes)) {
                 Some(Ok(0)) => self.phase = Phase::Killing,
                 Some(Ok(count)) => {
-                    heard = now();
+                    last_heartbeat = now();
                     let signals = bytes[..count].iter().map(|byte| i32::from(*byte));
                     for signal in signals.filter_map(Signal::from_named_raw) {
                         self.forward(signal);
                     }
                 }
-                Some(Err(_)) | None if now() >= heard + silence => self.phase = Phase::Killing,
+                Some(Err(_)) | None if now() >= last_heartbeat + heartbeat_timeout => {
+                    self.phase = Phase::Killing
+                }
                 Some(Err(_)) | None => {}
             }
             match self.phase {
@@ -152,7 +158,7 @@ impl Supervisor {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if pid == self.command => {
                     let signal = status.terminating_signal();
-                    self.status = Some(program::exit_code(status.exit_status(), signal));
+                    self.status = Some(child::exit_code(status.exit_status(), signal));
                 }
                 Ok(Some(_)) => {}
                 Err(Errno::CHILD) => return Some(self.status.unwrap_or(ExitCode::FAILURE)),
@@ -181,8 +187,9 @@ impl Supervisor {
     fn signal_command(&self, signal: Signal) {
         let id = self.command.as_raw_nonzero().get();
         let has_member = |all: Descendants| all.children().iter().any(|child| child.group == id);
-        let group_lives = || self.group == Group::Own && Descendants::find().is_ok_and(has_member);
-        if self.status.is_none() || group_lives() {
+        let group_exists =
+            || self.group == ProcessGroup::Own && Descendants::find().is_ok_and(has_member);
+        if self.status.is_none() || group_exists() {
             self.group.signal(self.command, signal);
         }
     }

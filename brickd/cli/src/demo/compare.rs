@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 
 use mortar_common::name::PRIVATE_DIR;
 
-use super::work::Amount;
+use super::workload::TreeSize;
 
 /// The result of comparing two bricks.
 pub enum Comparison {
     /// The bricks are identical; contains the file and byte counts.
-    Equal(Amount),
+    Equal(TreeSize),
     /// A description of the first difference.
     Different(String),
 }
 
 /// Compares two brick directories by names, types, owners, modes, mtimes, symlink targets and file
 /// contents, stopping at the first difference.
-pub fn folders(one: &Path, two: &Path) -> Result<Comparison, String> {
+pub fn directories(one: &Path, two: &Path) -> Result<Comparison, String> {
     let (left, right) = (entries(one)?, entries(two)?);
     if let Some(missing) = left.keys().find(|name| !right.contains_key(*name)) {
         return Ok(Comparison::Different(format!(
@@ -63,7 +63,7 @@ pub fn folders(one: &Path, two: &Path) -> Result<Comparison, String> {
             }
         }
     }
-    Ok(Comparison::Equal(Amount { files, bytes }))
+    Ok(Comparison::Equal(TreeSize { files, bytes }))
 }
 
 /// Returns the metadata of every entry under the brick directory `root`, keyed by relative path.
@@ -71,16 +71,16 @@ pub fn folders(one: &Path, two: &Path) -> Result<Comparison, String> {
 pub fn entries(root: &Path) -> Result<BTreeMap<PathBuf, fs::Metadata>, String> {
     let failed = |error: std::io::Error| format!("{}: {error}", root.display());
     let mut found = BTreeMap::new();
-    let mut folders = vec![root.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).map_err(failed)? {
+    let mut pending_dirs = vec![root.to_owned()];
+    while let Some(dir) = pending_dirs.pop() {
+        for entry in fs::read_dir(&dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
-            if folder == root && entry.file_name() == PRIVATE_DIR {
+            if dir == root && entry.file_name() == PRIVATE_DIR {
                 continue;
             }
             let meta = entry.path().symlink_metadata().map_err(failed)?;
             if meta.is_dir() {
-                folders.push(entry.path());
+                pending_dirs.push(entry.path());
             }
             let name = entry.path().strip_prefix(root).map(Path::to_owned);
             found.insert(name.map_err(|error| error.to_string())?, meta);

@@ -18,8 +18,8 @@ pub struct Interruption {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum State {
     #[default]
-    GoOn,
-    End,
+    Running,
+    Interrupted,
 }
 
 impl Interruption {
@@ -28,11 +28,11 @@ impl Interruption {
     pub fn watch() -> io::Result<Arc<Self>> {
         let interruption = Arc::new(Interruption::default());
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])?;
-        let told = Arc::clone(&interruption);
+        let shared = Arc::clone(&interruption);
         std::thread::spawn(move || {
             for _ in signals.forever() {
-                *told.lock() = State::End;
-                told.changed.notify_all();
+                *shared.lock() = State::Interrupted;
+                shared.changed.notify_all();
             }
         });
         Ok(interruption)
@@ -51,19 +51,21 @@ impl Interruption {
     /// # Errors
     /// Fails if the demo has been interrupted.
     pub fn wait(&self, time: Duration) -> Result<(), String> {
-        let goes_on = |state: &mut State| *state == State::GoOn;
-        let state = self.changed.wait_timeout_while(self.lock(), time, goes_on);
+        let is_running = |state: &mut State| *state == State::Running;
+        let state = self
+            .changed
+            .wait_timeout_while(self.lock(), time, is_running);
         match *state {
-            State::GoOn => Ok(()),
-            State::End => Err("interrupted".to_owned()),
+            State::Running => Ok(()),
+            State::Interrupted => Err("interrupted".to_owned()),
         }
     }
 
     /// Blocks until the demo receives a termination signal.
-    pub fn wait_for_it(&self) {
+    pub fn wait_until_interrupted(&self) {
         drop(
             self.changed
-                .wait_while(self.lock(), |state| *state == State::GoOn),
+                .wait_while(self.lock(), |state| *state == State::Running),
         );
     }
 

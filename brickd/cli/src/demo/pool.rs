@@ -19,9 +19,9 @@ use super::interruption::Interruption;
 use brickd::daemon::DEFAULT_PORT;
 
 /// Timeout for a process to start or exit.
-const PROCESS_DEADLINE: Duration = Duration::from_secs(15);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between polls for a starting process.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The mount point, relative to the demo directory.
 const MOUNT_POINT: &str = "mnt";
 /// Grace period after Ctrl-C before I/O blocked on the mount is aborted.
@@ -29,7 +29,7 @@ const HANG_GRACE: Duration = Duration::from_secs(3);
 
 /// Three peers and a mount under one directory.
 pub struct Pool {
-    folder: PathBuf,
+    dir: PathBuf,
     network: Network,
     peers: [Option<Child>; 3],
     /// Number of replica sets in the volume.
@@ -43,16 +43,16 @@ pub struct Pool {
 impl Pool {
     /// Creates the demo directory (a temporary one if `None`) and reserves three loopback
     /// addresses. Starts no process yet.
-    pub fn new(folder: Option<&Path>, sets: usize) -> Result<Self, String> {
-        let folder = folder.map_or_else(
+    pub fn new(dir: Option<&Path>, sets: usize) -> Result<Self, String> {
+        let dir = dir.map_or_else(
             || std::env::temp_dir().join(format!("mortar-demo-{}", std::process::id())),
             Path::to_owned,
         );
         let network = Network::find()?;
-        fs::create_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+        fs::create_dir(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         let interruption = Interruption::watch().map_err(|error| error.to_string())?;
         let pool = Pool {
-            folder,
+            dir,
             network,
             peers: [None, None, None],
             sets,
@@ -70,7 +70,7 @@ impl Pool {
     fn watch_for_hangs(&self) {
         let (interruption, mount_point) = (Arc::clone(&self.interruption), self.mount_point());
         std::thread::spawn(move || {
-            interruption.wait_for_it();
+            interruption.wait_until_interrupted();
             std::thread::sleep(HANG_GRACE);
             let _ = unmount(mount_point, UnmountFlags::FORCE);
         });
@@ -88,7 +88,7 @@ impl Pool {
 
     /// Returns the mount point of the demo volume.
     pub fn mount_point(&self) -> PathBuf {
-        self.folder.join(MOUNT_POINT)
+        self.dir.join(MOUNT_POINT)
     }
 
     /// Returns the number of replica sets in the demo volume.
@@ -102,7 +102,7 @@ impl Pool {
             0 => "brick".to_owned(),
             set => format!("brick-{set}"),
         };
-        self.folder.join(format!("peer{}", peer + 1)).join(brick)
+        self.dir.join(format!("peer{}", peer + 1)).join(brick)
     }
 
     /// Returns the `HOST:/PATH` name of the brick that `peer` hosts for replica set `set`.
@@ -116,7 +116,7 @@ impl Pool {
 
     /// Starts the brickd of `peer` and waits until it responds to admin requests.
     pub fn start_peer(&mut self, peer: usize) -> Result<(), String> {
-        let data_dir = self.folder.join(format!("peer{}", peer + 1));
+        let data_dir = self.dir.join(format!("peer{}", peer + 1));
         fs::create_dir_all(&data_dir).map_err(|error| error.to_string())?;
         let log = File::options()
             .create(true)
@@ -142,11 +142,11 @@ impl Pool {
             .map_err(|error| format!("cannot start brickd: {error}"))?;
         self.peers[peer] = Some(child);
         let began = Instant::now();
-        while self.mortar_of(peer, &["peer", "status"]).is_err() {
-            if began.elapsed() > PROCESS_DEADLINE {
+        while self.mortar_on_peer(peer, &["peer", "status"]).is_err() {
+            if began.elapsed() > PROCESS_TIMEOUT {
                 return Err(format!("brickd on {host} did not respond after starting"));
             }
-            self.interruption.wait(LOOK)?;
+            self.interruption.wait(POLL_INTERVAL)?;
         }
         Ok(())
     }
@@ -166,12 +166,12 @@ impl Pool {
     /// standard output.
     pub fn mortar(&self, args: &[&str]) -> Result<String, String> {
         let alive = self.peers.iter().position(Option::is_some).unwrap_or(0);
-        self.mortar_of(alive, args)
+        self.mortar_on_peer(alive, args)
     }
 
-    fn mortar_of(&self, peer: usize, args: &[&str]) -> Result<String, String> {
+    fn mortar_on_peer(&self, peer: usize, args: &[&str]) -> Result<String, String> {
         let socket = self
-            .folder
+            .dir
             .join(format!("peer{}", peer + 1))
             .join("admin.sock");
         let output = Command::new(this_executable()?)
@@ -191,8 +191,8 @@ impl Pool {
     /// Mounts the demo volume and waits for the mount to appear. The FUSE client stays a child
     /// process, so that the demo can detect its exit.
     pub fn mount(&mut self) -> Result<(), String> {
-        let log = self.folder.join("mount.log");
-        let words = self.folder.join("mount.words");
+        let log = self.dir.join("mount.log");
+        let words = self.dir.join("mount.words");
         let stderr = File::create(&words).map_err(|error| error.to_string())?;
         let client = Command::new(this_executable()?)
             .arg("mount")
@@ -206,14 +206,14 @@ impl Pool {
             .spawn()
             .map_err(|error| format!("cannot start the FUSE client: {error}"))?;
         let client = self.client.insert(client);
-        let deadline = Instant::now() + PROCESS_DEADLINE;
-        let mount_point = self.folder.join(MOUNT_POINT);
+        let deadline = Instant::now() + PROCESS_TIMEOUT;
+        let mount_point = self.dir.join(MOUNT_POINT);
         while mounts::at(&mount_point).is_ok_and(|mount| mount.is_none()) {
             if !matches!(client.try_wait(), Ok(None)) || Instant::now() > deadline {
-                let said = fs::read_to_string(&words).unwrap_or_default();
-                return Err(format!("cannot mount the volume: {}", said.trim()));
+                let error_output = fs::read_to_string(&words).unwrap_or_default();
+                return Err(format!("cannot mount the volume: {}", error_output.trim()));
             }
-            self.interruption.wait(LOOK)?;
+            self.interruption.wait(POLL_INTERVAL)?;
         }
         Ok(())
     }
@@ -230,12 +230,14 @@ impl Pool {
         self.hosts()
             .iter()
             .position(|known| *known == host)
-            .ok_or(format!("the primary's host {host} is not a peer of the demo"))
+            .ok_or(format!(
+                "the primary's host {host} is not a peer of the demo"
+            ))
     }
 
     /// Returns the number of bricks that are not in sync yet, meaning neither primary nor backup in
     /// `volume status`.
-    pub fn pending_heals(&self) -> Result<u64, String> {
+    pub fn out_of_sync_bricks(&self) -> Result<u64, String> {
         let status = self.json(&["volume", "status", "v01"])?;
         let serving = find_bricks(&status)
             .iter()
@@ -259,7 +261,7 @@ impl Pool {
         let mortar = format!(
             "{} --socket {}",
             this_executable()?.display(),
-            self.folder.join("peer1/admin.sock").display()
+            self.dir.join("peer1/admin.sock").display()
         );
         let (mount, brick) = (self.mount_point(), self.brick_spec(1, 0));
         let pids = |children: &[Option<Child>]| {
@@ -268,7 +270,10 @@ impl Pool {
             pids.join(" ")
         };
         let (peers, client) = (pids(&self.peers), pids(std::slice::from_ref(&self.client)));
-        println!("\nThe pool is still running, with the volume mounted on {}", mount.display());
+        println!(
+            "\nThe pool is still running, with the volume mounted on {}",
+            mount.display()
+        );
         println!("Commands to try:");
         println!("  {mortar} volume status v01");
         println!("  {mortar} --mode=script brick stop {brick}");
@@ -281,7 +286,7 @@ impl Pool {
         println!(
             "  kill {peers} && for pid in {client} {peers}; do while [ -e /proc/$pid/exe ]; do sleep 0.1; done; \
              done && rm -r {}",
-            self.folder.display()
+            self.dir.display()
         );
         self.kept = true;
         Ok(())
@@ -290,8 +295,8 @@ impl Pool {
     /// Prints the last ten lines of each brickd log and of the mount log to standard error, to
     /// diagnose a failure.
     pub fn show_logs(&self) {
-        let logs = (1..=3).map(|peer| self.folder.join(format!("peer{peer}/brickd.log")));
-        for log in logs.chain([self.folder.join("mount.log")]) {
+        let logs = (1..=3).map(|peer| self.dir.join(format!("peer{peer}/brickd.log")));
+        for log in logs.chain([self.dir.join("mount.log")]) {
             let Ok(text) = fs::read_to_string(&log) else {
                 continue;
             };
@@ -317,15 +322,18 @@ impl Drop for Pool {
             let _ = unmount(mount_point, flags);
             // Stop the client before the bricks, so that it can close its session with them.
             terminate(client);
-            wait_for_end(client, Instant::now() + PROCESS_DEADLINE);
+            wait_or_kill(client, Instant::now() + PROCESS_TIMEOUT);
         }
         self.peers.iter().flatten().for_each(terminate);
-        let deadline = Instant::now() + PROCESS_DEADLINE;
+        let deadline = Instant::now() + PROCESS_TIMEOUT;
         for child in self.peers.iter_mut().flatten() {
-            wait_for_end(child, deadline);
+            wait_or_kill(child, deadline);
         }
-        if let Err(error) = fs::remove_dir_all(&self.folder) {
-            eprintln!("cannot remove the demo directory {}: {error}", self.folder.display());
+        if let Err(error) = fs::remove_dir_all(&self.dir) {
+            eprintln!(
+                "cannot remove the demo directory {}: {error}",
+                self.dir.display()
+            );
         }
     }
 }
@@ -341,7 +349,7 @@ fn terminate(child: &Child) {
 }
 
 /// Waits for `child` to exit, and kills it if it is still running at `deadline`.
-fn wait_for_end(child: &mut Child, deadline: Instant) {
+fn wait_or_kill(child: &mut Child, deadline: Instant) {
     if let Some(process) = pid_of(child).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) {
         let left = deadline.saturating_duration_since(Instant::now());
         let mut ended = [PollFd::new(&process, PollFlags::IN)];
@@ -357,25 +365,29 @@ fn wait_for_end(child: &mut Child, deadline: Instant) {
 struct Network {
     number: u8,
     /// Keeps other demos from using the addresses, even before a brickd listens on them.
-    _claim: UnixDatagram,
+    _reservation: UnixDatagram,
 }
 
 impl Network {
     fn find() -> Result<Self, String> {
         (1..=250)
-            .filter_map(Self::claim)
+            .filter_map(Self::reserve)
             .find(|network| (0..3).all(|peer| is_free(&network.address(peer))))
-            .ok_or_else(|| format!("port {DEFAULT_PORT} is in use on every loopback network that the demo can use"))
+            .ok_or_else(|| {
+                format!(
+                    "port {DEFAULT_PORT} is in use on every loopback network that the demo can use"
+                )
+            })
     }
 
     /// Reserves the loopback network 127.77.`number`.0 by binding an abstract Unix socket, which is
     /// released when the process exits. Returns `None` if another demo holds the network.
-    fn claim(number: u8) -> Option<Self> {
+    fn reserve(number: u8) -> Option<Self> {
         let name = SocketAddr::from_abstract_name(format!("mortar-demo-{number}")).ok()?;
         let claim = UnixDatagram::bind_addr(&name).ok()?;
         Some(Network {
             number,
-            _claim: claim,
+            _reservation: claim,
         })
     }
 
@@ -389,7 +401,8 @@ fn is_free(host: &str) -> bool {
 }
 
 fn this_executable() -> Result<PathBuf, String> {
-    std::env::current_exe().map_err(|error| format!("cannot find the path of the mortar executable: {error}"))
+    std::env::current_exe()
+        .map_err(|error| format!("cannot find the path of the mortar executable: {error}"))
 }
 
 /// Recursively collects the (host, role) pair of every brick in the output of `volume status

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use super::{Failure, failed};
 
 /// GlusterFS's internal directories in the root of a brick or volume.
-pub const INTERNAL: [&str; 2] = [".glusterfs", ".trashcan"];
+pub const GLUSTER_INTERNAL_DIRS: [&str; 2] = [".glusterfs", ".trashcan"];
 const GLUSTER_MOUNT: &str = "fuse.glusterfs";
 /// The DHT layout xattr of a brick directory. Its value ends with the first and last hash,
 /// big-endian.
@@ -63,10 +63,13 @@ impl Source {
     /// would then delete the destination's files.
     pub fn check_present(&self) -> Result<(), Failure> {
         let unreadable = |error| unreadable(&self.path, &error);
-        check_in_place(&self.directory, &self.path)?;
+        check_same_directory(&self.directory, &self.path)?;
         for entry in fs::read_dir(&self.path).map_err(unreadable)? {
             let name = entry.map_err(unreadable)?.file_name();
-            if !INTERNAL.iter().any(|internal| name == *internal) {
+            if !GLUSTER_INTERNAL_DIRS
+                .iter()
+                .any(|internal| name == *internal)
+            {
                 return Ok(());
             }
         }
@@ -119,7 +122,8 @@ impl Source {
     /// volume.
     fn check_brick(&self) -> Result<(), Failure> {
         let is_brick = |path: &&Path| {
-            xattr(path, "trusted.glusterfs.volume-id").is_ok() || path.join(INTERNAL[0]).is_dir()
+            xattr(path, "trusted.glusterfs.volume-id").is_ok()
+                || path.join(GLUSTER_INTERNAL_DIRS[0]).is_dir()
         };
         let above = self.path.ancestors();
         let mut on_this_mount = above.take_while(|path| path.starts_with(&self.mount.point));
@@ -127,7 +131,7 @@ impl Source {
         let Some(root) = root.filter(|_| self.mount.fs_type != GLUSTER_MOUNT) else {
             return Ok(());
         };
-        match self.why_partial(root)? {
+        match self.partial_brick_reason(root)? {
             None => Ok(()),
             Some(why) => Err(failed(format!(
                 "{} is a GlusterFS brick that {why}: mount the volume with '-o acl' and migrate \
@@ -137,7 +141,7 @@ impl Source {
         }
     }
 
-    fn why_partial(&self, root: &Path) -> Result<Option<&'static str>, Failure> {
+    fn partial_brick_reason(&self, root: &Path) -> Result<Option<&'static str>, Failure> {
         if fs::read_dir(root.join(".shard")).is_ok_and(|mut shards| shards.next().is_some()) {
             return Ok(Some("holds files in shards"));
         }
@@ -169,7 +173,7 @@ impl Source {
     fn walk(&self, visit: &mut dyn FnMut(&Path, &Metadata)) -> Result<(), Failure> {
         let mut walk = || -> io::Result<()> {
             let device = self.directory.metadata()?.dev();
-            let internal = INTERNAL.map(|name| self.path.join(name));
+            let internal = GLUSTER_INTERNAL_DIRS.map(|name| self.path.join(name));
             let mut pending = vec![self.path.clone()];
             while let Some(directory) = pending.pop() {
                 for entry in unless_vanished(fs::read_dir(directory))?
@@ -194,7 +198,7 @@ impl Source {
 }
 
 /// Fails if `path` no longer resolves to the open `directory`, as after `umount -l`.
-pub fn check_in_place(directory: &fs::File, path: &Path) -> Result<(), Failure> {
+pub fn check_same_directory(directory: &fs::File, path: &Path) -> Result<(), Failure> {
     let identity = |metadata: io::Result<Metadata>| {
         let identity = metadata.map(|it| (it.dev(), it.ino()));
         identity.map_err(|error| unreadable(path, &error))

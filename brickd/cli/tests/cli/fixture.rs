@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 /// The mock brickd's canned replies.
 #[derive(Default)]
-pub struct Script {
+pub struct CannedReplies {
     pub view: View,
     pub peers: PeerStatusReply,
     pub status: VolumeStatusReply,
@@ -29,25 +29,25 @@ pub struct Script {
     pub registry: RegistryStatusReply,
     /// The reply to the next mutating request. Later ones get plain success.
     done: Done,
-    asked: Vec<String>,
+    requests: Vec<String>,
 }
 
 /// A running mock brickd, stopped on drop.
-pub struct Fake {
-    script: Arc<Mutex<Script>>,
+pub struct MockBrickd {
+    script: Arc<Mutex<CannedReplies>>,
     dir: tempfile::TempDir,
     _runtime: tokio::runtime::Runtime,
 }
 
 /// The exit code and output of one `mortar` run.
 #[derive(Debug)]
-pub struct Ran {
+pub struct RunOutput {
     pub code: Option<i32>,
     pub out: String,
     pub err: String,
 }
 
-impl Ran {
+impl RunOutput {
     /// Asserts that the command succeeded, with standard error empty or ending in a confirmation
     /// prompt, and returns its standard output.
     pub fn ok(self) -> String {
@@ -68,10 +68,10 @@ impl Ran {
     }
 }
 
-impl Fake {
-    pub fn start(write: impl FnOnce(&mut Script)) -> Self {
+impl MockBrickd {
+    pub fn start(write: impl FnOnce(&mut CannedReplies)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut script = Script::default();
+        let mut script = CannedReplies::default();
         write(&mut script);
         let script = Arc::new(Mutex::new(script));
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -82,14 +82,14 @@ impl Fake {
         // Bind before returning, so that the socket is listening when `mortar` runs.
         let _in_runtime = runtime.enter();
         let listener = tokio::net::UnixListener::bind(dir.path().join("admin.sock")).unwrap();
-        let service = AdminServer::new(Scripted(script.clone()));
+        let service = AdminServer::new(MockAdmin(script.clone()));
         runtime.spawn(
             tonic::transport::Server::builder()
                 .add_service(service)
                 .serve_with_incoming(UnixListenerStream::new(listener)),
         );
         drop(_in_runtime);
-        Fake {
+        MockBrickd {
             script,
             dir,
             _runtime: runtime,
@@ -97,7 +97,7 @@ impl Fake {
     }
 
     /// Makes the mock brickd reply to the next mutating request with success and the given message.
-    pub fn answer(&self, words: &str) {
+    pub fn succeed_next(&self, words: &str) {
         self.script.lock().unwrap().done = Done {
             failed: false,
             message: words.to_owned(),
@@ -105,7 +105,7 @@ impl Fake {
     }
 
     /// Makes the mock brickd reject the next mutating request with the reason `why`.
-    pub fn refuse(&self, why: &str) {
+    pub fn fail_next(&self, why: &str) {
         self.script.lock().unwrap().done = Done {
             failed: true,
             message: why.to_owned(),
@@ -113,15 +113,15 @@ impl Fake {
     }
 
     /// Returns a one-line summary of each mutating request received so far, in order.
-    pub fn asked(&self) -> Vec<String> {
-        self.script.lock().unwrap().asked.clone()
+    pub fn requests(&self) -> Vec<String> {
+        self.script.lock().unwrap().requests.clone()
     }
 
-    pub fn run(&self, words: &str) -> Ran {
+    pub fn run(&self, words: &str) -> RunOutput {
         self.run_with_input(words, "")
     }
 
-    pub fn run_with_input(&self, words: &str, input: &str) -> Ran {
+    pub fn run_with_input(&self, words: &str, input: &str) -> RunOutput {
         let words: Vec<&str> = words.split_whitespace().collect();
         run(
             command(&words).env("MORTAR_SOCKET", self.dir.path().join("admin.sock")),
@@ -131,14 +131,14 @@ impl Fake {
 }
 
 /// Runs `mortar` with whitespace-separated arguments and an admin socket path that does not exist.
-pub fn mortar(words: &str) -> Ran {
+pub fn mortar(words: &str) -> RunOutput {
     let words: Vec<&str> = words.split_whitespace().collect();
     mortar_args(&words, "")
 }
 
 /// Runs `mortar` without a brickd, passing the arguments verbatim (they may be empty or contain
 /// spaces) and `input` on standard input.
-pub fn mortar_args(words: &[&str], input: &str) -> Ran {
+pub fn mortar_args(words: &[&str], input: &str) -> RunOutput {
     run(&mut command(words), input)
 }
 
@@ -150,7 +150,7 @@ fn command(words: &[&str]) -> Command {
     command
 }
 
-fn run(command: &mut Command, input: &str) -> Ran {
+fn run(command: &mut Command, input: &str) -> RunOutput {
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -162,21 +162,21 @@ fn run(command: &mut Command, input: &str) -> Ran {
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let output = child.wait_with_output().unwrap();
-    Ran {
+    RunOutput {
         code: output.status.code(),
         out: String::from_utf8(output.stdout).unwrap(),
         err: String::from_utf8(output.stderr).unwrap(),
     }
 }
 
-struct Scripted(Arc<Mutex<Script>>);
+struct MockAdmin(Arc<Mutex<CannedReplies>>);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-impl Scripted {
-    fn change(&self, asked: String, success: &str) -> Answer<Done> {
+impl MockAdmin {
+    fn record_change(&self, summary: String, success: &str) -> RpcResult<Done> {
         let mut script = self.0.lock().unwrap();
-        script.asked.push(asked);
+        script.requests.push(summary);
         let mut done = std::mem::take(&mut script.done);
         if done == Done::default() {
             success.clone_into(&mut done.message);
@@ -184,39 +184,39 @@ impl Scripted {
         Ok(Response::new(done))
     }
 
-    fn read<T>(&self, read: impl FnOnce(&Script) -> T) -> Answer<T> {
+    fn read<T>(&self, read: impl FnOnce(&CannedReplies) -> T) -> RpcResult<T> {
         Ok(Response::new(read(&self.0.lock().unwrap())))
     }
 }
 
 #[tonic::async_trait]
-impl Admin for Scripted {
+impl Admin for MockAdmin {
     type VolumeCheckStream =
         tokio_stream::Iter<std::vec::IntoIter<Result<VolumeCheckReply, Status>>>;
 
-    async fn volume_check(&self, _: Request<VolumeName>) -> Answer<Self::VolumeCheckStream> {
+    async fn volume_check(&self, _: Request<VolumeName>) -> RpcResult<Self::VolumeCheckStream> {
         self.read(|script| {
             let messages: Vec<_> = script.check.iter().cloned().map(Ok).collect();
             tokio_stream::iter(messages)
         })
     }
-    async fn peer_probe(&self, request: Request<PeerName>) -> Answer<Done> {
-        self.change(format!("probe {}", request.into_inner().host), "")
+    async fn peer_probe(&self, request: Request<PeerName>) -> RpcResult<Done> {
+        self.record_change(format!("probe {}", request.into_inner().host), "")
     }
-    async fn peer_detach(&self, request: Request<PeerDetachRequest>) -> Answer<Done> {
+    async fn peer_detach(&self, request: Request<PeerDetachRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.change(format!("detach {} {}", request.host, request.force), "")
+        self.record_change(format!("detach {} {}", request.host, request.force), "")
     }
-    async fn peer_status(&self, _: Request<Empty>) -> Answer<PeerStatusReply> {
+    async fn peer_status(&self, _: Request<Empty>) -> RpcResult<PeerStatusReply> {
         self.read(|script| script.peers.clone())
     }
-    async fn pool_admin_allow(&self, request: Request<PoolAdminAllowRequest>) -> Answer<Done> {
+    async fn pool_admin_allow(&self, request: Request<PoolAdminAllowRequest>) -> RpcResult<Done> {
         let hosts = request.into_inner().hosts.join(" ");
-        self.change(format!("admin-allow {hosts}"), "")
+        self.record_change(format!("admin-allow {hosts}"), "")
     }
-    async fn volume_create(&self, request: Request<VolumeCreateRequest>) -> Answer<Done> {
+    async fn volume_create(&self, request: Request<VolumeCreateRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        let asked = format!(
+        let summary = format!(
             "create {} {} {} {} {}",
             request.volume,
             request.replica,
@@ -224,23 +224,23 @@ impl Admin for Scripted {
             request.bricks.join(","),
             request.force
         );
-        self.change(asked, "please start the volume to access data")
+        self.record_change(summary, "please start the volume to access data")
     }
-    async fn volume_start(&self, request: Request<VolumeStartRequest>) -> Answer<Done> {
+    async fn volume_start(&self, request: Request<VolumeStartRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        let asked = format!(
+        let summary = format!(
             "start {} {} {}",
             request.volume, request.force, request.trusted_brick
         );
-        self.change(asked, "")
+        self.record_change(summary, "")
     }
-    async fn volume_stop(&self, request: Request<VolumeName>) -> Answer<Done> {
-        self.change(format!("stop {}", request.into_inner().volume), "")
+    async fn volume_stop(&self, request: Request<VolumeName>) -> RpcResult<Done> {
+        self.record_change(format!("stop {}", request.into_inner().volume), "")
     }
-    async fn volume_delete(&self, request: Request<VolumeName>) -> Answer<Done> {
-        self.change(format!("delete {}", request.into_inner().volume), "")
+    async fn volume_delete(&self, request: Request<VolumeName>) -> RpcResult<Done> {
+        self.record_change(format!("delete {}", request.into_inner().volume), "")
     }
-    async fn volume_set(&self, request: Request<VolumeSetRequest>) -> Answer<Done> {
+    async fn volume_set(&self, request: Request<VolumeSetRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
         let mut options: Vec<String> = request
             .options
@@ -248,11 +248,11 @@ impl Admin for Scripted {
             .map(|(key, value)| format!("{key}={value}"))
             .collect();
         options.sort();
-        self.change(format!("set {} {}", request.volume, options.join(" ")), "")
+        self.record_change(format!("set {} {}", request.volume, options.join(" ")), "")
     }
-    async fn volume_reset(&self, request: Request<VolumeResetRequest>) -> Answer<Done> {
+    async fn volume_reset(&self, request: Request<VolumeResetRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.change(
+        self.record_change(
             format!("reset {} {}", request.volume, request.keys.join(" ")),
             "",
         )
@@ -260,9 +260,9 @@ impl Admin for Scripted {
     async fn volume_replace_brick(
         &self,
         request: Request<VolumeReplaceBrickRequest>,
-    ) -> Answer<Done> {
+    ) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.change(
+        self.record_change(
             format!(
                 "replace {} {} {}",
                 request.volume, request.brick, request.with
@@ -270,35 +270,38 @@ impl Admin for Scripted {
             "replace-brick commit force operation successful",
         )
     }
-    async fn volume_reset_brick(&self, request: Request<VolumeResetBrickRequest>) -> Answer<Done> {
+    async fn volume_reset_brick(
+        &self,
+        request: Request<VolumeResetBrickRequest>,
+    ) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.change(
+        self.record_change(
             format!("reset-brick {} {}", request.volume, request.brick),
             "",
         )
     }
-    async fn volume_add_brick(&self, request: Request<VolumeAddBrickRequest>) -> Answer<Done> {
+    async fn volume_add_brick(&self, request: Request<VolumeAddBrickRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
         let (volume, replica, bricks) = (request.volume, request.replica, request.bricks.join(" "));
-        self.change(format!("add {volume} {replica} {bricks}"), "")
+        self.record_change(format!("add {volume} {replica} {bricks}"), "")
     }
     async fn volume_remove_brick(
         &self,
         request: Request<VolumeRemoveBrickRequest>,
-    ) -> Answer<Done> {
+    ) -> RpcResult<Done> {
         let request = request.into_inner();
         let (volume, replica, bricks) = (request.volume, request.replica, request.bricks.join(" "));
-        self.change(format!("remove {volume} {replica} {bricks}"), "")
+        self.record_change(format!("remove {volume} {replica} {bricks}"), "")
     }
-    async fn volume_rebalance(&self, request: Request<VolumeRebalanceRequest>) -> Answer<Done> {
+    async fn volume_rebalance(&self, request: Request<VolumeRebalanceRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
         let status = request.status();
-        self.change(format!("rebalance {} {status:?}", request.volume), "")
+        self.record_change(format!("rebalance {} {status:?}", request.volume), "")
     }
-    async fn get_view(&self, _: Request<Empty>) -> Answer<View> {
+    async fn get_view(&self, _: Request<Empty>) -> RpcResult<View> {
         self.read(|script| script.view.clone())
     }
-    async fn volume_status(&self, request: Request<VolumeName>) -> Answer<VolumeStatusReply> {
+    async fn volume_status(&self, request: Request<VolumeName>) -> RpcResult<VolumeStatusReply> {
         let all = request.into_inner().volume.is_empty();
         self.read(|script| match all {
             true => VolumeStatusReply {
@@ -311,26 +314,26 @@ impl Admin for Scripted {
             false => script.status.clone(),
         })
     }
-    async fn volume_heal(&self, _: Request<VolumeHealRequest>) -> Answer<VolumeHealReply> {
+    async fn volume_heal(&self, _: Request<VolumeHealRequest>) -> RpcResult<VolumeHealReply> {
         self.read(|script| script.heal.clone())
     }
-    async fn brick_stop(&self, request: Request<BrickName>) -> Answer<Done> {
-        self.change(format!("brick stop {}", request.into_inner().brick), "")
+    async fn brick_stop(&self, request: Request<BrickName>) -> RpcResult<Done> {
+        self.record_change(format!("brick stop {}", request.into_inner().brick), "")
     }
-    async fn brick_start(&self, request: Request<BrickName>) -> Answer<Done> {
-        self.change(format!("brick start {}", request.into_inner().brick), "")
+    async fn brick_start(&self, request: Request<BrickName>) -> RpcResult<Done> {
+        self.record_change(format!("brick start {}", request.into_inner().brick), "")
     }
-    async fn registry_restore(&self, _: Request<View>) -> Answer<Done> {
-        self.change("restore".to_owned(), "")
+    async fn registry_restore(&self, _: Request<View>) -> RpcResult<Done> {
+        self.record_change("restore".to_owned(), "")
     }
-    async fn doctor(&self, _: Request<Empty>) -> Answer<DoctorReply> {
+    async fn doctor(&self, _: Request<Empty>) -> RpcResult<DoctorReply> {
         Ok(Response::new(DoctorReply::default()))
     }
 
-    async fn registry_status(&self, _: Request<Empty>) -> Answer<RegistryStatusReply> {
+    async fn registry_status(&self, _: Request<Empty>) -> RpcResult<RegistryStatusReply> {
         self.read(|script| script.registry.clone())
     }
-    async fn registry_recover(&self, request: Request<RegistryRecoverRequest>) -> Answer<Done> {
-        self.change(format!("recover {}", request.into_inner().force), "")
+    async fn registry_recover(&self, request: Request<RegistryRecoverRequest>) -> RpcResult<Done> {
+        self.record_change(format!("recover {}", request.into_inner().force), "")
     }
 }

@@ -7,7 +7,7 @@ use mortar_proto::control::{
 use mortar_proto::registry::{Rebalance, RebalanceStatus};
 use serde_json::json;
 
-use crate::fixture::Fake;
+use crate::fixture::MockBrickd;
 use crate::samples::{json_of, peer, volume, volume_of_two_sets};
 
 fn status_reply() -> VolumeStatusReply {
@@ -58,7 +58,7 @@ fn status_reply() -> VolumeStatusReply {
 
 #[test]
 fn volume_status_table() {
-    let fake = Fake::start(|script| script.status = status_reply());
+    let fake = MockBrickd::start(|script| script.status = status_reply());
     let dashes = "-".repeat(78);
     let expected = format!(
         "Status of volume: gv0\n\
@@ -86,7 +86,7 @@ fn volume_status_table() {
 
 #[test]
 fn volume_status_detail_and_clients() {
-    let fake = Fake::start(|script| script.status = status_reply());
+    let fake = MockBrickd::start(|script| script.status = status_reply());
     let detail = fake.run("volume status gv0 detail").ok();
     for line in [
         "Brick                : Brick gfs01:/data/gv0",
@@ -116,7 +116,7 @@ fn volume_status_detail_and_clients() {
 }
 
 #[test]
-fn volume_rebalance_tells_what_moved() {
+fn volume_rebalance_reports_migration_progress() {
     let moved = Relocations {
         files: 12,
         bytes: 3 << 29,
@@ -135,12 +135,12 @@ fn volume_rebalance_tells_what_moved() {
         });
         reply
     };
-    let fake = Fake::start(|script| script.status = reply(RebalanceStatus::RebalanceRuns));
-    let said = fake.run("volume rebalance gv0 status").ok();
-    let row: Vec<&str> = said.lines().nth(2).unwrap().split_whitespace().collect();
+    let fake = MockBrickd::start(|script| script.status = reply(RebalanceStatus::RebalanceRuns));
+    let output = fake.run("volume rebalance gv0 status").ok();
+    let row: Vec<&str> = output.lines().nth(2).unwrap().split_whitespace().collect();
     let expected = "gfs01 12 1.5GB 1 in progress 1.0MB/s 0:12:48";
-    assert_eq!(row.join(" "), expected, "{said}");
-    assert!(said.contains("gfs01:/data/gv0: migrating files to replica set 1\n"));
+    assert_eq!(row.join(" "), expected, "{output}");
+    assert!(output.contains("gfs01:/data/gv0: migrating files to replica set 1\n"));
     let json = json_of(&fake.run("--json volume rebalance gv0 status"));
     assert_eq!(json["sets"][0]["files"], 12);
     let tasks = fake.run("volume status gv0").ok();
@@ -148,21 +148,21 @@ fn volume_rebalance_tells_what_moved() {
         tasks.contains("Task                 : Rebalance\n"),
         "{tasks}"
     );
-    let fake = Fake::start(|script| script.status = reply(RebalanceStatus::RebalancePaused));
+    let fake = MockBrickd::start(|script| script.status = reply(RebalanceStatus::RebalancePaused));
     // `--watch` exits immediately when the rebalance is paused.
-    let said = fake.run("volume rebalance gv0 status --watch").ok();
-    assert!(said.contains("paused"), "{said}");
-    let said = fake.run("volume rebalance gv0 start --watch").failed();
-    assert!(said.contains("is only valid with 'status'"), "{said}");
+    let output = fake.run("volume rebalance gv0 status --watch").ok();
+    assert!(output.contains("paused"), "{output}");
+    let output = fake.run("volume rebalance gv0 start --watch").failed();
+    assert!(output.contains("is only valid with 'status'"), "{output}");
 
-    let fake = Fake::start(|script| script.status = status_reply());
-    let said = fake.run("volume rebalance gv0 status").failed();
+    let fake = MockBrickd::start(|script| script.status = status_reply());
+    let output = fake.run("volume rebalance gv0 status").failed();
     assert!(
-        said.contains("Rebalance not started for volume gv0."),
-        "{said}"
+        output.contains("Rebalance not started for volume gv0."),
+        "{output}"
     );
-    let said = fake.run("volume rebalance gv0 now").failed();
-    assert!(said.contains("{start|status|pause|stop}"), "{said}");
+    let output = fake.run("volume rebalance gv0 now").failed();
+    assert!(output.contains("{start|status|pause|stop}"), "{output}");
     assert!(
         fake.run("volume rebalance gv0 start")
             .ok()
@@ -171,9 +171,9 @@ fn volume_rebalance_tells_what_moved() {
 }
 
 #[test]
-fn volume_status_of_a_stopped_or_absent_volume() {
+fn volume_status_of_a_stopped_or_nonexistent_volume() {
     for words in ["Volume gv0 is not started", "Volume gv0 does not exist"] {
-        let fake = Fake::start(|script| {
+        let fake = MockBrickd::start(|script| {
             script.status = VolumeStatusReply {
                 problem: Some(Done {
                     failed: true,
@@ -187,7 +187,7 @@ fn volume_status_of_a_stopped_or_absent_volume() {
 }
 
 #[test]
-fn volume_check_tells_what_is_wrong_and_its_exit_status_says_so() {
+fn volume_check_reports_findings_and_exits_nonzero() {
     let clean = VolumeCheckReply {
         end: true,
         bricks: vec![CheckedBrick {
@@ -200,7 +200,7 @@ fn volume_check_tells_what_is_wrong_and_its_exit_status_says_so() {
         ..VolumeCheckReply::default()
     };
     let so_far = VolumeCheckReply::default();
-    let fake = Fake::start(|script| script.check = vec![so_far.clone(), clean.clone()]);
+    let fake = MockBrickd::start(|script| script.check = vec![so_far.clone(), clean.clone()]);
     let brick = "Brick gfs01:/data/gv0\nNumber of objects: 7\nNumber of bytes: 4096\n\n";
     assert_eq!(
         fake.run("volume check gv0").ok(),
@@ -223,7 +223,7 @@ fn volume_check_tells_what_is_wrong_and_its_exit_status_says_so() {
         restless: 2,
         ..clean.clone()
     };
-    let fake = Fake::start(|script| script.check = vec![so_far.clone(), dirty.clone()]);
+    let fake = MockBrickd::start(|script| script.check = vec![so_far.clone(), dirty.clone()]);
     let ran = fake.run("volume check gv0");
     assert_eq!((ran.code, ran.err.as_str()), (Some(1), ""));
     assert_eq!(
@@ -240,9 +240,12 @@ fn volume_check_tells_what_is_wrong_and_its_exit_status_says_so() {
     assert_eq!(json["findings"][1]["what"], "stale internal record: m");
 
     // The stream ends before the final result.
-    let fake = Fake::start(|script| script.check = vec![so_far.clone()]);
+    let fake = MockBrickd::start(|script| script.check = vec![so_far.clone()]);
     let failed = fake.run("volume check gv0").failed();
-    assert!(failed.contains("brickd ended the reply stream before"), "{failed}");
+    assert!(
+        failed.contains("brickd ended the reply stream before"),
+        "{failed}"
+    );
 }
 
 fn heal_reply() -> VolumeHealReply {
@@ -296,8 +299,8 @@ fn heal_reply() -> VolumeHealReply {
 }
 
 #[test]
-fn heal_info_and_its_kin() {
-    let fake = Fake::start(|script| script.heal = heal_reply());
+fn heal_info_summary_split_brain_and_count_reports() {
+    let fake = MockBrickd::start(|script| script.heal = heal_reply());
     assert_eq!(
         fake.run("volume heal gv0 info").ok(),
         "Brick gfs01:/data/gv0\n\
@@ -349,8 +352,8 @@ fn heal_info_and_its_kin() {
 }
 
 #[test]
-fn heal_is_launched_and_switched() {
-    let fake = Fake::start(|script| script.heal = VolumeHealReply::default());
+fn heal_is_launched_and_enabled() {
+    let fake = MockBrickd::start(|script| script.heal = VolumeHealReply::default());
     for (words, kind) in [("", "index self heal"), (" full", "full self heal")] {
         assert_eq!(
             fake.run(&format!("volume heal gv0{words}")).ok(),
@@ -362,7 +365,7 @@ fn heal_is_launched_and_switched() {
     }
     let on = fake.run("volume heal gv0 enable").ok();
     assert_eq!(on, "Enable heal on volume gv0 has been successful \n");
-    let fake = Fake::start(|script| {
+    let fake = MockBrickd::start(|script| {
         let message = "Self-heal-daemon is disabled. Heal will not be triggered on volume gv0";
         script.heal.done = Some(Done {
             failed: true,
@@ -384,8 +387,8 @@ fn heal_is_launched_and_switched() {
 /// For a volume with two replica sets, text output has a heading before each set, and JSON gives
 /// each brick's set.
 #[test]
-fn every_report_names_the_replica_sets_where_there_are_several() {
-    let fake = Fake::start(|script| {
+fn reports_label_replica_sets_when_there_are_several() {
+    let fake = MockBrickd::start(|script| {
         let volume = volume_of_two_sets("gv0");
         script.view.peers = [(1, peer(1, "gfs01")), (2, peer(2, "gfs02"))].into();
         let hosts = ["gfs01", "gfs02", "gfs01", "gfs02"];

@@ -7,7 +7,7 @@ use mortar_proto::registry::{
 };
 use serde_json::Value;
 
-use crate::fixture::{Fake, Ran};
+use crate::fixture::{MockBrickd, RunOutput};
 
 /// Builds a registry peer record with the given ID and host name.
 pub fn peer(id: u64, host: &str) -> Peer {
@@ -74,16 +74,16 @@ pub fn volume_of_two_sets(name: &str) -> Volume {
 }
 
 /// Starts a mock brickd whose pool has the peers gfs01 and gfs02 and the volume gv0.
-pub fn two_peers() -> Fake {
+pub fn two_peers() -> MockBrickd {
     let view = View {
         peers: [(1, peer(1, "gfs01")), (2, peer(2, "gfs02"))].into(),
         volumes: [("gv0".to_owned(), volume("gv0"))].into(),
         ..Default::default()
     };
-    Fake::start(move |script| script.view = view.clone())
+    MockBrickd::start(move |script| script.view = view.clone())
 }
 
 /// Parses the standard output of a `mortar --json` run, and panics if it is not valid JSON.
-pub fn json_of(ran: &Ran) -> Value {
+pub fn json_of(ran: &RunOutput) -> Value {
     serde_json::from_str(&ran.out).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
 }

@@ -2,24 +2,24 @@
 
 use serde_json::json;
 
-use crate::fixture::{Fake, mortar};
+use crate::fixture::{MockBrickd, mortar};
 use crate::samples::{json_of, peer, two_peers};
 
 #[test]
-fn volume_create_sends_what_was_typed() {
+fn volume_create_sends_its_arguments() {
     let fake = two_peers();
     let typed = "volume create v01 replica 2 transport tcp gfs01:/b gfs02:/b force";
     assert_eq!(
         fake.run(typed).ok(),
         "volume create: v01: success: please start the volume to access data\n"
     );
-    assert_eq!(fake.asked(), ["create v01 2 tcp gfs01:/b,gfs02:/b true"]);
-    fake.refuse("Volume v01 already exists");
+    assert_eq!(fake.requests(), ["create v01 2 tcp gfs01:/b,gfs02:/b true"]);
+    fake.fail_next("Volume v01 already exists");
     assert_eq!(
         fake.run(typed).failed(),
         "volume create: v01: failed: Volume v01 already exists\n"
     );
-    fake.refuse("no quorum: 1 of 2 voters reachable");
+    fake.fail_next("no quorum: 1 of 2 voters reachable");
     let ran = fake.run(&format!("--json {typed}"));
     assert_eq!(ran.code, Some(1));
     let message = "volume create: v01: failed: no quorum: 1 of 2 voters reachable";
@@ -28,13 +28,13 @@ fn volume_create_sends_what_was_typed() {
 }
 
 #[test]
-fn replica_2_with_two_voters_asks_and_names_the_cure() {
+fn replica_2_with_two_voters_prompts_and_suggests_a_witness() {
     let fake = two_peers();
     let typed = "volume create v01 replica 2 gfs01:/b gfs02:/b";
-    let said = fake.run(typed).failed();
+    let message = fake.run(typed).failed();
     assert!(
-        said.contains("witness") && said.contains("--mode=script"),
-        "{said}"
+        message.contains("witness") && message.contains("--mode=script"),
+        "{message}"
     );
     let asked = fake.run_with_input(&format!("--mode=interactive {typed}"), "n\n");
     assert_eq!(asked.code, Some(1));
@@ -42,16 +42,16 @@ fn replica_2_with_two_voters_asks_and_names_the_cure() {
         asked.err.contains("Do you still want to continue? (y/n) "),
         "{asked:?}"
     );
-    assert!(fake.asked().is_empty(), "no volume was created");
+    assert!(fake.requests().is_empty(), "no volume was created");
     fake.run_with_input(&format!("--mode=interactive {typed}"), "y\n")
         .ok();
     fake.run(&format!("--mode=script {typed}")).ok();
-    assert_eq!(fake.asked().len(), 2);
+    assert_eq!(fake.requests().len(), 2);
 }
 
 #[test]
-fn replica_2_with_a_witness_does_not_ask() {
-    let fake = Fake::start(|script| {
+fn replica_2_with_a_witness_does_not_prompt() {
+    let fake = MockBrickd::start(|script| {
         script.view.peers = (1..=3)
             .map(|id| (id, peer(id, &format!("gfs0{id}"))))
             .collect();
@@ -61,7 +61,7 @@ fn replica_2_with_a_witness_does_not_ask() {
 }
 
 #[test]
-fn stop_and_delete_ask() {
+fn stop_and_delete_prompt_for_confirmation() {
     let fake = two_peers();
     for (command, question) in [
         (
@@ -73,15 +73,15 @@ fn stop_and_delete_ask() {
             "Deleting volume will erase all information about the volume.",
         ),
     ] {
-        let said = fake.run(command).failed();
+        let message = fake.run(command).failed();
         assert!(
-            said.contains(question) && said.contains("--mode=script"),
-            "{said}"
+            message.contains(question) && message.contains("--mode=script"),
+            "{message}"
         );
     }
     let ended = fake.run_with_input("--mode=interactive volume stop gv0", "");
     assert!(ended.failed().contains("not answered"));
-    assert!(fake.asked().is_empty());
+    assert!(fake.requests().is_empty());
     assert_eq!(
         fake.run("--mode=script volume stop gv0").ok(),
         "volume stop: gv0: success\n"
@@ -92,7 +92,7 @@ fn stop_and_delete_ask() {
     );
     let typed = fake.run_with_input("--mode=interactive volume delete gv0", "y\n");
     assert_eq!(typed.ok(), "volume delete: gv0: success\n");
-    assert_eq!(fake.asked(), ["stop gv0", "stop gv0", "delete gv0"]);
+    assert_eq!(fake.requests(), ["stop gv0", "stop gv0", "delete gv0"]);
 }
 
 #[test]
@@ -105,14 +105,14 @@ fn volume_start_with_force_and_a_brick_to_trust() {
     fake.run("volume start gv0 force").ok();
     fake.run("volume start gv0 force gfs02:/data/gv0/").ok();
     assert_eq!(
-        fake.asked(),
+        fake.requests(),
         [
             "start gv0 false ",
             "start gv0 true ",
             "start gv0 true gfs02:/data/gv0"
         ]
     );
-    fake.refuse("Volume gv0 already started");
+    fake.fail_next("Volume gv0 already started");
     assert_eq!(
         fake.run("volume start gv0").failed(),
         "volume start: gv0: failed: Volume gv0 already started\n"
@@ -166,7 +166,7 @@ fn volume_info_and_list() {
 
 #[test]
 fn no_volumes() {
-    let fake = Fake::start(|_| {});
+    let fake = MockBrickd::start(|_| {});
     assert_eq!(fake.run("volume info").ok(), "No volumes present\n");
     assert_eq!(
         fake.run("volume list").ok(),
@@ -181,10 +181,10 @@ fn volume_set_get_and_reset() {
     let typed = "volume set gv0 ping-timeout 7 storage.reserve 2%";
     assert_eq!(fake.run(typed).ok(), "volume set: success\n");
     assert_eq!(
-        fake.asked(),
+        fake.requests(),
         ["set gv0 network.ping-timeout=7 storage.reserve=2%"]
     );
-    fake.answer("reset volume successful");
+    fake.succeed_next("reset volume successful");
     assert_eq!(
         fake.run("volume reset gv0 ping-timeout").ok(),
         "volume reset: success: reset volume successful\n"
@@ -217,8 +217,8 @@ fn volume_set_get_and_reset() {
 }
 
 #[test]
-fn bad_options_are_refused_before_anybody_is_asked() {
-    for (typed, said) in [
+fn invalid_options_are_rejected_without_contacting_brickd() {
+    for (typed, message) in [
         (
             "volume set v network.pingtimeout 5",
             "Did you mean network.ping-timeout?",
@@ -239,7 +239,7 @@ fn bad_options_are_refused_before_anybody_is_asked() {
     ] {
         let error = mortar(typed).failed();
         assert!(
-            error.contains(said) && error.lines().count() == 1,
+            error.contains(message) && error.lines().count() == 1,
             "{typed}: {error}"
         );
     }

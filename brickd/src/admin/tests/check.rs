@@ -29,7 +29,7 @@ async fn check(pool: &Pool) -> VolumeCheckReply {
 }
 
 #[tokio::test]
-async fn bricks_of_two_releases_are_compared_in_the_order_that_both_know() {
+async fn mixed_releases_are_compared_in_an_order_that_both_support() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
@@ -38,8 +38,8 @@ async fn bricks_of_two_releases_are_compared_in_the_order_that_both_know() {
         (CheckOrder::CheckByAge, CheckOrder::CheckByGfid),
         (CheckOrder::CheckByGfid, CheckOrder::CheckByAge),
     ] {
-        pool.here.set_objects(&objects(), here);
-        pool.there.set_objects(&objects(), there);
+        pool.local.set_objects(&objects(), here);
+        pool.remote.set_objects(&objects(), there);
         let report = check(&pool).await;
         let done = report.done.unwrap();
         assert!(!done.failed, "{here:?}, {there:?}: {}", done.message);

@@ -26,7 +26,7 @@ use tonic::transport::{Channel, Endpoint};
 use self::bricks::FakePeer;
 pub use self::bricks::{FakeBricks, FakeDisk};
 use crate::admin::{
-    AdminService, BoxFuture, DirectPeers, Invited, ProposeError, Refusal, Registry,
+    AdminService, BoxFuture, DirectPeers, ProbeOutcome, ProposeError, Refusal, Registry,
 };
 
 /// Timeout for a polled condition.
@@ -36,8 +36,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
 pub struct Pool {
     pub admin: AdminService,
     pub registry: Arc<FakeRegistry>,
-    pub here: Arc<FakeBricks>,
-    pub there: Arc<FakeBricks>,
+    pub local: Arc<FakeBricks>,
+    pub remote: Arc<FakeBricks>,
     /// The frozen peer's listener: kept open, but never accepts a connection.
     _frozen: std::net::TcpListener,
 }
@@ -104,8 +104,8 @@ impl Pool {
         Pool {
             admin,
             registry,
-            here,
-            there,
+            local: here,
+            remote: there,
             _frozen: frozen,
         }
     }
@@ -119,17 +119,17 @@ impl Pool {
     }
 
     /// Sets the in-sync replicas of the first replica set of volume `name`, as if the set had
-    /// changed its epoch. `places` are indexes into the volume's brick list.
-    pub fn set_in_sync(&self, name: &str, places: &[usize]) {
+    /// changed its epoch. `indexes` are indexes into the volume's brick list.
+    pub fn set_in_sync(&self, name: &str, indexes: &[usize]) {
         let mut state = self.registry.state.lock().unwrap();
         let volume = state.volumes.get_mut(name).unwrap();
-        let copy = |place: &usize| copy_of(volume.bricks[*place].id);
-        let in_sync: Vec<Copy> = places.iter().map(copy).collect();
+        let copy = |index: &usize| epoch_member(volume.bricks[*index].id);
+        let in_sync: Vec<Copy> = indexes.iter().map(copy).collect();
         volume.sets[0].epoch.as_mut().unwrap().in_sync = in_sync;
     }
 
     /// Makes each brick of volume `name` a replica set of its own.
-    pub fn part(&self, name: &str) {
+    pub fn split_into_single_brick_sets(&self, name: &str) {
         let mut state = self.registry.state.lock().unwrap();
         let volume = state.volumes.get_mut(name).unwrap();
         let whole = volume.sets[0].clone();
@@ -162,7 +162,7 @@ impl Pool {
             epoch: Some(Epoch {
                 number: 4,
                 id: random_id(),
-                in_sync: bricks.iter().map(|brick| copy_of(brick.id)).collect(),
+                in_sync: bricks.iter().map(|brick| epoch_member(brick.id)).collect(),
                 ..Default::default()
             }),
             ..Default::default()
@@ -187,7 +187,7 @@ impl Pool {
 }
 
 /// Returns the epoch member for `brick`, with the incarnation that [`FakeBricks`] reports.
-fn copy_of(brick: u64) -> Copy {
+fn epoch_member(brick: u64) -> Copy {
     Copy {
         brick,
         incarnation: 77,
@@ -195,7 +195,7 @@ fn copy_of(brick: u64) -> Copy {
 }
 
 /// Polls until `holds` returns true. Panics with the description `what` after `DEADLINE`.
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(
@@ -241,7 +241,7 @@ pub struct FakeRegistry {
     state: Mutex<View>,
     fail: Mutex<Option<ProposeError>>,
     /// The error of quorum reads; `None` while there is a quorum.
-    alone: Mutex<Option<String>>,
+    no_quorum: Mutex<Option<String>>,
     /// The ids of the peers in a different pool generation.
     pub apart: Mutex<BTreeSet<u64>>,
     epoch_change: Mutex<Option<What>>,
@@ -254,8 +254,8 @@ impl FakeRegistry {
     }
 
     /// Simulates loss of quorum: from now on `current_view` fails with the message `why`.
-    pub fn cut_off(&self, why: &str) {
-        *self.alone.lock().unwrap() = Some(why.to_owned());
+    pub fn lose_quorum(&self, why: &str) {
+        *self.no_quorum.lock().unwrap() = Some(why.to_owned());
     }
 
     pub fn last_epoch_change(&self) -> Option<What> {
@@ -344,14 +344,14 @@ impl Registry for FakeRegistry {
     }
 
     fn current_view(&self) -> BoxFuture<'_, Result<Arc<View>, String>> {
-        let outcome = match self.alone.lock().unwrap().clone() {
+        let outcome = match self.no_quorum.lock().unwrap().clone() {
             Some(why) => Err(why),
             None => Ok(self.view()),
         };
         Box::pin(std::future::ready(outcome))
     }
 
-    fn apart(&self) -> BTreeSet<u64> {
+    fn peers_in_other_generation(&self) -> BTreeSet<u64> {
         self.apart.lock().unwrap().clone()
     }
 
@@ -376,7 +376,7 @@ impl Registry for FakeRegistry {
         })
     }
 
-    fn examine(&self) -> BoxFuture<'_, Examined> {
+    fn test_connectivity(&self) -> BoxFuture<'_, Examined> {
         Box::pin(async { Examined::default() })
     }
 
@@ -384,11 +384,11 @@ impl Registry for FakeRegistry {
         Box::pin(std::future::ready(RegistryStatusReply::default()))
     }
 
-    fn invite(&self, host: String) -> BoxFuture<'_, Result<Invited, Refusal>> {
+    fn invite(&self, host: String) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>> {
         Box::pin(async move {
             match host.as_str() {
-                "new" => Ok(Invited::Joined),
-                "gfs02" => Ok(Invited::AlreadyMember(24017)),
+                "new" => Ok(ProbeOutcome::Joined),
+                "gfs02" => Ok(ProbeOutcome::AlreadyMember(24017)),
                 _ => Err(Refusal(format!(
                     "{host} is already part of another cluster"
                 ))),

@@ -34,17 +34,22 @@ async fn pool() -> Pool {
     pool
 }
 
-async fn refused(pool: &Pool, brick: &str, with: &str) -> String {
+async fn replace_error(pool: &Pool, brick: &str, with: &str) -> String {
     let before = pool.volume("v");
     let refusal = pool.admin.replace_brick(replace(brick, with)).await;
     let now = pool.volume("v");
-    assert_eq!(now.bricks, before.bricks, "a rejected command changes nothing");
-    assert!(pool.here.made().is_empty() && pool.there.made().is_empty());
+    assert_eq!(
+        now.bricks, before.bricks,
+        "a rejected command changes nothing"
+    );
+    assert!(
+        pool.local.initialized_paths().is_empty() && pool.remote.initialized_paths().is_empty()
+    );
     refusal.unwrap_err().0
 }
 
 #[tokio::test]
-async fn a_new_brick_takes_the_place_of_the_old_one() {
+async fn new_brick_replaces_the_old_one() {
     let pool = pool().await;
     let old = pool.volume("v").bricks;
     let done = pool
@@ -65,46 +70,50 @@ async fn a_new_brick_takes_the_place_of_the_old_one() {
     assert_eq!(new.status(), BrickStatus::BrickUp);
     assert_eq!(volume.sets[0].bricks, [new.id, old[1].id]);
     let in_sync = &volume.sets[0].epoch.as_ref().unwrap().in_sync;
-    assert_eq!(in_sync.len(), 1, "the old brick is evicted and the new one is not in sync yet");
-    assert_eq!(pool.there.made(), ["/c"]);
+    assert_eq!(
+        in_sync.len(),
+        1,
+        "the old brick is evicted and the new one is not in sync yet"
+    );
+    assert_eq!(pool.remote.initialized_paths(), ["/c"]);
 }
 
 #[tokio::test]
-async fn what_cannot_be_replaced_is_told_and_left() {
+async fn invalid_replacement_is_rejected_and_changes_nothing() {
     let pool = pool().await;
-    let why = refused(&pool, "gfs01:/x", "gfs02:/c").await;
+    let why = replace_error(&pool, "gfs01:/x", "gfs02:/c").await;
     assert_eq!(why, "brick: gfs01:/x does not exist in volume: v");
-    let why = refused(&pool, "gfs01:/b", "gfs02:/b").await;
+    let why = replace_error(&pool, "gfs01:/b", "gfs02:/b").await;
     assert_eq!(why, "gfs02:/b is already part of a volume (v)");
-    let why = refused(&pool, "gfs01:/b", "gfs02:/b/c").await;
+    let why = replace_error(&pool, "gfs01:/b", "gfs02:/b/c").await;
     assert!(why.contains("containing or be contained"), "{why}");
-    let why = refused(&pool, "gfs01:/b", "gfs01:/b").await;
+    let why = replace_error(&pool, "gfs01:/b", "gfs01:/b").await;
     assert!(why.contains("reset-brick v gfs01:/b start"), "{why}");
-    let why = refused(&pool, "gfs01:/b", "elsewhere:/c").await;
+    let why = replace_error(&pool, "gfs01:/b", "elsewhere:/c").await;
     assert!(why.contains("peer probe elsewhere"), "{why}");
-    pool.there.refuse_check("read-only file system");
-    let why = refused(&pool, "gfs01:/b", "gfs02:/c").await;
+    pool.remote.refuse_check("read-only file system");
+    let why = replace_error(&pool, "gfs01:/b", "gfs02:/c").await;
     assert_eq!(why, "gfs02:/c: read-only file system");
-    pool.there.refuse_check("");
-    pool.there.refuse_make("disk full");
-    let why = refused(&pool, "gfs01:/b", "gfs02:/c").await;
+    pool.remote.refuse_check("");
+    pool.remote.refuse_make("disk full");
+    let why = replace_error(&pool, "gfs01:/b", "gfs02:/c").await;
     assert_eq!(why, "gfs02:/c: disk full");
-    pool.there.refuse_make("");
-    let no_quorum = ProposeError::NotMade("no quorum: 1 of 2 voters reachable".to_owned());
+    pool.remote.refuse_make("");
+    let no_quorum = ProposeError::NotApplied("no quorum: 1 of 2 voters reachable".to_owned());
     pool.registry.fail_next(no_quorum.clone());
-    let why = refused(&pool, "gfs01:/b", "gfs02:/c").await;
+    let why = replace_error(&pool, "gfs01:/b", "gfs02:/c").await;
     assert_eq!(why, no_quorum.to_string());
 
     pool.set_in_sync("v", &[0]);
-    let why = refused(&pool, "gfs01:/b", "gfs02:/c").await;
+    let why = replace_error(&pool, "gfs01:/b", "gfs02:/c").await;
     assert!(why.contains("it is the only in-sync replica"), "{why}");
     pool.admin.stop_volume("v").await.unwrap();
-    let why = refused(&pool, "gfs02:/b", "gfs02:/c").await;
+    let why = replace_error(&pool, "gfs02:/b", "gfs02:/c").await;
     assert_eq!(why, "Volume v is not in the started state");
 }
 
 #[tokio::test]
-async fn reset_takes_a_stopped_brick_and_its_own_folder() {
+async fn reset_requires_a_stopped_brick_and_the_same_directory() {
     use ResetBrickStep::{ResetBrickCommit, ResetBrickStart};
     let pool = pool().await;
     let old = pool.volume("v").bricks[1].clone();
@@ -138,17 +147,17 @@ async fn reset_takes_a_stopped_brick_and_its_own_folder() {
 
 /// The old replica is kept if the volume's data does not fit on the new disk.
 #[tokio::test]
-async fn a_disk_that_is_too_small_is_refused_with_both_sizes() {
+async fn too_small_disk_is_rejected_with_both_sizes() {
     const MIB: u64 = 1 << 20;
     let pool = pool().await;
     let disk = |room, used, taken| FakeDisk {
-        room: Some(room * MIB),
+        available: Some(room * MIB),
         used: used * MIB,
-        taken: Some(taken * MIB),
+        volume_usage: Some(taken * MIB),
     };
-    pool.here.set_disk(disk(300, 900, 400));
-    pool.there.set_disk(disk(300, 900, 400));
-    let why = refused(&pool, "gfs01:/b", "gfs02:/c").await;
+    pool.local.set_disk(disk(300, 900, 400));
+    pool.remote.set_disk(disk(300, 900, 400));
+    let why = replace_error(&pool, "gfs01:/b", "gfs02:/c").await;
     assert_eq!(
         why,
         "gfs02:/c cannot replace gfs01:/b: volume v holds 400 MiB, but the new disk has only 300 \
@@ -170,28 +179,28 @@ async fn a_disk_that_is_too_small_is_refused_with_both_sizes() {
 
 /// A brick's disk may hold unrelated data, and an older release reports no sizes.
 #[tokio::test]
-async fn what_fits_or_is_not_known_is_taken() {
+async fn disk_is_accepted_if_the_data_fits_or_sizes_are_unknown() {
     let known = FakeDisk {
-        room: Some(500),
+        available: Some(500),
         used: 900,
-        taken: Some(400),
+        volume_usage: Some(400),
     };
     let disks = [
         known,
         FakeDisk {
-            room: None,
+            available: None,
             ..known
         },
         FakeDisk {
-            taken: None,
+            volume_usage: None,
             ..known
         },
         FakeDisk { used: 499, ..known },
     ];
     for disk in disks {
         let pool = pool().await;
-        pool.here.set_disk(disk);
-        pool.there.set_disk(disk);
+        pool.local.set_disk(disk);
+        pool.remote.set_disk(disk);
         let done = pool.admin.replace_brick(replace("gfs01:/b", "gfs02:/c"));
         done.await.unwrap();
     }

@@ -5,18 +5,21 @@ use mortar_proto::registry::VolumeStatus;
 use mortar_proto::registry::command::What;
 
 use super::fixture::Pool;
-use super::{create, heal, refused, start};
+use super::{create, create_error, heal, start};
 
 const BRICKS: [&str; 4] = ["gfs01:/a", "gfs02:/a", "gfs01:/b", "gfs02:/b"];
 const OTHERS: [&str; 4] = ["gfs01:/c", "gfs02:/c", "gfs01:/d", "gfs02:/d"];
-const ONE_SIDE: &str = "continues with one host's data";
+const TWO_PEER_WARNING: &str = "continues with one host's data";
 
 #[tokio::test]
-async fn bricks_that_follow_each_other_are_a_set() {
+async fn consecutive_bricks_form_a_replica_set() {
     let pool = Pool::new().await;
-    let made = pool.admin.create_volume(create("v01", 2, &BRICKS)).await;
-    let words = made.unwrap();
-    assert!(words.contains("distributed over 2 replica sets"), "{words}");
+    let created = pool.admin.create_volume(create("v01", 2, &BRICKS)).await;
+    let message = created.unwrap();
+    assert!(
+        message.contains("distributed over 2 replica sets"),
+        "{message}"
+    );
     let volume = pool.volume("v01");
     let ids: Vec<u64> = volume.bricks.iter().map(|brick| brick.id).collect();
     let sets: Vec<&[u64]> = volume.sets.iter().map(|set| &set.bricks[..]).collect();
@@ -24,53 +27,59 @@ async fn bricks_that_follow_each_other_are_a_set() {
     assert_eq!(volume.layout.len(), 2);
 
     let mixed = ["gfs01:/c", "gfs01:/d", "gfs02:/c", "gfs02:/d"];
-    let refusal = refused(&pool, create("v02", 2, &mixed)).await;
+    let refusal = create_error(&pool, create("v02", 2, &mixed)).await;
     assert!(refusal.contains("present on the same server"), "{refusal}");
-    let words = pool.admin.create_volume(create("v02", 1, &mixed)).await;
-    let words = words.unwrap();
-    assert!(words.contains("each file on only one of them"), "{words}");
+    let message = pool.admin.create_volume(create("v02", 1, &mixed)).await;
+    let message = message.unwrap();
+    assert!(
+        message.contains("each file on only one of them"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
-async fn two_hosts_may_hold_several_sets() {
+async fn several_sets_on_two_peers_are_allowed_with_a_warning() {
     let pool = Pool::new().await;
     let detach = PeerDetachRequest {
         host: "gfs03".to_owned(),
         force: true,
     };
-    let made = pool.admin.create_volume(create("v01", 2, &BRICKS)).await;
-    assert!(!made.unwrap().contains(ONE_SIDE), "a third peer breaks the tie");
+    let created = pool.admin.create_volume(create("v01", 2, &BRICKS)).await;
+    assert!(
+        !created.unwrap().contains(TWO_PEER_WARNING),
+        "a third peer breaks the tie"
+    );
     pool.admin.detach(detach).await.unwrap();
-    let made = pool.admin.create_volume(create("v02", 2, &OTHERS)).await;
-    let words = made.unwrap();
-    assert!(words.contains(ONE_SIDE), "{words}");
+    let created = pool.admin.create_volume(create("v02", 2, &OTHERS)).await;
+    let message = created.unwrap();
+    assert!(message.contains(TWO_PEER_WARNING), "{message}");
 }
 
 /// The other replica sets may keep serving throughout.
 #[tokio::test]
-async fn a_set_that_nobody_serves_says_what_helps_and_is_helped() {
+async fn set_without_primary_gets_advice_and_can_be_force_started() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
-    pool.part("v");
-    pool.there.set_role(CopyRole::CopyWaiting);
-    let told = pool.admin.volume_status("v").await.bricks;
-    assert_eq!(told[0].detail, "");
+    pool.split_into_single_brick_sets("v");
+    pool.remote.set_role(CopyRole::CopyWaiting);
+    let states = pool.admin.volume_status("v").await.bricks;
+    assert_eq!(states[0].detail, "");
     let trust = "'mortar volume start v force gfs02:/b'";
-    assert!(told[1].detail.contains(trust), "{}", told[1].detail);
+    assert!(states[1].detail.contains(trust), "{}", states[1].detail);
 
     let refusal = pool.admin.start_volume(start("v", true, "")).await;
-    let words = refusal.unwrap_err().0;
+    let message = refusal.unwrap_err().0;
     let unserved = "no replica of replica set 1 can become primary: gfs02:/b";
     assert!(
-        words.contains(unserved) && !words.contains("gfs01"),
-        "{words}"
+        message.contains(unserved) && !message.contains("gfs01"),
+        "{message}"
     );
     let refusal = pool.admin.start_volume(start("v", true, "gfs01:/b")).await;
-    let words = refusal.unwrap_err().0;
+    let message = refusal.unwrap_err().0;
     assert!(
-        words.contains("replica set 0 of volume v already has a primary"),
-        "{words}"
+        message.contains("replica set 0 of volume v already has a primary"),
+        "{message}"
     );
     let trusted = pool.admin.start_volume(start("v", true, "gfs02:/b"));
     trusted.await.unwrap();
@@ -81,11 +90,11 @@ async fn a_set_that_nobody_serves_says_what_helps_and_is_helped() {
 }
 
 #[tokio::test]
-async fn a_report_tells_the_set_of_each_brick() {
+async fn heal_report_includes_the_set_of_each_brick() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
-    pool.part("v");
+    pool.split_into_single_brick_sets("v");
     let info = pool.admin.heal_volume(heal("v", HealAction::HealInfo));
     let sets: Vec<u32> = info.await.bricks.iter().map(|brick| brick.set).collect();
     assert_eq!(sets, [0, 1]);

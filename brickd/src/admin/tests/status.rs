@@ -7,7 +7,7 @@ use super::fixture::Pool;
 use super::heal;
 
 #[tokio::test]
-async fn what_may_be_old_is_not_told_as_if_it_were_new() {
+async fn stale_status_is_corrected_or_flagged() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
@@ -15,17 +15,21 @@ async fn what_may_be_old_is_not_told_as_if_it_were_new() {
     pool.set_in_sync("v", &[1]);
     let status = pool.admin.volume_status("v").await;
     assert_eq!(status.note, "");
-    let [put_out, in_sync] = &status.bricks[..] else {
+    let [evicted, in_sync] = &status.bricks[..] else {
         panic!("{status:?}")
     };
-    assert_eq!(put_out.role(), CopyRole::CopyOut);
-    assert_eq!(put_out.detail, "not in sync; the brick has been evicted but has not noticed yet");
+    assert_eq!(evicted.role(), CopyRole::CopyOut);
+    assert_eq!(
+        evicted.detail,
+        "not in sync; the brick has been evicted but has not noticed yet"
+    );
     assert_eq!(
         (in_sync.role(), in_sync.detail.as_str()),
         (CopyRole::CopyPrimary, "")
     );
 
-    pool.registry.cut_off("no quorum: 1 of 3 voters reachable");
+    pool.registry
+        .lose_quorum("no quorum: 1 of 3 voters reachable");
     let note = "this volume status may be stale: no quorum: 1 of 3 voters reachable";
     assert_eq!(pool.admin.volume_status("v").await.note, note);
     assert_eq!(pool.admin.volume_status("").await.note, note);
@@ -38,7 +42,7 @@ async fn what_may_be_old_is_not_told_as_if_it_were_new() {
 
 /// A brick that serves in a different pool generation is reported as offline.
 #[tokio::test]
-async fn a_peer_of_another_generation_is_to_be_probed() {
+async fn peer_of_another_generation_is_reported_as_needing_a_probe() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
@@ -64,33 +68,40 @@ async fn a_peer_of_another_generation_is_to_be_probed() {
 
 /// Without a primary, the status of each waiting replica shows the command that makes it serve.
 #[tokio::test]
-async fn a_volume_that_nobody_serves_says_what_helps() {
+async fn volume_without_primary_reports_recovery_advice() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
-    pool.here.set_role(CopyRole::CopyWaiting);
+    pool.local.set_role(CopyRole::CopyWaiting);
     let detail = async || pool.admin.volume_status("v").await.bricks[0].detail.clone();
     assert_eq!(detail().await, "", "the other replica is serving");
-    pool.there.set_role(CopyRole::CopyWaiting);
+    pool.remote.set_role(CopyRole::CopyWaiting);
     let trust = "'mortar volume start v force gfs01:/b'";
-    let said = detail().await;
-    assert!(said.contains(trust) && !said.contains("recover"), "{said}");
-    assert!(!said.contains("never fully healed"), "{said}");
-    pool.set_in_sync("v", &[1]);
-    let said = detail().await;
+    let advice = detail().await;
     assert!(
-        said.contains(trust) && said.contains("never fully healed"),
-        "{said}"
+        advice.contains(trust) && !advice.contains("recover"),
+        "{advice}"
+    );
+    assert!(!advice.contains("never fully healed"), "{advice}");
+    pool.set_in_sync("v", &[1]);
+    let advice = detail().await;
+    assert!(
+        advice.contains(trust) && advice.contains("never fully healed"),
+        "{advice}"
     );
     pool.set_in_sync("v", &[0]);
-    pool.registry.cut_off("no quorum: 1 of 2 voters reachable");
-    let said = detail().await;
+    pool.registry
+        .lose_quorum("no quorum: 1 of 2 voters reachable");
+    let advice = detail().await;
     let recover = "run 'mortar registry recover --force' on gfs01, then 'mortar volume start";
-    assert!(said.contains(trust) && said.contains(recover), "{said}");
+    assert!(
+        advice.contains(trust) && advice.contains(recover),
+        "{advice}"
+    );
 }
 
 #[tokio::test]
-async fn status_of_all_absent_and_stopped_volumes() {
+async fn status_covers_all_missing_and_stopped_volumes() {
     let pool = Pool::new().await;
     pool.add_volume("b", &[("gfs02", "/b")], VolumeStatus::VolumeStarted);
     pool.add_volume("a", &[("gfs01", "/a")], VolumeStatus::VolumeStopped);

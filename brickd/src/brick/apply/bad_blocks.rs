@@ -10,11 +10,11 @@ use mortar_proto::data::CopyRangeStep;
 use mortar_proto::data::change::Step;
 use rustix::io::Errno;
 
-use super::some;
+use super::required_gfid;
 use super::write::punch;
 use crate::brick::durable;
 use crate::brick::inner::Inner;
-use crate::brick::lost::Losses;
+use crate::brick::lost_ranges::FileLosses;
 use crate::steps::{BLOCK_BYTES, partial_blocks};
 
 /// Maximum bad source blocks in one range copy. Beyond this the disk is considered failed.
@@ -30,11 +30,11 @@ impl Inner {
         let Some((gfid, blocks)) = partial_blocks(step, size_of) else {
             return Ok(false);
         };
-        let (hot, fd) = self.file(gfid)?;
+        let (inode, fd) = self.file(gfid)?;
         let mut has_discarded = false;
         for block in blocks {
             if self.read_direct(gfid, block.start) == Err(Errno::IO) {
-                Losses::of(&hot, &fd).record(block.clone())?;
+                FileLosses::of(&inode, &fd).record(block.clone())?;
                 punch(&fd, block.start, BLOCK_BYTES)?;
                 has_discarded = true;
             }
@@ -45,9 +45,9 @@ impl Inner {
     /// Copies a range block by block. Unreadable source blocks are zero-filled and recorded as lost
     /// in the destination.
     pub(super) fn copy_readable(&self, step: &CopyRangeStep) -> Result<(), Errno> {
-        let from = some(step.from)?;
-        let (hot, to) = self.file(some(step.to)?)?;
-        let losses = Losses::of(&hot, &to);
+        let from = required_gfid(step.from)?;
+        let (inode, to) = self.file(required_gfid(step.to)?)?;
+        let losses = FileLosses::of(&inode, &to);
         let (mut done, mut bad_blocks) = (0, 0);
         while done < step.len {
             let (source, target) = (step.from_offset + done, step.to_offset + done);
@@ -70,10 +70,10 @@ impl Inner {
     }
 
     fn read_within_block(&self, gfid: Gfid, range: Range<u64>) -> Result<Vec<u8>, Errno> {
-        let (hot, fd) = self.file(gfid)?;
+        let (inode, fd) = self.file(gfid)?;
         let skipped = range.start % BLOCK_BYTES;
         let read = || self.read_direct(gfid, range.start - skipped);
-        let block = Losses::of(&hot, &fd).guard(range.clone(), read)?;
+        let block = FileLosses::of(&inode, &fd).checked_read(range.clone(), read)?;
         let wanted = block.get(skipped as usize..(skipped + range.end - range.start) as usize);
         // The source file is shorter here than on the primary.
         wanted.map(<[u8]>::to_vec).ok_or(Errno::RANGE)

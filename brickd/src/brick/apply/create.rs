@@ -5,17 +5,17 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use mortar_common::Gfid;
-use mortar_common::placement::begin::Wish;
+use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::data::{CreateStep, Time};
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Uid};
 use rustix::io::Errno;
 
-use super::{Made, Stamp, some};
+use super::{ChangeStamp, EntryCreated, required_gfid};
+use crate::brick::disk_format::{self, EntryName, HandleName, INERT_DEVICE, clamp_time};
 use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::Target;
-use crate::brick::hot::{Hot, State, Touch};
 use crate::brick::inner::{Inner, disk_clock_ms};
-use crate::brick::layout::{self, EntryName, HandleName, INERT_DEVICE, clamp_time};
+use crate::brick::inode_cache::{CachedInode, InodeState, Touch};
 use crate::brick::xattr::{self, ACL_ACCESS, ACL_DEFAULT};
 
 /// The attributes that a new object receives before it is linked into a directory.
@@ -30,10 +30,10 @@ pub(in crate::brick) struct NewObject<'a> {
     pub target: &'a [u8],
     pub acl_access: &'a [u8],
     pub acl_default: &'a [u8],
-    /// Value of the placement policy xattr, [`Wish::XATTR`].
+    /// Value of the placement policy xattr, [`PlacementPolicy::XATTR`].
     pub placement: &'a [u8],
     /// Initial timestamps and change counters.
-    pub state: State,
+    pub state: InodeState,
     pub atime: Time,
 }
 
@@ -48,7 +48,7 @@ impl NewObject<'_> {
 
     /// Returns the initial cached state, including the device number of a device, the atime of a
     /// symlink, and the xattr `presence` bits.
-    fn whole_state(&self, presence: u32) -> State {
+    fn initial_state(&self, presence: u32) -> InodeState {
         let mut state = self.state;
         state.rdev = self.is_device().then_some(self.rdev);
         state.atime = (self.file_type() == libc::S_IFLNK).then_some(clamp_time(self.atime));
@@ -62,9 +62,9 @@ impl NewObject<'_> {
 }
 
 impl Inner {
-    pub(super) fn create(&self, stamp: Stamp, step: &CreateStep) -> Result<(), Errno> {
-        let (parent, gfid) = (some(step.parent)?, some(step.gfid)?);
-        let state = State::new(stamp.time, stamp.time, stamp.number, stamp.number);
+    pub(super) fn create(&self, stamp: ChangeStamp, step: &CreateStep) -> Result<(), Errno> {
+        let (parent, gfid) = (required_gfid(step.parent)?, required_gfid(step.gfid)?);
+        let state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);
         let new = NewObject {
             gfid,
             mode: step.mode,
@@ -82,15 +82,16 @@ impl Inner {
             return self.create_unnamed(&new);
         }
         let name = EntryName::new(parent, &step.name)?;
-        let (parent_hot, dir) = self.dir(parent)?;
+        let (parent_inode, dir) = self.dir(parent)?;
         if new.file_type() == libc::S_IFDIR {
             self.create_dir(&new, parent, &dir, &name)?;
         } else {
             self.create_node(&new, parent, &dir, &name)?;
         }
-        self.listings.added(parent, name.bytes(), new.file_type());
-        self.touch(&parent_hot, Touch::Content, stamp.time, stamp.number);
-        self.touch_shown(stamp, step.shown_in)
+        self.listings
+            .add_entry(parent, name.bytes(), new.file_type());
+        self.touch(&parent_inode, Touch::Content, stamp.time, stamp.number);
+        self.touch_visible_parent(stamp, step.shown_in)
     }
 
     fn create_node(
@@ -102,8 +103,8 @@ impl Inner {
     ) -> Result<(), Errno> {
         let _creating = self.creating.read();
         let handle = HandleName::of(new.gfid);
-        let hot = match self.make_node(new) {
-            Ok(hot) => hot,
+        let inode = match self.create_node_at_handle(new) {
+            Ok(inode) => inode,
             Err(Errno::EXIST) => {
                 if self.gfid_at(dir.as_fd(), name.c_str()) == Ok(Some(new.gfid)) {
                     return Ok(());
@@ -113,21 +114,21 @@ impl Inner {
                 }
                 // The handle is left over from an interrupted attempt.
                 self.drop_handle(new.gfid)?;
-                self.make_node(new)?
+                self.create_node_at_handle(new)?
             }
             Err(error) => return Err(error),
         };
-        let made = self.make_name(parent, dir.as_fd(), name, new.gfid, || {
+        let created = self.create_entry(parent, dir.as_fd(), name, new.gfid, || {
             let flags = AtFlags::empty();
             rustix::fs::linkat(&self.handle, handle.c_str(), dir, name.c_str(), flags)
         });
-        match made {
+        match created {
             Ok(_) => {
-                self.insert_new(hot);
+                self.insert_new(inode);
                 Ok(())
             }
             Err(error) => {
-                drop(hot);
+                drop(inode);
                 self.drop_handle(new.gfid)?;
                 Err(error)
             }
@@ -140,33 +141,36 @@ impl Inner {
     /// repeated create is a no-op.
     fn create_unnamed(&self, new: &NewObject<'_>) -> Result<(), Errno> {
         let _creating = self.creating.read();
-        let hot = match self.make_node(new) {
-            Ok(hot) => hot,
+        let inode = match self.create_node_at_handle(new) {
+            Ok(inode) => inode,
             Err(Errno::EXIST) if self.is_orphan(new.gfid) => return Ok(()),
             Err(Errno::EXIST) => {
                 if self.stat_handle(&HandleName::of(new.gfid))?.st_nlink != 1 {
                     return Err(Errno::EXIST);
                 }
                 self.drop_handle(new.gfid)?;
-                self.make_node(new)?
+                self.create_node_at_handle(new)?
             }
             Err(error) => return Err(error),
         };
         if let Err(error) = self.mark_orphan(&HandleName::of(new.gfid)) {
-            drop(hot);
+            drop(inode);
             self.drop_handle(new.gfid)?;
             return Err(error);
         }
-        self.insert_new(hot);
+        self.insert_new(inode);
         Ok(())
     }
 
     /// Creates a non-directory under `.mortar/handle` with all its attributes, without linking it
     /// into a directory. Fails with EEXIST if the handle exists.
-    pub(in crate::brick) fn make_node(&self, new: &NewObject<'_>) -> Result<Hot, Errno> {
+    pub(in crate::brick) fn create_node_at_handle(
+        &self,
+        new: &NewObject<'_>,
+    ) -> Result<CachedInode, Errno> {
         let handle = HandleName::of(new.gfid);
         let is_symlink = new.file_type() == libc::S_IFLNK;
-        let _until_it_bears_its_gfid = is_symlink.then(|| self.new_symlinks.of(new.gfid));
+        let _symlink_guard = is_symlink.then(|| self.new_symlinks.of(new.gfid));
         let mut descriptor = None;
         let private = Mode::from_raw_mode(0o600);
         self.in_bucket(&handle, || match new.file_type() {
@@ -189,7 +193,7 @@ impl Inner {
             Some(fd) => Target::Fd(Arc::new(fd)),
             None => Target::Handle(handle),
         };
-        let presence = match self.complete(new, &target) {
+        let presence = match self.init_attributes(new, &target) {
             Ok(presence) => presence,
             Err(error) => {
                 self.drop_handle(new.gfid)?;
@@ -200,30 +204,35 @@ impl Inner {
             Target::Fd(fd) => Arc::into_inner(fd),
             Target::Handle(_) => None,
         };
-        let state = new.whole_state(presence);
-        Ok(Hot::new(new.gfid, new.file_type(), state, descriptor))
+        let state = new.initial_state(presence);
+        Ok(CachedInode::new(
+            new.gfid,
+            new.file_type(),
+            state,
+            descriptor,
+        ))
     }
 
     /// Sets the owner, mode, ACLs, `trusted.mortar` and timestamps of a newly created object.
     /// Returns the bitmask of the xattr kinds it now has.
-    fn complete(&self, new: &NewObject<'_>, target: &Target) -> Result<u32, Errno> {
+    fn init_attributes(&self, new: &NewObject<'_>, target: &Target) -> Result<u32, Errno> {
         if (new.uid, new.gid) != (0, 0) {
             self.set_owner(target, Some(new.uid), Some(new.gid))?;
         }
         if new.file_type() != libc::S_IFLNK {
             self.set_permissions(target, new.permissions())?;
         }
-        let state = new.whole_state(0);
+        let state = new.initial_state(0);
         let encoded = state.stored(new.gfid, disk_clock_ms()).encode();
-        let presence = self.with_of(target, |of| {
-            xattr::set(of, layout::XATTR, encoded.bytes())?;
+        let presence = self.with_xattr_target(target, |of| {
+            xattr::set(of, disk_format::XATTR, encoded.bytes())?;
             for (name, value) in [(ACL_ACCESS, new.acl_access), (ACL_DEFAULT, new.acl_default)] {
                 if !value.is_empty() {
                     xattr::set(of, name, value)?;
                 }
             }
             if !new.placement.is_empty() {
-                let name = xattr::client_name(Wish::XATTR.as_bytes())?;
+                let name = xattr::client_name(PlacementPolicy::XATTR.as_bytes())?;
                 xattr::set(of, &name, new.placement)?;
             }
             let given = [new.acl_access, new.acl_default, new.placement];
@@ -245,25 +254,25 @@ impl Inner {
         name: &EntryName,
     ) -> Result<(), Errno> {
         let handle = HandleName::of(new.gfid);
-        let hot = match self.make_first_dir(new) {
+        let inode = match self.stage_dir_exclusive(new) {
             // An earlier attempt at this change has completed or started.
             Err(Errno::EXIST) => {
                 if self.gfid_at(dir.as_fd(), name.c_str()) == Ok(Some(new.gfid)) {
                     return Ok(());
                 }
-                if self.stat_handle(&handle).is_ok() && self.hot(new.gfid).is_ok() {
+                if self.stat_handle(&handle).is_ok() && self.cached_inode(new.gfid).is_ok() {
                     return Err(Errno::EXIST);
                 }
-                self.make_dir(new)?
+                self.stage_dir(new)?
             }
-            made => made?,
+            created => created?,
         };
-        let made = self.make_name(parent, dir.as_fd(), name, new.gfid, || {
-            self.rename_new(&self.txn, handle.gfid_c_str(), dir, name.c_str())
+        let created = self.create_entry(parent, dir.as_fd(), name, new.gfid, || {
+            self.rename_noreplace(&self.txn, handle.gfid_c_str(), dir, name.c_str())
         });
-        match made {
-            Ok(Made::Now | Made::Before) => {
-                self.insert_new(hot);
+        match created {
+            Ok(EntryCreated::Now | EntryCreated::Before) => {
+                self.insert_new(inode);
                 Ok(())
             }
             Err(error) => {
@@ -276,46 +285,46 @@ impl Inner {
 
     /// Creates a directory in the staging area `.mortar/txn` with its attributes and handle,
     /// reusing the leftovers of an interrupted attempt.
-    pub(in crate::brick) fn make_dir(&self, new: &NewObject<'_>) -> Result<Hot, Errno> {
-        match self.make_dir_in_txn(new) {
+    pub(in crate::brick) fn stage_dir(&self, new: &NewObject<'_>) -> Result<CachedInode, Errno> {
+        match self.mkdir_in_txn(new) {
             // Left over from an interrupted attempt: finish it.
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error),
         }
-        self.complete_dir(new, |fd| self.write_dir_handle(new.gfid, fd))
+        self.init_staged_dir(new, |fd| self.write_dir_handle(new.gfid, fd))
     }
 
     /// Creates a directory in the staging area `.mortar/txn` with its attributes and handle. Fails
     /// with EEXIST, changing nothing, if the staged directory or the handle already exists.
-    fn make_first_dir(&self, new: &NewObject<'_>) -> Result<Hot, Errno> {
-        self.make_dir_in_txn(new)?;
-        let made = self.complete_dir(new, |fd| self.new_dir_handle(new.gfid, fd));
-        if matches!(made, Err(Errno::EXIST)) {
+    fn stage_dir_exclusive(&self, new: &NewObject<'_>) -> Result<CachedInode, Errno> {
+        self.mkdir_in_txn(new)?;
+        let created = self.init_staged_dir(new, |fd| self.create_dir_handle(new.gfid, fd));
+        if matches!(created, Err(Errno::EXIST)) {
             let handle = HandleName::of(new.gfid);
             rustix::fs::unlinkat(&self.txn, handle.gfid_c_str(), AtFlags::REMOVEDIR)?;
         }
-        made
+        created
     }
 
-    fn make_dir_in_txn(&self, new: &NewObject<'_>) -> Result<(), Errno> {
+    fn mkdir_in_txn(&self, new: &NewObject<'_>) -> Result<(), Errno> {
         let handle = HandleName::of(new.gfid);
         rustix::fs::mkdirat(&self.txn, handle.gfid_c_str(), Mode::from_raw_mode(0o700))
     }
 
-    fn complete_dir(
+    fn init_staged_dir(
         &self,
         new: &NewObject<'_>,
         make_handle: impl FnOnce(BorrowedFd<'_>) -> Result<(), Errno>,
-    ) -> Result<Hot, Errno> {
+    ) -> Result<CachedInode, Errno> {
         let name = HandleName::of(new.gfid);
         let opened = rustix::fs::openat(&self.txn, name.gfid_c_str(), OPEN_DIR, Mode::empty())?;
         let fd = Arc::new(opened);
         let target = Target::Fd(Arc::clone(&fd));
-        let presence = self.complete(new, &target)?;
+        let presence = self.init_attributes(new, &target)?;
         drop(target);
         make_handle(fd.as_fd())?;
-        let state = new.whole_state(presence);
-        Ok(Hot::new(
+        let state = new.initial_state(presence);
+        Ok(CachedInode::new(
             new.gfid,
             libc::S_IFDIR,
             state,
@@ -324,7 +333,7 @@ impl Inner {
     }
 
     /// Renames an entry with RENAME_NOREPLACE: fails with EEXIST if `to_name` exists.
-    pub(in crate::brick) fn rename_new(
+    pub(in crate::brick) fn rename_noreplace(
         &self,
         from: &OwnedFd,
         from_name: &CStr,

@@ -11,52 +11,56 @@ use rustix::io::Errno;
 
 use super::create::NewObject;
 use super::write::punch;
-use super::{Stamp, some};
+use super::{ChangeStamp, required_gfid};
+use crate::brick::disk_format::{self, HandleName, clamp_time};
 use crate::brick::durable;
 use crate::brick::handle::Target;
-use crate::brick::hot::{Dirty, Hot, State};
 use crate::brick::inner::Inner;
-use crate::brick::layout::{self, HandleName, clamp_time};
-use crate::brick::lost::Losses;
-use crate::brick::{reserved, xattr};
+use crate::brick::inode_cache::{CachedInode, Dirty, InodeState};
+use crate::brick::lost_ranges::FileLosses;
+use crate::brick::{preallocation, xattr};
 
 impl Inner {
-    pub(super) fn heal_object(&self, stamp: Stamp, step: &HealObjectStep) -> Result<(), Errno> {
+    pub(super) fn heal_object(
+        &self,
+        stamp: ChangeStamp,
+        step: &HealObjectStep,
+    ) -> Result<(), Errno> {
         let object = step.object.as_ref().ok_or(Errno::INVAL)?;
-        let gfid = some(object.gfid)?;
-        let hot = match self.hot(gfid) {
-            Ok(hot) if hot.file_type == object.mode & libc::S_IFMT => hot,
-            Ok(hot) if step.replace => {
-                self.make_stray(&hot)?;
-                self.make_unnamed(stamp, object, &step.target)?
+        let gfid = required_gfid(object.gfid)?;
+        let inode = match self.cached_inode(gfid) {
+            Ok(inode) if inode.file_type == object.mode & libc::S_IFMT => inode,
+            Ok(inode) if step.replace => {
+                self.demote_to_stray(&inode)?;
+                self.create_healed_orphan(stamp, object, &step.target)?
             }
             Ok(_) => return Err(Errno::EXIST),
-            Err(Errno::NOENT) => self.make_unnamed(stamp, object, &step.target)?,
+            Err(Errno::NOENT) => self.create_healed_orphan(stamp, object, &step.target)?,
             Err(error) => return Err(error),
         };
-        if hot.is_file() {
-            let fd = self.descriptor(&hot)?;
+        if inode.is_file() {
+            let fd = self.descriptor(&inode)?;
             rustix::fs::ftruncate(&fd, object.size)?;
-            Losses::of(&hot, &fd).clear(object.size..u64::MAX)?;
-            reserved::reserve(&fd, &step.reserved)?;
+            FileLosses::of(&inode, &fd).clear(object.size..u64::MAX)?;
+            preallocation::preallocate(&fd, &step.reserved)?;
         }
-        if hot.file_type == libc::S_IFLNK {
-            self.heal_link_text(&hot, &step.target)?;
+        if inode.file_type == libc::S_IFLNK {
+            self.verify_symlink_target(&inode, &step.target)?;
         }
-        let target = self.target(&hot)?;
+        let target = self.target(&inode)?;
         self.set_owner(&target, Some(object.uid), Some(object.gid))?;
         self.heal_xattrs(&target, &step.xattrs)?;
-        if hot.file_type != libc::S_IFLNK {
+        if inode.file_type != libc::S_IFLNK {
             self.set_permissions(&target, Mode::from_raw_mode(object.mode & 0o7777))?;
         }
         self.set_times(&target, object.atime.map(clamp_time), None)?;
-        let presence = self.with_of(&target, xattr::presence)?;
+        let presence = self.with_xattr_target(&target, xattr::presence)?;
         let healed = state_of(object, presence);
-        self.update(&hot, |state| {
-            let (listed, gone, counted) = (state.listed, state.gone, state.counted);
+        self.update(&inode, |state| {
+            let (listed, gone, counted) = (state.on_dirty_list, state.freed, state.charged_bytes);
             *state = healed;
-            (state.listed, state.gone, state.counted) = (listed, gone, counted);
-            state.soil(Dirty::Times);
+            (state.on_dirty_list, state.freed, state.charged_bytes) = (listed, gone, counted);
+            state.mark_dirty(Dirty::Times);
         });
         Ok(())
     }
@@ -64,9 +68,13 @@ impl Inner {
     /// Sets the attributes and xattrs of a file migrated from another replica set to its original
     /// values. The change counters are set to this change's number instead, because they are
     /// meaningful only within one replica set.
-    pub(super) fn take_over(&self, stamp: Stamp, step: &HealObjectStep) -> Result<(), Errno> {
+    pub(super) fn adopt_migrated(
+        &self,
+        stamp: ChangeStamp,
+        step: &HealObjectStep,
+    ) -> Result<(), Errno> {
         let gfid = step.object.and_then(|object| object.gfid);
-        self.hot(some(gfid)?)?;
+        self.cached_inode(required_gfid(gfid)?)?;
         let object = step.object.map(|object| Object {
             data_counter: stamp.number,
             attr_counter: stamp.number,
@@ -80,9 +88,9 @@ impl Inner {
     }
 
     pub(super) fn heal_data(&self, step: &HealDataStep, payload: &[u8]) -> Result<(), Errno> {
-        let (hot, fd) = self.file(some(step.gfid)?)?;
+        let (inode, fd) = self.file(required_gfid(step.gfid)?)?;
         let end = step.offset.checked_add(step.len).ok_or(Errno::FBIG)?;
-        let losses = Losses::of(&hot, &fd);
+        let losses = FileLosses::of(&inode, &fd);
         if step.lost {
             return losses.record(step.offset..end);
         }
@@ -102,19 +110,19 @@ impl Inner {
         losses.clear(step.offset..end)?;
         // The write updated the on-disk timestamps; the cached ones are the source's and must be
         // written back.
-        self.update(&hot, |state| state.soil(Dirty::Times));
+        self.update(&inode, |state| state.mark_dirty(Dirty::Times));
         Ok(())
     }
 
     /// Creates `object` as an orphan, without a directory entry; its entries are healed separately.
     /// `target` is the symlink target, if any.
-    fn make_unnamed(
+    fn create_healed_orphan(
         &self,
-        stamp: Stamp,
+        stamp: ChangeStamp,
         object: &Object,
         target: &[u8],
-    ) -> Result<Arc<Hot>, Errno> {
-        let gfid = some(object.gfid)?;
+    ) -> Result<Arc<CachedInode>, Errno> {
+        let gfid = required_gfid(object.gfid)?;
         let handle = HandleName::of(gfid);
         let new = NewObject {
             gfid,
@@ -130,27 +138,27 @@ impl Inner {
             atime: object.atime.unwrap_or(stamp.time),
         };
         if object.mode & libc::S_IFMT == libc::S_IFDIR {
-            let hot = self.make_dir(&new)?;
+            let inode = self.stage_dir(&new)?;
             let name = handle.gfid_c_str();
             self.unmark_orphan(&handle)?;
-            self.rename_new(&self.txn, name, &self.orphan, name)?;
-            return Ok(self.insert_new(hot));
+            self.rename_noreplace(&self.txn, name, &self.orphan, name)?;
+            return Ok(self.insert_new(inode));
         }
         self.mark_orphan(&handle)?;
-        let hot = match self.make_node(&new) {
+        let inode = match self.create_node_at_handle(&new) {
             Err(Errno::EXIST) => {
                 self.drop_handle(gfid)?;
-                self.make_node(&new)?
+                self.create_node_at_handle(&new)?
             }
             other => other?,
         };
-        Ok(self.insert_new(hot))
+        Ok(self.insert_new(inode))
     }
 
     /// Verifies that a symlink's target equals `text`, and fails with ESTALE otherwise. A symlink's
     /// target never changes for a given gfid, so a mismatch means external modification.
-    fn heal_link_text(&self, hot: &Hot, text: &[u8]) -> Result<(), Errno> {
-        let name = HandleName::of(hot.gfid);
+    fn verify_symlink_target(&self, inode: &CachedInode, text: &[u8]) -> Result<(), Errno> {
+        let name = HandleName::of(inode.gfid);
         let there = rustix::fs::readlinkat(&self.handle, name.c_str(), Vec::new())?;
         if there.as_bytes() == text {
             Ok(())
@@ -160,7 +168,7 @@ impl Inner {
     }
 
     fn heal_xattrs(&self, target: &Target, xattrs: &[Xattr]) -> Result<(), Errno> {
-        self.with_of(target, |of| {
+        self.with_xattr_target(target, |of| {
             let list = xattr::list(of)?;
             for name in xattr::names(&list) {
                 if !xattrs.iter().any(|kept| kept.name == name) {
@@ -178,16 +186,16 @@ impl Inner {
 
     /// Strips the gfid and handle from an object whose file type differs from the heal source's.
     /// The object becomes a stray and is moved aside when its directory entry is healed.
-    fn make_stray(&self, hot: &Hot) -> Result<(), Errno> {
-        let target = self.target(hot)?;
-        self.with_of(&target, |of| xattr::remove(of, layout::XATTR))?;
-        self.listings.forget(hot.gfid);
-        self.drop_handle(hot.gfid)?;
-        self.unmark_orphan(&HandleName::of(hot.gfid))
+    fn demote_to_stray(&self, inode: &CachedInode) -> Result<(), Errno> {
+        let target = self.target(inode)?;
+        self.with_xattr_target(&target, |of| xattr::remove(of, disk_format::XATTR))?;
+        self.listings.invalidate(inode.gfid);
+        self.drop_handle(inode.gfid)?;
+        self.unmark_orphan(&HandleName::of(inode.gfid))
     }
 
     /// Returns the parent of the directory `gfid` and the directory's name in that parent.
-    pub(super) fn place_of_dir(&self, gfid: Gfid) -> Result<Place, Errno> {
+    pub(super) fn locate_dir(&self, gfid: Gfid) -> Result<DirLocation, Errno> {
         let (_, dir) = self.dir(gfid)?;
         let ino = rustix::fs::fstat(&dir)?.st_ino;
         let flags = durable::OPEN_DIR;
@@ -195,13 +203,13 @@ impl Inner {
         let mut found = None;
         crate::brick::handle::each_entry(&parent, &mut |name, entry| {
             if entry.ino() == ino {
-                found = Some(layout::EntryName::unchecked(name.to_bytes()));
+                found = Some(disk_format::EntryName::unchecked(name.to_bytes()));
             }
             Ok(())
         })?;
         let name = found.ok_or(Errno::NOENT)?;
         let parent_gfid = crate::brick::handle::gfid_of(parent.as_fd())?;
-        Ok(Place {
+        Ok(DirLocation {
             parent,
             parent_gfid,
             name,
@@ -217,15 +225,15 @@ impl Inner {
 }
 
 /// The parent and entry name of a directory.
-pub(super) struct Place {
+pub(super) struct DirLocation {
     pub parent: std::os::fd::OwnedFd,
     /// `None` if the parent is inside `.mortar`.
     pub parent_gfid: Option<Gfid>,
-    pub name: layout::EntryName,
+    pub name: disk_format::EntryName,
 }
 
-fn state_of(object: &Object, presence: u32) -> State {
-    let mut state = State::new(
+fn state_of(object: &Object, presence: u32) -> InodeState {
+    let mut state = InodeState::new(
         object.ctime.unwrap_or_default(),
         clamp_time(object.mtime.unwrap_or_default()),
         object.data_counter,

@@ -10,49 +10,49 @@ use rustix::fs::{AtFlags, RenameFlags};
 use rustix::io::Errno;
 
 use super::create::NewObject;
-use super::unlink::LastName;
-use super::{Holder, Stamp, some};
-use crate::brick::hot::{Hot, State, Touch};
+use super::unlink::OnLastUnlink;
+use super::{ChangeStamp, Occupant, required_gfid};
+use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::inner::Inner;
-use crate::brick::layout::{EntryName, HandleName};
+use crate::brick::inode_cache::{CachedInode, InodeState, Touch};
 
 /// Name prefix of a pending change in `txn/`, which crash recovery completes. The entry is a
 /// symlink whose target is the hex-encoded change.
 pub(in crate::brick) const PENDING_PREFIX: &str = "change-";
 
 /// The source or destination of a rename.
-struct Side {
+struct RenameEnd {
     parent: Gfid,
-    hot: Arc<Hot>,
+    parent_inode: Arc<CachedInode>,
     dir: Arc<OwnedFd>,
     name: EntryName,
 }
 
-impl Side {
+impl RenameEnd {
     fn open(inner: &Inner, parent: Option<Gfid>, name: &[u8]) -> Result<Self, Errno> {
-        let parent = some(parent)?;
+        let parent = required_gfid(parent)?;
         let name = EntryName::new(parent, name)?;
-        let (hot, dir) = inner.dir(parent)?;
-        Ok(Side {
+        let (inode, dir) = inner.dir(parent)?;
+        Ok(RenameEnd {
             parent,
-            hot,
+            parent_inode: inode,
             dir,
             name,
         })
     }
 
-    fn holder(&self, inner: &Inner) -> Result<Holder, Errno> {
-        inner.holder(self.dir.as_fd(), &self.name)
+    fn occupant(&self, inner: &Inner) -> Result<Occupant, Errno> {
+        inner.occupant(self.dir.as_fd(), &self.name)
     }
 }
 
 impl Inner {
-    pub(super) fn rename(&self, stamp: Stamp, step: &RenameStep) -> Result<(), Errno> {
-        let from = Side::open(self, step.from_parent, &step.from_name)?;
-        let to = Side::open(self, step.to_parent, &step.to_name)?;
-        let moved = match (step.gfid, from.holder(self)?) {
+    pub(super) fn rename(&self, stamp: ChangeStamp, step: &RenameStep) -> Result<(), Errno> {
+        let from = RenameEnd::open(self, step.from_parent, &step.from_name)?;
+        let to = RenameEnd::open(self, step.to_parent, &step.to_name)?;
+        let moved = match (step.gfid, from.occupant(self)?) {
             (Some(meant), _) => meant,
-            (None, Holder::Object(there)) => there,
+            (None, Occupant::Object(there)) => there,
             (None, _) => return Err(Errno::NOENT),
         };
         match step.how() {
@@ -64,74 +64,79 @@ impl Inner {
                 self.rename_one(stamp, step, &from, &to, moved)?;
             }
         }
-        let hot = self.hot(moved)?;
+        let inode = self.cached_inode(moved)?;
         self.listings
-            .added(to.parent, to.name.bytes(), hot.file_type);
-        self.touch(&hot, Touch::Attributes, stamp.time, stamp.number);
+            .add_entry(to.parent, to.name.bytes(), inode.file_type);
+        self.touch(&inode, Touch::Attributes, stamp.time, stamp.number);
         if let (RenameMode::RenameExchange, Some(other)) = (step.how(), step.replaced) {
-            let other = self.hot(other)?;
+            let other = self.cached_inode(other)?;
             self.listings
-                .added(from.parent, from.name.bytes(), other.file_type);
+                .add_entry(from.parent, from.name.bytes(), other.file_type);
             self.touch(&other, Touch::Attributes, stamp.time, stamp.number);
         }
-        self.touch(&from.hot, Touch::Content, stamp.time, stamp.number);
-        self.touch(&to.hot, Touch::Content, stamp.time, stamp.number);
-        self.touch_shown(stamp, step.from_shown_in)?;
-        self.touch_shown(stamp, step.to_shown_in)
+        self.touch(&from.parent_inode, Touch::Content, stamp.time, stamp.number);
+        self.touch(&to.parent_inode, Touch::Content, stamp.time, stamp.number);
+        self.touch_visible_parent(stamp, step.from_shown_in)?;
+        self.touch_visible_parent(stamp, step.to_shown_in)
     }
 
     /// Renames the object `moved` from `from` to `to`, replacing the destination if `step` names it
     /// as replaced. Succeeds if the rename was already applied.
     fn rename_one(
         &self,
-        stamp: Stamp,
+        stamp: ChangeStamp,
         step: &RenameStep,
-        from: &Side,
-        to: &Side,
+        from: &RenameEnd,
+        to: &RenameEnd,
         moved: Gfid,
     ) -> Result<(), Errno> {
-        let there = to.holder(self)?;
-        match from.holder(self)? {
-            Holder::Object(source) if source == moved => {}
-            Holder::Nothing | Holder::Stray if there == Holder::Object(moved) => {
+        let there = to.occupant(self)?;
+        match from.occupant(self)? {
+            Occupant::Object(source) if source == moved => {}
+            Occupant::Nothing | Occupant::Stray if there == Occupant::Object(moved) => {
                 return step
                     .replaced
                     .map_or(Ok(()), |gone| self.finish_removal(gone));
             }
             // The source entry is already the whiteout: an earlier attempt got this far.
-            Holder::Object(source) if Some(source) == step.whiteout => return Ok(()),
-            Holder::Nothing => return Err(Errno::NOENT),
-            Holder::Object(_) | Holder::Stray => return Err(Errno::STALE),
+            Occupant::Object(source) if Some(source) == step.whiteout => return Ok(()),
+            Occupant::Nothing => return Err(Errno::NOENT),
+            Occupant::Object(_) | Occupant::Stray => return Err(Errno::STALE),
         }
         match there {
             // Both entries are hard links to one object: rename(2) does nothing.
-            Holder::Object(same) if same == moved => Ok(()),
-            Holder::Object(target) if Some(target) == step.replaced => {
+            Occupant::Object(same) if same == moved => Ok(()),
+            Occupant::Object(target) if Some(target) == step.replaced => {
                 self.replace(stamp, step, from, to, target)
             }
-            Holder::Object(_) => Err(Errno::EXIST),
-            Holder::Stray => {
+            Occupant::Object(_) => Err(Errno::EXIST),
+            Occupant::Stray => {
                 self.move_stray(to.parent, to.dir.as_fd(), &to.name)?;
-                self.rename_new(&from.dir, from.name.c_str(), &to.dir, to.name.c_str())
+                self.rename_noreplace(&from.dir, from.name.c_str(), &to.dir, to.name.c_str())
             }
-            Holder::Nothing => {
-                self.rename_new(&from.dir, from.name.c_str(), &to.dir, to.name.c_str())
+            Occupant::Nothing => {
+                self.rename_noreplace(&from.dir, from.name.c_str(), &to.dir, to.name.c_str())
             }
         }
     }
 
     fn replace(
         &self,
-        stamp: Stamp,
+        stamp: ChangeStamp,
         step: &RenameStep,
-        from: &Side,
-        to: &Side,
+        from: &RenameEnd,
+        to: &RenameEnd,
         target: Gfid,
     ) -> Result<(), Errno> {
         let rename =
             || rustix::fs::renameat(&from.dir, from.name.c_str(), &to.dir, to.name.c_str());
-        if !self.hot(target)?.is_dir() {
-            return self.remove_name(stamp, target, LastName::of(step.replaced_orphan), rename);
+        if !self.cached_inode(target)?.is_dir() {
+            return self.remove_entry(
+                stamp,
+                target,
+                OnLastUnlink::of(step.replaced_orphan),
+                rename,
+            );
         }
         if let Err(error) = rename() {
             if error != Errno::NOTEMPTY && error != Errno::EXIST {
@@ -145,18 +150,18 @@ impl Inner {
 
     fn exchange(
         &self,
-        from: &Side,
-        to: &Side,
+        from: &RenameEnd,
+        to: &RenameEnd,
         moved: Gfid,
         other: Option<Gfid>,
     ) -> Result<(), Errno> {
-        let other = some(other)?;
-        let (here, there) = (from.holder(self)?, to.holder(self)?);
-        if (here, there) == (Holder::Object(other), Holder::Object(moved)) {
+        let other = required_gfid(other)?;
+        let (here, there) = (from.occupant(self)?, to.occupant(self)?);
+        if (here, there) == (Occupant::Object(other), Occupant::Object(moved)) {
             return Ok(());
         }
-        if (here, there) != (Holder::Object(moved), Holder::Object(other)) {
-            return Err(if there == Holder::Nothing {
+        if (here, there) != (Occupant::Object(moved), Occupant::Object(other)) {
+            return Err(if there == Occupant::Nothing {
                 Errno::NOENT
             } else {
                 Errno::STALE
@@ -179,13 +184,13 @@ impl Inner {
     /// in `txn/` until both are done.
     fn rename_whiteout(
         &self,
-        stamp: Stamp,
+        stamp: ChangeStamp,
         step: &RenameStep,
-        from: &Side,
-        to: &Side,
+        from: &RenameEnd,
+        to: &RenameEnd,
         moved: Gfid,
     ) -> Result<(), Errno> {
-        let whiteout = some(step.whiteout)?;
+        let whiteout = required_gfid(step.whiteout)?;
         let pending = format!("{PENDING_PREFIX}{}", stamp.number);
         let change = Change {
             number: stamp.number,
@@ -201,32 +206,34 @@ impl Inner {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error),
         }
-        let done = self.make_whiteout(stamp, whiteout, step).and_then(|hot| {
-            self.rename_one(stamp, step, from, to, moved)?;
-            let handle = HandleName::of(whiteout);
-            self.make_name(from.parent, from.dir.as_fd(), &from.name, whiteout, || {
-                let (dir, name) = (&from.dir, from.name.c_str());
-                rustix::fs::linkat(&self.handle, handle.c_str(), dir, name, AtFlags::empty())
-            })?;
-            Ok(hot)
-        });
+        let done = self
+            .create_whiteout(stamp, whiteout, step)
+            .and_then(|inode| {
+                self.rename_one(stamp, step, from, to, moved)?;
+                let handle = HandleName::of(whiteout);
+                self.create_entry(from.parent, from.dir.as_fd(), &from.name, whiteout, || {
+                    let (dir, name) = (&from.dir, from.name.c_str());
+                    rustix::fs::linkat(&self.handle, handle.c_str(), dir, name, AtFlags::empty())
+                })?;
+                Ok(inode)
+            });
         rustix::fs::unlinkat(&self.txn, &*pending, AtFlags::empty())?;
-        if let Some(hot) = done? {
-            self.insert_new(hot);
+        if let Some(inode) = done? {
+            self.insert_new(inode);
         }
         self.listings
-            .added(from.parent, from.name.bytes(), libc::S_IFCHR);
+            .add_entry(from.parent, from.name.bytes(), libc::S_IFCHR);
         Ok(())
     }
 
     /// Creates the whiteout device `gfid` under its handle. Returns `None` if it already exists.
-    fn make_whiteout(
+    fn create_whiteout(
         &self,
-        stamp: Stamp,
+        stamp: ChangeStamp,
         gfid: Gfid,
         step: &RenameStep,
-    ) -> Result<Option<Hot>, Errno> {
-        let state = State::new(stamp.time, stamp.time, stamp.number, stamp.number);
+    ) -> Result<Option<CachedInode>, Errno> {
+        let state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);
         let new = NewObject {
             gfid,
             mode: libc::S_IFCHR,
@@ -240,8 +247,8 @@ impl Inner {
             state,
             atime: stamp.time,
         };
-        match self.make_node(&new) {
-            Ok(hot) => Ok(Some(hot)),
+        match self.create_node_at_handle(&new) {
+            Ok(inode) => Ok(Some(inode)),
             Err(Errno::EXIST) => Ok(None),
             Err(error) => Err(error),
         }
@@ -263,7 +270,7 @@ impl Inner {
                 step: Some(Step::Rename(step)),
                 ..
             }) => {
-                let stamp = Stamp {
+                let stamp = ChangeStamp {
                     time: time.unwrap_or_default(),
                     number,
                 };

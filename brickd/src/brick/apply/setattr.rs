@@ -6,39 +6,39 @@ use mortar_proto::data::{Presence, SetAttrStep};
 use rustix::fs::Mode;
 use rustix::io::Errno;
 
-use super::{Stamp, some};
+use super::{ChangeStamp, required_gfid};
+use crate::brick::disk_format::clamp_time;
 use crate::brick::handle::Target;
-use crate::brick::hot::{Hot, Touch};
 use crate::brick::inner::Inner;
-use crate::brick::layout::clamp_time;
-use crate::brick::lost::Losses;
+use crate::brick::inode_cache::{CachedInode, Touch};
+use crate::brick::lost_ranges::FileLosses;
 use crate::brick::xattr;
 
 impl Inner {
-    pub(super) fn set_attr(&self, stamp: Stamp, step: &SetAttrStep) -> Result<(), Errno> {
-        let gfid = some(step.gfid)?;
-        let hot = self.hot(gfid)?;
+    pub(super) fn set_attr(&self, stamp: ChangeStamp, step: &SetAttrStep) -> Result<(), Errno> {
+        let gfid = required_gfid(step.gfid)?;
+        let inode = self.cached_inode(gfid)?;
         if let Some(size) = step.size {
-            let (hot, fd) = self.file(gfid)?;
+            let (inode, fd) = self.file(gfid)?;
             rustix::fs::ftruncate(&fd, size)?;
-            Losses::of(&hot, &fd).clear(size..u64::MAX)?;
-            self.capability_is_gone(&hot);
+            FileLosses::of(&inode, &fd).clear(size..u64::MAX)?;
+            self.clear_capability_bit(&inode);
         }
-        let target = self.target(&hot)?;
+        let target = self.target(&inode)?;
         // Change the owner first: chown clears setuid, setgid and file capabilities.
         if step.uid.is_some() || step.gid.is_some() {
             self.set_owner(&target, step.uid, step.gid)?;
-            if !hot.is_dir() {
-                self.capability_is_gone(&hot);
+            if !inode.is_dir() {
+                self.clear_capability_bit(&inode);
             }
         }
         if let Some(mode) = step.mode
-            && hot.file_type != libc::S_IFLNK
+            && inode.file_type != libc::S_IFLNK
         {
             self.set_permissions(&target, Mode::from_raw_mode(mode & 0o7777))?;
         }
         if step.drop_capability {
-            self.drop_capability(&hot, &target)?;
+            self.drop_capability(&inode, &target)?;
         }
         let (atime, mtime) = (step.atime.map(clamp_time), step.mtime.map(clamp_time));
         if atime.is_some() || mtime.is_some() {
@@ -49,7 +49,7 @@ impl Inner {
         } else {
             Touch::Attributes
         };
-        self.update(&hot, |state| {
+        self.update(&inode, |state| {
             state.touch(what, stamp.time, stamp.number);
             if let Some(mtime) = mtime {
                 state.set_mtime(mtime, stamp.number);
@@ -66,30 +66,30 @@ impl Inner {
     /// (without setuid or setgid) and removes `security.capability` if `drop_capability` is set.
     pub(super) fn clear_privileges(
         &self,
-        hot: &Hot,
+        inode: &CachedInode,
         fd: &std::sync::Arc<OwnedFd>,
         new_mode: Option<u32>,
         drop_capability: bool,
     ) -> Result<(), Errno> {
         if let Some(mode) = new_mode {
             rustix::fs::fchmod(fd, Mode::from_raw_mode(mode & 0o7777))?;
-            self.update(hot, |state| state.unsynced = true);
+            self.update(inode, |state| state.unsynced = true);
         }
         if drop_capability {
-            self.drop_capability(hot, &Target::Fd(std::sync::Arc::clone(fd)))?;
+            self.drop_capability(inode, &Target::Fd(std::sync::Arc::clone(fd)))?;
         }
         // The kernel removes file capabilities on every data change.
-        self.capability_is_gone(hot);
+        self.clear_capability_bit(inode);
         Ok(())
     }
 
-    fn drop_capability(&self, hot: &Hot, target: &Target) -> Result<(), Errno> {
-        self.with_of(target, |of| xattr::remove(of, xattr::CAPABILITY))?;
-        self.capability_is_gone(hot);
+    fn drop_capability(&self, inode: &CachedInode, target: &Target) -> Result<(), Errno> {
+        self.with_xattr_target(target, |of| xattr::remove(of, xattr::CAPABILITY))?;
+        self.clear_capability_bit(inode);
         Ok(())
     }
 
-    fn capability_is_gone(&self, hot: &Hot) {
-        hot.state().presence &= !(Presence::Capability as u32);
+    fn clear_capability_bit(&self, inode: &CachedInode) {
+        inode.state().presence &= !(Presence::Capability as u32);
     }
 }

@@ -7,13 +7,13 @@ use mortar_proto::data::{RmDirStep, UnlinkStep};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::{Holder, Stamp, some};
+use super::{ChangeStamp, Occupant, required_gfid};
+use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::each_entry;
-use crate::brick::hot::{Dirty, Touch, lock};
 use crate::brick::inner::{Inner, is_full};
-use crate::brick::layout::{EntryName, HandleName};
-use crate::brick::slot_bytes::counted;
+use crate::brick::inode_cache::{Dirty, Touch, lock};
+use crate::brick::slot_usage::chargeable_bytes;
 
 /// Largest file that is freed in one go ([`crate::brick::freeing`]). Larger files are truncated
 /// incrementally.
@@ -25,51 +25,55 @@ pub(in crate::brick) const FREE_PREFIX: &str = "free-";
 
 /// The action to take when an object's last directory entry is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum LastName {
+pub(super) enum OnLastUnlink {
     /// The object is still open.
     KeepAsOrphan,
     Free,
 }
 
-impl LastName {
+impl OnLastUnlink {
     pub fn of(orphan: bool) -> Self {
         if orphan {
-            LastName::KeepAsOrphan
+            OnLastUnlink::KeepAsOrphan
         } else {
-            LastName::Free
+            OnLastUnlink::Free
         }
     }
 }
 
 impl Inner {
-    pub(super) fn unlink(&self, stamp: Stamp, step: &UnlinkStep) -> Result<(), Errno> {
-        let (parent, gfid) = (some(step.parent)?, some(step.gfid)?);
+    pub(super) fn unlink(&self, stamp: ChangeStamp, step: &UnlinkStep) -> Result<(), Errno> {
+        let (parent, gfid) = (required_gfid(step.parent)?, required_gfid(step.gfid)?);
         let name = EntryName::new(parent, &step.name)?;
-        let (parent_hot, dir) = self.dir(parent)?;
-        match self.holder(dir.as_fd(), &name)? {
-            Holder::Object(there) if there == gfid => {
-                let last = LastName::of(step.orphan);
-                self.remove_name(stamp, gfid, last, || {
+        let (parent_inode, dir) = self.dir(parent)?;
+        match self.occupant(dir.as_fd(), &name)? {
+            Occupant::Object(there) if there == gfid => {
+                let last = OnLastUnlink::of(step.orphan);
+                self.remove_entry(stamp, gfid, last, || {
                     rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::empty())
                 })?;
             }
-            Holder::Object(_) => return Err(Errno::STALE),
-            Holder::Nothing | Holder::Stray => self.finish_removal(gfid)?,
+            Occupant::Object(_) => return Err(Errno::STALE),
+            Occupant::Nothing | Occupant::Stray => self.finish_removal(gfid)?,
         }
         match step.unseen {
             // The unlink changed the on-disk mtime, which write-back must restore.
-            true => self.update(&parent_hot, |state| state.soil(Dirty::Times)),
-            false => self.touch(&parent_hot, Touch::Content, stamp.time, stamp.number),
+            true => self.update(&parent_inode, |state| state.mark_dirty(Dirty::Times)),
+            false => self.touch(&parent_inode, Touch::Content, stamp.time, stamp.number),
         }
-        self.touch_shown(stamp, step.shown_in)
+        self.touch_visible_parent(stamp, step.shown_in)
     }
 
     /// Updates the timestamps and change counters of `directory`, in which clients see a changed
     /// entry that is stored in an internal pointer directory. Does nothing if `directory` is `None`
     /// or was removed, since rmdir does not wait for such changes.
-    pub(super) fn touch_shown(&self, stamp: Stamp, directory: Option<Gfid>) -> Result<(), Errno> {
-        match directory.map(|directory| self.hot(directory)) {
-            Some(Ok(hot)) => self.touch(&hot, Touch::Content, stamp.time, stamp.number),
+    pub(super) fn touch_visible_parent(
+        &self,
+        stamp: ChangeStamp,
+        directory: Option<Gfid>,
+    ) -> Result<(), Errno> {
+        match directory.map(|directory| self.cached_inode(directory)) {
+            Some(Ok(inode)) => self.touch(&inode, Touch::Content, stamp.time, stamp.number),
             Some(Err(Errno::NOENT)) | None => {}
             Some(Err(error)) => return Err(error),
         }
@@ -87,38 +91,38 @@ impl Inner {
 
     /// Runs `remove` to delete a directory entry of the non-directory `gfid`. If that was the last
     /// entry, frees the object or marks it as an orphan, according to `last`.
-    pub(super) fn remove_name(
+    pub(super) fn remove_entry(
         &self,
-        stamp: Stamp,
+        stamp: ChangeStamp,
         gfid: Gfid,
-        last: LastName,
+        last: OnLastUnlink,
         remove: impl FnOnce() -> Result<(), Errno>,
     ) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let is_last = {
-            let _names = self.last_names.of(gfid);
+            let _names = self.link_locks.of(gfid);
             // Two links, the entry and the handle, mean that this is the last entry.
             let is_last = self.stat_handle(&handle)?.st_nlink <= 2;
-            if is_last && last == LastName::KeepAsOrphan {
+            if is_last && last == OnLastUnlink::KeepAsOrphan {
                 self.mark_orphan(&handle)?;
             }
             remove()?;
             is_last
         };
-        if is_last && last == LastName::Free {
+        if is_last && last == OnLastUnlink::Free {
             return self.free(gfid);
         }
-        let hot = self.hot(gfid)?;
-        self.touch(&hot, Touch::Attributes, stamp.time, stamp.number);
+        let inode = self.cached_inode(gfid)?;
+        self.touch(&inode, Touch::Attributes, stamp.time, stamp.number);
         Ok(())
     }
 
-    pub(super) fn rmdir(&self, stamp: Stamp, step: &RmDirStep) -> Result<(), Errno> {
-        let (parent, gfid) = (some(step.parent)?, some(step.gfid)?);
+    pub(super) fn rmdir(&self, stamp: ChangeStamp, step: &RmDirStep) -> Result<(), Errno> {
+        let (parent, gfid) = (required_gfid(step.parent)?, required_gfid(step.gfid)?);
         let name = EntryName::new(parent, &step.name)?;
-        let (parent_hot, dir) = self.dir(parent)?;
-        match self.holder(dir.as_fd(), &name)? {
-            Holder::Object(there) if there == gfid => {
+        let (parent_inode, dir) = self.dir(parent)?;
+        match self.occupant(dir.as_fd(), &name)? {
+            Occupant::Object(there) if there == gfid => {
                 // Keep the directory open, so that a concurrent write-back does not find its handle
                 // stale.
                 let _open = self.dir(gfid)?;
@@ -132,19 +136,19 @@ impl Inner {
                 }
                 self.forget_dir(gfid)?;
             }
-            Holder::Object(_) => return Err(Errno::STALE),
-            Holder::Nothing | Holder::Stray => {}
+            Occupant::Object(_) => return Err(Errno::STALE),
+            Occupant::Nothing | Occupant::Stray => {}
         }
-        self.touch(&parent_hot, Touch::Content, stamp.time, stamp.number);
+        self.touch(&parent_inode, Touch::Content, stamp.time, stamp.number);
         Ok(())
     }
 
     /// Drops the handle, cached inode and cached listing of a removed directory.
     pub(super) fn forget_dir(&self, gfid: Gfid) -> Result<(), Errno> {
-        self.listings.forget(gfid);
-        let kept = self.keep_dir_to_free(gfid);
+        self.listings.invalidate(gfid);
+        let kept = self.pin_dir_for_reclaim(gfid);
         self.drop_handle(gfid)?;
-        self.free_soon(kept);
+        self.queue_reclaim(kept);
         Ok(())
     }
 
@@ -152,7 +156,7 @@ impl Inner {
     /// not an error.
     pub(in crate::brick) fn drop_handle(&self, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
-        self.forget_while(gfid, || {
+        self.uncache_around(gfid, || {
             match rustix::fs::unlinkat(&self.handle, handle.c_str(), AtFlags::empty()) {
                 Err(Errno::NOENT) => Ok(()),
                 other => other,
@@ -165,14 +169,14 @@ impl Inner {
     /// The first drop prevents write-back to a removed object. The second covers a concurrent read
     /// that reloaded the object, which stays open while it is being freed: it would remain cached,
     /// and a later change could be planned against it.
-    fn forget_while(
+    fn uncache_around(
         &self,
         gfid: Gfid,
         remove_handle: impl FnOnce() -> Result<(), Errno>,
     ) -> Result<(), Errno> {
-        self.hot.remove(gfid);
+        self.inode_cache.remove(gfid);
         let removed = remove_handle();
-        self.hot.remove(gfid);
+        self.inode_cache.remove(gfid);
         removed
     }
 
@@ -183,26 +187,26 @@ impl Inner {
         let stat = match self.stat_handle(&handle) {
             Ok(stat) => stat,
             Err(Errno::NOENT) => {
-                self.hot.remove(gfid);
+                self.inode_cache.remove(gfid);
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
         let blocks = stat.st_blocks.max(0).cast_unsigned() * 512;
         let kept = match blocks <= FREE_WHOLE_BYTES_MAX {
-            true => self.keep_to_free(gfid, &stat),
+            true => self.pin_for_reclaim(gfid, &stat),
             false => None,
         };
-        let was_counted = self.hot.remove(gfid);
-        let was_counted = was_counted.unwrap_or_else(|| counted(gfid, &stat));
+        let was_counted = self.inode_cache.remove(gfid);
+        let was_counted = was_counted.unwrap_or_else(|| chargeable_bytes(gfid, &stat));
         self.slot_bytes.change(gfid.slot(), was_counted, 0);
         if stat.st_mode & libc::S_IFMT != libc::S_IFREG || blocks <= FREE_WHOLE_BYTES_MAX {
             self.drop_handle(gfid)?;
-            self.free_soon(kept);
+            self.queue_reclaim(kept);
             return Ok(());
         }
         let waiting = format!("{FREE_PREFIX}{gfid}");
-        let set_aside = self.forget_while(gfid, || {
+        let set_aside = self.uncache_around(gfid, || {
             rustix::fs::renameat(&self.handle, handle.c_str(), &self.txn, &*waiting)
         });
         match set_aside {
@@ -232,7 +236,7 @@ impl Inner {
         let has_name = {
             // A heal displaces entries without holding the object's conflict key. It must not see a
             // marker that is about to be removed.
-            let _names = self.last_names.of(gfid);
+            let _names = self.link_locks.of(gfid);
             match self.stat_handle(&handle) {
                 Ok(stat) if stat.st_nlink == 1 => false,
                 Ok(_) | Err(Errno::NOENT) => {
@@ -245,8 +249,8 @@ impl Inner {
         if has_name {
             return Ok(());
         }
-        match self.hot(gfid) {
-            Ok(hot) if hot.is_dir() => {}
+        match self.cached_inode(gfid) {
+            Ok(inode) if inode.is_dir() => {}
             // ENOENT: a file that has lost its gfid. It has no entry and is of no use.
             Ok(_) | Err(Errno::NOENT) => self.free(gfid)?,
             Err(error) => return Err(error),
@@ -274,7 +278,7 @@ impl Inner {
                 match rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::REMOVEDIR) {
                     Ok(()) => self.forget_dir(child)?,
                     Err(Errno::NOTEMPTY) => below.push(child),
-                    Err(Errno::NOTDIR) => self.free_name(&dir, name, child)?,
+                    Err(Errno::NOTDIR) => self.unlink_and_free(&dir, name, child)?,
                     Err(error) => return Err(error),
                 }
             }
@@ -287,7 +291,7 @@ impl Inner {
         Ok(())
     }
 
-    fn free_name(
+    fn unlink_and_free(
         &self,
         dir: &std::os::fd::OwnedFd,
         name: &EntryName,
@@ -295,7 +299,7 @@ impl Inner {
     ) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let is_free = {
-            let _names = self.last_names.of(gfid);
+            let _names = self.link_locks.of(gfid);
             rustix::fs::unlinkat(dir, name.c_str(), AtFlags::empty())?;
             match self.stat_handle(&handle) {
                 Ok(stat) => stat.st_nlink == 1 && !self.is_orphan(gfid),
@@ -308,7 +312,7 @@ impl Inner {
 
     /// Runs the background thread that incrementally frees large unlinked files, until the brick
     /// closes.
-    pub(in crate::brick) fn free_big_files(&self) {
+    pub(in crate::brick) fn run_large_file_reclaim(&self) {
         while !self.is_stopped() {
             {
                 let mut wake = lock(&self.wake_lock);
@@ -320,13 +324,13 @@ impl Inner {
                 }
                 wake.free = false;
             }
-            if let Err(error) = self.free_waiting() {
+            if let Err(error) = self.free_queued_large_files() {
                 tracing::info!(brick = %self.path.display(), %error, "background deletion of large unlinked files stopped on an error");
             }
         }
     }
 
-    fn free_waiting(&self) -> Result<(), Errno> {
+    fn free_queued_large_files(&self) -> Result<(), Errno> {
         let mut waiting = Vec::new();
         each_entry(&self.txn, &mut |name, _| {
             if name.to_bytes().starts_with(FREE_PREFIX.as_bytes()) {

@@ -6,11 +6,11 @@ use mortar_proto::data::{CopyRangeStep, FallocateStep, WriteStep};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::{Stamp, some};
+use super::{ChangeStamp, required_gfid};
 use crate::brick::durable;
-use crate::brick::hot::Touch;
 use crate::brick::inner::{Inner, is_full};
-use crate::brick::lost::Losses;
+use crate::brick::inode_cache::Touch;
+use crate::brick::lost_ranges::FileLosses;
 
 /// Buffer size for emulating fallocate and copy_file_range where the file system lacks them.
 const COPY_BYTES: usize = 256 * 1024;
@@ -18,21 +18,21 @@ const COPY_BYTES: usize = 256 * 1024;
 impl Inner {
     pub(super) fn write(
         &self,
-        stamp: Stamp,
+        stamp: ChangeStamp,
         step: &WriteStep,
         payload: &[u8],
     ) -> Result<(), Errno> {
         if payload.len() != step.len as usize {
             return Err(Errno::INVAL);
         }
-        let gfid = some(step.gfid)?;
-        let (hot, fd) = self.file(gfid)?;
+        let gfid = required_gfid(step.gfid)?;
+        let (inode, fd) = self.file(gfid)?;
         durable::write_all(&fd, step.offset, payload)?;
-        Losses::of(&hot, &fd).clear(step.offset..step.offset + u64::from(step.len))?;
-        self.streamed(&hot.stream, &fd, step.offset, payload.len() as u64);
-        self.clear_privileges(&hot, &fd, step.new_mode, step.drop_capability)?;
+        FileLosses::of(&inode, &fd).clear(step.offset..step.offset + u64::from(step.len))?;
+        self.track_write(&inode.stream, &fd, step.offset, payload.len() as u64);
+        self.clear_privileges(&inode, &fd, step.new_mode, step.drop_capability)?;
         if !payload.is_empty() {
-            self.touch(&hot, Touch::Content, stamp.time, stamp.number);
+            self.touch(&inode, Touch::Content, stamp.time, stamp.number);
         }
         if step.sync {
             self.sync_object(gfid, false)
@@ -41,11 +41,12 @@ impl Inner {
         }
     }
 
-    pub(super) fn fallocate(&self, stamp: Stamp, step: &FallocateStep) -> Result<(), Errno> {
-        let (hot, fd) = self.file(some(step.gfid)?)?;
+    pub(super) fn fallocate(&self, stamp: ChangeStamp, step: &FallocateStep) -> Result<(), Errno> {
+        let (inode, fd) = self.file(required_gfid(step.gfid)?)?;
         if step.lose {
-            Losses::of(&hot, &fd).record(step.offset..step.offset.saturating_add(step.len))?;
-            self.touch(&hot, Touch::Content, stamp.time, stamp.number);
+            FileLosses::of(&inode, &fd)
+                .record(step.offset..step.offset.saturating_add(step.len))?;
+            self.touch(&inode, Touch::Content, stamp.time, stamp.number);
             return Ok(());
         }
         let mode = FallocateFlags::from_bits(step.mode).ok_or(Errno::OPNOTSUPP)?;
@@ -56,33 +57,35 @@ impl Inner {
         }
         match rustix::fs::fallocate(&fd, mode, step.offset, step.len) {
             Ok(()) => {}
-            Err(Errno::OPNOTSUPP) => fallocate_by_hand(&fd, mode, step.offset, step.len)?,
+            Err(Errno::OPNOTSUPP) => emulate_fallocate(&fd, mode, step.offset, step.len)?,
             Err(error) => return Err(error),
         }
         if mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
-            Losses::of(&hot, &fd).clear(step.offset..step.offset.saturating_add(step.len))?;
+            FileLosses::of(&inode, &fd).clear(step.offset..step.offset.saturating_add(step.len))?;
         }
-        self.clear_privileges(&hot, &fd, step.new_mode, step.drop_capability)?;
+        self.clear_privileges(&inode, &fd, step.new_mode, step.drop_capability)?;
         let what = if mode == FallocateFlags::KEEP_SIZE {
-            Touch::Room
+            Touch::Allocation
         } else {
             Touch::Content
         };
-        self.touch(&hot, what, stamp.time, stamp.number);
+        self.touch(&inode, what, stamp.time, stamp.number);
         Ok(())
     }
 
-    pub(super) fn copy_range(&self, stamp: Stamp, step: &CopyRangeStep) -> Result<(), Errno> {
-        let (source, from) = self.file(some(step.from)?)?;
-        let (hot, to) = self.file(some(step.to)?)?;
+    pub(super) fn copy_range(&self, stamp: ChangeStamp, step: &CopyRangeStep) -> Result<(), Errno> {
+        let (source, from) = self.file(required_gfid(step.from)?)?;
+        let (inode, to) = self.file(required_gfid(step.to)?)?;
         let read = step.from_offset..step.from_offset.saturating_add(step.len);
-        match Losses::of(&source, &from).guard(read, || copy(&from, &to, step)) {
-            Ok(()) => Losses::of(&hot, &to).clear(step.to_offset..step.to_offset + step.len)?,
+        match FileLosses::of(&source, &from).checked_read(read, || copy(&from, &to, step)) {
+            Ok(()) => {
+                FileLosses::of(&inode, &to).clear(step.to_offset..step.to_offset + step.len)?
+            }
             Err(Errno::IO) => self.copy_readable(step)?,
             Err(error) => return Err(error),
         }
-        self.clear_privileges(&hot, &to, step.new_mode, step.drop_capability)?;
-        self.touch(&hot, Touch::Content, stamp.time, stamp.number);
+        self.clear_privileges(&inode, &to, step.new_mode, step.drop_capability)?;
+        self.touch(&inode, Touch::Content, stamp.time, stamp.number);
         Ok(())
     }
 }
@@ -101,7 +104,7 @@ fn copy(from: &OwnedFd, to: &OwnedFd, step: &CopyRangeStep) -> Result<(), Errno>
         ) {
             Ok(count) => count as u64,
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::XDEV) => {
-                copy_by_hand(from, from_offset, to, to_offset, left)?;
+                emulate_copy_range(from, from_offset, to, to_offset, left)?;
                 break;
             }
             Err(Errno::INTR) => continue,
@@ -122,14 +125,14 @@ fn copy(from: &OwnedFd, to: &OwnedFd, step: &CopyRangeStep) -> Result<(), Errno>
 pub(in crate::brick) fn punch(fd: &OwnedFd, offset: u64, len: u64) -> Result<(), Errno> {
     let mode = FallocateFlags::KEEP_SIZE | FallocateFlags::PUNCH_HOLE;
     match rustix::fs::fallocate(fd, mode, offset, len) {
-        Err(Errno::OPNOTSUPP) => fallocate_by_hand(fd, mode, offset, len),
+        Err(Errno::OPNOTSUPP) => emulate_fallocate(fd, mode, offset, len),
         other => other,
     }
 }
 
 /// Emulates fallocate(2) by writing zeros and extending the file. The content is the same, but no
 /// space is preallocated.
-fn fallocate_by_hand(
+fn emulate_fallocate(
     fd: &OwnedFd,
     mode: FallocateFlags,
     offset: u64,
@@ -152,7 +155,7 @@ fn fallocate_by_hand(
     Ok(())
 }
 
-fn copy_by_hand(
+fn emulate_copy_range(
     from: &OwnedFd,
     mut from_offset: u64,
     to: &OwnedFd,
@@ -181,7 +184,7 @@ mod tests {
     /// Needs the sandbox's ext4: tmpfs lacks `FALLOC_FL_ZERO_RANGE`.
     #[test_macros::needs_root]
     #[test]
-    fn by_hand_gives_the_content_the_kernel_gives() {
+    fn emulation_produces_the_same_content_as_the_kernel() {
         let modes = [
             FallocateFlags::empty(),
             FallocateFlags::KEEP_SIZE,
@@ -197,21 +200,21 @@ mod tests {
                     durable::write_all(&fd, 0, &vec![7; 300_000]).unwrap();
                     fd
                 };
-                let (by_kernel, by_hand) = (make(), make());
+                let (by_kernel, emulated) = (make(), make());
                 rustix::fs::fallocate(&by_kernel, mode, offset, len).unwrap();
-                fallocate_by_hand(&by_hand, mode, offset, len).unwrap();
+                emulate_fallocate(&emulated, mode, offset, len).unwrap();
                 assert!(
-                    whole(&by_kernel) == whole(&by_hand),
+                    read_all(&by_kernel) == read_all(&emulated),
                     "{mode:?} {offset} {len}"
                 );
                 let copied = OwnedFd::from(tempfile::tempfile().unwrap());
-                copy_by_hand(&by_hand, 3, &copied, 0, 299_000).unwrap();
-                assert!(whole(&copied) == whole(&by_kernel)[3..299_003]);
+                emulate_copy_range(&emulated, 3, &copied, 0, 299_000).unwrap();
+                assert!(read_all(&copied) == read_all(&by_kernel)[3..299_003]);
             }
         }
     }
 
-    fn whole(fd: &OwnedFd) -> Vec<u8> {
+    fn read_all(fd: &OwnedFd) -> Vec<u8> {
         let mut bytes = vec![0; rustix::fs::fstat(fd).unwrap().st_size as usize];
         assert_eq!(rustix::io::pread(fd, &mut bytes[..], 0), Ok(bytes.len()));
         bytes

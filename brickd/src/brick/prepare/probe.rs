@@ -7,24 +7,24 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, Mode, RenameFlags};
 use rustix::io::Errno;
 
-use super::{Refusal, failed};
+use super::{SetupError, setup_error};
+use crate::brick::disk_format;
 use crate::brick::durable::OPEN_DIR;
 use crate::brick::handle::KernelHandle;
-use crate::brick::layout;
-use crate::brick::xattr::{self, Of};
+use crate::brick::xattr::{self, XattrTarget};
 
 /// The entries that the probe may create.
 const NAMES: [&str; 4] = ["file", "link", "symlink", "renamed"];
 
 /// Verifies, in a temporary directory under `parent`, that the file system supports all features
 /// that a brick needs. `path` is used in error messages.
-pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), Refusal> {
-    let unwritable = |error| failed(path, "the file system is not writable", error);
+pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), SetupError> {
+    let unwritable = |error| setup_error(path, "the file system is not writable", error);
     let name = format!(".mortar-probe-{:016x}", mortar_common::ids::random_id());
     rustix::fs::mkdirat(parent, &*name, Mode::from_raw_mode(0o700)).map_err(unwritable)?;
     let dir = rustix::fs::openat(parent, &*name, OPEN_DIR, Mode::empty());
     let probed = dir.map_err(unwritable).and_then(|dir| {
-        let probed = probe(&dir).map_err(|(lack, error)| failed(path, lack, error));
+        let probed = probe(&dir).map_err(|(lack, error)| setup_error(path, lack, error));
         for name in NAMES {
             // Removing the directory fails if any entry is left.
             let _ = rustix::fs::unlinkat(&dir, name, AtFlags::empty());
@@ -37,7 +37,7 @@ pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), Refusal> {
 
 /// Returns whether the file system that contains `dir` supports POSIX ACLs.
 pub(in crate::brick) fn supports_acls(dir: &OwnedFd) -> bool {
-    xattr::get(Of::Fd(dir.as_fd()), xattr::ACL_ACCESS, &mut []) != Err(Errno::OPNOTSUPP)
+    xattr::get(XattrTarget::Fd(dir.as_fd()), xattr::ACL_ACCESS, &mut []) != Err(Errno::OPNOTSUPP)
 }
 
 /// Tests xattrs, ACLs, file handles, links and rename flags in `dir`. The error message names the
@@ -45,8 +45,11 @@ pub(in crate::brick) fn supports_acls(dir: &OwnedFd) -> bool {
 fn probe(dir: &OwnedFd) -> Result<(), (&'static str, Errno)> {
     let lacks = |what| move |error| (what, error);
     let [file, link, symlink, renamed] = NAMES;
-    let (this, value) = (Of::Fd(dir.as_fd()), [0; layout::XATTR_BYTES_MAX]);
-    xattr::set(this, layout::XATTR, &value).map_err(lacks(
+    let (this, value) = (
+        XattrTarget::Fd(dir.as_fd()),
+        [0; disk_format::XATTR_BYTES_MAX],
+    );
+    xattr::set(this, disk_format::XATTR, &value).map_err(lacks(
         "the file system does not support trusted.* xattrs (use ext4 or XFS, and run brickd as \
          root)",
     ))?;
@@ -54,13 +57,14 @@ fn probe(dir: &OwnedFd) -> Result<(), (&'static str, Errno)> {
         "the file system does not support user.* xattrs (mount it with 'user_xattr')",
     ))?;
     if !supports_acls(dir) {
-        let lack =
-            "the file system does not support POSIX ACLs (mount it with 'acl'; on ZFS set \
+        let lack = "the file system does not support POSIX ACLs (mount it with 'acl'; on ZFS set \
              acltype=posixacl)";
         return Err((lack, Errno::OPNOTSUPP));
     }
     KernelHandle::of(dir.as_fd())
-        .map_err(lacks("the file system provides no file handles (use ext4 or XFS)"))?
+        .map_err(lacks(
+            "the file system provides no file handles (use ext4 or XFS)",
+        ))?
         .open_dir(dir.as_fd())
         .map_err(lacks(
             "cannot open file handles (brickd needs CAP_DAC_READ_SEARCH)",
@@ -68,7 +72,13 @@ fn probe(dir: &OwnedFd) -> Result<(), (&'static str, Errno)> {
     rustix::fs::mknodat(dir, file, FileType::RegularFile, Mode::RUSR, 0)
         .and_then(|()| rustix::fs::linkat(dir, file, dir, link, AtFlags::empty()))
         .and_then(|()| rustix::fs::symlinkat(file, dir, symlink))
-        .and_then(|()| xattr::set(Of::Entry(dir.as_fd(), c"symlink"), layout::XATTR, &value))
+        .and_then(|()| {
+            xattr::set(
+                XattrTarget::Entry(dir.as_fd(), c"symlink"),
+                disk_format::XATTR,
+                &value,
+            )
+        })
         .map_err(lacks(
             "the file system does not support hard links or xattrs on symbolic links (use ext4 \
              or XFS)",

@@ -1,7 +1,7 @@
 use super::*;
 
-fn base_of(names: &[(u64, &str)]) -> Base {
-    let mut base = Base {
+fn base_of(names: &[(u64, &str)]) -> ScannedRange {
+    let mut base = ScannedRange {
         after: (0, vec![]),
         upto: None,
         entries: vec![],
@@ -31,7 +31,7 @@ fn listed(batch: &Batch) -> Vec<(u64, String, u32)> {
 }
 
 #[test]
-fn equal_hashes_are_told_apart_by_name_and_late_names_are_merged() {
+fn equal_hashes_sort_by_name_and_added_entries_are_merged() {
     let base = base_of(&[(5, "b"), (5, "a"), (9, "c")]);
     let added = BTreeMap::from([
         ((5, b"b".to_vec()), 4),
@@ -47,34 +47,34 @@ fn equal_hashes_are_told_apart_by_name_and_late_names_are_merged() {
 }
 
 #[test]
-fn snapshots_of_many_small_folders_are_bounded_and_idle_ones_go() {
-    let listings = Listings::new();
+fn snapshot_count_is_bounded_and_idle_snapshots_are_dropped() {
+    let listings = ListingCache::new();
     let dir = |number| Gfid { hi: 1, lo: number };
     let most = (SNAPSHOTS_BYTES_MAX / SNAPSHOT_OVERHEAD_BYTES) as u64;
     for number in 0..most + 10 {
         listings.get(dir(number), dir(number));
     }
-    let len = || lock(&listings.all).snapshots.len() as u64;
+    let len = || lock(&listings.state).snapshots.len() as u64;
     assert!(len() <= most && len() >= most / 2, "{}", len());
     listings.drop_idle();
     let last = dir(most + 9);
     let snapshot = listings.get(last, last);
-    listings.keep(last, &snapshot, 100);
-    listings.added(last, b"name", libc::S_IFREG);
+    listings.charge_snapshot(last, &snapshot, 100);
+    listings.add_entry(last, b"name", libc::S_IFREG);
     let expected = SNAPSHOT_OVERHEAD_BYTES + 100 + ADDED_OVERHEAD_BYTES + 4;
     listings.drop_idle();
-    let all = lock(&listings.all);
+    let all = lock(&listings.state);
     assert_eq!(
         (all.snapshots.len(), all.used.len(), all.bytes),
         (1, 1, expected)
     );
     drop(all);
     listings.drop_idle();
-    assert_eq!((len(), lock(&listings.all).bytes), (0, 0));
+    assert_eq!((len(), lock(&listings.state).bytes), (0, 0));
 }
 
 #[test]
-fn what_does_not_fit_is_left_to_the_next_pass() {
+fn entries_that_do_not_fit_are_left_to_the_next_pass() {
     let mut base = base_of(&[(1, "a"), (2, "bb"), (3, "c"), (4, "dd")]);
     base.halve();
     assert_eq!(base.upto, Some((2, b"bb".to_vec())));

@@ -46,7 +46,7 @@ fn named_acl() -> Vec<u8> {
 
 #[test_macros::needs_root]
 #[test]
-fn attributes_are_set_and_times_are_the_changes() {
+fn setattr_applies_attributes_and_the_change_timestamp() {
     let mut fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     let atime = Some(Time {
@@ -101,9 +101,9 @@ fn attributes_are_set_and_times_are_the_changes() {
 
 #[test_macros::needs_root]
 #[test]
-fn times_beyond_the_disk_are_cut_alike_everywhere() {
+fn out_of_range_times_are_clamped_alike_in_cache_and_on_disk() {
     let mut fix = Fixture::new();
-    let link = fix.make(Gfid::ROOT, "l", libc::S_IFIFO | 0o600);
+    let link = fix.create_object(Gfid::ROOT, "l", libc::S_IFIFO | 0o600);
     for secs in [i64::MIN, i64::MAX, -(1 << 31), 0x3_7fff_ffff, -1, 0] {
         let time = Some(Time {
             secs,
@@ -125,18 +125,18 @@ fn times_beyond_the_disk_are_cut_alike_everywhere() {
 
 #[test_macros::needs_root]
 #[test]
-fn xattrs_and_what_is_said_of_them() {
+fn xattrs_are_stored_and_reflected_in_presence_bits() {
     let mut fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     let dir = fix.dir(Gfid::ROOT, "d");
-    let link = fix.make(Gfid::ROOT, "p", libc::S_IFSOCK | 0o600);
+    let link = fix.create_object(Gfid::ROOT, "p", libc::S_IFSOCK | 0o600);
     let change = fix.apply(set_xattr(file, "user.a", b"1"));
     fix.apply(set_xattr(dir, "trusted.overlay.opaque", b"y"));
     fix.apply(set_xattr(link, "trusted.x", b""));
     fix.apply(set_xattr(file, "security.test", &[1; 600]));
     fix.apply(set_xattr(dir, "system.posix_acl_default", &named_acl()));
     assert_eq!(
-        fix.refused(set_xattr(file, "trusted.mortar", b"")),
+        fix.expect_error(set_xattr(file, "trusted.mortar", b"")),
         FsError::NotPermitted
     );
     assert!(fix.object(file).attr_counter > change.number);
@@ -171,7 +171,7 @@ fn xattrs_and_what_is_said_of_them() {
 
 #[test_macros::needs_root]
 #[test]
-fn an_acl_is_part_of_the_mode() {
+fn access_acl_updates_the_mode() {
     let fix = Fixture::new();
     let gfid = fix.gfid();
     fix.apply(Step::Create(CreateStep {
@@ -199,7 +199,7 @@ fn an_acl_is_part_of_the_mode() {
 
 #[test_macros::needs_root]
 #[test]
-fn capabilities_go_with_content_and_owner() {
+fn capabilities_are_cleared_by_write_truncate_and_chown() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     // A version-2 capability: magic, then permitted and inheritable twice.

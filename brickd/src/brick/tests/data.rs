@@ -7,7 +7,7 @@ use super::*;
 
 #[test_macros::needs_root]
 #[test]
-fn writes_are_read_back_and_counted() {
+fn writes_are_read_back_and_advance_the_counters() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     let change = fix.write(file, 10, b"hello");
@@ -38,7 +38,7 @@ fn writes_are_read_back_and_counted() {
 
 #[test_macros::needs_root]
 #[test]
-fn holes_extents_and_sums() {
+fn holes_extents_and_checksums() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     fix.write(file, 0, &[1; 4096]);
@@ -60,11 +60,11 @@ fn holes_extents_and_sums() {
     );
     assert_eq!(brick.failure(), None);
     assert_eq!(
-        brick.sum(file, 0, 4096).unwrap(),
+        brick.checksum(file, 0, 4096).unwrap(),
         xxhash_rust::xxh3::xxh3_64(&[1; 4096])
     );
     assert_eq!(
-        brick.sum(file, (1 << 20) + 4000, 9999).unwrap(),
+        brick.checksum(file, (1 << 20) + 4000, 9999).unwrap(),
         xxhash_rust::xxh3::xxh3_64(&[2; 96])
     );
 
@@ -95,7 +95,7 @@ fn holes_extents_and_sums() {
     assert_eq!(fix.object(file).mtime, reserved.time);
     // The file system set its own mtime, which would differ from that on the other replicas.
     brick.sync_all().unwrap();
-    assert_eq!(brick.settled_mtime(file), reserved.time);
+    assert_eq!(brick.flushed_mtime(file), reserved.time);
     let collapse = FallocateStep {
         gfid: Some(file),
         mode: 8,
@@ -103,7 +103,7 @@ fn holes_extents_and_sums() {
         ..Default::default()
     };
     assert_eq!(
-        fix.refused(Step::Fallocate(collapse)),
+        fix.expect_error(Step::Fallocate(collapse)),
         FsError::NotSupported
     );
 }
@@ -169,7 +169,7 @@ fn every_kind_of_object_can_be_synced() {
 
 #[test_macros::needs_root]
 #[test]
-fn what_memory_is_ahead_of_gets_to_the_disk_by_itself() {
+fn dirty_metadata_is_written_back_in_the_background() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     let change = fix.write(file, 0, b"x");
@@ -187,7 +187,7 @@ fn what_memory_is_ahead_of_gets_to_the_disk_by_itself() {
 
 #[test_macros::needs_root]
 #[test]
-fn after_a_failure_of_the_disk_nothing_is_applied() {
+fn no_change_is_applied_after_a_disk_failure() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     fix.brick().inner.fail("a write", rustix::io::Errno::IO);
@@ -208,7 +208,7 @@ fn after_a_failure_of_the_disk_nothing_is_applied() {
 
 #[test_macros::needs_root]
 #[test]
-fn a_brick_that_is_not_at_its_place_any_more_is_given_up() {
+fn brick_fails_permanently_when_its_directory_is_replaced() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     fix.brick().check().unwrap();
@@ -233,7 +233,7 @@ fn a_brick_that_is_not_at_its_place_any_more_is_given_up() {
 
 #[test_macros::needs_root]
 #[test]
-fn many_threads_in_one_directory_leave_what_one_would() {
+fn concurrent_changes_in_one_directory_match_serial_execution() {
     let fix = Fixture::new();
     let dir = fix.dir(Gfid::ROOT, "d");
     std::thread::scope(|scope| {

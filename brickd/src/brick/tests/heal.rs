@@ -86,7 +86,7 @@ fn tree(fix: &Fixture) -> BTreeMap<String, (Object, u64, Vec<u8>)> {
 /// entry.
 #[test_macros::needs_root]
 #[test]
-fn a_name_whose_handle_was_lost_is_healed() {
+fn entry_with_a_lost_handle_is_healed() {
     let from = Fixture::new();
     let mut to = Fixture::new();
     let file = from.file(Gfid::ROOT, "same");
@@ -103,8 +103,8 @@ fn a_name_whose_handle_was_lost_is_healed() {
     make_all(&to);
     to.reopen();
     for gfid in [file, other, dir] {
-        let folder = format!("{:06x}", super::super::store::handle_bucket(gfid));
-        let handles = to.root().join(".mortar/handle").join(folder);
+        let bucket = format!("{:06x}", super::super::store::handle_bucket(gfid));
+        let handles = to.root().join(".mortar/handle").join(bucket);
         std::fs::remove_file(handles.join(gfid.to_string())).unwrap();
     }
     from.write(file, 0, b"written later");
@@ -124,9 +124,9 @@ fn a_name_whose_handle_was_lost_is_healed() {
     assert!(to.brick().orphans().unwrap().is_empty());
     // The entry now refers to another object on the source.
     let handles = to.root().join(".mortar/handle");
-    let folder = format!("{:06x}", super::super::store::handle_bucket(other));
+    let bucket = format!("{:06x}", super::super::store::handle_bucket(other));
     to.reopen();
-    std::fs::remove_file(handles.join(folder).join(other.to_string())).unwrap();
+    std::fs::remove_file(handles.join(bucket).join(other.to_string())).unwrap();
     from.apply(rename("same", "other", Some(other)));
     for name in ["same", "other"] {
         heal_name(&from, &to, Gfid::ROOT, name);
@@ -138,7 +138,7 @@ fn a_name_whose_handle_was_lost_is_healed() {
 
 #[test_macros::needs_root]
 #[test]
-fn an_empty_brick_becomes_a_copy() {
+fn empty_brick_is_healed_to_a_full_replica() {
     let from = Fixture::new();
     let mut to = Fixture::new();
     let dir = from.dir(Gfid::ROOT, "d");
@@ -200,7 +200,7 @@ fn an_empty_brick_becomes_a_copy() {
 
 #[test_macros::needs_root]
 #[test]
-fn what_differs_is_displaced_and_taken_from_there() {
+fn conflicting_entries_are_displaced_and_relinked() {
     let from = Fixture::new();
     let to = Fixture::new();
     let apply_both = |step: Step| {
@@ -263,7 +263,7 @@ fn what_differs_is_displaced_and_taken_from_there() {
 
 #[test_macros::needs_root]
 #[test]
-fn a_displaced_directory_is_freed_with_all_it_holds() {
+fn displaced_directory_is_freed_recursively() {
     let from = Fixture::new();
     let to = Fixture::new();
     let top = to.dir(Gfid::ROOT, "top");
@@ -291,13 +291,16 @@ fn a_displaced_directory_is_freed_with_all_it_holds() {
 
 #[test_macros::needs_root]
 #[test]
-fn an_object_of_another_type_is_replaced_only_when_told() {
+fn object_of_another_type_is_replaced_only_with_the_replace_flag() {
     let from = Fixture::new();
     let to = Fixture::new();
     let gfid = from.dir(Gfid::ROOT, "n");
     to.apply(create(Gfid::ROOT, "n", gfid, libc::S_IFREG | 0o644));
     let mut step = from.brick().heal_object(gfid).unwrap();
-    assert_eq!(to.refused(Step::HealObject(step.clone())), FsError::Exists);
+    assert_eq!(
+        to.expect_error(Step::HealObject(step.clone())),
+        FsError::Exists
+    );
     step.replace = true;
     to.apply(Step::HealObject(step));
     heal_name(&from, &to, Gfid::ROOT, "n");
@@ -310,7 +313,7 @@ fn an_object_of_another_type_is_replaced_only_when_told() {
 /// must create the orphan marker.
 #[test_macros::needs_root]
 #[test]
-fn a_file_whose_names_go_at_once_is_marked_by_the_last() {
+fn last_of_two_concurrent_unlinks_marks_the_orphan() {
     for removes in [false, true] {
         let fix = Fixture::new();
         let dirs = [fix.dir(Gfid::ROOT, "one"), fix.dir(Gfid::ROOT, "two")];
@@ -334,11 +337,11 @@ fn a_file_whose_names_go_at_once_is_marked_by_the_last() {
                 false => heals(dirs[1]),
             };
             let steps = [heals(dirs[0]), other].map(|step| fix.change(step));
-            let gate = std::sync::Barrier::new(2);
+            let barrier = std::sync::Barrier::new(2);
             std::thread::scope(|scope| {
                 for step in &steps {
                     scope.spawn(|| {
-                        gate.wait();
+                        barrier.wait();
                         fix.brick().apply(step, &[]).unwrap();
                     });
                 }
@@ -355,7 +358,7 @@ fn a_file_whose_names_go_at_once_is_marked_by_the_last() {
 /// primary.
 #[test_macros::needs_root]
 #[test]
-fn a_file_that_gets_another_name_while_it_is_healed_is_not_removed() {
+fn link_during_a_heal_clears_the_orphan_marker() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "old");
     fix.apply(Step::HealName(HealNameStep {
@@ -377,7 +380,7 @@ fn a_file_that_gets_another_name_while_it_is_healed_is_not_removed() {
 /// marked as an orphan; without a marker it would leak.
 #[test_macros::needs_root]
 #[test]
-fn a_file_that_is_freed_while_it_loses_its_name_keeps_its_mark() {
+fn free_racing_with_a_heal_does_not_leak_the_file() {
     let fix = Fixture::new();
     for _ in 0..2_000 {
         let file = fix.file(Gfid::ROOT, "f");
@@ -388,11 +391,11 @@ fn a_file_that_is_freed_while_it_loses_its_name_keeps_its_mark() {
         });
         let frees = Step::Free(FreeStep { gfid: Some(file) });
         let steps = [displaces, frees.clone()].map(|step| fix.change(step));
-        let gate = std::sync::Barrier::new(2);
+        let barrier = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
             for step in &steps {
                 scope.spawn(|| {
-                    gate.wait();
+                    barrier.wait();
                     fix.brick().apply(step, &[]).unwrap();
                 });
             }

@@ -54,7 +54,7 @@ fn pages_are_in_order_and_complete() {
         } else {
             libc::S_IFREG
         };
-        fix.make(dir, &name, mode | 0o700);
+        fix.create_object(dir, &name, mode | 0o700);
         names.insert((name_hash(dir, name.as_bytes()), name.into_bytes()));
     }
     for (max_bytes, plus) in [(1, false), (500, true), (0, false), (u32::MAX, true)] {
@@ -79,7 +79,7 @@ fn pages_are_in_order_and_complete() {
 
 #[test_macros::needs_root]
 #[test]
-fn changes_during_a_listing_show_and_nothing_is_lost_or_doubled() {
+fn changes_during_a_listing_neither_lose_nor_duplicate_entries() {
     let fix = Fixture::new();
     let dir = fix.dir(Gfid::ROOT, "d");
     let made: Vec<_> = (0..200)

@@ -8,7 +8,7 @@ use super::*;
 
 #[test_macros::needs_root]
 #[test]
-fn everything_survives_an_orderly_close() {
+fn everything_survives_a_clean_shutdown() {
     let mut fix = Fixture::new();
     let dir = fix.dir(Gfid::ROOT, "d");
     let file = fix.file(dir, "f");
@@ -28,7 +28,7 @@ fn everything_survives_an_orderly_close() {
 
 #[test_macros::needs_root]
 #[test]
-fn the_stored_state_is_replaced_whole() {
+fn stored_state_and_heal_logs_persist() {
     let mut fix = Fixture::new();
     assert_eq!(fix.brick().stored_state(), StoredState::default());
     let epoch = |number| EpochRef {
@@ -69,13 +69,13 @@ fn the_stored_state_is_replaced_whole() {
 
 #[test_macros::needs_root]
 #[test]
-fn counters_after_a_crash_are_never_those_of_other_content() {
+fn counters_are_never_reused_after_a_crash() {
     let mut fix = Fixture::new();
     let (changed, synced) = (fix.file(Gfid::ROOT, "a"), fix.file(Gfid::ROOT, "b"));
     let mut seen = BTreeCounters::default();
-    for life in 0..3 {
+    for incarnation in 0..3 {
         for _ in 0..3 {
-            fix.write(changed, 0, &[life; 10]);
+            fix.write(changed, 0, &[incarnation; 10]);
             seen.insert(fix.object(changed).data_counter);
         }
         fix.apply(Step::Fsync(FsyncStep {
@@ -88,18 +88,21 @@ fn counters_after_a_crash_are_never_those_of_other_content() {
         let after = fix.object(changed);
         assert!(
             after.data_counter >= before.data_counter,
-            "{life}: {after:?} {before:?}"
+            "{incarnation}: {after:?} {before:?}"
         );
         assert!(
             after.attr_counter >= before.attr_counter,
-            "{life}: {after:?} {before:?}"
+            "{incarnation}: {after:?} {before:?}"
         );
         let floor = fix.brick().stored_state().last_number;
         assert!(floor >= before.attr_counter);
         // Like the upper layers, continue above every change number that may have been used.
         fix.next.store(floor + 1, Ordering::Relaxed);
         fix.write(changed, 0, b"new");
-        assert!(seen.insert(fix.object(changed).data_counter), "incarnation {life}");
+        assert!(
+            seen.insert(fix.object(changed).data_counter),
+            "incarnation {incarnation}"
+        );
     }
     let counter = fix.object(synced).data_counter;
     fix.reopen();
@@ -110,7 +113,7 @@ fn counters_after_a_crash_are_never_those_of_other_content() {
 /// appear older from epoch 256 on.
 #[test_macros::needs_root]
 #[test]
-fn counters_of_a_late_epoch_are_stored_whole() {
+fn counters_of_a_high_epoch_are_not_truncated() {
     let mut fix = Fixture::new();
     fix.next.store(300 << 40, Ordering::Relaxed);
     let file = fix.file(Gfid::ROOT, "f");
@@ -128,7 +131,7 @@ fn counters(fix: &Fixture, gfid: Gfid) -> (u64, u64) {
 
 #[test_macros::needs_root]
 #[test]
-fn a_brick_of_release_0_1_0_is_read_and_becomes_one_of_this() {
+fn brick_of_release_0_1_0_is_read_and_upgraded() {
     const XATTR: &str = "trusted.mortar";
     let mut fix = Fixture::new();
     fix.next.store(300 << 40, Ordering::Relaxed);
@@ -179,7 +182,7 @@ type BTreeCounters = std::collections::BTreeSet<u64>;
 
 #[test_macros::needs_root]
 #[test]
-fn a_crash_leaves_no_half_made_object() {
+fn crash_leaves_no_partially_created_object() {
     let mut fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "named");
     let orphan = fix.file(Gfid::ROOT, "o");
@@ -225,7 +228,7 @@ fn a_crash_leaves_no_half_made_object() {
 
 #[test_macros::needs_root]
 #[test]
-fn a_brick_restored_elsewhere_finds_its_directories_again() {
+fn restored_brick_rebuilds_its_handles() {
     let mut fix = Fixture::new();
     let outer = fix.dir(Gfid::ROOT, "outer");
     let inner = fix.dir(outer, "inner");
@@ -257,13 +260,13 @@ fn a_brick_restored_elsewhere_finds_its_directories_again() {
 
 #[test_macros::needs_root]
 #[test]
-fn a_brick_copied_without_its_hard_links_is_made_whole() {
+fn brick_copied_without_hard_links_is_repaired() {
     let mut fix = Fixture::new();
     let dir = fix.dir(Gfid::ROOT, "d");
     let file = fix.file(dir, "f");
     fix.write(file, 0, b"text");
     fix.brick = None;
-    let copy = fix.folder.path().join("copy");
+    let copy = fix.temp_dir.path().join("copy");
     let status = std::process::Command::new("cp")
         .args(["-dR", "--preserve=mode,ownership,timestamps,xattr"])
         .args([fix.root(), copy.clone()])
@@ -287,7 +290,7 @@ fn a_brick_copied_without_its_hard_links_is_made_whole() {
 /// that window must not find the list empty and acknowledge metadata that is only in memory.
 #[test_macros::needs_root]
 #[test]
-fn a_sync_passes_by_nothing_that_others_have_in_their_hands() {
+fn sync_waits_for_concurrent_write_back() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     let stop = std::sync::atomic::AtomicBool::new(false);
@@ -298,13 +301,13 @@ fn a_sync_passes_by_nothing_that_others_have_in_their_hands() {
                 while !stop.load(Ordering::Relaxed) {
                     match syncs {
                         true => fix.brick().sync_all().unwrap(),
-                        false => fix.brick().keep_house_once(),
+                        false => fix.brick().run_write_back_once(),
                     }
                 }
             });
         }
         // Stop the threads even if the test fails, because the scope joins them.
-        let _end = Sets(&stop);
+        let _end = SetOnDrop(&stop);
         for _ in 0..300 {
             fix.write(file, 0, b"changed");
             let mtime = fix.object(file).mtime.unwrap();
@@ -319,9 +322,9 @@ fn a_sync_passes_by_nothing_that_others_have_in_their_hands() {
     });
 }
 
-struct Sets<'a>(&'a std::sync::atomic::AtomicBool);
+struct SetOnDrop<'a>(&'a std::sync::atomic::AtomicBool);
 
-impl Drop for Sets<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

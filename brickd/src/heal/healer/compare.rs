@@ -17,16 +17,16 @@ use mortar_common::Gfid;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{DirEntry, HealObjectStep, Object, ReadDir};
 
-use super::super::marks::Scope;
+use super::super::dirty::CompareScope;
+use super::super::dirty_spans::{Span, read_dirty_spans};
+use super::super::footprint::{END_OF_FILE, Footprint, StaleMetadata};
 use super::super::port::HealError;
 use super::super::query::{
-    ask_orphans, ask_sum, ask_touched, data_of_any, file_type, found, object_sum, told_data_from,
-    touched_of, with_labels,
+    dirty_spans_query, file_type, if_exists, next_data_on_any_replica, object_sum, orphans_query,
+    parse_dirty_spans, parse_seek_reply, sum_query, with_labels,
 };
-use super::super::touch::{Lacks, TO_THE_END, Touch};
-use super::super::touched::{Span, spans_of};
-use super::names::first_page;
-use super::{Healer, STATS_PER_ASK, Seen, Told};
+use super::entries::first_page;
+use super::{Healer, STATS_PER_REQUEST, TargetObject, TargetStat};
 use crate::brick::store::handle_bucket;
 use crate::brick::{BrickError, HealSource};
 
@@ -39,7 +39,7 @@ const SUM_BYTES: u64 = 1 << 20;
 /// Bytes covered by one checksum when narrowing down a range that differs.
 const FINE_SUM_BYTES: u64 = 64 * 1024;
 /// Number of checksums per request.
-const SUMS_PER_ASK: usize = 16;
+const SUMS_PER_REQUEST: usize = 16;
 /// Once a directory has this many pending entries, they are healed before the comparison continues.
 const NAMES_PENDING_MAX: usize = 1_024;
 
@@ -58,7 +58,7 @@ pub(super) struct Walk {
 
 /// Returns the sort key of `gfid` in a comparison walk: newest first. The root, whose gfid
 /// timestamp is 0, comes last.
-fn order(gfid: Gfid) -> (u64, Gfid) {
+fn walk_order(gfid: Gfid) -> (u64, Gfid) {
     (u64::MAX - gfid.clock_us(), gfid)
 }
 
@@ -74,10 +74,10 @@ pub fn next_chunk(
     wanted: &dyn Fn(u32) -> bool,
     stopped: &dyn Fn() -> bool,
 ) -> Result<VecDeque<Gfid>, BrickError> {
-    let after = after.map(order);
+    let after = after.map(walk_order);
     let mut heap: BinaryHeap<(u64, Gfid)> = BinaryHeap::new();
     let mut offer = |gfid: Gfid| {
-        let key = order(gfid);
+        let key = walk_order(gfid);
         if after.is_none_or(|after| key > after) {
             heap.push(key);
             if heap.len() > CHUNK_OBJECTS {
@@ -101,11 +101,13 @@ pub fn next_chunk(
 impl Healer<'_> {
     /// Compares the next batch of objects with the heal target and marks the differences dirty.
     /// Starts or resumes the walk if none is running for comparison `generation`.
-    pub(super) fn compare_some(&mut self, generation: u64) -> Result<(), HealError> {
+    pub(super) fn compare_next_batch(&mut self, generation: u64) -> Result<(), HealError> {
         let mut walk = match self.walk.take() {
             Some(walk) if walk.generation == generation => walk,
             _ => {
-                let compared = self.marks().look(|marks| marks.compared());
+                let compared = self
+                    .heal_log()
+                    .with_records(|marks| marks.comparison_cursor());
                 let spans = self.spans_to_compare()?;
                 match &spans {
                     Some(spans) => tracing::info!(
@@ -131,22 +133,22 @@ impl Healer<'_> {
         if walk.queue.is_empty() {
             let spans = walk.spans.as_deref();
             let wanted =
-                |bucket| spans.is_none_or(|spans| spans.iter().any(|span| span.holds(bucket)));
+                |bucket| spans.is_none_or(|spans| spans.iter().any(|span| span.contains(bucket)));
             let stopped = || self.port.stopped();
             walk.queue = next_chunk(self.port.source(), walk.reached, &wanted, &stopped)?;
             self.check_stopped()?;
             match walk.queue.back() {
                 Some(last) => walk.reached = Some(*last),
-                None => return self.walk_ends(&walk),
+                None => return self.finish_walk(&walk),
             }
         }
         let some: Vec<Gfid> = walk
             .queue
-            .drain(..walk.queue.len().min(STATS_PER_ASK))
+            .drain(..walk.queue.len().min(STATS_PER_REQUEST))
             .collect();
-        for (gfid, told) in some.iter().zip(self.stat(&some)?) {
+        for (gfid, stat) in some.iter().zip(self.stat_on_target(&some)?) {
             self.check_stopped()?;
-            self.compare(*gfid, told)?;
+            self.compare(*gfid, stat)?;
         }
         walk.since_checkpoint += some.len();
         walk.compared = some.last().copied().or(walk.compared);
@@ -164,17 +166,17 @@ impl Healer<'_> {
         self.sync()?;
         if let Some(gfid) = walk.compared {
             let generation = walk.generation;
-            self.marks()
-                .edit(|marks, record| marks.set_compared(generation, gfid, record))?;
+            self.heal_log()
+                .edit(|marks, record| marks.set_comparison_cursor(generation, gfid, record))?;
         }
         walk.since_checkpoint = 0;
         Ok(())
     }
 
-    fn walk_ends(&mut self, walk: &Walk) -> Result<(), HealError> {
-        self.mark_lost_orphans()?;
+    fn finish_walk(&mut self, walk: &Walk) -> Result<(), HealError> {
+        self.mark_target_only_orphans()?;
         self.sync()?;
-        self.marks().compared_everything(walk.generation)?;
+        self.heal_log().finish_comparison(walk.generation)?;
         tracing::info!(
             objects = self.progress.compared(),
             of_all = walk.spans.is_none(),
@@ -187,33 +189,36 @@ impl Healer<'_> {
     /// compare everything, if either replica has no span information or a full comparison was
     /// requested.
     fn spans_to_compare(&self) -> Result<Option<Vec<Span>>, HealError> {
-        if self.marks().look(|marks| marks.scope()) == Scope::All {
+        if self.heal_log().with_records(|marks| marks.scope()) == CompareScope::All {
             return Ok(None);
         }
-        let answer = self.ask(vec![ask_touched()])?.pop().unwrap_or_default();
-        let both = touched_of(&answer).zip(spans_of(self.port.source())?);
+        let answer = self
+            .query_target(vec![dirty_spans_query()])?
+            .pop()
+            .unwrap_or_default();
+        let both = parse_dirty_spans(&answer).zip(read_dirty_spans(self.port.source())?);
         Ok(both.map(|(mut theirs, ours)| {
             theirs.extend(ours);
             theirs
         }))
     }
 
-    fn compare(&mut self, gfid: Gfid, told: Option<Told>) -> Result<(), HealError> {
-        let Some(step) = found(self.port.source().heal_object(gfid))? else {
+    fn compare(&mut self, gfid: Gfid, stat: Option<TargetStat>) -> Result<(), HealError> {
+        let Some(step) = if_exists(self.port.source().heal_object(gfid))? else {
             return Ok(());
         };
         let object = step.object.unwrap_or_default();
-        let Some(told) = told else {
-            return self.mark_whole(gfid, &object);
+        let Some(stat) = stat else {
+            return self.mark_fully_dirty(gfid, &object);
         };
-        self.know(gfid, Seen::found(&told.object));
-        if file_type(&told.object) != file_type(&object) {
-            return self.mark_whole(gfid, &object);
+        self.cache_target_object(gfid, TargetObject::from_stat(&stat.object));
+        if file_type(&stat.object) != file_type(&object) {
+            return self.mark_fully_dirty(gfid, &object);
         }
-        self.compare_attributes(gfid, &step, &told)?;
+        self.compare_attributes(gfid, &step, &stat)?;
         match file_type(&object) {
-            libc::S_IFDIR => self.compare_listing(gfid),
-            libc::S_IFREG => self.compare_bytes(gfid, &object, &told.object),
+            libc::S_IFDIR => self.compare_entries(gfid),
+            libc::S_IFREG => self.compare_bytes(gfid, &object, &stat.object),
             _ => Ok(()),
         }
     }
@@ -222,54 +227,54 @@ impl Healer<'_> {
         &self,
         gfid: Gfid,
         step: &HealObjectStep,
-        told: &Told,
+        stat: &TargetStat,
     ) -> Result<(), HealError> {
-        let is_equal = object_sum(step) == told.sum
-            || object_sum(&with_labels(self.port.source(), step.clone())?) == told.sum;
+        let is_equal = object_sum(step) == stat.sum
+            || object_sum(&with_labels(self.port.source(), step.clone())?) == stat.sum;
         if !is_equal {
-            self.marks().edit(|marks, record| {
-                marks.mark(Touch::Object(gfid, Lacks::Attributes), record);
+            self.heal_log().edit(|marks, record| {
+                marks.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);
             })?;
         }
         Ok(())
     }
 
-    fn compare_bytes(&self, gfid: Gfid, source: &Object, copy: &Object) -> Result<(), HealError> {
-        let shared = source.size.min(copy.size);
+    fn compare_bytes(&self, gfid: Gfid, source: &Object, target: &Object) -> Result<(), HealError> {
+        let shared = source.size.min(target.size);
         let mut at = 0;
         while let Some(start) = self.data_of_either(gfid, at..shared)? {
-            at = (start + SUMS_PER_ASK as u64 * SUM_BYTES).min(shared);
-            for range in self.differing(gfid, start..at, SUM_BYTES)? {
-                for fine in self.differing(gfid, range, FINE_SUM_BYTES)? {
+            at = (start + SUMS_PER_REQUEST as u64 * SUM_BYTES).min(shared);
+            for range in self.differing_chunks(gfid, start..at, SUM_BYTES)? {
+                for fine in self.differing_chunks(gfid, range, FINE_SUM_BYTES)? {
                     self.mark_bytes(gfid, fine)?;
                 }
             }
         }
-        if source.size != copy.size {
-            self.mark_bytes(gfid, shared..TO_THE_END)?;
+        if source.size != target.size {
+            self.mark_bytes(gfid, shared..END_OF_FILE)?;
         }
         Ok(())
     }
 
     fn data_of_either(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<u64>, HealError> {
-        data_of_any(self.port.source(), gfid, range, SUM_BYTES, |ask| {
+        next_data_on_any_replica(self.port.source(), gfid, range, SUM_BYTES, |ask| {
             self.check_stopped()?;
-            let answers = self.port.ask(vec![ask])?;
-            Ok(vec![answers.first().and_then(told_data_from)])
+            let answers = self.port.query_target(vec![ask])?;
+            Ok(vec![answers.first().and_then(parse_seek_reply)])
         })
     }
 
     fn mark_bytes(&self, gfid: Gfid, range: Range<u64>) -> Result<(), HealError> {
-        self.marks().edit(|marks, record| {
-            marks.mark(Touch::Object(gfid, Lacks::Times), record);
-            marks.mark(Touch::Bytes(gfid, range), record);
+        self.heal_log().edit(|marks, record| {
+            marks.mark(Footprint::Object(gfid, StaleMetadata::Times), record);
+            marks.mark(Footprint::Bytes(gfid, range), record);
         })?;
         Ok(())
     }
 
     /// Splits a file range into chunks of `step` bytes and returns those whose checksums differ
     /// between heal source and target. A chunk that the source cannot read counts as different.
-    fn differing(
+    fn differing_chunks(
         &self,
         gfid: Gfid,
         range: Range<u64>,
@@ -279,16 +284,16 @@ impl Healer<'_> {
         let mut at = range.start;
         while at < range.end {
             self.check_stopped()?;
-            let mut pieces = Vec::with_capacity(SUMS_PER_ASK);
-            while at < range.end && pieces.len() < SUMS_PER_ASK {
+            let mut pieces = Vec::with_capacity(SUMS_PER_REQUEST);
+            while at < range.end && pieces.len() < SUMS_PER_REQUEST {
                 let end = (at + step).min(range.end);
                 pieces.push(at..end);
                 at = end;
             }
             let asks = pieces
                 .iter()
-                .map(|piece| ask_sum(gfid, piece.start, piece.end - piece.start));
-            let answers = self.port.ask(asks.collect())?;
+                .map(|piece| sum_query(gfid, piece.start, piece.end - piece.start));
+            let answers = self.port.query_target(asks.collect())?;
             for (number, piece) in pieces.into_iter().enumerate() {
                 // A missing or failed reply counts as a difference too: the file is gone on the
                 // target.
@@ -297,8 +302,8 @@ impl Healer<'_> {
                     _ => None,
                 });
                 let len = piece.end - piece.start;
-                let own = self.port.source().sum(gfid, piece.start, len);
-                if matches!(own, Err(BrickError::Unreadable(_))) || found(own)? != sum {
+                let own = self.port.source().checksum(gfid, piece.start, len);
+                if matches!(own, Err(BrickError::Unreadable(_))) || if_exists(own)? != sum {
                     differing.push(piece);
                 }
             }
@@ -308,50 +313,50 @@ impl Healer<'_> {
 
     /// Compares a directory's entries on the heal source and target, and marks the differing
     /// entries dirty.
-    pub(super) fn compare_listing(&mut self, gfid: Gfid) -> Result<(), HealError> {
-        let (mut source, mut copy) = (Listing::of(gfid), Listing::of(gfid));
+    pub(super) fn compare_entries(&mut self, gfid: Gfid) -> Result<(), HealError> {
+        let (mut source, mut target) = (DirCursor::of(gfid), DirCursor::of(gfid));
         loop {
             self.check_stopped()?;
             if source.needs_page() {
-                let page = found(self.port.source().read_dir(&source.next))?;
+                let page = if_exists(self.port.source().read_dir(&source.next))?;
                 source.fill(page.map_or((Vec::new(), true), |page| (page.entries, page.end)));
             }
-            if copy.needs_page() {
-                let page = self.read_dir_on_copy(&copy.next)?;
-                copy.fill((page.entries, page.end));
+            if target.needs_page() {
+                let page = self.read_dir_on_target(&target.next)?;
+                target.fill((page.entries, page.end));
             }
-            match (source.place(), copy.place()) {
+            match (source.peek_key(), target.peek_key()) {
                 (None, None) => return Ok(()),
                 (Some(ours), Some(theirs)) if ours == theirs => {
-                    let (ours, theirs) = (source.take(), copy.take());
+                    let (ours, theirs) = (source.take(), target.take());
                     if let (Some(ours), Some(theirs)) = (ours, theirs)
                         && (ours.gfid, ours.r#type) != (theirs.gfid, theirs.r#type)
                     {
-                        self.mark_different(gfid, &theirs.name, theirs.gfid, ours.gfid)?;
+                        self.mark_differing_entry(gfid, &theirs.name, theirs.gfid, ours.gfid)?;
                     }
                 }
                 (Some(ours), theirs) if theirs.as_ref().is_none_or(|theirs| ours < *theirs) => {
                     if let Some(ours) = source.take() {
-                        self.mark_different(gfid, &ours.name, None, ours.gfid)?;
+                        self.mark_differing_entry(gfid, &ours.name, None, ours.gfid)?;
                     }
                 }
                 _ => {
-                    if let Some(theirs) = copy.take() {
-                        self.mark_different(gfid, &theirs.name, theirs.gfid, None)?;
+                    if let Some(theirs) = target.take() {
+                        self.mark_differing_entry(gfid, &theirs.name, theirs.gfid, None)?;
                     }
                 }
             }
-            self.carry_if_many(gfid)?;
+            self.heal_entries_if_many(gfid)?;
         }
     }
 
-    fn carry_if_many(&mut self, gfid: Gfid) -> Result<(), HealError> {
+    fn heal_entries_if_many(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let many = self
-            .marks()
-            .look(|marks| marks.names_pending(gfid) >= NAMES_PENDING_MAX);
+            .heal_log()
+            .with_records(|marks| marks.pending_entry_count(gfid) >= NAMES_PENDING_MAX);
         // Entries that wait for free space would be retried every time another entry is added.
-        if many && !self.short {
-            self.heal_names(gfid)?;
+        if many && !self.short_of_space {
+            self.heal_entries(gfid)?;
             self.sync_if_due()?;
         }
         Ok(())
@@ -359,15 +364,15 @@ impl Healer<'_> {
 
     /// Marks dirty the orphans (unlinked objects) that exist on the heal target but not on the
     /// source, so that they are freed.
-    fn mark_lost_orphans(&mut self) -> Result<(), HealError> {
+    fn mark_target_only_orphans(&mut self) -> Result<(), HealError> {
         let mut after = Gfid::default();
         loop {
             let answer = self
-                .ask(vec![ask_orphans(after)])?
+                .query_target(vec![orphans_query(after)])?
                 .pop()
                 .unwrap_or_default();
             let Some(Answer::Bytes(bytes)) = answer.ok else {
-                return Err(HealError::Nonsense(
+                return Err(HealError::InvalidReply(
                     "the reply to the orphan query has no orphan list".to_owned(),
                 ));
             };
@@ -377,9 +382,9 @@ impl Healer<'_> {
             };
             after = *last;
             for gfid in gfids {
-                if found(self.port.source().object(gfid))?.is_none() {
-                    self.marks().edit(|marks, record| {
-                        marks.mark(Touch::Object(gfid, Lacks::Times), record);
+                if if_exists(self.port.source().object(gfid))?.is_none() {
+                    self.heal_log().edit(|marks, record| {
+                        marks.mark(Footprint::Object(gfid, StaleMetadata::Times), record);
                     })?;
                 }
             }
@@ -388,15 +393,15 @@ impl Healer<'_> {
 }
 
 /// A paged cursor over one replica's listing of the directory being compared.
-struct Listing {
+struct DirCursor {
     next: ReadDir,
     entries: VecDeque<DirEntry>,
     end: bool,
 }
 
-impl Listing {
+impl DirCursor {
     fn of(gfid: Gfid) -> Self {
-        Listing {
+        DirCursor {
             next: first_page(gfid),
             entries: VecDeque::new(),
             end: false,
@@ -418,7 +423,7 @@ impl Listing {
 
     /// Returns the sort key (hash, name) of the next buffered directory entry, or `None` if none is
     /// buffered.
-    fn place(&self) -> Option<(u64, Bytes)> {
+    fn peek_key(&self) -> Option<(u64, Bytes)> {
         self.entries
             .front()
             .map(|entry| (entry.hash, entry.name.clone()))

@@ -63,7 +63,7 @@ fn view(tree: &Tree) -> View {
 pub fn random_step(random: &mut Random, tree: &Tree) -> (Step, Vec<u8>) {
     let view = view(tree);
     if random.below(2) == 0 {
-        return (random_name(random, tree, &view), Vec::new());
+        return (random_namespace_step(random, tree, &view), Vec::new());
     }
     let file = random.pick(&view.files);
     let any = random.pick(&view.others).or(random.pick(&view.dirs));
@@ -133,7 +133,7 @@ pub fn random_step(random: &mut Random, tree: &Tree) -> (Step, Vec<u8>) {
 
 /// Picks a random directory and entry name, and returns them with the object that the entry refers
 /// to, if any.
-fn random_place(random: &mut Random, tree: &Tree, view: &View) -> (Gfid, Bytes, Option<Gfid>) {
+fn random_entry(random: &mut Random, tree: &Tree, view: &View) -> (Gfid, Bytes, Option<Gfid>) {
     let parent = random.pick(&view.dirs).unwrap_or(Gfid::ROOT);
     let name = Bytes::from_static(random.pick(&NAMES).unwrap_or(b"x"));
     let held = tree
@@ -144,8 +144,8 @@ fn random_place(random: &mut Random, tree: &Tree, view: &View) -> (Gfid, Bytes, 
     (parent, name, held)
 }
 
-fn random_name(random: &mut Random, tree: &Tree, view: &View) -> Step {
-    let (parent, name, gfid) = random_place(random, tree, view);
+fn random_namespace_step(random: &mut Random, tree: &Tree, view: &View) -> Step {
+    let (parent, name, gfid) = random_entry(random, tree, view);
     let parent = Some(parent);
     match random.below(15) {
         0..6 => {
@@ -188,7 +188,7 @@ fn random_name(random: &mut Random, tree: &Tree, view: &View) -> Step {
         }),
         9 => Step::Rmdir(RmDirStep { parent, name, gfid }),
         _ => {
-            let (to_parent, to_name, replaced) = random_place(random, tree, view);
+            let (to_parent, to_name, replaced) = random_entry(random, tree, view);
             let exchange = replaced.is_some() && random.below(2) == 0;
             let how = if exchange {
                 RenameMode::RenameExchange

@@ -6,20 +6,20 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use super::bricks::Bricks;
 use super::changes::Random;
-use super::kinds::{Made, Scene, WAYS, kind_of};
+use super::disk_rig::DiskRig;
+use super::generators::{GENERATORS, Scene, StepWithPayload, kind_of};
 
 /// Number of rounds in which each change generator produces the change that the target misses.
 const ROUNDS_OF_EACH: u64 = 12;
 /// Number of rounds in which a directory is moved away and back.
-const JOURNEYS: u64 = 300;
+const ROUND_TRIPS: u64 = 300;
 /// Approximate number of port calls that the healer needs for one change.
 const CALLS: u64 = 24;
 /// Maximum number of client changes in one burst during a heal.
 const BURST_MAX: u64 = 5;
 /// Maximum number of attempts to find entries and files for which a change is valid.
-const TURNS_MAX: usize = 1_000;
+const ATTEMPTS_MAX: usize = 1_000;
 
 /// Logs the steps of a round and, on a panic, prints them with the command that reproduces it.
 struct Round {
@@ -34,7 +34,7 @@ impl Round {
         Round { seed, test, steps }
     }
 
-    fn note(&self, when: &str, (step, _): &Made) {
+    fn note(&self, when: &str, (step, _): &StepWithPayload) {
         self.steps.lock().unwrap().push(format!("{when}: {step:?}"));
     }
 }
@@ -61,36 +61,36 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
 }
 
 /// Creates the initial tree of one round on both bricks.
-fn scene(bricks: &mut Bricks, seed: u64) -> Scene {
+fn scene(bricks: &mut DiskRig, seed: u64) -> Scene {
     let mut scene = Scene::new(bricks.source.clone(), seed);
-    for made in scene.tree() {
-        bricks.both(made);
+    for generated in scene.tree() {
+        bricks.apply_to_both(generated);
     }
-    scene.turn();
+    scene.pick_targets();
     scene
 }
 
 #[test_macros::needs_root]
 #[test]
-fn every_kind_of_change_is_healed_also_when_more_changes_meanwhile() {
-    let mut bricks = Bricks::new();
+fn every_kind_of_change_is_healed_under_concurrent_changes() {
+    let mut bricks = DiskRig::new();
     let (mut first, mut later) = (BTreeMap::new(), BTreeMap::new());
-    let ways = WAYS.len() as u64;
+    let ways = GENERATORS.len() as u64;
     for seed in seeds(ROUNDS_OF_EACH * ways) {
         let round = Round::new(seed, "every_kind_of_change");
         let mut scene = scene(&mut bricks, seed);
-        let (kind, way) = WAYS[(seed % ways) as usize];
-        let made = (0..TURNS_MAX).find_map(|_| {
-            let made = way(&mut scene);
-            if made.is_none() {
-                scene.turn();
+        let (kind, generate) = GENERATORS[(seed % ways) as usize];
+        let generated = (0..ATTEMPTS_MAX).find_map(|_| {
+            let generated = generate(&mut scene);
+            if generated.is_none() {
+                scene.pick_targets();
             }
-            made
+            generated
         });
-        let made = made.unwrap_or_else(|| panic!("cannot generate a valid {kind}"));
-        assert_eq!(kind_of(&made.0), kind);
-        round.note("absent", &made);
-        bricks.alone(made);
+        let generated = generated.unwrap_or_else(|| panic!("cannot generate a valid {kind}"));
+        assert_eq!(kind_of(&generated.0), kind);
+        round.note("absent", &generated);
+        bricks.apply_while_offline(generated);
         *first.entry(kind).or_insert(0) += 1;
         // Use the same generator again, and others that affect the same entries and files.
         let at = scene.random.below(CALLS) as usize;
@@ -101,15 +101,19 @@ fn every_kind_of_change_is_healed_also_when_more_changes_meanwhile() {
                 left -= 1;
                 let other = scene.random.below(ways) as usize;
                 let again = scene.random.below(2) == 0;
-                let (kind, way) = if again { (kind, way) } else { WAYS[other] };
-                let made = way(&mut scene).or_else(|| {
-                    scene.turn();
-                    way(&mut scene)
+                let (kind, generate) = if again {
+                    (kind, generate)
+                } else {
+                    GENERATORS[other]
+                };
+                let generated = generate(&mut scene).or_else(|| {
+                    scene.pick_targets();
+                    generate(&mut scene)
                 });
-                if let Some(made) = made {
-                    round.note(&format!("call {calls}"), &made);
+                if let Some(generated) = generated {
+                    round.note(&format!("call {calls}"), &generated);
                     *later.entry(kind).or_insert(0) += 1;
-                    return Some(made);
+                    return Some(generated);
                 }
             }
             None
@@ -119,7 +123,7 @@ fn every_kind_of_change_is_healed_also_when_more_changes_meanwhile() {
     println!("while offline: {first:?}, during the heal: {later:?}");
     if std::env::var_os("MORTAR_HEAL_SEED").is_none() {
         let is_missed = |kind: &&str| !first.contains_key(*kind) || !later.contains_key(*kind);
-        let kinds = WAYS.iter().map(|way| way.0);
+        let kinds = GENERATORS.iter().map(|generate| generate.0);
         let missed: Vec<&str> = kinds.filter(is_missed).collect();
         assert!(missed.is_empty(), "never generated: {missed:?}");
     }
@@ -130,22 +134,22 @@ fn every_kind_of_change_is_healed_also_when_more_changes_meanwhile() {
 #[test_macros::needs_root]
 #[test]
 fn a_directory_that_leaves_and_comes_back_while_it_is_healed_is_healed() {
-    let mut bricks = Bricks::new();
-    for seed in seeds(JOURNEYS) {
+    let mut bricks = DiskRig::new();
+    for seed in seeds(ROUND_TRIPS) {
         let round = Round::new(seed, "a_directory_that_leaves");
         let mut scene = scene(&mut bricks, seed);
-        let (there, journey) = scene.journey();
-        let made = scene.go(there).unwrap();
-        round.note("absent", &made);
-        bricks.alone(made);
+        let (there, journey) = scene.round_trip();
+        let generated = scene.rename_between(there).unwrap();
+        round.note("absent", &generated);
+        bricks.apply_while_offline(generated);
         let at = scene.random.below(CALLS) as usize;
         let mut journey = journey.into_iter();
         let random = Random(scene.random.next());
         bricks.heal(random, &mut |calls| {
             let leg = if calls >= at { journey.next() } else { None };
-            let made = scene.go(leg?).unwrap();
-            round.note(&format!("call {calls}"), &made);
-            Some(made)
+            let generated = scene.rename_between(leg?).unwrap();
+            round.note(&format!("call {calls}"), &generated);
+            Some(generated)
         });
         bricks.assert_equal(&scene.gfids);
     }

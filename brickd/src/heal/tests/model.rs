@@ -8,16 +8,16 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, FreeStep};
 
 use super::changes::{Random, random_step};
-use super::double::Double;
+use super::mem_brick::MemBrick;
 use super::rig::{EPOCH, PARTNER, Rig, writer};
 use super::tree::Tree;
 use crate::brick::Store;
-use crate::heal::Scope;
-use crate::heal::links::Held;
-use crate::heal::marks::{MARKS_MAX, MarkState, Marks};
-use crate::heal::record::MarkRecord;
-use crate::heal::touch::{Lacks, Touch, each_touch};
-use crate::heal::{PartnerMarks, Touched, Trust, Writer};
+use crate::heal::CompareScope;
+use crate::heal::dirty::{DIRTY_RECORDS_MAX, DirtyRecords, DirtyState};
+use crate::heal::footprint::{Footprint, StaleMetadata, for_each_footprint};
+use crate::heal::links::EntryBinding;
+use crate::heal::record::DirtyBatch;
+use crate::heal::{DirtySpans, HealLog, LogTrust, PageCacheId};
 
 /// The change number in which the entry was sent (`None`: pending), and its object before the first
 /// change and after the last.
@@ -28,7 +28,7 @@ type NaiveName = (Option<u64>, Option<Gfid>, Option<Gfid>);
 #[derive(Default, Clone)]
 struct Naive {
     /// The change number in which the attributes were sent (`None`: pending), and the stale part.
-    objects: BTreeMap<Gfid, (Option<u64>, Lacks)>,
+    objects: BTreeMap<Gfid, (Option<u64>, StaleMetadata)>,
     names: BTreeMap<(Gfid, Vec<u8>), NaiveName>,
     bytes: BTreeMap<(Gfid, u64), Option<u64>>,
 }
@@ -42,15 +42,15 @@ fn grains(gfid: Gfid, start: u64, end: u64) -> impl Iterator<Item = (Gfid, u64)>
 
 impl Naive {
     fn add(&mut self, change: &Change) {
-        each_touch(change, &mut |touch| match touch {
-            Touch::Object(gfid, lacks) => {
+        for_each_footprint(change, &mut |touch| match touch {
+            Footprint::Object(gfid, lacks) => {
                 let lacks = self
                     .objects
                     .get(&gfid)
                     .map_or(lacks, |(_, before)| lacks.max(*before));
                 self.objects.insert(gfid, (None, lacks));
             }
-            Touch::Name(parent, name, Held::Known { before, after }) => {
+            Footprint::Name(parent, name, EntryBinding::Known { before, after }) => {
                 let key = (parent, name.to_vec());
                 let first = match self.names.get(&key) {
                     Some((None, first, _)) => *first,
@@ -58,30 +58,32 @@ impl Naive {
                 };
                 self.names.insert(key, (None, first, after));
             }
-            Touch::Name(_, _, Held::Unknown) => panic!("a change always knows the old and new object of an entry"),
-            Touch::Bytes(gfid, range) => {
+            Footprint::Name(_, _, EntryBinding::Unknown) => {
+                panic!("a change always knows the old and new object of an entry")
+            }
+            Footprint::Bytes(gfid, range) => {
                 self.bytes
                     .extend(grains(gfid, range.start, range.end).map(|key| (key, None)));
             }
-            Touch::Reads(..) | Touch::Finds(_) | Touch::Takes(_) => {}
+            Footprint::Reads(..) | Footprint::Requires(_) | Footprint::Unlinks(_) => {}
         });
     }
 
     fn touches(&self, change: &Change) -> bool {
         let mut found = false;
-        let blocked = |gfid| self.objects.get(&gfid) == Some(&(None, Lacks::Attributes));
+        let blocked = |gfid| self.objects.get(&gfid) == Some(&(None, StaleMetadata::Attributes));
         let bytes = |gfid, range: &std::ops::Range<u64>| {
             grains(gfid, range.start, range.end).any(|key| self.bytes.get(&key) == Some(&None))
         };
-        each_touch(change, &mut |touch| {
+        for_each_footprint(change, &mut |touch| {
             found |= match touch {
-                Touch::Object(gfid, _) | Touch::Finds(gfid) => blocked(gfid),
-                Touch::Name(parent, name, _) => {
+                Footprint::Object(gfid, _) | Footprint::Requires(gfid) => blocked(gfid),
+                Footprint::Name(parent, name, _) => {
                     matches!(self.names.get(&(parent, name.to_vec())), Some((None, ..)))
                 }
-                Touch::Bytes(gfid, range) => bytes(gfid, &range),
-                Touch::Reads(gfid, range) => blocked(gfid) || bytes(gfid, &range),
-                Touch::Takes(gfid) => {
+                Footprint::Bytes(gfid, range) => bytes(gfid, &range),
+                Footprint::Reads(gfid, range) => blocked(gfid) || bytes(gfid, &range),
+                Footprint::Unlinks(gfid) => {
                     self.names
                         .iter()
                         .any(|((parent, _), (state, first, last))| {
@@ -136,15 +138,15 @@ fn random_change(random: &mut Random, tree: &mut Tree, number: u64) -> Change {
 }
 
 #[test]
-fn marks_agree_with_a_naive_model() {
+fn dirty_records_match_a_naive_model() {
     for seed in 0..30 {
         let (mut random, mut tree) = (Random(seed), Tree::new());
-        let (mut marks, mut naive) = (Marks::new(), Naive::default());
-        let mut written = Marks::new();
+        let (mut marks, mut naive) = (DirtyRecords::new(), Naive::default());
+        let mut written = DirtyRecords::new();
         for number in 1..600 {
             let change = random_change(&mut random, &mut tree, number);
             assert_eq!(
-                marks.touches(&change),
+                marks.blocks_change(&change),
                 naive.touches(&change),
                 "seed {seed}: {change:?}"
             );
@@ -152,9 +154,9 @@ fn marks_agree_with_a_naive_model() {
                 written.restore(&marks.add(&change));
                 naive.add(&change);
             }
-            carry(&mut random, &mut marks, &mut naive, number);
+            send_some(&mut random, &mut marks, &mut naive, number);
             if random.below(40) == 0 {
-                marks.synced(number - 10.min(number));
+                marks.drop_synced(number - 10.min(number));
                 naive.synced(number - 10.min(number));
             }
             assert_eq!(marks.is_empty(), naive_is_empty(&naive), "seed {seed}");
@@ -162,23 +164,27 @@ fn marks_agree_with_a_naive_model() {
         let probe = random_change(&mut random, &mut tree, 1_000);
         if naive.touches(&probe) {
             assert!(
-                written.touches(&probe),
+                written.blocks_change(&probe),
                 "a dirty record was not journaled: {probe:?}"
             );
         }
-        let mut again = Marks::new();
+        let mut again = DirtyRecords::new();
         marks
-            .records()
+            .to_batches()
             .iter()
             .for_each(|record| again.restore(record));
         marks.reset();
         assert_eq!(
             again.len(),
-            again.records().iter().map(MarkRecord::len).sum::<usize>()
+            again
+                .to_batches()
+                .iter()
+                .map(DirtyBatch::len)
+                .sum::<usize>()
         );
         for _ in 0..200 {
             let probe = random_change(&mut random, &mut tree, 1_000);
-            assert_eq!(marks.touches(&probe), again.touches(&probe));
+            assert_eq!(marks.blocks_change(&probe), again.blocks_change(&probe));
         }
     }
 }
@@ -189,20 +195,20 @@ fn naive_is_empty(naive: &Naive) -> bool {
 
 /// Marks a random part of one pending object as sent in both the records and the model, as a healer
 /// would.
-fn carry(random: &mut Random, marks: &mut Marks, naive: &mut Naive, number: u64) {
-    let Some(gfid) = marks.oldest(3).last().copied() else {
+fn send_some(random: &mut Random, marks: &mut DirtyRecords, naive: &mut Naive, number: u64) {
+    let Some(gfid) = marks.oldest_pending(3).last().copied() else {
         return;
     };
     match random.below(3) {
         0 => {
-            marks.carried_object(gfid, MarkState::Carried(number));
+            marks.set_attributes_sent(gfid, DirtyState::Sent(number));
             if let Some(state) = naive.objects.get_mut(&gfid) {
-                *state = (Some(number), Lacks::Times);
+                *state = (Some(number), StaleMetadata::Times);
             }
         }
         1 => {
-            for (name, _) in marks.pending_names(gfid, b"", 3) {
-                marks.carried_name(gfid, &name, number);
+            for (name, _) in marks.pending_entries(gfid, b"", 3) {
+                marks.set_entry_sent(gfid, &name, number);
                 if let Some((state, ..)) = naive.names.get_mut(&(gfid, name)) {
                     *state = Some(number);
                 }
@@ -213,7 +219,7 @@ fn carry(random: &mut Random, marks: &mut Marks, naive: &mut Naive, number: u64)
                 random.below(100) * GRAIN,
                 100 * GRAIN + random.below(150) * GRAIN,
             );
-            marks.carried_bytes(gfid, start..end, number);
+            marks.set_range_sent(gfid, start..end, number);
             let last = end >= LAST;
             for key in grains(gfid, start, end) {
                 if let Some(state) = naive.bytes.get_mut(&key)
@@ -223,35 +229,37 @@ fn carry(random: &mut Random, marks: &mut Marks, naive: &mut Naive, number: u64)
                 }
             }
             if last {
-                marks.carried_bytes(gfid, LAST..u64::MAX, number);
+                marks.set_range_sent(gfid, LAST..u64::MAX, number);
             }
         }
     }
 }
 
 #[test]
-fn too_many_marks_become_coarser_and_lose_nothing() {
-    let (mut marks, mut record) = (Marks::new(), MarkRecord::default());
-    let mut written = Marks::new();
+fn coarsening_at_the_record_limit_loses_nothing() {
+    let (mut marks, mut record) = (DirtyRecords::new(), DirtyBatch::default());
+    let mut written = DirtyRecords::new();
     let gfid = |number: u64| Gfid { hi: number, lo: 2 };
-    for number in 0..MARKS_MAX as u64 + 5_000 {
+    for number in 0..DIRTY_RECORDS_MAX as u64 + 5_000 {
         let name = format!("n{number}");
         marks.mark(
-            Touch::Name(gfid(number % 100), name.as_bytes(), Held::Unknown),
+            Footprint::Name(gfid(number % 100), name.as_bytes(), EntryBinding::Unknown),
             &mut record,
         );
-        assert!(marks.len() <= MARKS_MAX);
+        assert!(marks.len() <= DIRTY_RECORDS_MAX);
         if record.len() > 1_000 {
             written.restore(&std::mem::take(&mut record));
         }
     }
     written.restore(&std::mem::take(&mut record));
     assert!(
-        marks.everything().is_none(),
+        marks.comparison_generation().is_none(),
         "whole-directory records suffice here"
     );
     for number in 0..100 {
-        assert!(marks.wanted(gfid(number)).any() && written.wanted(gfid(number)).any());
+        assert!(
+            marks.pending_parts(gfid(number)).any() && written.pending_parts(gfid(number)).any()
+        );
     }
     let free = FreeStep {
         gfid: Some(gfid(777)),
@@ -260,63 +268,84 @@ fn too_many_marks_become_coarser_and_lose_nothing() {
         step: Some(Step::Free(free)),
         ..Default::default()
     };
-    assert!(marks.touches(&freed), "any of the directories may have linked the object");
-    for number in 0..MARKS_MAX as u64 + 5_000 {
-        marks.mark(Touch::Object(gfid(number), Lacks::Times), &mut record);
-        assert!(marks.len() <= MARKS_MAX);
+    assert!(
+        marks.blocks_change(&freed),
+        "any of the directories may have linked the object"
+    );
+    for number in 0..DIRTY_RECORDS_MAX as u64 + 5_000 {
+        marks.mark(
+            Footprint::Object(gfid(number), StaleMetadata::Times),
+            &mut record,
+        );
+        assert!(marks.len() <= DIRTY_RECORDS_MAX);
     }
-    assert!(marks.everything().is_some() && record.everything);
+    assert!(marks.comparison_generation().is_some() && record.everything);
 }
 
 #[test]
-fn a_journal_is_believed_only_where_it_counts() {
+fn journal_is_trusted_only_for_the_same_epoch_and_mount() {
     let rig = Rig::new(Tree::new(), 1);
     rig.random_changes(200);
-    let load = |writer: &Writer, epoch| {
-        PartnerMarks::load(rig.source.clone(), PARTNER, writer, epoch, Scope::Touched)
-            .unwrap()
-            .unwrap()
+    let load = |writer: &PageCacheId, epoch| {
+        HealLog::load(
+            rig.source.clone(),
+            PARTNER,
+            writer,
+            epoch,
+            CompareScope::DirtySpans,
+        )
+        .unwrap()
+        .unwrap()
     };
     let (found, trust) = load(&writer(), Some(EPOCH));
-    assert_eq!(trust, Trust::Fine);
+    assert_eq!(trust, LogTrust::Complete);
     let gfids: BTreeSet<Gfid> = found
-        .look(|marks| marks.oldest(10_000))
+        .with_records(|marks| marks.oldest_pending(10_000))
         .into_iter()
         .collect();
     let expected: BTreeSet<Gfid> = rig
-        .marks
-        .look(|marks| marks.oldest(10_000))
+        .heal_log
+        .with_records(|marks| marks.oldest_pending(10_000))
         .into_iter()
         .collect();
     assert_eq!(gfids, expected);
     let other = mortar_proto::data::EpochRef { id: 34, ..EPOCH };
-    assert!(matches!(load(&writer(), Some(other)).1, Trust::Doubtful(_)));
+    assert!(matches!(
+        load(&writer(), Some(other)).1,
+        LogTrust::MaybeIncomplete(_)
+    ));
     let (found, trust) = load(
-        &Writer {
+        &PageCacheId {
             mount: 8,
             ..writer()
         },
         None,
     );
-    assert!(matches!(trust, Trust::Doubtful(_)));
-    assert!(found.look(|marks| marks.everything().is_some()));
-    rig.marks.end().unwrap();
+    assert!(matches!(trust, LogTrust::MaybeIncomplete(_)));
+    assert!(found.with_records(|marks| marks.comparison_generation().is_some()));
+    rig.heal_log.discard().unwrap();
     assert!(
-        PartnerMarks::load(rig.source.clone(), PARTNER, &writer(), None, Scope::All)
-            .unwrap()
-            .is_none()
+        HealLog::load(
+            rig.source.clone(),
+            PARTNER,
+            &writer(),
+            None,
+            CompareScope::All
+        )
+        .unwrap()
+        .is_none()
     );
 }
 
 /// Simulates one outage: `absent` random changes while the target is offline, then a heal under
 /// `live` client changes. If `lossy`, the target also crashes during the heal. Asserts that the
 /// replicas end up identical.
-fn life(seed: u64, absent: usize, live: usize, lossy: bool) -> Rig {
+fn run_outage(seed: u64, absent: usize, live: usize, lossy: bool) -> Rig {
     let rig = Rig::new(Tree::new(), seed);
     rig.random_changes(100);
     // Both replicas start from this state.
     let tree = rig.source.tree.lock().unwrap().clone();
-    rig.copy_holds(tree);
+    rig.set_target_tree(tree);
     rig.random_changes(absent);
     {
         let mut line = rig.line.lock().unwrap();
@@ -329,16 +358,16 @@ fn life(seed: u64, absent: usize, live: usize, lossy: bool) -> Rig {
 }
 
 #[test]
-fn what_changed_while_the_copy_was_away_is_healed() {
+fn changes_made_while_the_replica_was_offline_are_healed() {
     for seed in 0..40 {
-        life(seed, 400, 0, false);
+        run_outage(seed, 400, 0, false);
     }
 }
 
 #[test]
-fn healing_goes_on_under_live_changes() {
+fn heal_completes_under_live_changes() {
     for seed in 100..140 {
-        let rig = life(seed, 300, 600, false);
+        let rig = run_outage(seed, 300, 600, false);
         assert!(rig.line.lock().unwrap().number > 300);
     }
 }
@@ -346,13 +375,13 @@ fn healing_goes_on_under_live_changes() {
 #[test]
 fn healing_may_be_interrupted_anywhere() {
     for seed in 200..280 {
-        life(seed, 200, 400, true);
+        run_outage(seed, 200, 400, true);
     }
 }
 
 /// The target has no heal log and an entirely different history.
 #[test]
-fn an_unknown_copy_is_compared() {
+fn replica_with_unknown_history_is_healed_by_comparison() {
     for seed in 300..360 {
         let rig = Rig::new(Tree::new(), seed);
         rig.random_changes(150);
@@ -370,8 +399,8 @@ fn an_unknown_copy_is_compared() {
             );
         }
         rig.random_changes(150);
-        rig.copy_holds(if seed % 4 == 0 { Tree::new() } else { theirs });
-        rig.marks.mark_everything(Scope::All).unwrap();
+        rig.set_target_tree(if seed % 4 == 0 { Tree::new() } else { theirs });
+        rig.heal_log.require_comparison(CompareScope::All).unwrap();
         {
             let mut line = rig.line.lock().unwrap();
             line.live_left = 200;
@@ -383,7 +412,7 @@ fn an_unknown_copy_is_compared() {
 }
 
 #[test]
-fn after_both_lost_their_memory_what_was_touched_is_all_that_differs() {
+fn after_both_lose_power_only_dirty_spans_need_comparing() {
     let (mut compared, mut objects) = (0, 0);
     for seed in 0..60 {
         let rig = Rig::new(Tree::new(), seed);
@@ -391,10 +420,10 @@ fn after_both_lost_their_memory_what_was_touched_is_all_that_differs() {
         let mut theirs = rig.source.tree.lock().unwrap().clone();
         let mut random = Random(seed * 7 + 1);
         let (ours, noted) = (
-            Touched::new(rig.source.clone()),
-            Arc::new(Double::new(Tree::new())),
+            DirtySpans::new(rig.source.clone()),
+            Arc::new(MemBrick::new(Tree::new())),
         );
-        let touched = Touched::new(noted.clone());
+        let touched = DirtySpans::new(noted.clone());
         // Each replica applies changes that the other does not, and keeps them through its power
         // failure.
         for number in 1..1 + seed % 4 * 4 {
@@ -405,7 +434,7 @@ fn after_both_lost_their_memory_what_was_touched_is_all_that_differs() {
                 step: Some(step),
                 ..Default::default()
             };
-            touched.before(&change, now_ms).unwrap();
+            touched.mark_before_apply(&change, now_ms).unwrap();
             let _refused = theirs.apply(&change, &payload);
             let (step, payload) = random_step(&mut random, &rig.source.tree.lock().unwrap());
             let change = Change {
@@ -413,14 +442,16 @@ fn after_both_lost_their_memory_what_was_touched_is_all_that_differs() {
                 step: Some(step.clone()),
                 ..Default::default()
             };
-            ours.before(&change, now_ms).unwrap();
+            ours.mark_before_apply(&change, now_ms).unwrap();
             let _refused = rig.change(step, &payload);
         }
-        rig.copy_holds(theirs);
-        let codes = noted.read_touched().unwrap().unwrap();
+        rig.set_target_tree(theirs);
+        let codes = noted.read_dirty_spans().unwrap().unwrap();
         let codes: Vec<u32> = codes.into_iter().map(|(_, code)| code).collect();
-        rig.copy.replace_touched(&codes).unwrap();
-        rig.marks.mark_everything(Scope::Touched).unwrap();
+        rig.target.replace_dirty_spans(&codes).unwrap();
+        rig.heal_log
+            .require_comparison(CompareScope::DirtySpans)
+            .unwrap();
         rig.line.lock().unwrap().live_left = (seed % 3 * 50) as usize;
         objects += rig.source.tree.lock().unwrap().nodes.len() as u64;
         compared += rig.heal().compared();
@@ -433,12 +464,14 @@ fn after_both_lost_their_memory_what_was_touched_is_all_that_differs() {
 }
 
 #[test]
-fn a_copy_that_does_not_know_what_it_touched_is_compared_whole() {
+fn replica_without_a_span_file_is_compared_in_full() {
     let rig = Rig::new(Tree::new(), 5);
     rig.random_changes(100);
-    rig.copy_holds(Tree::new());
-    rig.copy.lose_touched();
-    rig.marks.mark_everything(Scope::Touched).unwrap();
+    rig.set_target_tree(Tree::new());
+    rig.target.remove_span_file();
+    rig.heal_log
+        .require_comparison(CompareScope::DirtySpans)
+        .unwrap();
     rig.heal();
     rig.assert_equal();
 }

@@ -11,12 +11,12 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, Change, CreateStep, EpochRef, Op, Time, UnlinkStep};
 
 use super::changes::{Random, random_step};
-use super::double::Double;
+use super::mem_brick::MemBrick;
 use super::tree::Tree;
 use crate::brick::Store;
 use crate::heal::{
-    Gone, HealControl, HealError, HealPort, Healer, Key, PartnerMarks, Progress, Recent, Verdict,
-    Writer, answer,
+    HealControl, HealError, HealLog, HealPort, Healer, Key, PageCacheId, Progress, TargetLost,
+    UnsyncedChanges, Verdict, serve_query,
 };
 
 /// Limit on the healer's port calls; no test needs this many.
@@ -33,22 +33,22 @@ pub const WAITS: usize = 3;
 pub const PARTNER: BrickId = BrickId(0xb);
 pub const EPOCH: EpochRef = EpochRef { number: 3, id: 33 };
 
-pub fn writer() -> Writer {
-    Writer {
+pub fn writer() -> PageCacheId {
+    PageCacheId {
         boot: "boot".to_owned(),
         mount: 7,
     }
 }
 
 /// The simulated replication stream from source to target, and the injected events.
-pub struct Line {
+pub struct Stream {
     pub number: u64,
     /// Changes sent but not yet applied on the target.
     queue: VecDeque<(Change, Vec<u8>)>,
     /// The target's state after a power failure.
     synced: Tree,
     synced_number: u64,
-    pub recent: Recent,
+    pub recent: UnsyncedChanges,
     pub random: Random,
     /// Number of random client changes still to inject.
     pub live_left: usize,
@@ -71,26 +71,31 @@ pub struct Line {
 }
 
 pub struct Rig {
-    pub source: Arc<Double>,
-    pub copy: Double,
-    pub marks: PartnerMarks,
-    pub line: Mutex<Line>,
+    pub source: Arc<MemBrick>,
+    pub target: MemBrick,
+    pub heal_log: HealLog,
+    pub line: Mutex<Stream>,
 }
 
 impl Rig {
     /// Creates a rig in which both replicas hold `tree` and the target has just been evicted.
     pub fn new(tree: Tree, seed: u64) -> Self {
-        let source = Arc::new(Double::new(tree.clone()));
+        let source = Arc::new(MemBrick::new(tree.clone()));
         let store: Arc<dyn Store> = source.clone();
-        let marks =
-            PartnerMarks::begin(store, PARTNER, EPOCH, &writer(), crate::heal::Marks::new())
-                .unwrap();
-        let line = Line {
+        let marks = HealLog::create(
+            store,
+            PARTNER,
+            EPOCH,
+            &writer(),
+            crate::heal::DirtyRecords::new(),
+        )
+        .unwrap();
+        let line = Stream {
             number: 0,
             queue: VecDeque::new(),
             synced: tree.clone(),
             synced_number: 0,
-            recent: Recent::new(),
+            recent: UnsyncedChanges::new(),
             random: Random(seed),
             live_left: 0,
             lost_in: None,
@@ -106,18 +111,18 @@ impl Rig {
         };
         Rig {
             source,
-            copy: Double::new(tree),
-            marks,
+            target: MemBrick::new(tree),
+            heal_log: marks,
             line: Mutex::new(line),
         }
     }
 
     /// Sets the target's current and durable state to `tree` and clears its dirty records.
-    pub fn copy_holds(&self, tree: Tree) {
+    pub fn set_target_tree(&self, tree: Tree) {
         self.line.lock().unwrap().synced = tree.clone();
-        *self.copy.tree.lock().unwrap() = tree;
-        self.marks
-            .carried(|marks| *marks = crate::heal::Marks::new());
+        *self.target.tree.lock().unwrap() = tree;
+        self.heal_log
+            .edit_in_memory(|marks| *marks = crate::heal::DirtyRecords::new());
     }
 
     /// Applies a change to the source while the target is offline, and logs it as dirty. Fails if
@@ -125,7 +130,7 @@ impl Rig {
     pub fn change(&self, step: Step, payload: &[u8]) -> Result<(), FsError> {
         let mut line = self.line.lock().unwrap();
         let change = self.order(&mut line, step, payload)?;
-        self.marks.mark(&change).unwrap();
+        self.heal_log.mark(&change).unwrap();
         Ok(())
     }
 
@@ -141,7 +146,7 @@ impl Rig {
         }
     }
 
-    fn order(&self, line: &mut Line, step: Step, payload: &[u8]) -> Result<Change, FsError> {
+    fn order(&self, line: &mut Stream, step: Step, payload: &[u8]) -> Result<Change, FsError> {
         let number = line.number + 1;
         let time = Some(Time {
             secs: number as i64,
@@ -160,7 +165,7 @@ impl Rig {
 
     /// Injects the client changes that are due during a heal, and applies a random number of queued
     /// changes on the target.
-    fn live(&self, line: &mut Line) {
+    fn inject_live_changes(&self, line: &mut Stream) {
         while line.live_left > 0 && line.random.below(3) > 0 {
             line.live_left -= 1;
             let (step, payload) = random_step(&mut line.random, &self.source.tree.lock().unwrap());
@@ -178,8 +183,8 @@ impl Rig {
         self.drain(line, some as usize);
     }
 
-    /// Creates or removes one file in the directory [`Line::busy`], if set.
-    fn keep_busy(&self, line: &mut Line, turn: usize) {
+    /// Creates or removes one file in the directory [`Stream::busy`], if set.
+    fn keep_busy(&self, line: &mut Stream, turn: usize) {
         let Some(directory) = line.busy else { return };
         let name = Bytes::from(format!("new{}", turn % BUSY_NAMES));
         let parent = Some(directory);
@@ -205,46 +210,46 @@ impl Rig {
         self.change_live(line, step, Vec::new());
     }
 
-    fn change_live(&self, line: &mut Line, step: Step, payload: Vec<u8>) {
+    fn change_live(&self, line: &mut Stream, step: Step, payload: Vec<u8>) {
         let Ok(change) = self.order(line, step, &payload) else {
             return;
         };
-        line.recent.note(&change);
-        if self.marks.judge(&change).unwrap() == Verdict::Send {
+        line.recent.record_change(&change);
+        if self.heal_log.route_change(&change).unwrap() == Verdict::Send {
             line.queue.push_back((change, payload));
         }
     }
 
     /// Applies the first `count` queued changes on the target. A refused client change is logged as
     /// dirty.
-    fn drain(&self, line: &mut Line, count: usize) {
+    fn drain(&self, line: &mut Stream, count: usize) {
         for (change, payload) in line.queue.drain(..count) {
             let is_heal = matches!(
                 change.step,
                 Some(Step::HealObject(_) | Step::HealName(_) | Step::HealData(_))
             );
-            match self.copy.apply(&change, &payload) {
+            match self.target.apply(&change, &payload) {
                 Ok(()) => {}
                 Err(error) if is_heal => panic!("the target refused a heal change: {error}"),
                 Err(_) => {
                     line.refused_live += 1;
-                    self.marks.mark(&change).unwrap();
+                    self.heal_log.mark(&change).unwrap();
                 }
             }
         }
     }
 
-    fn event(&self) -> Result<std::sync::MutexGuard<'_, Line>, Gone> {
+    fn event(&self) -> Result<std::sync::MutexGuard<'_, Stream>, TargetLost> {
         let mut line = self.line.lock().unwrap();
         if let Some(left) = line.lost_in {
             if left == 0 {
-                return Err(Gone);
+                return Err(TargetLost);
             }
             line.lost_in = Some(left - 1);
         }
         line.calls += 1;
         assert!(line.calls < CALLS_MAX, "the heal does not terminate");
-        self.live(&mut line);
+        self.inject_live_changes(&mut line);
         Ok(line)
     }
 
@@ -256,11 +261,11 @@ impl Rig {
             {
                 let mut line = self.line.lock().unwrap();
                 let confirmed = line.number;
-                line.recent.follow(PARTNER, confirmed);
+                line.recent.track_partner(PARTNER, confirmed);
             }
             match Healer::new(self, &control, &progress).run() {
                 HealError::Stopped => return progress,
-                HealError::Gone(_) => self.lose_copy(),
+                HealError::TargetLost(_) => self.crash_target(),
                 error => panic!("{error}"),
             }
         }
@@ -269,29 +274,31 @@ impl Rig {
 
     /// Simulates a crash of the target, at random either a process kill (applied changes survive)
     /// or a power failure (only synced changes survive).
-    fn lose_copy(&self) {
+    fn crash_target(&self) {
         let mut line = self.line.lock().unwrap();
         line.queue.clear();
         if line.random.below(2) == 0 {
-            *self.copy.tree.lock().unwrap() = line.synced.clone();
+            *self.target.tree.lock().unwrap() = line.synced.clone();
         }
-        self.marks.lost(&line.recent.since(PARTNER)).unwrap();
-        line.recent.forget(PARTNER);
+        self.heal_log
+            .on_target_lost(&line.recent.dirty_records_for(PARTNER))
+            .unwrap();
+        line.recent.untrack_partner(PARTNER);
         let next = line.random.below(400) as usize;
         line.lost_in = (line.random.below(4) > 0).then_some(next);
     }
 
     pub fn assert_equal(&self) {
-        let (source, copy) = (
+        let (source, target) = (
             self.source.tree.lock().unwrap(),
-            self.copy.tree.lock().unwrap(),
+            self.target.tree.lock().unwrap(),
         );
         for (gfid, node) in &source.nodes {
-            assert_eq!(Some(node), copy.nodes.get(gfid), "{gfid} differs");
+            assert_eq!(Some(node), target.nodes.get(gfid), "{gfid} differs");
         }
         assert_eq!(
             source.nodes.len(),
-            copy.nodes.len(),
+            target.nodes.len(),
             "the target has extra objects"
         );
     }
@@ -311,18 +318,28 @@ impl HealPort for Rig {
     fn source(&self) -> &dyn crate::brick::HealSource {
         &*self.source
     }
-    fn marks(&self) -> &PartnerMarks {
-        &self.marks
+    fn heal_log(&self) -> &HealLog {
+        &self.heal_log
     }
-    fn with_keys(&self, _: &[Key], work: &mut dyn FnMut()) -> Result<(), Gone> {
+    fn with_keys(&self, _: &[Key], work: &mut dyn FnMut()) -> Result<(), TargetLost> {
         drop(self.event()?);
-        HELD.with(|held| assert!(held.replace(Some(0)).is_none(), "conflict keys are already held"));
+        HELD.with(|held| {
+            assert!(
+                held.replace(Some(0)).is_none(),
+                "conflict keys are already held"
+            )
+        });
         work();
         HELD.with(|held| held.replace(None));
         Ok(())
     }
-    fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, Gone> {
-        HELD.with(|held| assert!(held.borrow().is_some(), "sent without holding conflict keys"));
+    fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, TargetLost> {
+        HELD.with(|held| {
+            assert!(
+                held.borrow().is_some(),
+                "sent without holding conflict keys"
+            )
+        });
         let mut line = self.line.lock().unwrap();
         line.number += 1;
         line.sent_changes += 1;
@@ -335,36 +352,41 @@ impl HealPort for Rig {
         line.queue.push_back((change, payload));
         Ok(line.number)
     }
-    fn make_room(&self, _: u64) -> Result<(), Gone> {
-        HELD.with(|held| assert!(held.borrow().is_none(), "blocks while holding conflict keys"));
+    fn wait_for_window(&self, _: u64) -> Result<(), TargetLost> {
+        HELD.with(|held| {
+            assert!(
+                held.borrow().is_none(),
+                "blocks while holding conflict keys"
+            )
+        });
         self.event().map(drop)
     }
-    fn take_room(&self, bytes: u64, objects: u64) -> bool {
+    fn try_reserve_space(&self, bytes: u64, objects: u64) -> bool {
         let line = self.line.lock().unwrap();
         let Some((most_bytes, most_objects)) = line.capacity else {
             return true;
         };
-        let (mut has_bytes, mut has_objects) = self.copy.tree.lock().unwrap().room_taken();
+        let (mut has_bytes, mut has_objects) = self.target.tree.lock().unwrap().space_used();
         for (change, payload) in &line.queue {
             has_bytes += payload.len() as u64;
             has_objects += u64::from(matches!(change.step, Some(Step::HealObject(_))));
         }
         has_bytes + bytes <= most_bytes && has_objects + objects <= most_objects
     }
-    fn waits_for_room(&self) {
+    fn report_waiting_for_space(&self) {
         let mut line = self.line.lock().unwrap();
         line.waited += 1;
         if line.waited == WAITS {
             line.capacity = None;
         }
     }
-    fn ask(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, Gone> {
+    fn query_target(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, TargetLost> {
         let mut line = self.event()?;
         let all = line.queue.len();
         self.drain(&mut line, all);
         let mut answers = Vec::new();
         for op in &ops {
-            let answered = answer(&self.copy, op).expect("the operation is a heal query");
+            let answered = serve_query(&self.target, op).expect("the operation is a heal query");
             let failed = answered.errno != 0;
             answers.push(answered);
             if failed {
@@ -375,29 +397,29 @@ impl HealPort for Rig {
         drop(self.event()?);
         Ok(answers)
     }
-    fn confirmed_sync(&self, up_to: u64) -> Result<(), Gone> {
+    fn sync_target(&self, up_to: u64) -> Result<(), TargetLost> {
         let mut line = self.event()?;
         let all = line.queue.len();
         self.drain(&mut line, all);
         assert!(up_to <= line.number);
-        line.synced = self.copy.tree.lock().unwrap().clone();
+        line.synced = self.target.tree.lock().unwrap().clone();
         line.synced_number = line.number;
         let number = line.number;
-        line.recent.confirmed(PARTNER, number);
+        line.recent.confirm_sync(PARTNER, number);
         Ok(())
     }
     fn stopped(&self) -> bool {
         self.line.lock().unwrap().stopped
     }
-    fn quiet(&self) {
+    fn report_caught_up(&self) {
         let mut line = self.line.lock().unwrap();
         let all = line.queue.len();
         self.drain(&mut line, all);
-        if self.marks.is_empty() && line.live_left == 0 {
+        if self.heal_log.is_empty() && line.live_left == 0 {
             line.stopped = true;
         }
         if line.live_left > 0 {
-            self.live(&mut line);
+            self.inject_live_changes(&mut line);
         }
     }
 }

@@ -12,14 +12,14 @@ use mortar_proto::data::{
 
 use super::rig::{Rig, gfid};
 use super::tree::Tree;
-use crate::heal::Scope;
+use crate::heal::CompareScope;
 use crate::heal::progress::report;
 use crate::heal::{HealControl, HealError, Healer, Progress};
 
 const FILE: u32 = libc::S_IFREG | 0o644;
 const DIR: u32 = libc::S_IFDIR | 0o755;
 
-fn make(rig: &Rig, parent: Gfid, name: &str, id: u64, mode: u32) -> Gfid {
+fn create(rig: &Rig, parent: Gfid, name: &str, id: u64, mode: u32) -> Gfid {
     let step = CreateStep {
         parent: Some(parent),
         name: Bytes::copy_from_slice(name.as_bytes()),
@@ -86,9 +86,9 @@ fn mv(rig: &Rig, from: (Gfid, &str), to: (Gfid, &str)) {
 }
 
 /// Brings the target up to date and takes it offline, so that it misses all later changes.
-fn copy_goes_out(rig: &Rig) {
+fn take_target_offline(rig: &Rig) {
     let tree = rig.source.tree.lock().unwrap().clone();
-    rig.copy_holds(tree);
+    rig.set_target_tree(tree);
 }
 
 /// Heals the target and asserts that both replicas are identical. Returns the number of heal
@@ -106,11 +106,11 @@ fn noise(len: usize, seed: u64) -> Vec<u8> {
 
 /// An unlinked file is freed on its last close, which can happen at any point of its heal.
 #[test]
-fn what_is_freed_in_the_middle_of_its_heal_holds_nothing_up() {
+fn file_freed_during_its_heal_does_not_stall_the_heal() {
     let mut calls = 0;
     loop {
         let rig = Rig::new(Tree::new(), 1);
-        let file = make(&rig, Gfid::ROOT, "file", 7, FILE);
+        let file = create(&rig, Gfid::ROOT, "file", 7, FILE);
         let unlinked = UnlinkStep {
             parent: Some(Gfid::ROOT),
             name: Bytes::from_static(b"file"),
@@ -119,7 +119,7 @@ fn what_is_freed_in_the_middle_of_its_heal_holds_nothing_up() {
             ..Default::default()
         };
         rig.change(Step::Unlink(unlinked), b"").unwrap();
-        copy_goes_out(&rig);
+        take_target_offline(&rig);
         write(&rig, file, 0, &noise(1 << 20, 3));
         let free = FreeStep { gfid: Some(file) };
         rig.line.lock().unwrap().later = Some((calls, Step::Free(free)));
@@ -134,10 +134,10 @@ fn what_is_freed_in_the_middle_of_its_heal_holds_nothing_up() {
 }
 
 #[test]
-fn a_heal_costs_what_changed() {
+fn heal_cost_is_proportional_to_the_changes() {
     let rig = Rig::new(Tree::new(), 1);
     for number in 0..100 {
-        let dir = make(
+        let dir = create(
             &rig,
             Gfid::ROOT,
             &format!("dir{number}"),
@@ -146,13 +146,13 @@ fn a_heal_costs_what_changed() {
         );
         for file in 0..100 {
             let id = 100_000 + number * 100 + file;
-            let file = make(&rig, dir, &format!("file{file}"), id, FILE);
+            let file = create(&rig, dir, &format!("file{file}"), id, FILE);
             write(&rig, file, 0, b"some content");
         }
     }
-    let big = make(&rig, Gfid::ROOT, "big", 50, FILE);
+    let big = create(&rig, Gfid::ROOT, "big", 50, FILE);
     write(&rig, big, 0, &noise(8 << 20, 3));
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     for number in 0..100u64 {
         write(&rig, gfid(100_000 + number * 77), 4, &noise(100, number));
     }
@@ -165,15 +165,15 @@ fn a_heal_costs_what_changed() {
 }
 
 #[test]
-fn a_renamed_directory_moves_with_all_below_it() {
+fn renamed_directory_is_healed_without_copying_its_subtree() {
     let rig = Rig::new(Tree::new(), 2);
-    let deep = make(&rig, Gfid::ROOT, "deep", 1, DIR);
-    let tree = make(&rig, Gfid::ROOT, "tree", 2, DIR);
+    let deep = create(&rig, Gfid::ROOT, "deep", 1, DIR);
+    let tree = create(&rig, Gfid::ROOT, "tree", 2, DIR);
     for number in 0..500 {
-        let file = make(&rig, tree, &format!("f{number}"), 100 + number, FILE);
+        let file = create(&rig, tree, &format!("f{number}"), 100 + number, FILE);
         write(&rig, file, 0, &noise(1_000, number));
     }
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     mv(&rig, (Gfid::ROOT, "tree"), (deep, "moved"));
     let (changes, bytes) = heal(&rig);
     assert!(
@@ -183,16 +183,16 @@ fn a_renamed_directory_moves_with_all_below_it() {
 }
 
 #[test]
-fn a_displaced_directory_is_taken_back_from_orphan() {
+fn displaced_directory_is_relinked_from_the_orphans() {
     let rig = Rig::new(Tree::new(), 3);
-    let old = make(&rig, Gfid::ROOT, "d", 1, DIR);
+    let old = create(&rig, Gfid::ROOT, "d", 1, DIR);
     for number in 0..300 {
-        let file = make(&rig, old, &format!("f{number}"), 100 + number, FILE);
+        let file = create(&rig, old, &format!("f{number}"), 100 + number, FILE);
         write(&rig, file, 0, &noise(500, number));
     }
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     mv(&rig, (Gfid::ROOT, "d"), (Gfid::ROOT, "e"));
-    make(&rig, Gfid::ROOT, "d", 2, DIR);
+    create(&rig, Gfid::ROOT, "d", 2, DIR);
     let (changes, bytes) = heal(&rig);
     assert!(
         bytes == 0 && changes < 12,
@@ -201,17 +201,17 @@ fn a_displaced_directory_is_taken_back_from_orphan() {
 }
 
 #[test]
-fn names_that_changed_places_are_healed() {
+fn swapped_entries_are_healed() {
     let rig = Rig::new(Tree::new(), 4);
     let dirs: Vec<Gfid> = (0..3)
-        .map(|at| make(&rig, Gfid::ROOT, &format!("d{at}"), 10 + at, DIR))
+        .map(|at| create(&rig, Gfid::ROOT, &format!("d{at}"), 10 + at, DIR))
         .collect();
     for (at, dir) in dirs.iter().enumerate() {
-        let file = make(&rig, *dir, "f", 20 + at as u64, FILE);
+        let file = create(&rig, *dir, "f", 20 + at as u64, FILE);
         write(&rig, file, 0, &noise(100, at as u64));
     }
-    make(&rig, Gfid::ROOT, "file", 30, FILE);
-    copy_goes_out(&rig);
+    create(&rig, Gfid::ROOT, "file", 30, FILE);
+    take_target_offline(&rig);
     // A rotation of three, a swap of two files in different directories, and a swap of a file with
     // a directory.
     mv(&rig, (Gfid::ROOT, "d0"), (Gfid::ROOT, "t"));
@@ -239,7 +239,7 @@ fn a_child_that_became_the_parent_is_healed() {
     let rig = Rig::new(Tree::new(), 5);
     let mut chain = vec![Gfid::ROOT];
     for at in 0..6 {
-        chain.push(make(
+        chain.push(create(
             &rig,
             chain[at],
             &format!("n{at}"),
@@ -247,7 +247,7 @@ fn a_child_that_became_the_parent_is_healed() {
             DIR,
         ));
     }
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     // /n0/n1/n2/n3/n4/n5 is turned upside down: /n5/n4/…/n0.
     for at in (1..6).rev() {
         mv(
@@ -268,28 +268,28 @@ fn a_child_that_became_the_parent_is_healed() {
 }
 
 #[test]
-fn a_name_may_change_its_type() {
+fn entry_that_changed_its_file_type_is_healed() {
     let rig = Rig::new(Tree::new(), 6);
-    make(&rig, Gfid::ROOT, "was a file", 1, FILE);
-    let dir = make(&rig, Gfid::ROOT, "was a directory", 2, DIR);
-    make(&rig, dir, "inside", 3, FILE);
-    copy_goes_out(&rig);
+    create(&rig, Gfid::ROOT, "was a file", 1, FILE);
+    let dir = create(&rig, Gfid::ROOT, "was a directory", 2, DIR);
+    create(&rig, dir, "inside", 3, FILE);
+    take_target_offline(&rig);
     unlink(&rig, Gfid::ROOT, "was a file");
-    make(&rig, Gfid::ROOT, "was a file", 11, DIR);
+    create(&rig, Gfid::ROOT, "was a file", 11, DIR);
     unlink(&rig, dir, "inside");
     unlink(&rig, Gfid::ROOT, "was a directory");
-    let file = make(&rig, Gfid::ROOT, "was a directory", 12, FILE);
+    let file = create(&rig, Gfid::ROOT, "was a directory", 12, FILE);
     write(&rig, file, 10, b"content");
     heal(&rig);
 }
 
 #[test]
-fn hard_links_are_links_again() {
+fn hard_links_are_healed_as_links() {
     let rig = Rig::new(Tree::new(), 7);
-    let dir = make(&rig, Gfid::ROOT, "dir", 1, DIR);
-    let file = make(&rig, Gfid::ROOT, "first", 2, FILE);
+    let dir = create(&rig, Gfid::ROOT, "dir", 1, DIR);
+    let file = create(&rig, Gfid::ROOT, "first", 2, FILE);
     write(&rig, file, 0, &noise(10_000, 1));
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     for name in ["second", "third"] {
         let name = Bytes::copy_from_slice(name.as_bytes());
         let step = LinkStep {
@@ -304,33 +304,33 @@ fn hard_links_are_links_again() {
     unlink(&rig, Gfid::ROOT, "first");
     let (_, bytes) = heal(&rig);
     assert_eq!(bytes, 0);
-    assert_eq!(rig.copy.tree.lock().unwrap().nodes[&file].object.nlink, 2);
+    assert_eq!(rig.target.tree.lock().unwrap().nodes[&file].object.nlink, 2);
 }
 
 #[test]
 fn a_removed_tree_is_freed() {
     let rig = Rig::new(Tree::new(), 8);
-    let top = make(&rig, Gfid::ROOT, "top", 1, DIR);
-    let below = make(&rig, top, "below", 2, DIR);
+    let top = create(&rig, Gfid::ROOT, "top", 1, DIR);
+    let below = create(&rig, top, "below", 2, DIR);
     for number in 0..200 {
-        make(&rig, below, &format!("f{number}"), 100 + number, FILE);
+        create(&rig, below, &format!("f{number}"), 100 + number, FILE);
     }
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     for number in 0..200 {
         unlink(&rig, below, &format!("f{number}"));
     }
     unlink(&rig, top, "below");
     unlink(&rig, Gfid::ROOT, "top");
     heal(&rig);
-    assert_eq!(rig.copy.tree.lock().unwrap().nodes.len(), 1);
+    assert_eq!(rig.target.tree.lock().unwrap().nodes.len(), 1);
 }
 
 #[test]
 fn holes_are_healed_as_holes() {
     let rig = Rig::new(Tree::new(), 9);
-    let file = make(&rig, Gfid::ROOT, "sparse", 1, FILE);
+    let file = create(&rig, Gfid::ROOT, "sparse", 1, FILE);
     write(&rig, file, 0, &noise(1 << 20, 1));
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     for size in [0, 16 << 20] {
         let step = SetAttrStep {
             gfid: Some(file),
@@ -348,52 +348,52 @@ fn holes_are_healed_as_holes() {
 /// A disk image of several TiB may hold only a few GiB of data. The rest must be compared without
 /// being read.
 #[test]
-fn holes_of_both_copies_are_not_read_to_be_compared() {
+fn comparison_skips_holes_common_to_both_replicas() {
     const MIB: usize = 1 << 20;
     let rig = Rig::new(Tree::new(), 14);
-    let file = make(&rig, Gfid::ROOT, "image", 1, FILE);
+    let file = create(&rig, Gfid::ROOT, "image", 1, FILE);
     write(&rig, file, 0, &noise(4096, 1));
     write(&rig, file, 63 * MIB as u64, &noise(4096, 2));
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     {
         // Bypass the heal log: put data on only one replica, once on each.
-        let mut tree = rig.copy.tree.lock().unwrap();
+        let mut tree = rig.target.tree.lock().unwrap();
         tree.nodes.get_mut(&file).unwrap().data[30 * MIB] = 7;
         let mut tree = rig.source.tree.lock().unwrap();
         tree.nodes.get_mut(&file).unwrap().data[40 * MIB] = 7;
     }
-    let theirs = rig.copy.tree.lock().unwrap().clone();
-    rig.copy_holds(theirs);
-    rig.marks.mark_everything(Scope::All).unwrap();
+    let theirs = rig.target.tree.lock().unwrap().clone();
+    rig.set_target_tree(theirs);
+    rig.heal_log.require_comparison(CompareScope::All).unwrap();
     let (_, bytes) = heal(&rig);
     assert!(bytes <= 64 << 10, "{bytes} bytes were sent");
     // 16 coarse checksums from each offset where a replica has data, plus the fine ones.
-    for side in [&*rig.source, &rig.copy] {
+    for side in [&*rig.source, &rig.target] {
         let summed = side.summed();
         assert!(summed <= 36 * MIB as u64, "{summed} bytes were read");
     }
 }
 
 #[test]
-fn a_copy_that_was_rolled_back_is_compared_and_gets_what_differs() {
+fn rolled_back_replica_receives_only_the_differences() {
     let rig = Rig::new(Tree::new(), 10);
     for number in 0..600 {
-        let file = make(&rig, Gfid::ROOT, &format!("f{number}"), 100 + number, FILE);
+        let file = create(&rig, Gfid::ROOT, &format!("f{number}"), 100 + number, FILE);
         write(&rig, file, 0, &noise(3_000, number));
     }
-    let big = make(&rig, Gfid::ROOT, "big", 50, FILE);
+    let big = create(&rig, Gfid::ROOT, "big", 50, FILE);
     write(&rig, big, 0, &noise(4 << 20, 3));
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     {
         // Modify the target directly, bypassing the heal log.
-        let mut tree = rig.copy.tree.lock().unwrap();
+        let mut tree = rig.target.tree.lock().unwrap();
         tree.nodes.get_mut(&big).unwrap().data[3_000_000] ^= 0xff;
         tree.nodes.get_mut(&gfid(123)).unwrap().data[10] ^= 0xff;
         tree.nodes.get_mut(&gfid(124)).unwrap().object.uid = 77;
     }
-    let theirs = rig.copy.tree.lock().unwrap().clone();
-    rig.copy_holds(theirs);
-    rig.marks.mark_everything(Scope::All).unwrap();
+    let theirs = rig.target.tree.lock().unwrap().clone();
+    rig.set_target_tree(theirs);
+    rig.heal_log.require_comparison(CompareScope::All).unwrap();
     let (changes, bytes) = heal(&rig);
     assert!(
         bytes <= 64 * 1024 + 3_000 && changes < 12,
@@ -404,31 +404,31 @@ fn a_copy_that_was_rolled_back_is_compared_and_gets_what_differs() {
 /// A replica of an older release treats host security labels as ordinary xattrs. It must compare
 /// equal if it has the same labels as the source host, and healed objects must keep them.
 #[test]
-fn a_copy_of_an_older_release_keeps_its_labels() {
+fn replica_of_an_older_release_keeps_its_labels() {
     const SELINUX: Bytes = Bytes::from_static(b"security.selinux");
     let label = Bytes::from_static(b"system_u:object_r:default_t:s0");
     for is_written in [false, true] {
         let rig = Rig::new(Tree::new(), 15);
-        let file = make(&rig, Gfid::ROOT, "file", 50, FILE);
-        copy_goes_out(&rig);
+        let file = create(&rig, Gfid::ROOT, "file", 50, FILE);
+        take_target_offline(&rig);
         *rig.source.labels.lock().unwrap() = vec![Xattr {
             name: SELINUX,
             value: label.clone(),
         }];
-        let mut theirs = rig.copy.tree.lock().unwrap().clone();
+        let mut theirs = rig.target.tree.lock().unwrap().clone();
         for node in theirs.nodes.values_mut() {
             node.xattrs.insert(SELINUX, label.clone());
         }
-        rig.copy_holds(theirs);
-        rig.marks.mark_everything(Scope::All).unwrap();
+        rig.set_target_tree(theirs);
+        rig.heal_log.require_comparison(CompareScope::All).unwrap();
         if is_written {
             write(&rig, file, 0, b"text");
         }
         rig.heal();
         let (changes, _) = rig.sent();
         assert_eq!(changes > 0, is_written, "{changes} changes");
-        let copy = rig.copy.tree.lock().unwrap();
-        let healed = &copy.nodes[&file];
+        let target = rig.target.tree.lock().unwrap();
+        let healed = &target.nodes[&file];
         assert_eq!(healed.data.is_empty(), !is_written);
         assert_eq!(healed.xattrs.get(&SELINUX), Some(&label));
     }
@@ -439,29 +439,29 @@ fn a_copy_of_an_older_release_keeps_its_labels() {
 fn an_object_of_another_type_is_replaced() {
     for order in [3, 1 << 30] {
         let rig = Rig::new(Tree::new(), 14);
-        let dir = make(&rig, Gfid::ROOT, "dir", 1 << 20, DIR);
-        copy_goes_out(&rig);
-        make(&rig, dir, "x", order, DIR);
+        let dir = create(&rig, Gfid::ROOT, "dir", 1 << 20, DIR);
+        take_target_offline(&rig);
+        create(&rig, dir, "x", order, DIR);
         let theirs = rig.source.tree.lock().unwrap().clone();
         unlink(&rig, dir, "x");
-        let file = make(&rig, dir, "x", order, FILE);
+        let file = create(&rig, dir, "x", order, FILE);
         write(&rig, file, 0, b"content");
-        rig.copy_holds(theirs);
-        rig.marks.mark_everything(Scope::All).unwrap();
+        rig.set_target_tree(theirs);
+        rig.heal_log.require_comparison(CompareScope::All).unwrap();
         heal(&rig);
     }
 }
 
 #[test]
-fn a_comparison_goes_on_where_it_was() {
+fn interrupted_comparison_resumes_from_its_checkpoint() {
     let rig = Rig::new(Tree::new(), 11);
     let objects = 12_000;
     for number in 0..objects {
         let dir = Gfid::ROOT;
-        make(&rig, dir, &format!("f{number}"), 100 + number, FILE);
+        create(&rig, dir, &format!("f{number}"), 100 + number, FILE);
     }
-    copy_goes_out(&rig);
-    rig.marks.mark_everything(Scope::All).unwrap();
+    take_target_offline(&rig);
+    rig.heal_log.require_comparison(CompareScope::All).unwrap();
     // At 64 objects per query, the target is lost after the first checkpoint (8,192 objects).
     rig.line.lock().unwrap().lost_in = Some(2 * 150);
     let progress = rig.heal();
@@ -474,19 +474,19 @@ fn a_comparison_goes_on_where_it_was() {
 }
 
 #[test]
-fn what_is_pending_is_told_in_words() {
+fn heal_info_describes_the_dirty_records() {
     let rig = Rig::new(Tree::new(), 12);
-    let dir = make(&rig, Gfid::ROOT, "dir", 1, DIR);
-    let file = make(&rig, dir, "file", 2, FILE);
+    let dir = create(&rig, Gfid::ROOT, "dir", 1, DIR);
+    let file = create(&rig, dir, "file", 2, FILE);
     write(&rig, file, 0, &noise(1_000, 1));
-    copy_goes_out(&rig);
+    take_target_offline(&rig);
     write(&rig, file, 100, &noise(50, 2));
     write(&rig, file, 500, &noise(50, 2));
-    make(&rig, dir, "new", 3, FILE);
-    let told = report(&rig.marks, &*rig.source, None, "gfs02:/brick");
+    create(&rig, dir, "new", 3, FILE);
+    let info = report(&rig.heal_log, &*rig.source, None, "gfs02:/brick");
     let why = |gfid: Gfid| {
         let gfid = gfid.to_string();
-        told.entries
+        info.entries
             .iter()
             .find(|entry| entry.gfid == gfid)
             .unwrap()
@@ -501,13 +501,13 @@ fn what_is_pending_is_told_in_words() {
         why(dir),
         "1 name in the directory and its attributes changed while gfs02:/brick was offline"
     );
-    assert_eq!((told.total, told.bytes_pending, told.healing), (3, 100, 0));
+    assert_eq!((info.total, info.bytes_pending, info.healing), (3, 100, 0));
 }
 
 #[test]
 fn a_disabled_healer_does_nothing_until_it_is_enabled() {
     let rig = Rig::new(Tree::new(), 13);
-    make(&rig, Gfid::ROOT, "new", 1, FILE);
+    create(&rig, Gfid::ROOT, "new", 1, FILE);
     let (control, progress) = (HealControl::default(), Progress::new());
     control.disable();
     std::thread::scope(|scope| {
@@ -527,14 +527,14 @@ fn a_disabled_healer_does_nothing_until_it_is_enabled() {
 /// During a full comparison every change is logged, so an application dirties entries as fast as
 /// they are healed.
 #[test]
-fn a_directory_in_use_does_not_keep_the_healer_from_the_others() {
+fn busy_directory_does_not_starve_other_objects() {
     let rig = Rig::new(Tree::new(), 1);
-    let busy = make(&rig, Gfid::ROOT, "busy", 1, DIR);
+    let busy = create(&rig, Gfid::ROOT, "busy", 1, DIR);
     // At 1,024 pending entries the healer sends them before it has compared the whole directory.
     for number in 0..1_100 {
-        make(&rig, busy, &format!("file{number}"), 10 + number, FILE);
+        create(&rig, busy, &format!("file{number}"), 10 + number, FILE);
     }
-    rig.marks.mark_everything(Scope::All).unwrap();
+    rig.heal_log.require_comparison(CompareScope::All).unwrap();
     rig.line.lock().unwrap().busy = Some(busy);
     rig.heal();
     rig.assert_equal();

@@ -78,7 +78,7 @@ impl Tree {
         }
     }
 
-    pub fn held(&self, parent: Option<Gfid>, name: &Bytes) -> Result<Option<Gfid>, FsError> {
+    pub fn lookup(&self, parent: Option<Gfid>, name: &Bytes) -> Result<Option<Gfid>, FsError> {
         Ok(self.dir(parent)?.names.get(name).copied())
     }
 
@@ -91,7 +91,7 @@ impl Tree {
     }
 
     /// Returns the space in use: the number of non-zero data bytes and the number of objects.
-    pub fn room_taken(&self) -> (u64, u64) {
+    pub fn space_used(&self) -> (u64, u64) {
         let bytes = self.nodes.values().flat_map(|node| &node.data);
         let bytes = bytes.filter(|byte| **byte != 0).count();
         (bytes as u64, self.nodes.len() as u64)
@@ -138,7 +138,7 @@ impl Tree {
 
     /// Updates an object's timestamps after an unlink, and removes it if it is a directory, or has
     /// no links left and `orphan` is not set.
-    fn drop_unnamed(&mut self, gfid: Gfid, orphan: bool, time: Option<Time>) {
+    fn drop_if_unlinked(&mut self, gfid: Gfid, orphan: bool, time: Option<Time>) {
         self.touch(Some(gfid), time);
         if let Some(node) = self.nodes.get(&gfid)
             && (node.is_dir() || node.object.nlink == 0 && !orphan)
@@ -154,7 +154,7 @@ impl Tree {
         match change.step.as_ref().ok_or(FsError::Invalid)? {
             Step::Create(step) => {
                 let has_name = !step.name.is_empty();
-                if has_name && self.held(step.parent, &step.name)?.is_some() {
+                if has_name && self.lookup(step.parent, &step.name)?.is_some() {
                     return Err(FsError::Exists);
                 }
                 let gfid = step.gfid.ok_or(FsError::Invalid)?;
@@ -177,7 +177,7 @@ impl Tree {
             Step::Link(step) => {
                 let gfid = step.gfid.ok_or(FsError::Invalid)?;
                 self.node(gfid)?;
-                if self.held(step.parent, &step.name)?.is_some() {
+                if self.lookup(step.parent, &step.name)?.is_some() {
                     return Err(FsError::Exists);
                 }
                 self.put(step.parent, &step.name, gfid);
@@ -297,7 +297,7 @@ impl Tree {
         orphan: bool,
         time: Option<Time>,
     ) -> Applied {
-        let held = self.held(parent, name)?.ok_or(FsError::NotFound)?;
+        let held = self.lookup(parent, name)?.ok_or(FsError::NotFound)?;
         if Some(held) != gfid {
             return Err(FsError::Stale);
         }
@@ -305,15 +305,15 @@ impl Tree {
             return Err(FsError::NotEmpty);
         }
         self.take(parent, name);
-        self.drop_unnamed(held, orphan, time);
+        self.drop_if_unlinked(held, orphan, time);
         self.touch(parent, time);
         Ok(())
     }
 
     fn rename(&mut self, step: &RenameStep, time: Option<Time>) -> Applied {
         let gfid = step.gfid.ok_or(FsError::Invalid)?;
-        if self.held(step.from_parent, &step.from_name)? != Some(gfid)
-            || self.held(step.to_parent, &step.to_name)? != step.replaced
+        if self.lookup(step.from_parent, &step.from_name)? != Some(gfid)
+            || self.lookup(step.to_parent, &step.to_name)? != step.replaced
             || step.replaced == Some(gfid)
         {
             return Err(FsError::Stale);
@@ -343,7 +343,7 @@ impl Tree {
                 self.put(step.from_parent, &step.from_name, replaced);
                 self.touch(Some(replaced), time);
             }
-            Some(replaced) => self.drop_unnamed(replaced, step.replaced_orphan, time),
+            Some(replaced) => self.drop_if_unlinked(replaced, step.replaced_orphan, time),
             None => {}
         }
         for touched in [step.gfid, step.from_parent, step.to_parent] {
@@ -386,7 +386,7 @@ impl Tree {
     }
 
     fn heal_name(&mut self, parent: Option<Gfid>, name: &Bytes, gfid: Option<Gfid>) -> Applied {
-        if self.held(parent, name)? == gfid {
+        if self.lookup(parent, name)? == gfid {
             return Ok(());
         }
         if let Some(gfid) = gfid {

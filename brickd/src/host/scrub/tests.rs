@@ -6,35 +6,35 @@ use mortar_proto::data::op::Op as OpKind;
 
 use super::*;
 use crate::brick::{Reserve, Store};
-use crate::replica::primary::scrub::rig::{Copy, ME, OTHER, file};
-use crate::split::base::{Base, Told};
-use crate::split::tests::side::Side;
+use crate::replica::primary::scrub::test_fixture::{ME, OTHER, TestReplica, file};
+use crate::split::survivor::{OpReply, Survivor};
+use crate::split::tests::test_replica::TestSide;
 
 /// An offset far into a sparse file.
 const FAR: u64 = 900 << 30;
 
 /// A volume that fails with ENOSPC after a given number of writes.
-struct Full {
-    volume: Side,
+struct FillingVolume {
+    volume: TestSide,
     writes_left: Mutex<u32>,
 }
 
-impl Full {
+impl FillingVolume {
     fn after(writes: u32) -> Self {
-        Full {
-            volume: Side::new(),
+        FillingVolume {
+            volume: TestSide::new(),
             writes_left: Mutex::new(writes),
         }
     }
 
     fn keep(&self, scrubber: &Scrubber<'_>, gfid: Gfid) -> Result<(), ScrubError> {
-        let differing = Differing {
+        let differing = DataMismatch {
             gfid,
             ranges: Vec::new(),
         };
         keep(
             scrubber,
-            Hands::new(self, SplitWork::SplitResolve),
+            SurvivorOps::new(self, SplitWork::SplitResolve),
             &differing,
         )
     }
@@ -54,8 +54,8 @@ impl Full {
     }
 }
 
-impl Base for Full {
-    fn call(&self, work: SplitWork, op: OpKind, payload: &[u8]) -> Result<Told, FsError> {
+impl Survivor for FillingVolume {
+    fn call(&self, work: SplitWork, op: OpKind, payload: &[u8]) -> Result<OpReply, FsError> {
         if matches!(op, OpKind::Write(_)) {
             let mut left = self.writes_left.lock().unwrap();
             *left = left.checked_sub(1).ok_or(FsError::NoSpace)?;
@@ -64,20 +64,20 @@ impl Base for Full {
     }
 }
 
-fn refused_for_room(kept: Result<(), ScrubError>) -> bool {
+fn is_enospc(kept: Result<(), ScrubError>) -> bool {
     matches!(kept, Err(ScrubError::Volume(FsError::NoSpace)))
 }
 
 #[test_macros::needs_root]
 #[test]
-fn a_version_is_brought_without_its_holes() {
-    let other = Copy::new(OTHER, Reserve::default());
-    let copy = Copy::with_others(&[&other]);
+fn saved_version_preserves_holes() {
+    let other = TestReplica::new(OTHER, Reserve::default());
+    let primary = TestReplica::with_others(&[&other]);
     let gfid = file();
-    copy.has_file(gfid, 1 << 40, &[(0, b"right"), (FAR, b"far")]);
-    other.has_file(gfid, 1 << 40, &[(0, b"wrong"), (FAR, b"far")]);
-    let volume = Full::after(4);
-    volume.keep(&copy.scrubber(), gfid).unwrap();
+    primary.create_file(gfid, 1 << 40, &[(0, b"right"), (FAR, b"far")]);
+    other.create_file(gfid, 1 << 40, &[(0, b"wrong"), (FAR, b"far")]);
+    let volume = FillingVolume::after(4);
+    volume.keep(&primary.scrubber(), gfid).unwrap();
     let versions = volume.versions().unwrap();
     assert_eq!(versions.len(), 1);
     assert_eq!(versions[0].size, 1 << 40);
@@ -96,34 +96,42 @@ fn a_version_is_brought_without_its_holes() {
 
 #[test_macros::needs_root]
 #[test]
-fn of_a_version_that_could_not_be_brought_whole_nothing_is_left() {
-    let other = Copy::new(OTHER, Reserve::default());
-    let copy = Copy::with_others(&[&other]);
+fn partially_copied_version_is_removed() {
+    let other = TestReplica::new(OTHER, Reserve::default());
+    let primary = TestReplica::with_others(&[&other]);
     let gfid = file();
-    copy.has_file(gfid, 1 << 40, &[(0, b"right"), (FAR, b"far")]);
-    other.has_file(gfid, 1 << 40, &[(0, b"wrong"), (FAR, b"far")]);
-    let volume = Full::after(1);
-    let kept = volume.keep(&copy.scrubber(), gfid);
-    assert!(refused_for_room(kept));
-    assert_eq!(*volume.writes_left.lock().unwrap(), 0, "the copy must have started");
+    primary.create_file(gfid, 1 << 40, &[(0, b"right"), (FAR, b"far")]);
+    other.create_file(gfid, 1 << 40, &[(0, b"wrong"), (FAR, b"far")]);
+    let volume = FillingVolume::after(1);
+    let kept = volume.keep(&primary.scrubber(), gfid);
+    assert!(is_enospc(kept));
+    assert_eq!(
+        *volume.writes_left.lock().unwrap(),
+        0,
+        "the copy must have started"
+    );
     assert!(volume.versions().is_none(), "{:?}", volume.versions());
 }
 
 #[test_macros::needs_root]
 #[test]
-fn a_version_that_there_is_no_room_for_is_not_begun() {
-    let other = Copy::new(OTHER, Reserve::default());
+fn version_is_not_copied_without_enough_free_space() {
+    let other = TestReplica::new(OTHER, Reserve::default());
     let everything = Reserve {
         percent: 100,
         bytes_min: u64::MAX,
     };
-    let copy = Copy::new(ME, everything).beside(&[&other]);
+    let primary = TestReplica::new(ME, everything).connected_to(&[&other]);
     let gfid = file();
-    copy.has_file(gfid, 5, &[(0, b"right")]);
-    other.has_file(gfid, 5, &[(0, b"wrong")]);
-    let volume = Full::after(1);
-    let kept = volume.keep(&copy.scrubber(), gfid);
-    assert!(refused_for_room(kept));
-    assert_eq!(*volume.writes_left.lock().unwrap(), 1, "the copy must not have started");
+    primary.create_file(gfid, 5, &[(0, b"right")]);
+    other.create_file(gfid, 5, &[(0, b"wrong")]);
+    let volume = FillingVolume::after(1);
+    let kept = volume.keep(&primary.scrubber(), gfid);
+    assert!(is_enospc(kept));
+    assert_eq!(
+        *volume.writes_left.lock().unwrap(),
+        1,
+        "the copy must not have started"
+    );
     assert!(volume.versions().is_none());
 }

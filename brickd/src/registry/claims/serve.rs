@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 
 use super::super::Registry;
 use super::super::network::address;
-use super::super::serve::{forwarded, not_taken, status};
+use super::super::serve::{not_accepted, parse_forwarded, status};
 use super::RENEW_MS;
 
 /// gRPC service for claims, exposed on the admin socket and on the TCP port.
@@ -53,7 +53,7 @@ impl Claims for ClaimsService {
     }
 
     async fn renew(&self, request: Request<ClaimId>) -> Result<Response<ClaimReply>, Status> {
-        let forwarded = forwarded(request.metadata()).transpose()?;
+        let forwarded = parse_forwarded(request.metadata()).transpose()?;
         let id = request.into_inner().id;
         let renewed = self.registry.run(move |inner| async move {
             let Some(forwarded) = forwarded else {
@@ -61,14 +61,14 @@ impl Claims for ClaimsService {
             };
             let until = Instant::now() + std::time::Duration::from_millis(RENEW_MS);
             match inner.node() {
-                Some(node) if node.leads_in(forwarded.generation_id) => {
-                    Ok(inner.lead_renewal(&node, id, until).await)
+                Some(node) if node.is_leader_of(forwarded.generation_id) => {
+                    Ok(inner.renew_as_leader(&node, id, until).await)
                 }
                 _ => Ok(None),
             }
         });
         let reply = renewed.await.map_err(status)?;
-        reply.map(Response::new).ok_or_else(not_taken)
+        reply.map(Response::new).ok_or_else(not_accepted)
     }
 
     async fn release(&self, request: Request<ClaimId>) -> Result<Response<ClaimReply>, Status> {
@@ -83,7 +83,10 @@ impl Claims for ClaimsService {
     async fn list(&self, _request: Request<Empty>) -> Result<Response<ClaimList>, Status> {
         let (view, note) = match self.registry.barrier().await {
             Ok(view) => (view, String::new()),
-            Err(error) => (self.registry.view(), format!("this list may be stale: {error}")),
+            Err(error) => (
+                self.registry.view(),
+                format!("this list may be stale: {error}"),
+            ),
         };
         Ok(Response::new(ClaimList {
             claims: view.claims.clone(),

@@ -11,16 +11,16 @@ use mortar_proto::control::{
     BrickIds, Empty, Identity as Greeting, JoinReply, JoinRequest, LeaveRequest,
 };
 use mortar_proto::registry::{Command, Outcome, Peer, RemovePeer, VolumeStatus, command::What};
-use mortar_proto::wire::{self, Speaks};
+use mortar_proto::wire::{self, VersionSupport};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::{LOOK_MS, put_peer, put_peer_for, refused};
+use super::{POLL_MS, put_peer, put_peer_replacing, refused};
 use crate::registry::error::RegistryError;
-use crate::registry::names::{is_called, names, same_host};
-use crate::registry::newer::Standing;
+use crate::registry::generations::GenerationStatus;
+use crate::registry::host_names::{has_host_name, names, same_host};
+use crate::registry::membership::target_voter_count;
 use crate::registry::node::Node;
-use crate::registry::steward::voters_wanted;
 use crate::registry::types::{Change, PoolMeta};
 use crate::registry::{Inner, Registry};
 
@@ -34,18 +34,18 @@ const SETTLE_MS: u64 = 5000;
 
 /// The result of a successful probe. Its `Display` text is the output of `peer probe`.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Invited {
+pub enum ProbeOutcome {
     /// The peer joined the pool.
     Joined(Peer),
     /// The peer joined the pool and returned a notice for the administrator.
-    JoinedWith(Peer, String),
+    JoinedWithNotice(Peer, String),
     /// The host had lost its data directory. It joined as a new peer and took over the old peer's
     /// bricks.
-    Returned(Peer),
+    Reinstalled(Peer),
     /// The probed host is this host.
     Localhost,
     /// The peer is already in the pool.
-    Already {
+    AlreadyMember {
         /// Host name given to the probe.
         host: String,
         /// Port given to the probe.
@@ -53,20 +53,20 @@ pub enum Invited {
     },
 }
 
-impl fmt::Display for Invited {
+impl fmt::Display for ProbeOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Invited::Joined(_) => f.write_str("success"),
-            Invited::JoinedWith(_, note) => write!(f, "success. {note}"),
-            Invited::Returned(peer) => write!(
+            ProbeOutcome::Joined(_) => f.write_str("success"),
+            ProbeOutcome::JoinedWithNotice(_, note) => write!(f, "success. {note}"),
+            ProbeOutcome::Reinstalled(peer) => write!(
                 f,
                 "success. {0} had lost its data directory and joined as a new peer; it has the \
                  bricks of the old one. Check 'mortar volume status': if a brick was lost too, \
                  rebuild it with 'mortar volume reset-brick'",
                 peer.host
             ),
-            Invited::Localhost => f.write_str("Probe on localhost not needed"),
-            Invited::Already { host, port } => {
+            ProbeOutcome::Localhost => f.write_str("Probe on localhost not needed"),
+            ProbeOutcome::AlreadyMember { host, port } => {
                 write!(f, "Host {host} port {port} already in peer list")
             }
         }
@@ -80,7 +80,7 @@ impl Registry {
     /// # Errors
     /// [`RegistryError::Refused`] with the message to print if nothing was changed; otherwise as
     /// [`Registry::propose`].
-    pub async fn invite(&self, host: &str, port: u16) -> Result<Invited, RegistryError> {
+    pub async fn invite(&self, host: &str, port: u16) -> Result<ProbeOutcome, RegistryError> {
         let host = host.to_owned();
         self.run(move |inner| async move { inner.invite(&host, port).await })
             .await
@@ -99,7 +99,11 @@ impl Registry {
 }
 
 impl Inner {
-    async fn greet(&self, host: &str, port: u16) -> Result<(Channel, Greeting), RegistryError> {
+    async fn identify_host(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> Result<(Channel, Greeting), RegistryError> {
         let limit = Duration::from_millis(PROBE_MS);
         let resolved = tokio::time::timeout(limit, tokio::net::lookup_host((host, port))).await;
         let resolved = resolved.is_ok_and(|found| found.is_ok_and(|found| found.count() > 0));
@@ -132,44 +136,50 @@ impl Inner {
                  {host} port {port} ({}); start it there, or open the port",
                 status.message()
             )),
-            Err(_late) => refused(format!(
+            Err(_elapsed) => refused(format!(
                 "Probe returned with Connection timed out: no reply from {host} port {port} in \
                  {PROBE_MS} ms; check the host and its firewall"
             )),
         }
     }
 
-    async fn invite(self: &Arc<Self>, host: &str, port: u16) -> Result<Invited, RegistryError> {
-        let (channel, greeting) = match self.greet(host, port).await {
+    async fn invite(
+        self: &Arc<Self>,
+        host: &str,
+        port: u16,
+    ) -> Result<ProbeOutcome, RegistryError> {
+        let (channel, greeting) = match self.identify_host(host, port).await {
             Ok(greeted) => greeted,
             // An offline member is still a member.
             Err(_) if self.has_member(host, port) => {
                 let host = host.to_owned();
-                return Ok(Invited::Already { host, port });
+                return Ok(ProbeOutcome::AlreadyMember { host, port });
             }
             Err(error) => return Err(error),
         };
-        let us = (self.local().host, Speaks::ours());
-        if let Err(sentence) = wire::agree((&us.0, &us.1), (host, &greeting.speaks())) {
-            return refused(sentence);
+        let us = (self.local().host, VersionSupport::ours());
+        if let Err(message) = wire::negotiate((&us.0, &us.1), (host, &greeting.version_support())) {
+            return refused(message);
         }
-        if let Some(sentence) = self.refusal_of_level(host, &greeting.speaks()) {
-            return refused(sentence);
+        if let Some(message) = self.level_rejection(host, &greeting.version_support()) {
+            return refused(message);
         }
         if greeting.peer == self.identity().peer {
             return match greeting.process == self.process {
-                true => Ok(Invited::Localhost),
+                true => Ok(ProbeOutcome::Localhost),
                 false => refuse_clone(host, &us.0),
             };
         }
-        let Ok(_one_at_a_time) = self.pool_lock.try_lock() else {
+        let Ok(_pool_guard) = self.pool_lock.try_lock() else {
             return refused(
                 "Another transaction is in progress. Please try again after some time.",
             );
         };
-        self.found_locked().await?;
+        self.ensure_pool_locked().await?;
         if let Err(error) = self.barrier().await {
-            if let Some(Standing::LeftBehind(newer)) = self.node().map(|node| node.standing.get()) {
+            if let Some(GenerationStatus::Superseded(newer)) =
+                self.node().map(|node| node.generation_tracker.get())
+            {
                 return refused(newer.advice(&self.local().host));
             }
             return refused(format!(
@@ -179,15 +189,21 @@ impl Inner {
         let mut node = self
             .node()
             .ok_or_else(|| RegistryError::stopped("this peer left its pool"))?;
-        if self.life().applied.state().members.contains(&greeting.peer) {
+        if self
+            .instance()
+            .applied
+            .state()
+            .members
+            .contains(&greeting.peer)
+        {
             self.add_name(&greeting, host, port).await?;
-            return Ok(Invited::Already {
+            return Ok(ProbeOutcome::AlreadyMember {
                 host: host.to_owned(),
                 port,
             });
         }
-        let elsewhere = greeting.pool != 0 && greeting.pool != node.pool.pool;
-        if elsewhere && (greeting.volumes > 0 || greeting.peers > 1) {
+        let in_other_pool = greeting.pool != 0 && greeting.pool != node.pool.pool;
+        if in_other_pool && (greeting.volumes > 0 || greeting.peers > 1) {
             return refused(format!(
                 "{host} is either already part of another cluster or having volumes configured"
             ));
@@ -196,26 +212,28 @@ impl Inner {
         if let Some(old) = &old {
             self.check_gone(old, greeting.peer, host).await?;
         }
-        if self.is_to_overtake(&node, &greeting) {
+        if self.needs_new_generation(&node, &greeting) {
             // Do a dry run first: even if it does not join, the peer would see the newer generation
             // and treat itself as superseded.
             let request = self.join_request(&node.pool, &greeting, host, port);
-            would_join(channel.clone(), request).await?;
-            self.begin_generation(greeting.generation).await?;
+            check_would_join(channel.clone(), request).await?;
+            self.start_generation(greeting.generation).await?;
             node = self
                 .node()
                 .ok_or_else(|| RegistryError::stopped("this peer left its pool"))?;
         }
         let request = self.join_request(&node.pool, &greeting, host, port);
-        let reply = ask_to_join(channel, request).await?;
+        let reply = send_join_request(channel, request).await?;
         let (peer, note) = match reply.peer {
             Some(peer) if reply.refusal.is_empty() => {
                 // An older release echoes only the fields that it knows.
-                let level = greeting.speaks().level;
+                let level = greeting.version_support().level;
                 (Peer { level, ..peer }, reply.note)
             }
             _ if reply.refusal.is_empty() => {
-                return refused(format!("{host} sent an empty reply to the join request: probe again"));
+                return refused(format!(
+                    "{host} sent an empty reply to the join request: probe again"
+                ));
             }
             _ => return refused(reply.refusal),
         };
@@ -224,8 +242,8 @@ impl Inner {
                 self.admit(&node.pool, put_peer(peer.clone()), peer.clone())
                     .await?;
                 Ok(match note.is_empty() {
-                    true => Invited::Joined(peer),
-                    false => Invited::JoinedWith(peer, note),
+                    true => ProbeOutcome::Joined(peer),
+                    false => ProbeOutcome::JoinedWithNotice(peer, note),
                 })
             }
             Some(old) => {
@@ -234,27 +252,27 @@ impl Inner {
                     other_names: old.other_names,
                     ..peer
                 };
-                let put = put_peer_for(peer.clone(), old.id);
+                let put = put_peer_replacing(peer.clone(), old.id);
                 self.admit(&node.pool, put, peer.clone()).await?;
-                Ok(Invited::Returned(peer))
+                Ok(ProbeOutcome::Reinstalled(peer))
             }
         }
     }
 
     fn has_member(&self, host: &str, port: u16) -> bool {
-        let life = self.life();
+        let life = self.instance();
         let state = life.applied.state();
         let mut members = state
             .members
             .iter()
             .filter_map(|id| state.view.peers.get(id));
-        members.any(|peer| is_called(peer, host) && peer.port == u32::from(port))
+        members.any(|peer| has_host_name(peer, host) && peer.port == u32::from(port))
     }
 
     /// Returns whether this peer must start a new generation before admitting the probed host. True
     /// if that host was recovered separately into an equal or higher generation and this peer is
     /// the only member of its own. Clients follow the highest generation they have seen.
-    fn is_to_overtake(&self, node: &Node, greeting: &Greeting) -> bool {
+    fn needs_new_generation(&self, node: &Node, greeting: &Greeting) -> bool {
         let is_other = greeting.pool == node.pool.pool
             && greeting.generation_id != node.pool.generation_id
             && greeting.generation >= node.pool.generation;
@@ -262,32 +280,37 @@ impl Inner {
         is_other && metrics.membership_config.membership().nodes().count() == 1
     }
 
-    /// Returns the registered peer at `host` and `port` whose id differs from `answers`, the id
+    /// Returns the registered peer at `host` and `port` whose id differs from `responder`, the id
     /// that now replies there. Prefers a match on the primary host name over an alias.
-    fn former_peer(&self, answers: u64, host: &str, port: u16) -> Option<Peer> {
-        let life = self.life();
+    fn former_peer(&self, responder: u64, host: &str, port: u16) -> Option<Peer> {
+        let life = self.instance();
         let state = life.applied.state();
-        let was_there = |peer: &&Peer| peer.port == u32::from(port) && peer.id != answers;
+        let was_there = |peer: &&Peer| peer.port == u32::from(port) && peer.id != responder;
         let peers = || state.view.peers.values().filter(was_there);
         let by_first_name = peers().find(|peer| same_host(&peer.host, host));
         by_first_name
-            .or_else(|| peers().find(|peer| is_called(peer, host)))
+            .or_else(|| peers().find(|peer| has_host_name(peer, host)))
             .cloned()
     }
 
     /// Rejects replacing the peer `old` if it may still be alive: a name that now resolves to
     /// another host proves nothing. `old` counts as gone if it replies under none of its names and
-    /// its primary host name reaches the probed peer, whose id is `answers`.
-    async fn check_gone(&self, old: &Peer, answers: u64, host: &str) -> Result<(), RegistryError> {
+    /// its primary host name reaches the probed peer, whose id is `responder`.
+    async fn check_gone(
+        &self,
+        old: &Peer,
+        responder: u64,
+        host: &str,
+    ) -> Result<(), RegistryError> {
         let port = u16::try_from(old.port).unwrap_or_default();
-        let asks = names(old)
+        let queries = names(old)
             .filter(|name| !same_host(name, host))
             .map(|name| async move {
-                let greeted = self.greet(name, port).await.ok();
+                let greeted = self.identify_host(name, port).await.ok();
                 (name, greeted.map(|(_, greeting)| greeting.peer))
             });
-        let told = futures::future::join_all(asks).await;
-        if let Some((name, _)) = told.iter().find(|(_, peer)| *peer == Some(old.id)) {
+        let replies = futures::future::join_all(queries).await;
+        if let Some((name, _)) = replies.iter().find(|(_, peer)| *peer == Some(old.id)) {
             return refused(format!(
                 "{host} is a name of the peer {}, which still responds at {name}, but a \
                  different host now responds at {host}: correct {host} in DNS and /etc/hosts, or \
@@ -296,9 +319,9 @@ impl Inner {
             ));
         }
         let is_its_host = |(name, peer): &(&str, Option<u64>)| {
-            !same_host(name, &old.host) || *peer == Some(answers)
+            !same_host(name, &old.host) || *peer == Some(responder)
         };
-        if !told.iter().all(is_its_host) {
+        if !replies.iter().all(is_its_host) {
             return refused(format!(
                 "{host} is an alias of the peer {0}, but the host that responds there does not \
                  respond at {0}, so that peer may still be alive: probe {0} if it has lost its \
@@ -324,13 +347,13 @@ impl Inner {
         if same_host(&peer.host, host) {
             return Ok(());
         }
-        let answers = self.greet(&peer.host, port).await;
-        let member = answers.ok().map(|(_, greeting)| greeting);
+        let responder = self.identify_host(&peer.host, port).await;
+        let member = responder.ok().map(|(_, greeting)| greeting);
         if let Some(member) = member.filter(|member| member.peer == probed.peer) {
             if member.process != probed.process {
                 return refuse_clone(host, &peer.host);
             }
-            if is_called(&peer, host) {
+            if has_host_name(&peer, host) {
                 return Ok(());
             }
             peer.other_names.push(host.to_owned());
@@ -340,10 +363,10 @@ impl Inner {
             tracing::info!("peer {old} changed its address and is now reached as {host}");
             peer.other_names.push(old);
         }
-        self.put(put_peer(peer)).await.map(drop)
+        self.submit_command(put_peer(peer)).await.map(drop)
     }
 
-    async fn put(self: &Arc<Self>, command: Command) -> Result<Outcome, RegistryError> {
+    async fn submit_command(self: &Arc<Self>, command: Command) -> Result<Outcome, RegistryError> {
         self.submit(Change {
             id: random_id(),
             command,
@@ -359,7 +382,7 @@ impl Inner {
         port: u16,
     ) -> JoinRequest {
         let (bricks, stopped) = {
-            let applied = self.life().applied;
+            let applied = self.instance().applied;
             let state = applied.state();
             let volumes = || state.view.volumes.values();
             let ids = volumes().flat_map(|volume| &volume.bricks).map(|it| it.id);
@@ -371,7 +394,7 @@ impl Inner {
             )
         };
         let members = {
-            let applied = self.life().applied;
+            let applied = self.instance().applied;
             let state = applied.state();
             state
                 .view
@@ -392,7 +415,7 @@ impl Inner {
                 host: host.to_owned(),
                 port: u32::from(port),
                 other_names: Vec::new(),
-                level: greeting.speaks().level,
+                level: greeting.version_support().level,
             }),
             members,
             wire_version: wire::OLDEST,
@@ -412,17 +435,19 @@ impl Inner {
         put: Command,
         peer: Peer,
     ) -> Result<(), RegistryError> {
-        let outcome = match self.put(put).await {
+        let outcome = match self.submit_command(put).await {
             Ok(outcome) => outcome,
             Err(error) => {
                 if !matches!(error, RegistryError::Unknown { .. }) {
-                    self.send_away(pool, &peer, self.log_applied() + 1).await;
+                    self.notify_detached(pool, &peer, self.log_applied() + 1)
+                        .await;
                 }
                 return Err(error);
             }
         };
         if !outcome.refusal.is_empty() {
-            self.send_away(pool, &peer, self.log_applied() + 1).await;
+            self.notify_detached(pool, &peer, self.log_applied() + 1)
+                .await;
             return refused(outcome.refusal);
         }
         let deadline = Instant::now() + Duration::from_millis(SETTLE_MS);
@@ -431,24 +456,24 @@ impl Inner {
             let metrics = node.metrics();
             let membership = metrics.membership_config.membership();
             let voters = membership.voter_ids().count();
-            let settled = voters_wanted(membership.nodes().count()) == voters;
+            let settled = target_voter_count(membership.nodes().count()) == voters;
             if membership.get_node(&peer.id).is_some()
                 && settled
                 && membership.get_joint_config().len() == 1
             {
                 break;
             }
-            tokio::time::sleep(Duration::from_millis(LOOK_MS)).await;
+            tokio::time::sleep(Duration::from_millis(POLL_MS)).await;
         }
         if let Some(node) = self.node() {
-            node.standing.joined(peer.id);
+            node.generation_tracker.record_join(peer.id);
         }
         tracing::info!("{} joined the pool", peer.host);
         Ok(())
     }
 
     async fn remove(self: &Arc<Self>, id: u64, force: bool) -> Result<(), RegistryError> {
-        let Ok(_one_at_a_time) = self.pool_lock.try_lock() else {
+        let Ok(_pool_guard) = self.pool_lock.try_lock() else {
             return refused(
                 "Another transaction is in progress. Please try again after some time.",
             );
@@ -460,7 +485,7 @@ impl Inner {
         if id == node.pool.peer {
             return refused(format!("{} is localhost", peer.host));
         }
-        if !force && self.ask_status(id).await.is_none() {
+        if !force && self.query_status(id).await.is_none() {
             return refused("One of the peers is probably down. Check with 'peer status'");
         }
         let command = Command {
@@ -475,8 +500,8 @@ impl Inner {
         if !outcome.refusal.is_empty() {
             return refused(outcome.refusal);
         }
-        let at = self.life().applied.state().detached_at(id);
-        self.send_away(&node.pool, &peer, at.unwrap_or_else(|| self.log_applied()))
+        let at = self.instance().applied.state().detached_at(id);
+        self.notify_detached(&node.pool, &peer, at.unwrap_or_else(|| self.log_applied()))
             .await;
         tracing::info!("{} was detached from the pool", peer.host);
         Ok(())
@@ -484,7 +509,7 @@ impl Inner {
 
     /// Notifies `peer` that it was removed from the pool at log `index`. Best effort: otherwise the
     /// peer finds out when it next contacts a member.
-    async fn send_away(&self, pool: &PoolMeta, peer: &Peer, index: u64) {
+    async fn notify_detached(&self, pool: &PoolMeta, peer: &Peer, index: u64) {
         let request = LeaveRequest {
             pool: pool.pool,
             generation_id: pool.generation_id,
@@ -494,9 +519,12 @@ impl Inner {
             return;
         };
         let limit = Duration::from_millis(PROBE_MS);
-        let told = tokio::time::timeout(limit, PoolClient::new(channel).leave(request)).await;
-        if !matches!(told, Ok(Ok(_))) {
-            tracing::info!("cannot notify {} that it was detached from the pool", peer.host);
+        let replies = tokio::time::timeout(limit, PoolClient::new(channel).leave(request)).await;
+        if !matches!(replies, Ok(Ok(_))) {
+            tracing::info!(
+                "cannot notify {} that it was detached from the pool",
+                peer.host
+            );
         }
     }
 }
@@ -510,21 +538,24 @@ fn refuse_clone<T>(host: &str, original: &str) -> Result<T, RegistryError> {
 
 /// Sends a dry-run join request and fails if the peer would refuse to join a newer generation of
 /// its pool. Passes for older releases, which do not support the dry run.
-async fn would_join(channel: Channel, request: JoinRequest) -> Result<(), RegistryError> {
+async fn check_would_join(channel: Channel, request: JoinRequest) -> Result<(), RegistryError> {
     let ask = JoinRequest {
         asks_only: true,
         generation: u64::MAX,
         generation_id: 0,
         ..request
     };
-    let reply = ask_to_join(channel, ask).await?;
+    let reply = send_join_request(channel, ask).await?;
     match reply.judged && !reply.refusal.is_empty() {
         true => refused(reply.refusal),
         false => Ok(()),
     }
 }
 
-async fn ask_to_join(channel: Channel, request: JoinRequest) -> Result<JoinReply, RegistryError> {
+async fn send_join_request(
+    channel: Channel,
+    request: JoinRequest,
+) -> Result<JoinReply, RegistryError> {
     let limit = Duration::from_millis(JOIN_MS);
     let host = request.you.as_ref().map(|you| you.host.clone());
     match tokio::time::timeout(limit, PoolClient::new(channel).join(request)).await {
@@ -533,7 +564,7 @@ async fn ask_to_join(channel: Channel, request: JoinRequest) -> Result<JoinReply
             "Probe returned with {}: probe again",
             status.message()
         )),
-        Err(_late) => refused(format!(
+        Err(_elapsed) => refused(format!(
             "Probe returned with Connection timed out: {} did not finish joining in {JOIN_MS} ms; \
              probe again",
             host.unwrap_or_default()

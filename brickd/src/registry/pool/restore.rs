@@ -6,7 +6,7 @@ use mortar_common::ids::random_id;
 use mortar_proto::registry::{Peer, View};
 
 use super::super::error::RegistryError;
-use super::super::names::is_called;
+use super::super::host_names::has_host_name;
 use super::super::state::definition;
 use super::super::{Inner, Registry};
 use super::refused;
@@ -26,7 +26,7 @@ impl Registry {
 
 impl Inner {
     async fn restore(self: &Arc<Self>, mut view: View) -> Result<(), RegistryError> {
-        let _one_at_a_time = self.pool_lock.lock().await;
+        let _pool_guard = self.pool_lock.lock().await;
         self.check_running()?;
         if self.node().is_some() {
             return refused(
@@ -36,7 +36,8 @@ impl Inner {
         }
         let local = self.local();
         let mut peers = view.peers.values();
-        let Some(old) = peers.find(|it| it.port == local.port && is_called(it, &local.host)) else {
+        let Some(old) = peers.find(|it| it.port == local.port && has_host_name(it, &local.host))
+        else {
             let hosts: Vec<&str> = view.peers.values().map(|it| it.host.as_str()).collect();
             return refused(format!(
                 "the file describes a pool of {}, but this host is named {}: start brickd here \
@@ -53,6 +54,6 @@ impl Inner {
         };
         let (next, replaces) = ((view.pool, view.generation + 1), old.id);
         definition::mark_restored(&mut view, random_id());
-        self.found_generation(next, view, me, replaces).await
+        self.bootstrap_generation(next, view, me, replaces).await
     }
 }

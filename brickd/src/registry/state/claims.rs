@@ -10,7 +10,10 @@ const NAME_BYTES_MAX: usize = 255;
 /// Validates a claim and adds it to the view. Fails if it is a lock that is already held. Repeating
 /// a claim with the same id succeeds.
 pub(super) fn take(view: &mut View, command: &TakeClaim) -> Result<(), String> {
-    let claim = command.claim.as_ref().ok_or("malformed command: the claim is missing")?;
+    let claim = command
+        .claim
+        .as_ref()
+        .ok_or("malformed command: the claim is missing")?;
     if view.claims.iter().any(|known| known.id == claim.id) {
         return Ok(());
     }
@@ -79,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_kept_in_the_order_in_which_they_came() {
+    fn group_members_are_kept_in_join_order() {
         let mut view = View::default();
         let member = |id, holder| claim(id, ClaimKind::ClaimMember, "all", holder);
         for (id, holder) in [(1, "c1"), (2, "c2"), (3, "c3"), (4, "c1")] {
@@ -90,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_refused_and_the_number_is_bounded() {
+    fn invalid_names_are_rejected_and_claims_are_bounded() {
         let mut view = View::default();
         let member = |id, holder: &str| claim(id, ClaimKind::ClaimMember, "all", holder);
         assert!(apply_take(&mut view, member(1, "")).contains("invalid name"));

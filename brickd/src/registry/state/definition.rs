@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use mortar_proto::registry::{Epoch, Peer, ReplicaSet, Restored, View, Volume};
 
-use super::super::names::is_called;
+use super::super::host_names::has_host_name;
 
 /// Builds the definition that the bricks of `volume` store: `view` reduced to that volume, without
 /// claims. It is also a valid registry backup.
@@ -45,7 +45,7 @@ pub fn is_same(one: &View, other: &View) -> bool {
 pub fn mark_restored(backup: &mut View, id: u64) {
     let mut volumes = std::mem::take(&mut backup.volumes);
     for volume in volumes.values_mut() {
-        volume.restored = Some(origin(id, stamp_of(backup, volume), volume));
+        volume.restored = Some(origin(id, version_of(backup, volume), volume));
     }
     backup.volumes = volumes;
 }
@@ -59,13 +59,13 @@ pub fn is_later(stored: &View, volume: &Volume) -> bool {
     };
     theirs.id == volume.id
         && theirs.restored.as_ref().map(|it| it.id) != Some(restored.id)
-        && (stamp_of(stored, theirs) > (restored.generation, restored.index)
+        && (version_of(stored, theirs) > (restored.generation, restored.index)
             || theirs.rebalance.is_some() && volume.rebalance.is_none())
 }
 
 /// Returns the version of a definition as (generation, view index). A restore alone does not
 /// advance it, because a host that the restore never reached may hold a later definition.
-fn stamp_of(stored: &View, volume: &Volume) -> (u64, u64) {
+fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     match &volume.restored {
         Some(from) if from.bricks == brick_ids(volume) => (from.generation, from.index),
         Some(_) | None => (stored.generation, stored.index),
@@ -87,8 +87,8 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     else {
         return Ok(());
     };
-    let stamp = stamp_of(stored, theirs);
-    let is_newer = stamp > (restored.generation, restored.index);
+    let version = version_of(stored, theirs);
+    let is_newer = version > (restored.generation, restored.index);
     if is_newer && brick_ids(theirs) != restored.bricks {
         if brick_ids(&volume) != restored.bricks {
             return Err(format!(
@@ -99,7 +99,7 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
         }
         super::check_sets(theirs)?;
         let peers = peers_of(view, stored, theirs)?;
-        take_bricks(&mut volume, theirs, &peers);
+        adopt_bricks(&mut volume, theirs, &peers);
         view.peers.extend(peers.into_values().map(|it| (it.id, it)));
     }
     if is_newer && volume.options == restored.options {
@@ -108,7 +108,7 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     volume.rebalance = volume.rebalance.or(theirs.rebalance);
     volume.layout_version = volume.layout_version.max(theirs.layout_version);
     if is_newer {
-        volume.restored = Some(origin(restored.id, stamp, theirs));
+        volume.restored = Some(origin(restored.id, version, theirs));
     }
     view.level = view.level.max(stored.level);
     view.volumes.insert(volume.name.clone(), volume);
@@ -124,7 +124,7 @@ fn peers_of(view: &View, stored: &View, volume: &Volume) -> Result<HashMap<u64, 
         let old = stored.peers.get(&brick.peer);
         let old = old.ok_or("a brick in the volume definition has no host")?;
         let is_it = |peer: &&Peer| {
-            peer.id == old.id || (peer.port == old.port && is_called(peer, &old.host))
+            peer.id == old.id || (peer.port == old.port && has_host_name(peer, &old.host))
         };
         let known = view.peers.values().filter(is_it).min_by_key(|peer| peer.id);
         peers.insert(old.id, known.unwrap_or(old).clone());
@@ -132,7 +132,7 @@ fn peers_of(view: &View, stored: &View, volume: &Volume) -> Result<HashMap<u64, 
     Ok(peers)
 }
 
-fn take_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>) {
+fn adopt_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>) {
     let mut next = Volume {
         status: volume.status,
         options: std::mem::take(&mut volume.options),

@@ -13,16 +13,16 @@ pub(super) const ONLY_COPY: &str = "it holds the only up-to-date copy";
 
 /// Combines two sets of file system limits into limits that satisfy both. `None` means unknown and
 /// imposes no limit.
-pub(super) fn limits_of_both(one: Option<Limits>, other: Option<Limits>) -> Option<Limits> {
+pub(super) fn common_limits(one: Option<Limits>, other: Option<Limits>) -> Option<Limits> {
     match (one, other) {
-        (Some(one), Some(other)) => Some(one.of_both(other)),
+        (Some(one), Some(other)) => Some(one.intersect(other)),
         (one, other) => one.or(other),
     }
 }
 
 /// The fate of the replica set's data when a brick is replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Data {
+pub(super) enum SetData {
     /// Another replica holds the data.
     Kept,
     /// The administrator has declared the data lost.
@@ -32,7 +32,7 @@ pub(super) enum Data {
 pub(super) fn replace_brick(
     view: &mut View,
     command: &ReplaceBrick,
-    data: Data,
+    data: SetData,
 ) -> Result<(), String> {
     let new = command
         .with
@@ -72,17 +72,17 @@ pub(super) fn replace_brick(
         .find(|set| set.bricks.contains(&old))
         .ok_or_else(|| format!("brick {old:016x} is in no replica set of volume {name}"))?;
     let in_sync = set.epoch.as_ref().map_or(&[][..], |epoch| &epoch.in_sync);
-    if data == Data::Kept && !in_sync.iter().any(|copy| copy.brick != old) {
+    if data == SetData::Kept && !in_sync.iter().any(|replica| replica.brick != old) {
         return Err(format!(
             "brick {old:016x} of volume {name} cannot be replaced: {ONLY_COPY}"
         ));
     }
-    if data == Data::Kept && in_sync.iter().any(|copy| copy.brick == old) {
+    if data == SetData::Kept && in_sync.iter().any(|replica| replica.brick == old) {
         return Err(format!(
             "brick {old:016x} of volume {name} is still in sync: it must be evicted first"
         ));
     }
-    if data == Data::Lost {
+    if data == SetData::Lost {
         set.given_up = true;
         volume.layout_version += 1;
     }
@@ -92,6 +92,6 @@ pub(super) fn replace_brick(
     for brick in volume.bricks.iter_mut().filter(|brick| brick.id == old) {
         *brick = new.clone();
     }
-    volume.limits = limits_of_both(volume.limits, command.limits);
+    volume.limits = common_limits(volume.limits, command.limits);
     Ok(())
 }

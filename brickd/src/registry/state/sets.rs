@@ -10,7 +10,7 @@ use mortar_proto::registry::{
     AddMisplaced, AddSets, FenceLayout, FormerLayout, SetRebalance, SetSoleSync, View, Volume,
 };
 
-use super::replace::limits_of_both;
+use super::replace::common_limits;
 use super::{BRICKS_MAX, check_new_brick, check_sets, volume_mut};
 
 /// Maximum number of former layouts. Each locates the objects created while it was in effect.
@@ -19,7 +19,7 @@ const FORMER_LAYOUTS_MAX: usize = 64;
 pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String> {
     let mut volume = volume_mut(view, &command.volume)?.clone();
     let name = volume.name.clone();
-    if is_done(&volume, command) {
+    if is_applied(&volume, command) {
         return Ok(());
     }
     check_version(&volume, command.expect_layout_version)?;
@@ -59,7 +59,7 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
     volume.layout_version += 1;
     volume.layout_fenced = false;
     check_sets(&volume)?;
-    volume.limits = limits_of_both(volume.limits, command.limits);
+    volume.limits = common_limits(volume.limits, command.limits);
     view.volumes.insert(name, volume);
     Ok(())
 }
@@ -121,7 +121,9 @@ pub(super) fn set_rebalance(view: &mut View, command: &SetRebalance) -> Result<(
             volume.name
         ));
     }
-    let rebalance = command.rebalance.ok_or("malformed command: the rebalance state is missing")?;
+    let rebalance = command
+        .rebalance
+        .ok_or("malformed command: the rebalance state is missing")?;
     if volume.rebalance.is_none() {
         volume.layout_version += 1;
     }
@@ -129,7 +131,7 @@ pub(super) fn set_rebalance(view: &mut View, command: &SetRebalance) -> Result<(
     Ok(())
 }
 
-fn is_done(volume: &Volume, command: &AddSets) -> bool {
+fn is_applied(volume: &Volume, command: &AddSets) -> bool {
     let known: BTreeSet<u64> = volume.bricks.iter().map(|brick| brick.id).collect();
     !command.bricks.is_empty() && command.bricks.iter().all(|it| known.contains(&it.id))
 }

@@ -8,7 +8,7 @@ use mortar_proto::registry::{
 
 use super::*;
 
-mod copies;
+mod replicas;
 mod sets;
 
 fn command(what: What) -> Command {
@@ -81,13 +81,13 @@ fn two_peers() -> View {
         put(2, "gfs02"),
         create(volume("v01", 10)),
     ] {
-        done(&mut view, &command);
+        assert_applied(&mut view, &command);
     }
     view
 }
 
 #[track_caller]
-fn done(view: &mut View, command: &Command) {
+fn assert_applied(view: &mut View, command: &Command) {
     let index = view.index;
     let outcome = apply(view, command);
     assert_eq!(outcome.refusal, "");
@@ -95,97 +95,101 @@ fn done(view: &mut View, command: &Command) {
 }
 
 #[track_caller]
-fn refused(view: &mut View, command: &Command, words: &str) {
+fn assert_rejected(view: &mut View, command: &Command, expected: &str) {
     let before = view.clone();
     let outcome = apply(view, command);
     assert!(
-        outcome.refusal.contains(words),
-        "{:?} lacks {words:?}",
+        outcome.refusal.contains(expected),
+        "{:?} lacks {expected:?}",
         outcome.refusal
     );
     assert_eq!(*view, before, "a rejected command changes nothing");
 }
 
 #[test]
-fn a_volume_lives_from_create_to_delete() {
+fn volume_lifecycle_from_create_to_delete() {
     let mut view = two_peers();
     let delete = command(What::DeleteVolume(DeleteVolume {
         volume: "v01".to_owned(),
     }));
-    refused(
+    assert_rejected(
         &mut view,
         &set_status("v01", VolumeStatus::VolumeStopped),
         "not in the started state",
     );
-    done(&mut view, &set_status("v01", VolumeStatus::VolumeStarted));
-    refused(
+    assert_applied(&mut view, &set_status("v01", VolumeStatus::VolumeStarted));
+    assert_rejected(
         &mut view,
         &set_status("v01", VolumeStatus::VolumeStarted),
         "Volume v01 already started",
     );
-    refused(
+    assert_rejected(
         &mut view,
         &delete,
         "Volume v01 has been started.Volume needs to be stopped before deletion.",
     );
-    done(&mut view, &set_status("v01", VolumeStatus::VolumeStopped));
-    done(&mut view, &delete);
-    refused(&mut view, &delete, "Volume v01 does not exist");
+    assert_applied(&mut view, &set_status("v01", VolumeStatus::VolumeStopped));
+    assert_applied(&mut view, &delete);
+    assert_rejected(&mut view, &delete, "Volume v01 does not exist");
 }
 
 #[test]
-fn create_refuses_what_cannot_be_served() {
+fn create_rejects_invalid_volumes() {
     let mut view = two_peers();
     let mut other = volume("v01", 20);
-    refused(
+    assert_rejected(
         &mut view,
         &create(other.clone()),
         "Volume v01 already exists",
     );
     other.name = "v02".to_owned();
-    refused(
+    assert_rejected(
         &mut view,
         &create(other),
         "gfs01:/bricks/v01 is already part of a volume: v01",
     );
-    refused(
+    assert_rejected(
         &mut view,
         &create(volume("a/b", 20)),
         "may contain only letters",
     );
     let mut stranger = volume("v03", 20);
     stranger.bricks[1].peer = 7;
-    refused(
+    assert_rejected(
         &mut view,
         &create(stranger),
         "is on a host that is not part of the pool",
     );
     let mut twice = volume("v03", 20);
     twice.bricks[1].peer = 1;
-    refused(
+    assert_rejected(
         &mut view,
         &create(twice),
         "Found duplicate exports gfs01:/bricks/v03",
     );
     let mut loose = volume("v03", 20);
     loose.sets[0].bricks.pop();
-    refused(&mut view, &create(loose), "must belong to exactly one replica set");
+    assert_rejected(
+        &mut view,
+        &create(loose),
+        "must belong to exactly one replica set",
+    );
     let mut nowhere = volume("v03", 20);
     nowhere.layout[0].set = 1;
-    refused(
+    assert_rejected(
         &mut view,
         &create(nowhere),
         "the layout names a replica set",
     );
     let mut gap = volume("v03", 20);
     gap.layout[0].last -= 1;
-    refused(
+    assert_rejected(
         &mut view,
         &create(gap),
         "slot 16383 belongs to no replica set",
     );
     // Creating an identical volume counts as a retry.
-    done(&mut view, &create(volume("v01", 10)));
+    assert_applied(&mut view, &create(volume("v01", 10)));
 }
 
 #[test]
@@ -197,16 +201,16 @@ fn options_are_set_and_reset() {
         volume: volume.clone(),
         options: options.into(),
     };
-    done(&mut view, &command(What::SetOptions(set)));
+    assert_applied(&mut view, &command(What::SetOptions(set)));
     let reset = |keys: Vec<String>| {
         command(What::ResetOptions(ResetOptions {
             volume: volume.clone(),
             keys,
         }))
     };
-    done(&mut view, &reset(vec!["a".to_owned()]));
+    assert_applied(&mut view, &reset(vec!["a".to_owned()]));
     assert_eq!(view.volumes["v01"].options.len(), 2);
-    done(&mut view, &reset(vec![]));
+    assert_applied(&mut view, &reset(vec![]));
     assert!(view.volumes["v01"].options.is_empty());
 }
 
@@ -221,12 +225,12 @@ fn a_brick_is_taken_down_and_up() {
             status: status as i32,
         }))
     };
-    done(&mut view, &set(10, BrickStatus::BrickDown));
+    assert_applied(&mut view, &set(10, BrickStatus::BrickDown));
     assert_eq!(
         view.volumes["v01"].bricks[0].status(),
         BrickStatus::BrickDown
     );
-    refused(
+    assert_rejected(
         &mut view,
         &set(99, BrickStatus::BrickUp),
         "is not part of volume v01",
@@ -260,26 +264,26 @@ fn change_to(expect: (u64, u64), next: Epoch, lone: Vec<Epoch>) -> Command {
 }
 
 #[test]
-fn an_epoch_changes_only_from_the_one_expected() {
+fn an_epoch_change_is_a_compare_and_set() {
     let mut view = two_peers();
-    done(
+    assert_applied(
         &mut view,
         &change_to((0, 0), epoch(1, 100, &[10, 11]), vec![]),
     );
     let second = change_to((1, 100), epoch(2, 200, &[10]), vec![]);
-    done(&mut view, &second);
-    refused(
+    assert_applied(&mut view, &second);
+    assert_rejected(
         &mut view,
         &change_to((1, 100), epoch(2, 201, &[11]), vec![]),
         "is 2 (00000000000000c8), not 1 (0000000000000064): another change came first",
     );
     // A retry succeeds and changes nothing, even after a later epoch change.
-    done(&mut view, &second);
-    done(
+    assert_applied(&mut view, &second);
+    assert_applied(
         &mut view,
         &change_to((2, 200), epoch(3, 300, &[10, 11]), vec![]),
     );
-    done(&mut view, &second);
+    assert_applied(&mut view, &second);
     let set = &view.volumes["v01"].sets[0];
     assert_eq!(set.epoch.as_ref().unwrap().number, 3);
     assert_eq!(
@@ -289,30 +293,30 @@ fn an_epoch_changes_only_from_the_one_expected() {
 }
 
 #[test]
-fn an_epoch_that_makes_no_sense_is_refused() {
+fn an_invalid_epoch_is_rejected() {
     let mut view = two_peers();
-    done(
+    assert_applied(
         &mut view,
         &change_to((0, 0), epoch(5, 100, &[10, 11]), vec![]),
     );
-    refused(
+    assert_rejected(
         &mut view,
         &change_to((5, 100), epoch(5, 101, &[10]), vec![]),
         "higher number",
     );
-    refused(
+    assert_rejected(
         &mut view,
         &change_to((5, 100), epoch(6, 0, &[10]), vec![]),
         "and an id",
     );
-    refused(
+    assert_rejected(
         &mut view,
         &change_to((5, 100), epoch(6, 1, &[77]), vec![]),
         "is not part of set 0",
     );
     let mut nobody = epoch(6, 1, &[10]);
     nobody.primary = 11;
-    refused(
+    assert_rejected(
         &mut view,
         &change_to((5, 100), nobody, vec![]),
         "including its primary",
@@ -320,14 +324,14 @@ fn an_epoch_that_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn lone_epochs_enter_the_history_which_is_bounded() {
+fn standalone_epochs_enter_the_bounded_history() {
     let mut view = two_peers();
-    done(
+    assert_applied(
         &mut view,
         &change_to((0, 0), epoch(1, 100, &[10, 11]), vec![]),
     );
     let lone = vec![epoch(2, 777, &[11])];
-    done(&mut view, &change_to((1, 100), epoch(3, 300, &[11]), lone));
+    assert_applied(&mut view, &change_to((1, 100), epoch(3, 300, &[11]), lone));
     let history = &view.volumes["v01"].sets[0].history;
     assert_eq!(
         history.iter().map(|past| past.id).collect::<Vec<_>>(),
@@ -335,7 +339,7 @@ fn lone_epochs_enter_the_history_which_is_bounded() {
     );
     for number in 4..200 {
         let expect = (number - 1, 100 * (number - 1));
-        done(
+        assert_applied(
             &mut view,
             &change_to(expect, epoch(number, 100 * number, &[10, 11]), vec![]),
         );
@@ -346,17 +350,17 @@ fn lone_epochs_enter_the_history_which_is_bounded() {
 }
 
 #[test]
-fn a_peer_with_bricks_stays() {
+fn a_peer_with_bricks_cannot_be_removed() {
     let mut view = two_peers();
-    done(&mut view, &put(3, "gfs03"));
+    assert_applied(&mut view, &put(3, "gfs03"));
     let remove = |id| command(What::RemovePeer(RemovePeer { id }));
-    refused(
+    assert_rejected(
         &mut view,
         &remove(2),
         "Peer gfs02 hosts one or more bricks.",
     );
-    done(&mut view, &remove(3));
-    refused(&mut view, &remove(3), "is not part of cluster");
+    assert_applied(&mut view, &remove(3));
+    assert_rejected(&mut view, &remove(3), "is not part of cluster");
 }
 
 fn change(id: u64, command: Command) -> Change {
@@ -364,7 +368,7 @@ fn change(id: u64, command: Command) -> Change {
 }
 
 #[test]
-fn a_proposal_sent_twice_is_answered_twice_and_applied_once() {
+fn a_retried_proposal_gets_the_cached_reply_and_is_applied_once() {
     let mut state = State {
         view: two_peers(),
         ..State::default()
@@ -375,14 +379,14 @@ fn a_proposal_sent_twice_is_answered_twice_and_applied_once() {
     assert_eq!(state.apply(2, &start), first);
     let again = change(6, set_status("v01", VolumeStatus::VolumeStarted));
     assert!(state.apply(3, &again).refusal.contains("already started"));
-    for id in 100..100 + 2 * ANSWERS_MAX as u64 {
+    for id in 100..100 + 2 * REPLY_CACHE_MAX as u64 {
         state.apply(4, &change(id, put(1, "gfs01")));
     }
-    assert_eq!(state.answers.len(), ANSWERS_MAX);
+    assert_eq!(state.answers.len(), REPLY_CACHE_MAX);
 }
 
 #[test]
-fn members_follow_the_peers_and_a_new_generation_begins_with_none() {
+fn membership_tracks_peers_and_is_cleared_by_a_new_generation() {
     let mut state = State::default();
     state.apply(
         1,
@@ -419,7 +423,7 @@ fn members_follow_the_peers_and_a_new_generation_begins_with_none() {
 }
 
 #[test]
-fn what_an_older_version_wrote_stays_readable() {
+fn state_from_an_older_release_is_readable() {
     let state: State = serde_json::from_str(r#"{"view":{"index":3,"pool":9}}"#).unwrap();
     assert_eq!((state.view.index, state.view.pool), (3, 9));
     let json = serde_json::to_vec(&State {
@@ -435,19 +439,19 @@ fn what_an_older_version_wrote_stays_readable() {
 
 // ------------------------------------------------------------ replace-brick
 
-fn put_in_epoch(view: &mut View, in_sync: &[u64]) {
+fn set_in_sync(view: &mut View, in_sync: &[u64]) {
     let now = view.volumes["v01"].sets[0]
         .epoch
         .clone()
         .unwrap_or_default();
-    let copy = |brick: &u64| Copy {
+    let replica = |brick: &u64| Copy {
         brick: *brick,
         incarnation: brick * 11,
     };
     let next = Epoch {
         number: now.number + 1,
         id: now.number + 100,
-        in_sync: in_sync.iter().map(copy).collect(),
+        in_sync: in_sync.iter().map(replica).collect(),
         primary: in_sync[0],
     };
     let change = command(What::ChangeEpoch(ChangeEpoch {
@@ -458,7 +462,7 @@ fn put_in_epoch(view: &mut View, in_sync: &[u64]) {
         next: Some(next),
         lone: vec![],
     }));
-    done(view, &change);
+    assert_applied(view, &change);
 }
 
 fn replace(brick: u64, with: Brick) -> Command {
@@ -486,14 +490,14 @@ fn new_brick(id: u64, peer: u64, path: &str) -> Brick {
 /// Returns a view with v01 started on bricks 10 and 11, both in sync, and a spare peer gfs03.
 fn started_with_a_spare() -> View {
     let mut view = two_peers();
-    done(&mut view, &put(3, "gfs03"));
-    done(&mut view, &set_status("v01", VolumeStatus::VolumeStarted));
-    put_in_epoch(&mut view, &[10, 11]);
+    assert_applied(&mut view, &put(3, "gfs03"));
+    assert_applied(&mut view, &set_status("v01", VolumeStatus::VolumeStarted));
+    set_in_sync(&mut view, &[10, 11]);
     view
 }
 
 #[test]
-fn a_brick_that_is_out_is_replaced_in_its_place() {
+fn an_evicted_brick_is_replaced_in_place() {
     let mut view = started_with_a_spare();
     view.volumes.get_mut("v01").unwrap().limits = Some(Limits {
         links: 65_000,
@@ -501,14 +505,17 @@ fn a_brick_that_is_out_is_replaced_in_its_place() {
         file_bytes: 1 << 30,
     });
     let spare = replace(10, new_brick(77, 3, "/b"));
-    refused(&mut view, &spare, "is still in sync");
-    put_in_epoch(&mut view, &[11]);
+    assert_rejected(&mut view, &spare, "is still in sync");
+    set_in_sync(&mut view, &[11]);
     let epoch = view.volumes["v01"].sets[0].epoch.clone();
-    done(&mut view, &spare);
+    assert_applied(&mut view, &spare);
     let volume = view.volumes["v01"].clone();
     assert_eq!(volume.sets[0].bricks, [77, 11]);
     assert_eq!(volume.bricks[0], new_brick(77, 3, "/b"));
-    assert_eq!(volume.sets[0].epoch, epoch, "the new replica is not in sync");
+    assert_eq!(
+        volume.sets[0].epoch, epoch,
+        "the new replica is not in sync"
+    );
     let limits = volume.limits.unwrap();
     assert_eq!(
         (limits.links, limits.xattr_bytes, limits.file_bytes),
@@ -516,9 +523,9 @@ fn a_brick_that_is_out_is_replaced_in_its_place() {
         "the limits that all disks support"
     );
     // A retry succeeds, and the old brick's peer can be detached.
-    done(&mut view, &spare);
+    assert_applied(&mut view, &spare);
     assert_eq!(view.volumes["v01"], volume);
-    done(&mut view, &command(What::RemovePeer(RemovePeer { id: 1 })));
+    assert_applied(&mut view, &command(What::RemovePeer(RemovePeer { id: 1 })));
     // The old brick cannot appear in a new epoch.
     let back = ChangeEpoch {
         volume: "v01".to_owned(),
@@ -536,7 +543,7 @@ fn a_brick_that_is_out_is_replaced_in_its_place() {
         }),
         lone: vec![],
     };
-    refused(
+    assert_rejected(
         &mut view,
         &command(What::ChangeEpoch(back)),
         "not part of set 0",
@@ -544,54 +551,54 @@ fn a_brick_that_is_out_is_replaced_in_its_place() {
 }
 
 #[test]
-fn the_same_folder_under_a_new_id_is_a_new_brick() {
+fn the_same_path_with_a_new_id_is_a_new_brick() {
     let mut view = started_with_a_spare();
-    put_in_epoch(&mut view, &[10]);
-    done(&mut view, &replace(11, new_brick(78, 2, "/bricks/v01")));
+    set_in_sync(&mut view, &[10]);
+    assert_applied(&mut view, &replace(11, new_brick(78, 2, "/bricks/v01")));
     assert_eq!(view.volumes["v01"].sets[0].bricks, [10, 78]);
 }
 
 #[test]
-fn replace_brick_refuses_what_would_lose_data_or_is_wrong() {
+fn replace_brick_rejects_data_loss_and_invalid_bricks() {
     let mut view = started_with_a_spare();
-    put_in_epoch(&mut view, &[11]);
+    set_in_sync(&mut view, &[11]);
     let spare = || new_brick(77, 3, "/b");
-    refused(
+    assert_rejected(
         &mut view,
         &replace(11, spare()),
         "it holds the only up-to-date copy",
     );
-    refused(&mut view, &replace(9, spare()), "is not part of volume v01");
-    refused(
+    assert_rejected(&mut view, &replace(9, spare()), "is not part of volume v01");
+    assert_rejected(
         &mut view,
         &replace(10, new_brick(77, 4, "/b")),
         "not part of the pool",
     );
-    refused(
+    assert_rejected(
         &mut view,
         &replace(10, new_brick(77, 2, "/bricks/v01")),
         "gfs02:/bricks/v01 is already part of a volume: v01",
     );
     for id in [0, 10] {
-        refused(
+        assert_rejected(
             &mut view,
             &replace(10, new_brick(id, 3, "/b")),
             "has no unique id",
         );
     }
-    refused(
+    assert_rejected(
         &mut view,
         &replace(10, new_brick(11, 3, "/b")),
         "already part of a volume",
     );
-    done(&mut view, &set_status("v01", VolumeStatus::VolumeStopped));
-    refused(&mut view, &replace(10, spare()), "not in the started state");
+    assert_applied(&mut view, &set_status("v01", VolumeStatus::VolumeStopped));
+    assert_rejected(&mut view, &replace(10, spare()), "not in the started state");
     let mut never_served = two_peers();
-    done(
+    assert_applied(
         &mut never_served,
         &set_status("v01", VolumeStatus::VolumeStarted),
     );
-    refused(
+    assert_rejected(
         &mut never_served,
         &replace(10, new_brick(77, 2, "/b")),
         "only up-to-date copy",

@@ -6,52 +6,55 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
-use super::{Cluster, found, put, slow, wait};
-use crate::registry::disk::{Disk, Key, Put, Then, to_json};
+use super::{Cluster, create_pool, put, slow, wait};
+use crate::registry::disk::{Completion, Disk, Key, Put, to_json};
 use crate::registry::log::Log;
-use crate::registry::machine::{Applied, Machine};
+use crate::registry::state_machine::{AppliedState, StateMachine};
 use crate::registry::types::{Change, PoolMeta, Types};
 
 struct Stores;
 
-impl StoreBuilder<Types, Log, Machine, (TempDir, Closing)> for Stores {
-    async fn build(&self) -> Result<((TempDir, Closing), Log, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, Log, StateMachine, (TempDir, CloseOnDrop)> for Stores {
+    async fn build(
+        &self,
+    ) -> Result<((TempDir, CloseOnDrop), Log, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let (disk, mut stored) = Disk::open(&dir.path().join("registry.redb")).unwrap();
         let log = Log::new(disk.clone(), &mut stored);
-        let machine = Machine::new(disk.clone(), Applied::default(), &mut stored).unwrap();
-        Ok(((dir, Closing(disk)), log, machine))
+        let machine =
+            StateMachine::new(disk.clone(), AppliedState::default(), &mut stored).unwrap();
+        Ok(((dir, CloseOnDrop(disk)), log, machine))
     }
 }
 
 /// Closes the database when a test case ends.
-struct Closing(Disk);
+struct CloseOnDrop(Disk);
 
-impl Drop for Closing {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openrafts_suite_accepts_the_store() {
-    Suite::<Types, Log, Machine, Stores, (TempDir, Closing)>::test_all(Stores)
+async fn the_store_passes_the_openraft_suite() {
+    Suite::<Types, Log, StateMachine, Stores, (TempDir, CloseOnDrop)>::test_all(Stores)
         .await
         .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_former_life_writes_nothing_into_the_next() {
+async fn writes_from_a_previous_instance_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("registry.redb");
     let (old, _) = Disk::open(&path).unwrap();
-    old.write(vec![Put::Entry(7, b"{}".to_vec())], Then::Lazy);
+    old.write(vec![Put::Entry(7, b"{}".to_vec())], Completion::Lazy);
     let pool = PoolMeta {
         peer: 1,
         pool: 2,
         ..PoolMeta::default()
     };
-    let new = old.begin_life(Some(&pool)).await.unwrap();
+    let new = old.reset(Some(&pool)).await.unwrap();
     let late = old
         .write_durable(vec![Put::Meta(Key::Pool, b"garbage".to_vec())])
         .await;
@@ -64,7 +67,7 @@ async fn a_former_life_writes_nothing_into_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_file_is_an_error_in_words() {
+async fn a_corrupt_database_gives_a_descriptive_error() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("registry.redb");
     let (disk, _) = Disk::open(&path).unwrap();
@@ -81,7 +84,7 @@ async fn a_damaged_file_is_an_error_in_words() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_small_changes_keep_the_disk_bounded() {
     let mut cluster = Cluster::start(1, slow(), true).await;
-    cluster.write(&[1], found(9)).await;
+    cluster.write(&[1], create_pool(9)).await;
     let raft = cluster.node(1).raft.clone();
     for _ in 0..100 {
         let writes = (0..100).map(|_| {
@@ -117,13 +120,13 @@ async fn ten_thousand_small_changes_keep_the_disk_bounded() {
         (cluster.view_index(1) == 10_001).then_some(())
     })
     .await;
-    cluster.end().await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_peer_shows_its_state_without_a_quorum() {
     let mut cluster = Cluster::start(2, slow(), true).await;
-    cluster.write(&[1, 2], found(9)).await;
+    cluster.write(&[1, 2], create_pool(9)).await;
     for id in 1..=20 {
         cluster.write(&[1, 2], put(id)).await;
     }
@@ -147,11 +150,11 @@ async fn a_restarted_peer_shows_its_state_without_a_quorum() {
             .filter(|leader| *leader == 2),
         None
     );
-    cluster.end().await;
+    cluster.shutdown().await;
 }
 
 #[test]
-fn what_is_kept_is_small() {
+fn a_serialized_command_is_small() {
     let change = Change {
         id: 1,
         command: put(1),

@@ -21,7 +21,7 @@ use tracing::{debug, info};
 
 use crate::brick::BrickError;
 use crate::replica::keys::{KeyQueue, keys_of_step};
-use crate::replica::primary::streams::Numbered;
+use crate::replica::primary::streams::OrderedChange;
 use crate::replica::{Replica, now_ms};
 use crate::steps::{StepKind, kind_of};
 
@@ -32,7 +32,7 @@ const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Buffered acks are flushed when they reach this size.
 const OUTBOX_BYTES_MAX: usize = 8 << 10;
 /// The stream counts as broken if sending an ack blocks for this long.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A replica's state for the replication stream that it receives from the primary.
 #[derive(Default)]
@@ -45,12 +45,12 @@ pub struct Follower {
 #[derive(Default)]
 struct State {
     queue: KeyQueue<u64>,
-    waiting: Vec<Arc<Numbered>>,
+    waiting: Vec<Arc<OrderedChange>>,
     /// Numbers of the changes received but not yet applied.
     unapplied: BTreeSet<u64>,
     received_max: u64,
     /// The socket of the newest stream, on which acks are sent.
-    answers: Option<TcpStream>,
+    ack_socket: Option<TcpStream>,
     /// Encoded acks that the primary is not waiting for; they are sent with the next flush.
     outbox: Vec<u8>,
     streams_opened: u64,
@@ -58,15 +58,15 @@ struct State {
 
 impl Follower {
     /// Shuts down the socket of the current replication stream, if any.
-    pub(in crate::replica) fn shut(&self) {
-        if let Some(socket) = &self.lock().answers {
+    pub(in crate::replica) fn disconnect(&self) {
+        if let Some(socket) = &self.lock().ack_socket {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
 
     /// Blocks until all received changes are applied or `time` elapses. Returns whether all are
     /// applied.
-    pub(in crate::replica) fn drained(&self, time: Duration) -> bool {
+    pub(in crate::replica) fn wait_until_applied(&self, time: Duration) -> bool {
         let state = self.lock();
         let state = self
             .applied
@@ -115,7 +115,7 @@ impl Replica {
         let epoch = hello.epoch.unwrap_or_default();
         let accepted =
             self.lock_core()
-                .accepts_stream(from, incarnation, epoch, hello.joined, now_ms());
+                .accept_stream(from, incarnation, epoch, hello.joined, now_ms());
         let is_rolled_back = self.lock_core().is_rolled_back();
         let stored = self.store.stored_state();
         let mut answer = Hello {
@@ -125,7 +125,7 @@ impl Replica {
             synced: self.recorded_sync.load(Ordering::Relaxed),
             lost_files: is_rolled_back || stored.emptied || stored.copied,
             page_caches: vec![self.own_page_cache()],
-            page_cache: self.absent.writer().id(),
+            page_cache: self.heal_tracker.writer().id(),
             ..Hello::new(HelloRole::Stream)
         };
         let commands = match accepted {
@@ -136,10 +136,10 @@ impl Replica {
                 return frame::send(&mut connection, Kind::Hello, &answer, &[]);
             }
         };
-        self.absent.learn_page_cache(hello);
-        self.run(commands);
-        let stream = self.take_stream(&connection)?;
-        connection.set_write_timeout(Some(ANSWER_TIMEOUT))?;
+        self.heal_tracker.learn_page_cache(hello);
+        self.run_commands(commands);
+        let stream = self.adopt_stream(&connection)?;
+        connection.set_write_timeout(Some(ACK_TIMEOUT))?;
         frame::send(&mut connection, Kind::Hello, &answer, &[])?;
         info!(
             primary = self.ports.name_of(from),
@@ -149,17 +149,17 @@ impl Replica {
         let ended = self.read_stream(&mut connection, from, stream);
         let mut state = self.follower.lock();
         if state.streams_opened == stream {
-            state.answers = None;
+            state.ack_socket = None;
         }
         ended
     }
 
     /// Makes `connection` the current replication stream, shuts down the previous one, and returns
     /// the new stream's number.
-    fn take_stream(&self, connection: &TcpStream) -> Result<u64, FrameError> {
+    fn adopt_stream(&self, connection: &TcpStream) -> Result<u64, FrameError> {
         let answers = connection.try_clone()?;
         let mut state = self.follower.lock();
-        if let Some(old) = state.answers.replace(answers) {
+        if let Some(old) = state.ack_socket.replace(answers) {
             let _ = old.shutdown(Shutdown::Both);
         }
         state.outbox.clear();
@@ -176,26 +176,26 @@ impl Replica {
         let mut connection = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
         loop {
             if connection.buffer().is_empty() {
-                self.send_outbox();
+                self.flush_acks();
             }
             let frame = frame::receive(&mut connection)?;
             let ordered: Ordered = frame.decode()?;
-            cpu_latency::request_came();
+            cpu_latency::count_request();
             if self.follower.lock().streams_opened != stream {
                 return Err(FrameError::Closed);
             }
-            self.absent.heard(&ordered.synced);
+            self.heal_tracker.import_sync_points(&ordered.synced);
             if ordered.table_begins {
-                self.lock_memory().clear();
+                self.lock_session_state().clear();
             }
             if !ordered.table.is_empty() || !ordered.sessions.is_empty() {
-                let mut memory = self.lock_memory();
+                let mut memory = self.lock_session_state();
                 memory.import(&ordered.table, &ordered.sessions);
             }
             if ordered.table_ends {
                 // Only a replica that holds the session state may become primary.
                 let kind = AckKind::AckTable.into();
-                self.answer(Ack {
+                self.send_ack(Ack {
                     kind,
                     ..Default::default()
                 });
@@ -208,31 +208,34 @@ impl Replica {
                 self.lock_core()
                     .received(from, change.number, epoch, ordered.complete, now_ms());
             match accepted {
-                Ok(commands) => self.run(commands),
+                Ok(commands) => self.run_commands(commands),
                 Err(refusal) => {
-                    info!(number = change.number, refusal, "closing the replication stream: a change was refused");
+                    info!(
+                        number = change.number,
+                        refusal, "closing the replication stream: a change was refused"
+                    );
                     return Err(FrameError::Closed);
                 }
             }
-            if let Err(failure) = self.absent.received(from, epoch) {
+            if let Err(failure) = self.heal_tracker.clear_suspected_divergence(from, epoch) {
                 self.disk_failed(&failure);
             }
             // `complete` is reliable only for the primary itself: of the other backups, it may
             // cover only those that remain in the epoch.
-            self.absent.applied_by_up_to(from, ordered.complete);
-            self.absent.fsync_ordered(&change);
-            let numbered = Arc::new(Numbered {
+            self.heal_tracker.applied_by_up_to(from, ordered.complete);
+            self.heal_tracker.fsync_ordered(&change);
+            let numbered = Arc::new(OrderedChange {
                 change,
                 payload: frame.payload,
             });
-            self.tail.keep(&numbered, ordered.complete);
-            self.take(numbered);
+            self.tail.push(&numbered, ordered.complete);
+            self.dispatch_received(numbered);
         }
     }
 
     /// Applies a received change inline, or queues it if it is slow or conflicts with an unfinished
     /// change. A duplicate is only acknowledged again.
-    fn take(self: &Arc<Self>, numbered: Arc<Numbered>) {
+    fn dispatch_received(self: &Arc<Self>, numbered: Arc<OrderedChange>) {
         let number = numbered.change.number;
         let slow = is_slow(&numbered);
         let runs_now = {
@@ -244,7 +247,7 @@ impl Replica {
                     AckKind::AckApplied
                 };
                 drop(state);
-                return self.answer(Ack {
+                return self.send_ack(Ack {
                     number,
                     kind: kind.into(),
                     ..Default::default()
@@ -259,31 +262,31 @@ impl Replica {
             runs_now
         };
         let here = runs_now && !slow;
-        if !here || is_told_first(&numbered) {
-            self.answer(Ack {
+        if !here || needs_early_ack(&numbered) {
+            self.send_ack(Ack {
                 number,
                 kind: AckKind::AckHeld.into(),
                 ..Default::default()
             });
         }
         if here {
-            self.apply_and_answer(&numbered);
+            self.apply_and_ack(&numbered);
         } else if runs_now {
-            self.to_lane(numbered);
+            self.submit_to_apply_pool(numbered);
         }
     }
 
-    fn to_lane(self: &Arc<Self>, numbered: Arc<Numbered>) {
+    fn submit_to_apply_pool(self: &Arc<Self>, numbered: Arc<OrderedChange>) {
         let replica = Arc::clone(self);
-        self.lanes
-            .run(Box::new(move || replica.apply_and_answer(&numbered)));
+        self.apply_pool
+            .submit(Box::new(move || replica.apply_and_ack(&numbered)));
     }
 
-    fn apply_and_answer(self: &Arc<Self>, numbered: &Arc<Numbered>) {
+    fn apply_and_ack(self: &Arc<Self>, numbered: &Arc<OrderedChange>) {
         let number = numbered.change.number;
         let ack = match self.apply_received(numbered) {
             Ok(synced) => {
-                self.event(|core, now| core.applied(number, now));
+                self.event(|core, now| core.on_applied(number, now));
                 let kind = AckKind::AckApplied.into();
                 Ack {
                     number,
@@ -297,8 +300,8 @@ impl Replica {
                 let kind = AckKind::AckFailed.into();
                 if !refused {
                     self.disk_failed(&failure);
-                } else if failure.is_for_room() {
-                    self.disks.refused(&failure);
+                } else if failure.is_out_of_resources() {
+                    self.space.refused(&failure);
                 }
                 Ack {
                     number,
@@ -309,7 +312,7 @@ impl Replica {
                 }
             }
         };
-        let next: Vec<Arc<Numbered>> = {
+        let next: Vec<Arc<OrderedChange>> = {
             let mut state = self.follower.lock();
             state.unapplied.remove(&number);
             let ready = state.queue.done(&number);
@@ -322,23 +325,23 @@ impl Replica {
         self.follower.applied.notify_all();
         let waited_for = numbered.change.step.as_ref().is_none_or(is_waited_for);
         if waited_for || ack.kind() != AckKind::AckApplied {
-            self.answer(ack);
+            self.send_ack(ack);
         } else {
             // Sent when the stream goes idle, or with the next ack.
-            self.answer_later(&ack);
+            self.buffer_ack(&ack);
         }
         for numbered in next {
-            self.to_lane(numbered);
+            self.submit_to_apply_pool(numbered);
         }
     }
 
     /// Applies a received change and returns 0. For a sync step, instead waits for all earlier
     /// changes, syncs the brick and returns the step's change number as the new sync point.
-    fn apply_received(self: &Arc<Self>, numbered: &Numbered) -> Result<u64, BrickError> {
+    fn apply_received(self: &Arc<Self>, numbered: &OrderedChange) -> Result<u64, BrickError> {
         let number = numbered.change.number;
         if !matches!(numbered.change.step, Some(Step::Sync(_))) {
-            self.check_room_while_healed(&numbered.change)?;
-            self.apply_here(numbered)?;
+            self.check_space_while_syncing(&numbered.change)?;
+            self.apply_locally(numbered)?;
             return Ok(0);
         }
         let state = self.follower.lock();
@@ -351,13 +354,13 @@ impl Replica {
 
     /// Sends `ack` and any buffered acks on the current replication stream. Without a stream the
     /// ack is dropped, and the primary will retransmit the change.
-    pub(in crate::replica) fn answer(&self, ack: Ack) {
+    pub(in crate::replica) fn send_ack(&self, ack: Ack) {
         let mut state = self.follower.lock();
         state.push(&ack);
         state.flush();
     }
 
-    fn answer_later(&self, ack: &Ack) {
+    fn buffer_ack(&self, ack: &Ack) {
         let mut state = self.follower.lock();
         state.push(ack);
         if state.outbox.len() >= OUTBOX_BYTES_MAX {
@@ -365,14 +368,14 @@ impl Replica {
         }
     }
 
-    fn send_outbox(&self) {
+    fn flush_acks(&self) {
         self.follower.lock().flush();
     }
 }
 
 impl State {
     fn push(&mut self, ack: &Ack) {
-        if self.answers.is_some()
+        if self.ack_socket.is_some()
             && let Err(error) = frame::send(&mut self.outbox, Kind::Ack, ack, &[])
         {
             debug!(%error, "cannot encode an ack: closing the replication stream");
@@ -384,7 +387,7 @@ impl State {
         if self.outbox.is_empty() {
             return;
         }
-        if let Some(socket) = &mut self.answers
+        if let Some(socket) = &mut self.ack_socket
             && let Err(error) = socket.write_all(&self.outbox)
         {
             debug!(%error, "cannot send an ack: closing the replication stream");
@@ -394,7 +397,7 @@ impl State {
     }
 
     fn break_stream(&mut self) {
-        if let Some(socket) = self.answers.take() {
+        if let Some(socket) = self.ack_socket.take() {
             let _ = socket.shutdown(Shutdown::Both);
         }
         self.outbox.clear();
@@ -410,16 +413,16 @@ fn is_waited_for(step: &Step) -> bool {
 /// Returns whether a change is acknowledged as held before it is applied inline. This is the case
 /// for namespace changes, which take long enough that the primary should apply them in parallel;
 /// smaller changes finish faster than an extra ack is sent.
-fn is_told_first(numbered: &Numbered) -> bool {
-    numbered.change.step.as_ref().map(kind_of) == Some(StepKind::Names)
+fn needs_early_ack(numbered: &OrderedChange) -> bool {
+    numbered.change.step.as_ref().map(kind_of) == Some(StepKind::Namespace)
 }
 
-fn is_slow(numbered: &Numbered) -> bool {
+fn is_slow(numbered: &OrderedChange) -> bool {
     let slow = match numbered.change.step.as_ref().map(kind_of) {
         Some(StepKind::Write { sync }) => sync,
         Some(StepKind::Ranges | StepKind::Fsync | StepKind::Free | StepKind::Sync) => true,
         Some(
-            StepKind::Names
+            StepKind::Namespace
             | StepKind::Attributes
             | StepKind::Open
             | StepKind::Memory

@@ -12,9 +12,9 @@ use mortar_common::Signal;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Closes the client connections for which the predicate `goes` returns `true`.
-    pub fn part_with_clients(&self, goes: impl Fn(&TcpStream) -> bool) {
-        self.connections.close_those(goes);
+    /// Closes the client connections for which the predicate `should_close` returns `true`.
+    pub fn disconnect_clients(&self, should_close: impl Fn(&TcpStream) -> bool) {
+        self.connections.close_matching(should_close);
     }
 }
 
@@ -36,8 +36,8 @@ struct Open {
 }
 
 /// A guard for a registered connection; dropping it unregisters the connection.
-pub struct Served<'a> {
-    of: &'a Connections,
+pub struct ConnectionGuard<'a> {
+    connections: &'a Connections,
     number: u64,
     socket: Arc<TcpStream>,
 }
@@ -45,17 +45,17 @@ pub struct Served<'a> {
 impl Connections {
     /// Registers `socket` as an open connection until the returned guard is dropped. During
     /// shutdown, the socket's read side is closed immediately.
-    pub fn serve(&self, socket: TcpStream) -> Served<'_> {
+    pub fn register(&self, socket: TcpStream) -> ConnectionGuard<'_> {
         let socket = Arc::new(socket);
         let mut open = self.lock();
         open.last += 1;
         let number = open.last;
-        if self.are_shut() {
-            hear_no_more(&socket);
+        if self.is_shutting_down() {
+            shutdown_read(&socket);
         }
         open.sockets.insert(number, Arc::clone(&socket));
-        Served {
-            of: self,
+        ConnectionGuard {
+            connections: self,
             number,
             socket,
         }
@@ -68,20 +68,20 @@ impl Connections {
         let open = self.lock();
         open.sockets
             .values()
-            .for_each(|socket| hear_no_more(socket));
+            .for_each(|socket| shutdown_read(socket));
         let is_busy = |open: &mut Open| !open.sockets.is_empty();
         drop(self.ended.wait_timeout_while(open, limit, is_busy));
     }
 
     /// Returns whether shutdown has begun and no new requests are accepted.
-    pub fn are_shut(&self) -> bool {
+    pub fn is_shutting_down(&self) -> bool {
         self.shut.load(Ordering::SeqCst)
     }
 
-    /// Closes the connections for which the predicate `goes` returns `true`.
-    pub fn close_those(&self, goes: impl Fn(&TcpStream) -> bool) {
+    /// Closes the connections for which the predicate `should_close` returns `true`.
+    pub fn close_matching(&self, should_close: impl Fn(&TcpStream) -> bool) {
         let sockets: Vec<Arc<TcpStream>> = self.lock().sockets.values().cloned().collect();
-        for socket in sockets.iter().filter(|socket| goes(socket)) {
+        for socket in sockets.iter().filter(|socket| should_close(socket)) {
             // The client may already have closed the socket.
             let _ = socket.shutdown(Shutdown::Both);
         }
@@ -100,22 +100,22 @@ impl Connections {
     }
 }
 
-impl Served<'_> {
+impl ConnectionGuard<'_> {
     /// Returns the connection's socket.
     pub fn socket(&self) -> &TcpStream {
         &self.socket
     }
 }
 
-impl Drop for Served<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
-        self.of.lock().sockets.remove(&self.number);
-        self.of.ended.notify_all();
+        self.connections.lock().sockets.remove(&self.number);
+        self.connections.ended.notify_all();
     }
 }
 
 /// Shuts down the read side of `socket`: a reader gets the data already received, then end of file.
-fn hear_no_more(socket: &TcpStream) {
+fn shutdown_read(socket: &TcpStream) {
     // The client may already have closed the socket.
     let _ = socket.shutdown(Shutdown::Read);
 }
@@ -127,25 +127,25 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn what_was_taken_in_is_answered_before_the_end() {
+    fn received_request_gets_its_reply_before_shutdown_completes() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (socket, _) = listener.accept().unwrap();
         client.write_all(b"?").unwrap();
         let connections = Connections::default();
-        let taken_in = std::sync::Barrier::new(2);
+        let received = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let served = connections.serve(socket);
+                let served = connections.register(socket);
                 served.socket().read_exact(&mut [0; 1]).unwrap();
-                taken_in.wait();
-                while !connections.are_shut() {
+                received.wait();
+                while !connections.is_shutting_down() {
                     std::thread::yield_now();
                 }
                 served.socket().write_all(b"!").unwrap();
                 assert_eq!(served.socket().read(&mut [0; 1]).unwrap(), 0);
             });
-            taken_in.wait();
+            received.wait();
             connections.shut(Duration::from_secs(60));
             assert!(connections.lock().sockets.is_empty());
         });
@@ -155,12 +155,12 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_waits_for_its_client_hears_of_the_end() {
+    fn close_all_wakes_a_blocked_reader() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (socket, _) = listener.accept().unwrap();
         let connections = Connections::default();
-        let served = connections.serve(socket);
+        let served = connections.register(socket);
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| served.socket().read(&mut [0; 1]).unwrap());
             connections.close_all();

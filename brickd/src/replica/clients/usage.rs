@@ -11,35 +11,35 @@ use mortar_common::latency::{Latencies, OperationKind};
 use mortar_proto::control::ClientState;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Op, OperationTimes};
-use mortar_proto::wire::Speaks;
+use mortar_proto::wire::VersionSupport;
 
-use crate::options::Programs;
+use crate::options::ClientActivity;
 use crate::replica::{Replica, now_ms};
 
 /// Maximum number of sessions tracked. At the limit all are dropped, and each is added again by its
 /// next connection.
-const KNOWN_MAX: usize = 1 << 16;
+const CLIENTS_MAX: usize = 1 << 16;
 /// Maximum number of operation kinds for which a client may report latencies.
-const TOLD_MAX: usize = 64;
+const REPORTED_KINDS_MAX: usize = 64;
 /// Applications count as active for this long after their last request.
-const WORK_MS: u64 = 1_000;
+const ACTIVE_WINDOW_MS: u64 = 1_000;
 
 /// A replica's I/O statistics, per session and in total.
 #[derive(Default)]
 pub struct Usage {
-    clients: Mutex<HashMap<SessionId, Arc<Client>>>,
+    clients: Mutex<HashMap<SessionId, Arc<ClientStats>>>,
     bytes_read: AtomicU64,
     bytes_written: AtomicU64,
     /// Bytes written for clients, heals and file migrations.
     bytes_applied: AtomicU64,
     latencies: Latencies,
     /// Time of the last reply to an application's request.
-    answered_ms: AtomicU64,
+    last_reply_ms: AtomicU64,
 }
 
 /// The I/O statistics of one client session.
-pub struct Client {
-    speaks: Speaks,
+pub struct ClientStats {
+    speaks: VersionSupport,
     bytes_read: AtomicU64,
     bytes_written: AtomicU64,
     /// The operation latencies that applications saw on the mount, as reported by the client.
@@ -49,13 +49,13 @@ pub struct Client {
 impl Usage {
     /// Returns the statistics entry of `session` for a new connection, creating it if needed.
     /// `speaks` is the client's release and level from the handshake.
-    pub fn connect(&self, session: SessionId, speaks: Speaks) -> Arc<Client> {
+    pub fn connect(&self, session: SessionId, speaks: VersionSupport) -> Arc<ClientStats> {
         let mut clients = self.clients();
-        if clients.len() >= KNOWN_MAX && !clients.contains_key(&session) {
+        if clients.len() >= CLIENTS_MAX && !clients.contains_key(&session) {
             clients.clear();
         }
         let new = || {
-            Arc::new(Client {
+            Arc::new(ClientStats {
                 speaks,
                 bytes_read: AtomicU64::new(0),
                 bytes_written: AtomicU64::new(0),
@@ -66,12 +66,12 @@ impl Usage {
     }
 
     /// Adds `bytes` to the total written for clients.
-    pub fn wrote(&self, bytes: u64) {
+    pub fn add_written(&self, bytes: u64) {
         self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Adds `bytes` to the total written from any source, including heals and migrations.
-    pub fn applied(&self, bytes: u64) {
+    pub fn add_applied(&self, bytes: u64) {
         self.bytes_applied.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -82,7 +82,7 @@ impl Usage {
     }
 
     /// Adds `bytes` to the total read for clients.
-    pub fn read(&self, bytes: u64) {
+    pub fn add_read(&self, bytes: u64) {
         self.bytes_read.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -94,10 +94,16 @@ impl Usage {
 
     /// Records a completed request of `client`: its latency `took`, and its (read, written)
     /// `bytes`. Ignores internal requests and blocking lock requests.
-    pub fn answered(&self, client: &Client, ops: &[Op], took: Duration, bytes: (u64, u64)) {
+    pub fn record_request(
+        &self,
+        client: &ClientStats,
+        ops: &[Op],
+        took: Duration,
+        bytes: (u64, u64),
+    ) {
         let Some(kind) = kind_of(ops) else { return };
-        self.latencies.note(kind, took);
-        self.answered_ms.store(now_ms(), Ordering::Relaxed);
+        self.latencies.record(kind, took);
+        self.last_reply_ms.store(now_ms(), Ordering::Relaxed);
         let (read, written) = bytes;
         if kind == OperationKind::Read {
             client.bytes_read.fetch_add(read, Ordering::Relaxed);
@@ -107,36 +113,36 @@ impl Usage {
 
     /// Stores the operation latencies that the client of `session` reported for its applications,
     /// replacing its previous report.
-    pub fn tell(&self, session: SessionId, times: &[OperationTimes]) {
+    pub fn store_client_latencies(&self, session: SessionId, times: &[OperationTimes]) {
         if times.is_empty() {
             return;
         }
         if let Some(client) = self.clients().get(&session) {
-            *client.times() = times[..times.len().min(TOLD_MAX)].to_vec();
+            *client.times() = times[..times.len().min(REPORTED_KINDS_MAX)].to_vec();
         }
     }
 
     /// Returns whether applications are active on this replica set, meaning that one of their
     /// requests completed within the last second.
-    pub fn programs(&self) -> Programs {
-        let idle_ms = now_ms().saturating_sub(self.answered_ms.load(Ordering::Relaxed));
-        match idle_ms < WORK_MS {
-            true => Programs::Work,
-            false => Programs::Rest,
+    pub fn activity(&self) -> ClientActivity {
+        let idle_ms = now_ms().saturating_sub(self.last_reply_ms.load(Ordering::Relaxed));
+        match idle_ms < ACTIVE_WINDOW_MS {
+            true => ClientActivity::Active,
+            false => ClientActivity::Idle,
         }
     }
 
-    fn keep(&self, sessions: &[SessionId]) {
+    fn retain_sessions(&self, sessions: &[SessionId]) {
         self.clients()
             .retain(|session, _| sessions.contains(session));
     }
 
-    fn clients(&self) -> MutexGuard<'_, HashMap<SessionId, Arc<Client>>> {
+    fn clients(&self) -> MutexGuard<'_, HashMap<SessionId, Arc<ClientStats>>> {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Client {
+impl ClientStats {
     fn times(&self) -> MutexGuard<'_, Vec<OperationTimes>> {
         self.times.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -157,7 +163,7 @@ impl Replica {
     /// Returns the identity and I/O statistics of every open session, for `volume status V
     /// clients`, and drops the statistics of ended sessions.
     pub fn clients(&self) -> Vec<ClientState> {
-        let memory = self.lock_memory();
+        let memory = self.lock_session_state();
         let sessions = memory.sessions();
         let states = sessions.iter().filter_map(|session| {
             let state = memory.session_state(*session)?;
@@ -171,7 +177,7 @@ impl Replica {
         });
         let mut states: Vec<ClientState> = states.collect();
         drop(memory);
-        self.usage.keep(&sessions);
+        self.usage.retain_sessions(&sessions);
         let clients = self.usage.clients();
         for state in &mut states {
             let Some(client) = clients.get(&SessionId(state.session)) else {
@@ -247,17 +253,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_work_while_they_ask_for_something() {
+    fn only_application_requests_count_as_activity() {
         let usage = Usage::default();
-        let client = usage.connect(SessionId(1), Speaks::ours());
+        let client = usage.connect(SessionId(1), VersionSupport::ours());
         let answer = |op| {
             let ops = [Op { op: Some(op) }];
-            usage.answered(&client, &ops, Duration::ZERO, (0, 0));
-            usage.programs()
+            usage.record_request(&client, &ops, Duration::ZERO, (0, 0));
+            usage.activity()
         };
-        assert_eq!(usage.programs(), Programs::Rest);
+        assert_eq!(usage.activity(), ClientActivity::Idle);
         let keepalive = OpKind::Keepalive(KeepAlive::default());
-        assert_eq!(answer(keepalive), Programs::Rest);
-        assert_eq!(answer(OpKind::Getattr(GetAttr::default())), Programs::Work);
+        assert_eq!(answer(keepalive), ClientActivity::Idle);
+        assert_eq!(
+            answer(OpKind::Getattr(GetAttr::default())),
+            ClientActivity::Active
+        );
     }
 }

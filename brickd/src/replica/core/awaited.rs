@@ -36,7 +36,7 @@ impl Awaited {
 
     /// Describes the wait for status output and logs. `name` is the display name of the brick being
     /// waited for, if there is one.
-    pub fn words(self, name: &str) -> String {
+    pub fn describe(self, name: &str) -> String {
         match self {
             Awaited::Registry => "waiting for the registry to reply".to_owned(),
             Awaited::Quorum => {
@@ -45,12 +45,16 @@ impl Awaited {
             Awaited::OtherVoter => {
                 "waiting for registry quorum: both voters must be online".to_owned()
             }
-            Awaited::Epoch(number) => format!("waiting for epoch {number} to appear in the registry"),
+            Awaited::Epoch(number) => {
+                format!("waiting for epoch {number} to appear in the registry")
+            }
             Awaited::Newer(_) => format!("waiting for {name}: it holds newer data"),
             Awaited::PerhapsNewer(_) => format!("waiting for {name}: it may hold newer data"),
-            Awaited::LostState => "this brick's disk was rolled back to an older state: waiting for a replica that \
+            Awaited::LostState => {
+                "this brick's disk was rolled back to an older state: waiting for a replica that \
                  has the newer data"
-                .to_owned(),
+                    .to_owned()
+            }
         }
     }
 }
@@ -60,11 +64,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_are_told_which_copy_is_waited_for() {
+    fn description_names_the_awaited_brick() {
         let awaited = Awaited::Newer(BrickId(7));
         assert_eq!(awaited.brick(), Some(BrickId(7)));
-        let words = awaited.words("gfs02:/b");
-        assert_eq!(words, "waiting for gfs02:/b: it holds newer data");
+        let description = awaited.describe("gfs02:/b");
+        assert_eq!(description, "waiting for gfs02:/b: it holds newer data");
         assert_eq!(Awaited::Quorum.brick(), None);
     }
 }

@@ -4,10 +4,10 @@ use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{Copy, Epoch};
 
-use super::history::{self, Relation, Way, extended, reference};
+use super::history::{self, EpochLineage, Relation, epoch_ref, extended};
 use super::{
-    AloneWork, Command, Core, Link, PartnerState, Proposed, RegistryView, Role, Storing,
-    TAKEOVER_GAP, Trust, TrustedBy,
+    ChosenBy, Command, Core, Link, PartnerState, ProposalOutcome, RegistryView, Role,
+    StandaloneChanges, StoringEpoch, SurvivorChoice, TAKEOVER_GAP,
 };
 
 /// Each epoch numbered below this has its own range of 2^40 change numbers, so that no number is
@@ -20,7 +20,7 @@ impl Core {
     /// Adopts a newer epoch, and fences this replica if its epoch has diverged from the registry's.
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
-        self.fresh |= view.linearizable;
+        self.registry_read_done |= view.linearizable;
         self.rolled_back |= self.synced_at_start.is_some_and(|mine| mine < view.synced);
         if view.linearizable {
             self.quorum_ms.get_or_insert(now_ms);
@@ -28,25 +28,25 @@ impl Core {
         if self.view.is_none() {
             self.next_query_ms = now_ms;
         }
-        let theirs = reference(&view.epoch);
-        let relation = self.relation_to_way(&Way {
+        let theirs = epoch_ref(&view.epoch);
+        let relation = self.relation_to_lineage(&EpochLineage {
             epoch: theirs,
             history: &view.history,
-            alone: false,
+            standalone: false,
         });
         match relation {
-            Relation::Same => self.confirmed(now_ms, &mut out),
+            Relation::Same => self.on_epoch_confirmed(now_ms, &mut out),
             Relation::Newer => {
                 self.adopt(view.epoch.clone(), view.history.clone(), &mut out);
             }
             // A peer's locally applied state may be stale; a linearizable read is not.
-            Relation::Older => self.unseen |= view.linearizable,
+            Relation::Older => self.unregistered |= view.linearizable,
             Relation::Diverged => {
                 let lags = !view.linearizable && theirs.number < self.epoch.number;
-                if self.alone && self.is_mine_alone(&view.epoch) {
+                if self.standalone && self.is_sole_member_of(&view.epoch) {
                     self.supersede(&view, &mut out);
                 } else if !lags {
-                    self.split(&mut out);
+                    self.fence_on_split_brain(&mut out);
                 }
             }
         }
@@ -62,42 +62,47 @@ impl Core {
             }
             known => *known = Some(view),
         }
-        self.forget_strangers(&mut out);
-        self.settle(now_ms, &mut out);
+        self.forget_removed_bricks(&mut out);
+        self.reconcile(now_ms, &mut out);
         out
     }
 
     /// Handles the outcome of the proposal to replace epoch `expect`. Ignores the outcome if that
     /// proposal is no longer in flight.
-    pub fn proposed(&mut self, expect: EpochRef, what: Proposed, now_ms: u64) -> Vec<Command> {
+    pub fn on_proposal_outcome(
+        &mut self,
+        expect: EpochRef,
+        outcome: ProposalOutcome,
+        now_ms: u64,
+    ) -> Vec<Command> {
         let mut out = Vec::new();
         let current = self
             .proposal
             .as_ref()
             .is_some_and(|proposal| proposal.expect == expect);
         if current {
-            match what {
-                Proposed::Committed => self.committed(&mut out),
-                Proposed::Refused(epoch) => self.refused(epoch, now_ms, &mut out),
-                Proposed::NoQuorum => {
+            match outcome {
+                ProposalOutcome::Committed => self.on_committed(&mut out),
+                ProposalOutcome::Refused(epoch) => self.on_refused(epoch, now_ms, &mut out),
+                ProposalOutcome::NoQuorum => {
                     if let Some(proposal) = &mut self.proposal {
                         proposal.no_quorum = true;
                     }
                 }
             }
         }
-        self.settle(now_ms, &mut out);
+        self.reconcile(now_ms, &mut out);
         out
     }
 
     /// Enters `epoch` after the driver has made it durable in `.mortar/volume`.
-    pub fn stored(&mut self, epoch: EpochRef, now_ms: u64) -> Vec<Command> {
+    pub fn on_epoch_stored(&mut self, epoch: EpochRef, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
-        let ours = |storing: &mut Storing| reference(&storing.epoch) == epoch;
+        let ours = |storing: &mut StoringEpoch| epoch_ref(&storing.epoch) == epoch;
         if let Some(storing) = self.storing.take_if(ours) {
             self.enter(storing, now_ms, &mut out);
         }
-        self.settle(now_ms, &mut out);
+        self.reconcile(now_ms, &mut out);
         out
     }
 
@@ -105,7 +110,7 @@ impl Core {
     ///
     /// The driver calls this after applying all received changes and the longest tail of the other
     /// replicas. `last_number` is the highest number among those changes.
-    pub fn recovered(&mut self, last_number: u64, now_ms: u64) -> Vec<Command> {
+    pub fn on_recovered(&mut self, last_number: u64, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if self.role != Role::Recovering || self.newer.is_some() {
             return out;
@@ -126,8 +131,8 @@ impl Core {
         }
         self.become_role(Role::Primary, &mut out);
         self.next_open_ms = now_ms;
-        self.flush(now_ms, &mut out);
-        self.settle(now_ms, &mut out);
+        self.advance_pending(now_ms, &mut out);
+        self.reconcile(now_ms, &mut out);
         out
     }
 
@@ -141,18 +146,18 @@ impl Core {
         if epoch.number <= newest.number {
             return;
         }
-        if self.is_beside_newer(&epoch, &history) {
-            return self.split(out);
+        if self.diverges_from_newer(&epoch, &history) {
+            return self.fence_on_split_brain(out);
         }
         let mine = self
             .proposal
             .as_ref()
             .is_some_and(|proposal| proposal.next == epoch);
         if mine {
-            return self.committed(out);
+            return self.on_committed(out);
         }
         let serves = epoch.primary == self.me.0
-            && history::listed(&epoch, self.me) == Some(self.incarnation);
+            && history::member_incarnation(&epoch, self.me) == Some(self.incarnation);
         if self.is_primary() && !serves {
             self.lose_primaryship(out);
             self.become_role(Role::Out, out);
@@ -162,16 +167,16 @@ impl Core {
         if self.view.is_some() {
             // Another replica continued after the administrator chose this one. Its changes must
             // not be discarded.
-            self.trust = None;
+            self.survivor_choice = None;
         }
         let history = extended(&history, []);
         self.store(
-            Storing {
+            StoringEpoch {
                 epoch,
                 history,
-                alone: false,
-                unseen: false,
-                lone: Vec::new(),
+                standalone: false,
+                unregistered: false,
+                unregistered_ancestors: Vec::new(),
             },
             out,
         );
@@ -182,47 +187,51 @@ impl Core {
     ///
     /// This happens if that replica went standalone before the registry committed a delayed
     /// proposal.
-    fn is_beside_newer(&self, epoch: &Epoch, history: &[EpochRef]) -> bool {
+    fn diverges_from_newer(&self, epoch: &Epoch, history: &[EpochRef]) -> bool {
         self.newer.is_some_and(|newer| {
-            newer.number <= epoch.number && newer != reference(epoch) && !history.contains(&newer)
+            newer.number <= epoch.number && newer != epoch_ref(epoch) && !history.contains(&newer)
         })
     }
 
     /// Handles the commit of this replica's proposal by starting to store the proposed epoch.
-    fn committed(&mut self, out: &mut Vec<Command>) {
+    fn on_committed(&mut self, out: &mut Vec<Command>) {
         let Some(proposal) = self.proposal.take() else {
             return;
         };
-        if self.is_beside_newer(
+        if self.diverges_from_newer(
             &proposal.next,
-            &proposal.lone.iter().map(reference).collect::<Vec<_>>(),
+            &proposal
+                .unregistered_ancestors
+                .iter()
+                .map(epoch_ref)
+                .collect::<Vec<_>>(),
         ) {
-            return self.split(out);
+            return self.fence_on_split_brain(out);
         }
-        if reference(&proposal.next) == self.epoch_ref() {
+        if epoch_ref(&proposal.next) == self.epoch_ref() {
             // The proposal only registered the current epoch. Standalone mode ends when a registry
             // view shows it.
-            self.unseen = false;
+            self.unregistered = false;
             out.push(Command::ReadRegistry);
             return;
         }
         let before = [proposal.expect]
             .into_iter()
-            .chain(proposal.lone.iter().map(reference));
+            .chain(proposal.unregistered_ancestors.iter().map(epoch_ref));
         let history = extended(&self.history, before.chain([self.epoch_ref()]));
-        let storing = Storing {
+        let storing = StoringEpoch {
             epoch: proposal.next,
             history,
-            alone: false,
-            unseen: false,
-            lone: Vec::new(),
+            standalone: false,
+            unregistered: false,
+            unregistered_ancestors: Vec::new(),
         };
         self.store(storing, out);
     }
 
     /// Returns whether this replica, in its current incarnation, is the primary and only member of
     /// `epoch`.
-    fn is_mine_alone(&self, epoch: &Epoch) -> bool {
+    fn is_sole_member_of(&self, epoch: &Epoch) -> bool {
         let me = Copy {
             brick: self.me.0,
             incarnation: self.incarnation.0,
@@ -236,47 +245,47 @@ impl Core {
     /// This happens if the old primary handed over to this replica while it was going standalone.
     /// No change was made in the registry's epoch, so nothing is lost.
     fn supersede(&mut self, view: &RegistryView, out: &mut Vec<Command>) {
-        if self.storing.is_some() || !self.is_mine_alone(&self.epoch) {
+        if self.storing.is_some() || !self.is_sole_member_of(&self.epoch) {
             return;
         }
         self.proposal = None;
-        let theirs = reference(&view.epoch);
+        let theirs = epoch_ref(&view.epoch);
         let (in_sync, mine) = (self.epoch.in_sync.clone(), self.epoch.clone());
         let epoch = self.next_epoch(mine.number.max(theirs.number), in_sync, self.me);
-        let history = extended(&self.history, [reference(&mine), theirs]);
-        let mut lone = self.lone.clone();
-        lone.push(mine);
+        let history = extended(&self.history, [epoch_ref(&mine), theirs]);
+        let mut ancestors = self.unregistered_ancestors.clone();
+        ancestors.push(mine);
         self.store(
-            Storing {
+            StoringEpoch {
                 epoch,
                 history,
-                alone: true,
-                unseen: true,
-                lone,
+                standalone: true,
+                unregistered: true,
+                unregistered_ancestors: ancestors,
             },
             out,
         );
     }
 
-    fn refused(&mut self, current: Epoch, now_ms: u64, out: &mut Vec<Command>) {
+    fn on_refused(&mut self, current: Epoch, now_ms: u64, out: &mut Vec<Command>) {
         let Some(proposal) = &self.proposal else {
             return;
         };
-        if reference(&proposal.next) == reference(&current) {
-            return self.committed(out);
+        if epoch_ref(&proposal.next) == epoch_ref(&current) {
+            return self.on_committed(out);
         }
-        let is_chosen = proposal.trusted_by == Some(TrustedBy::Operator);
+        let is_chosen = proposal.chosen_by == Some(ChosenBy::Operator);
         self.proposal = None;
         // The registry had already committed this replica's own epoch when the administrator's
         // choice was proposed.
-        let is_mine = reference(&current) == self.epoch_ref();
+        let is_mine = epoch_ref(&current) == self.epoch_ref();
         if current.number > self.epoch.number {
-            self.heard_of(reference(&current), now_ms, out);
+            self.note_newer_epoch(epoch_ref(&current), now_ms, out);
         } else {
-            if !is_mine && self.descends_from(reference(&current)) {
-                self.unseen = true;
+            if !is_mine && self.descends_from(epoch_ref(&current)) {
+                self.unregistered = true;
             } else if !is_mine {
-                self.split(out);
+                self.fence_on_split_brain(out);
             }
             if let Some(view) = &mut self.view {
                 view.epoch = current;
@@ -285,8 +294,8 @@ impl Core {
         if is_chosen && (is_mine || self.role == Role::Split) {
             // The administrator chose between two diverged histories. The choice stands even if the
             // other one has advanced.
-            self.trust = Some(Trust {
-                by: TrustedBy::Operator,
+            self.survivor_choice = Some(SurvivorChoice {
+                by: ChosenBy::Operator,
                 since_ms: now_ms,
             });
         }
@@ -296,18 +305,18 @@ impl Core {
     /// Handles a registry view that shows the current epoch: clears the standalone flag. If this
     /// replica is that epoch's primary and was fenced by a split-brain, it is the survivor and
     /// starts recovery.
-    fn confirmed(&mut self, now_ms: u64, out: &mut Vec<Command>) {
-        self.unseen = false;
-        self.lone.clear();
-        if self.alone {
-            self.alone = false;
+    fn on_epoch_confirmed(&mut self, now_ms: u64, out: &mut Vec<Command>) {
+        self.unregistered = false;
+        self.unregistered_ancestors.clear();
+        if self.standalone {
+            self.standalone = false;
             out.push(Command::Store {
                 epoch: self.epoch.clone(),
                 history: self.history.clone(),
-                alone: false,
+                standalone: false,
             });
         }
-        if self.role == Role::Split && self.is_listed() && self.epoch.primary == self.me.0 {
+        if self.role == Role::Split && self.is_member() && self.epoch.primary == self.me.0 {
             let same = self.epoch.clone();
             self.begin_recovery(&same, now_ms, out);
         }
@@ -317,23 +326,25 @@ impl Core {
     ///
     /// Unless the volume's other replica sets decide, it survives if the registry still shows the
     /// last common epoch and this replica was its primary.
-    pub(super) fn is_base(&self, other: &PartnerState) -> bool {
+    pub(super) fn is_survivor(&self, other: &PartnerState) -> bool {
         let theirs = match other.changed_nothing {
-            true => AloneWork::None,
-            false => AloneWork::Some,
+            true => StandaloneChanges::None,
+            false => StandaloneChanges::Some,
         };
-        if let Some(decided) = self.is_base_by_siblings(theirs) {
+        if let Some(decided) = self.is_survivor_by_siblings(theirs) {
             return decided;
         }
         self.view.as_ref().is_some_and(|view| {
-            let common = reference(&view.epoch);
-            view.epoch.primary == self.me.0 && common != self.epoch_ref() && self.knows(common)
+            let common = epoch_ref(&view.epoch);
+            view.epoch.primary == self.me.0
+                && common != self.epoch_ref()
+                && self.knows_epoch(common)
         })
     }
 
     /// Fences this replica because its epoch history has diverged from the registry's or from
     /// another replica's (split-brain).
-    pub(super) fn split(&mut self, out: &mut Vec<Command>) {
+    pub(super) fn fence_on_split_brain(&mut self, out: &mut Vec<Command>) {
         if matches!(self.role, Role::Split | Role::Stopped(_)) {
             return;
         }
@@ -345,23 +356,23 @@ impl Core {
         self.become_role(Role::Split, out);
     }
 
-    pub(super) fn store(&mut self, storing: Storing, out: &mut Vec<Command>) {
+    pub(super) fn store(&mut self, storing: StoringEpoch, out: &mut Vec<Command>) {
         out.push(Command::Store {
             epoch: storing.epoch.clone(),
             history: storing.history.clone(),
-            alone: storing.alone,
+            standalone: storing.standalone,
         });
         self.storing = Some(storing);
     }
 
     /// Makes a durably stored epoch the current one, and assumes the role that it assigns to this
     /// replica.
-    fn enter(&mut self, storing: Storing, now_ms: u64, out: &mut Vec<Command>) {
+    fn enter(&mut self, storing: StoringEpoch, now_ms: u64, out: &mut Vec<Command>) {
         let old = std::mem::replace(&mut self.epoch, storing.epoch);
         self.history = storing.history;
-        self.alone = storing.alone;
-        self.unseen = storing.unseen;
-        self.lone = storing.lone;
+        self.standalone = storing.standalone;
+        self.unregistered = storing.unregistered;
+        self.unregistered_ancestors = storing.unregistered_ancestors;
         self.entered_ms = now_ms;
         self.quorum_ms = None;
         self.next_query_ms = now_ms;
@@ -373,11 +384,11 @@ impl Core {
             self.newer = None;
         }
         if matches!(self.role, Role::Stopped(_)) {
-            self.hand_over &= self.is_listed() && self.epoch.primary == self.me.0;
+            self.hand_over &= self.is_member() && self.epoch.primary == self.me.0;
             return;
         }
         let was_serving = self.is_primary();
-        if self.is_listed() && self.epoch.primary == self.me.0 {
+        if self.is_member() && self.epoch.primary == self.me.0 {
             if was_serving {
                 self.change_members(&old, now_ms, out);
             } else {
@@ -388,21 +399,21 @@ impl Core {
         if was_serving {
             self.lose_primaryship(out);
         }
-        if self.is_listed() {
-            self.mark_lost(&old, out);
-            self.last_beacon_ms = now_ms;
+        if self.is_member() {
+            self.mark_evicted(&old, out);
+            self.last_heartbeat_ms = now_ms;
             self.primary_heard_ms = now_ms;
-            self.keep_stream_of_primary();
+            self.drop_stale_stream();
             let stays = self.role == Role::Backup;
             self.become_role(Role::Backup, out);
             // Notify the driver of a rejoined replica even though the role is unchanged.
-            let is_new = |copy: &Copy| !old.in_sync.contains(copy);
+            let is_new = |replica: &Copy| !old.in_sync.contains(replica);
             if stays && self.epoch.in_sync.iter().any(is_new) {
                 out.push(Command::RoleChanged(Role::Backup));
             }
         } else {
             let healing = self.role == Role::Syncing;
-            self.keep_stream_of_primary();
+            self.drop_stale_stream();
             let role = if healing && self.incoming.is_some() {
                 Role::Syncing
             } else {
@@ -413,100 +424,104 @@ impl Core {
     }
 
     /// Drops the incoming stream unless its sender is the primary of the current epoch.
-    fn keep_stream_of_primary(&mut self) {
+    fn drop_stale_stream(&mut self) {
         let epoch = &self.epoch;
         self.incoming = self.incoming.filter(|stream| {
             epoch.primary == stream.from.0
-                && history::listed(epoch, stream.from) == Some(stream.incarnation)
+                && history::member_incarnation(epoch, stream.from) == Some(stream.incarnation)
         });
     }
 
     /// Applies the membership change from epoch `old` on a replica that remains primary: starts
     /// dirty tracking for evicted replicas and ends the heals of those that joined.
     fn change_members(&mut self, old: &Epoch, now_ms: u64, out: &mut Vec<Command>) {
-        for (brick, life) in old.in_sync.iter().map(history::pair) {
-            let stays = history::listed(&self.epoch, brick) == Some(life);
+        for (brick, incarnation) in old.in_sync.iter().map(history::member_ids) {
+            let stays = history::member_incarnation(&self.epoch, brick) == Some(incarnation);
             if stays || brick == self.me {
                 continue;
             }
             self.links.remove(&brick);
             let unanswered = self.stop_waiting_for(brick);
-            out.push(Command::Mark {
+            out.push(Command::MarkDirty {
                 brick,
-                incarnation: life,
-                epoch: reference(old),
-                unanswered,
+                incarnation,
+                epoch: epoch_ref(old),
+                unacked: unanswered,
             });
             if self.role == Role::Recovering {
                 // Its tail was never fetched, and may be longer than that of any other replica.
-                out.push(Command::Doubt {
+                out.push(Command::SuspectDivergence {
                     brick,
-                    epoch: reference(old),
+                    epoch: epoch_ref(old),
                     cleared_by: None,
                 });
             }
             out.push(Command::CloseStream(brick));
         }
-        if self.alone {
+        if self.standalone {
             // Also drop a replica that was still joining.
-            for brick in self.required() {
-                self.leave_if_unlisted(brick, out);
+            for brick in self.required_replicas() {
+                self.abort_join(brick, out);
             }
         }
         let joined: Vec<_> = self
             .epoch
             .in_sync
             .iter()
-            .map(history::pair)
-            .filter(|(brick, life)| history::listed(old, *brick) != Some(*life))
+            .map(history::member_ids)
+            .filter(|(brick, incarnation)| {
+                history::member_incarnation(old, *brick) != Some(*incarnation)
+            })
             .collect();
-        for (brick, life) in joined {
-            if self.switch.is_some_and(|switch| switch.brick == brick) {
-                self.switch = None;
+        for (brick, incarnation) in joined {
+            if self.join.is_some_and(|switch| switch.brick == brick) {
+                self.join = None;
             }
             if brick != self.me && self.links.contains_key(&brick) {
                 out.push(Command::StopHeal(brick));
             } else if brick != self.me {
                 // Unreachable as long as only the primary adds replicas. If it does happen, the
                 // usual timeout applies.
-                self.links.insert(brick, Link::new(life, now_ms));
+                self.links.insert(brick, Link::new(incarnation, now_ms));
             }
         }
-        self.flush(now_ms, out);
+        self.advance_pending(now_ms, out);
         if self.role == Role::Recovering {
             out.push(Command::Recover);
         }
     }
 
     pub(super) fn begin_recovery(&mut self, old: &Epoch, now_ms: u64, out: &mut Vec<Command>) {
-        self.mark_lost(old, out);
+        self.mark_evicted(old, out);
         self.incoming = None;
         self.hand_over = false;
         self.links = self
             .epoch
             .in_sync
             .iter()
-            .map(history::pair)
+            .map(history::member_ids)
             .filter(|(brick, _)| *brick != self.me)
-            .map(|(brick, life)| (brick, Link::new(life, now_ms)))
+            .map(|(brick, incarnation)| (brick, Link::new(incarnation, now_ms)))
             .collect();
-        self.next_beacon_ms = now_ms;
+        self.next_heartbeat_ms = now_ms;
         self.become_role(Role::Recovering, out);
         out.push(Command::Recover);
     }
 
     /// Starts dirty tracking for each replica that was in sync in `old` and is not in the current
     /// epoch. Every in-sync replica keeps such a heal log, not only the primary.
-    fn mark_lost(&self, old: &Epoch, out: &mut Vec<Command>) {
-        for (brick, life) in old.in_sync.iter().map(history::pair) {
-            if brick != self.me && history::listed(&self.epoch, brick) != Some(life) {
-                out.push(Command::Mark {
+    fn mark_evicted(&self, old: &Epoch, out: &mut Vec<Command>) {
+        for (brick, incarnation) in old.in_sync.iter().map(history::member_ids) {
+            if brick != self.me
+                && history::member_incarnation(&self.epoch, brick) != Some(incarnation)
+            {
+                out.push(Command::MarkDirty {
                     brick,
-                    incarnation: life,
-                    epoch: reference(old),
-                    unanswered: self.tail(),
+                    incarnation,
+                    epoch: epoch_ref(old),
+                    unacked: self.tail(),
                 });
-                self.doubt_lost(brick, life, old, out);
+                self.suspect_divergence(brick, incarnation, old, out);
             }
         }
     }
@@ -517,18 +532,25 @@ impl Core {
     /// None is needed if the evicted replica was that primary and its inherited tail has arrived
     /// here. Apart from that tail, which it sends first, a primary applies only changes that all
     /// replicas hold.
-    fn doubt_lost(&self, brick: BrickId, life: Incarnation, old: &Epoch, out: &mut Vec<Command>) {
+    fn suspect_divergence(
+        &self,
+        brick: BrickId,
+        incarnation: Incarnation,
+        old: &Epoch,
+        out: &mut Vec<Command>,
+    ) {
         let was_primary = old.primary == brick.0;
-        let shared = self.heard_order_of == Some((brick, life)) || old.number == 1;
+        let shared = self.tail_received_from == Some((brick, incarnation)) || old.number == 1;
         if was_primary && shared {
             return;
         }
-        let goes_on = self.epoch.primary == old.primary && self.epoch.primary != self.me.0;
+        let primary_unchanged =
+            self.epoch.primary == old.primary && self.epoch.primary != self.me.0;
         let cleared_by = BrickId(old.primary);
-        out.push(Command::Doubt {
+        out.push(Command::SuspectDivergence {
             brick,
-            epoch: reference(old),
-            cleared_by: (goes_on && !was_primary).then_some(cleared_by),
+            epoch: epoch_ref(old),
+            cleared_by: (primary_unchanged && !was_primary).then_some(cleared_by),
         });
     }
 }
@@ -540,15 +562,15 @@ impl Link {
             up: false,
             down_ms: now_ms,
             heard_ms: now_ms,
-            answered_ms: now_ms,
+            replied_ms: now_ms,
             lease_ms: None,
-            behind: None,
+            unacked_tail: None,
             failed: false,
         }
     }
 
-    pub(super) fn hears(&mut self, now_ms: u64) {
+    pub(super) fn record_reply(&mut self, now_ms: u64) {
         self.heard_ms = self.heard_ms.max(now_ms);
-        self.answered_ms = self.answered_ms.max(now_ms);
+        self.replied_ms = self.replied_ms.max(now_ms);
     }
 }

@@ -21,7 +21,7 @@ pub enum Relation {
 }
 
 /// Returns the number and id of `epoch`.
-pub fn reference(epoch: &Epoch) -> EpochRef {
+pub fn epoch_ref(epoch: &Epoch) -> EpochRef {
     EpochRef {
         number: epoch.number,
         id: epoch.id,
@@ -29,67 +29,69 @@ pub fn reference(epoch: &Epoch) -> EpochRef {
 }
 
 /// Returns the brick id and incarnation of an epoch member.
-pub fn pair(copy: &Copy) -> (BrickId, Incarnation) {
-    (BrickId(copy.brick), Incarnation(copy.incarnation))
+pub fn member_ids(member: &Copy) -> (BrickId, Incarnation) {
+    (BrickId(member.brick), Incarnation(member.incarnation))
 }
 
 /// Returns the incarnation in which `brick` is a member of `epoch`, or `None` if it is not a
 /// member.
-pub fn listed(epoch: &Epoch, brick: BrickId) -> Option<Incarnation> {
+pub fn member_incarnation(epoch: &Epoch, brick: BrickId) -> Option<Incarnation> {
     epoch
         .in_sync
         .iter()
-        .map(pair)
+        .map(member_ids)
         .find(|(listed, _)| *listed == brick)
-        .map(|(_, life)| life)
+        .map(|(_, incarnation)| incarnation)
 }
 
 /// An epoch and its ancestors, as held by a replica or by the registry.
 #[derive(Clone, Copy, Debug)]
-pub struct Way<'a> {
+pub struct EpochLineage<'a> {
     /// The newest epoch.
     pub epoch: EpochRef,
     /// Its ancestors, newest last.
     pub history: &'a [EpochRef],
     /// The epoch was created standalone, and the registry has not confirmed it.
-    pub alone: bool,
+    pub standalone: bool,
 }
 
-impl Way<'_> {
+impl EpochLineage<'_> {
     /// Returns whether the epoch of `older` is this epoch or one of its ancestors.
     ///
     /// A truncated history is assumed to include any epoch older than its oldest entry, except a
     /// standalone epoch, which may hold changes that exist nowhere else.
-    fn came_by(&self, older: &Way<'_>) -> bool {
+    fn descends_from(&self, older: &EpochLineage<'_>) -> bool {
         let past = older.epoch;
         if past.number == 0 || self.epoch == past || self.history.contains(&past) {
             return true;
         }
-        let is_cut = self.history.len() >= HISTORY_MAX;
-        is_cut && !older.alone && self.history.iter().all(|epoch| epoch.number > past.number)
+        let is_truncated = self.history.len() >= HISTORY_MAX;
+        is_truncated
+            && !older.standalone
+            && self.history.iter().all(|epoch| epoch.number > past.number)
     }
 }
 
 /// Returns whether `past` is `epoch` itself or one of its ancestors. `history` is the history of
 /// `epoch`; if truncated, it is assumed to include all older epochs.
-pub fn came_by(epoch: EpochRef, history: &[EpochRef], past: EpochRef) -> bool {
-    let way = |epoch, history| Way {
+pub fn descends_from(epoch: EpochRef, history: &[EpochRef], past: EpochRef) -> bool {
+    let lineage = |epoch, history| EpochLineage {
         epoch,
         history,
-        alone: false,
+        standalone: false,
     };
-    way(epoch, history).came_by(&way(past, &[]))
+    lineage(epoch, history).descends_from(&lineage(past, &[]))
 }
 
 /// Returns whether the epoch of `theirs` is the same as, an ancestor of, a descendant of, or
 /// diverged from the epoch of `mine`.
-pub fn relation(mine: &Way<'_>, theirs: &Way<'_>) -> Relation {
+pub fn relation(mine: &EpochLineage<'_>, theirs: &EpochLineage<'_>) -> Relation {
     let (here, there) = (mine.epoch, theirs.epoch);
     if here == there {
         Relation::Same
-    } else if here.number > there.number && mine.came_by(theirs) {
+    } else if here.number > there.number && mine.descends_from(theirs) {
         Relation::Older
-    } else if there.number > here.number && theirs.came_by(mine) {
+    } else if there.number > here.number && theirs.descends_from(mine) {
         Relation::Newer
     } else {
         Relation::Diverged
@@ -118,18 +120,18 @@ mod tests {
         EpochRef { number, id }
     }
 
-    fn way(epoch: EpochRef, history: &[EpochRef]) -> Way<'_> {
-        Way {
+    fn lineage(epoch: EpochRef, history: &[EpochRef]) -> EpochLineage<'_> {
+        EpochLineage {
             epoch,
             history,
-            alone: false,
+            standalone: false,
         }
     }
 
     #[test]
-    fn equal_numbers_with_different_ids_are_two_ways() {
+    fn equal_numbers_with_different_ids_have_diverged() {
         let before = [at(1, 1)];
-        let [one, other] = [7, 8].map(|id| way(at(2, id), &before));
+        let [one, other] = [7, 8].map(|id| lineage(at(2, id), &before));
         assert_eq!(relation(&one, &other), Relation::Diverged);
         assert_eq!(relation(&one, &one), Relation::Same);
     }
@@ -137,33 +139,36 @@ mod tests {
     #[test]
     fn an_ancestor_is_found_in_the_history() {
         let before = [at(1, 1), at(2, 2)];
-        let mine = way(at(3, 3), &before);
-        let past = way(at(2, 2), &before[..1]);
+        let mine = lineage(at(3, 3), &before);
+        let past = lineage(at(2, 2), &before[..1]);
         assert_eq!(relation(&mine, &past), Relation::Older);
         assert_eq!(relation(&past, &mine), Relation::Newer);
-        let beside = way(at(2, 9), &before[..1]);
-        assert_eq!(relation(&mine, &beside), Relation::Diverged);
-        assert_eq!(relation(&way(at(0, 0), &[]), &mine), Relation::Newer);
+        let diverged = lineage(at(2, 9), &before[..1]);
+        assert_eq!(relation(&mine, &diverged), Relation::Diverged);
+        assert_eq!(relation(&lineage(at(0, 0), &[]), &mine), Relation::Newer);
     }
 
     #[test]
-    fn a_cut_history_is_thought_to_hold_what_is_older_and_was_not_made_alone() {
+    fn truncated_history_includes_older_epochs_unless_standalone() {
         let long = extended(&[], (1..=70).map(|number| at(number, number)));
         assert_eq!(long.len(), HISTORY_MAX);
-        let mine = way(at(71, 71), &long);
-        let old = way(at(3, 3), &[]);
+        let mine = lineage(at(71, 71), &long);
+        let old = lineage(at(3, 3), &[]);
         assert_eq!(relation(&mine, &old), Relation::Older);
         assert_eq!(relation(&old, &mine), Relation::Newer);
-        let alone = Way { alone: true, ..old };
+        let alone = EpochLineage {
+            standalone: true,
+            ..old
+        };
         assert_eq!(relation(&mine, &alone), Relation::Diverged);
         assert_eq!(relation(&alone, &mine), Relation::Diverged);
-        for beside in [at(50, 51), at(7, 8)] {
-            assert_eq!(relation(&mine, &way(beside, &[])), Relation::Diverged);
+        for diverged in [at(50, 51), at(7, 8)] {
+            assert_eq!(relation(&mine, &lineage(diverged, &[])), Relation::Diverged);
         }
     }
 
     #[test]
-    fn a_history_names_each_epoch_once() {
+    fn history_has_no_duplicates() {
         let more = [at(0, 0), at(1, 1), at(2, 2)];
         assert_eq!(extended(&[at(1, 1)], more), [at(1, 1), at(2, 2)]);
     }

@@ -11,11 +11,14 @@ use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 
 use super::history::{self, Relation};
-use super::{Behind, Command, Core, Incoming, Link, Pending, Role, Stage, Switch, Syncing};
+use super::{
+    Command, Core, IncomingStream, InheritedTail, JoinStage, Link, PendingChange, PendingJoin,
+    Role, Syncing,
+};
 
 /// Timeout for draining and sending the session state. A slower join is aborted and retried later,
 /// because ordering is paused meanwhile.
-const SWITCH_DRAIN_MS: u64 = 2_000;
+const JOIN_DRAIN_MS: u64 = 2_000;
 /// Interval between attempts to open a stream that is down.
 pub(super) const OPEN_RETRY_MS: u64 = 250;
 /// Maximum age of a replica's reported state for opening a heal stream to it.
@@ -41,25 +44,25 @@ impl Core {
             .filter(|link| link.incarnation == incarnation)
         {
             link.up = true;
-            link.hears(now_ms);
+            link.record_reply(now_ms);
             // A replica that lacks part of the previous primary's tail is sent that part first.
-            if let Some(behind) = &mut link.behind
+            if let Some(behind) = &mut link.unacked_tail
                 && last_number >= behind.number
             {
-                link.behind = None;
+                link.unacked_tail = None;
             }
-        } else if let Some(copy) = self
+        } else if let Some(replica) = self
             .syncing
             .get_mut(&brick)
-            .filter(|copy| copy.incarnation == incarnation)
+            .filter(|replica| replica.incarnation == incarnation)
         {
-            copy.up = true;
-            copy.unanswered.clear();
+            replica.up = true;
+            replica.unacked.clear();
             out.push(Command::StartHeal(brick));
         } else {
             out.push(Command::CloseStream(brick));
         }
-        self.flush(now_ms, &mut out);
+        self.advance_pending(now_ms, &mut out);
         out
     }
 
@@ -67,7 +70,7 @@ impl Core {
     /// still needed.
     pub fn wants_stream(&self, brick: BrickId, incarnation: Incarnation, joined: bool) -> bool {
         let required = self.links.get(&brick).map(|link| link.incarnation);
-        let healed = self.syncing.get(&brick).map(|copy| copy.incarnation);
+        let healed = self.syncing.get(&brick).map(|replica| replica.incarnation);
         required.or(healed.filter(|_| !joined)) == Some(incarnation)
     }
 
@@ -80,10 +83,10 @@ impl Core {
                 link.up = false;
                 link.down_ms = now_ms;
             }
-        } else if self.syncing.get(&brick).is_some_and(|copy| copy.up) {
+        } else if self.syncing.get(&brick).is_some_and(|replica| replica.up) {
             self.pause_syncing(brick, now_ms, &mut out);
         }
-        self.settle(now_ms, &mut out);
+        self.reconcile(now_ms, &mut out);
         out
     }
 
@@ -92,7 +95,7 @@ impl Core {
     ///
     /// # Errors
     /// The reason for refusing the stream. The primary retries.
-    pub fn accepts_stream(
+    pub fn accept_stream(
         &mut self,
         from: BrickId,
         incarnation: Incarnation,
@@ -124,7 +127,9 @@ impl Core {
             ));
         }
         if self.newer.is_some() {
-            return Err("the stream's epoch is stale: this replica has learned of a newer epoch".to_owned());
+            return Err(
+                "the stream's epoch is stale: this replica has learned of a newer epoch".to_owned(),
+            );
         }
         if self.is_primary() {
             return Err(format!(
@@ -132,19 +137,24 @@ impl Core {
                 mine.number
             ));
         }
-        if self.epoch.primary != from.0 || history::listed(&self.epoch, from) != Some(incarnation) {
+        if self.epoch.primary != from.0
+            || history::member_incarnation(&self.epoch, from) != Some(incarnation)
+        {
             return Err(format!(
                 "brick {from} is not the primary in epoch {}",
                 mine.number
             ));
         }
-        let listed = self.is_listed();
+        let listed = self.is_member();
         if listed != joined {
             let word = if listed { "is" } else { "is not" };
-            return Err(format!("membership mismatch: this replica {word} in sync in epoch {}", mine.number));
+            return Err(format!(
+                "membership mismatch: this replica {word} in sync in epoch {}",
+                mine.number
+            ));
         }
         let mut out = Vec::new();
-        self.incoming = Some(Incoming { from, incarnation });
+        self.incoming = Some(IncomingStream { from, incarnation });
         let role = if listed { Role::Backup } else { Role::Syncing };
         self.become_role(role, &mut out);
         Ok(out)
@@ -165,10 +175,15 @@ impl Core {
     ) -> Result<Vec<Command>, String> {
         let mut out = Vec::new();
         if !matches!(self.role, Role::Backup | Role::Syncing) {
-            return Err(format!("this replica does not accept replicated changes in role {:?}", self.role));
+            return Err(format!(
+                "this replica does not accept replicated changes in role {:?}",
+                self.role
+            ));
         }
         if self.incoming.is_none_or(|stream| stream.from != from) {
-            return Err(format!("brick {from} has no open replication stream to this replica"));
+            return Err(format!(
+                "brick {from} has no open replication stream to this replica"
+            ));
         }
         if epoch.number > self.epoch.number {
             // The primary has moved to a newer epoch, which has not reached this replica yet.
@@ -177,16 +192,19 @@ impl Core {
                 .as_ref()
                 .is_none_or(|storing| storing.epoch.primary != from.0)
             {
-                self.heard_of(epoch, now_ms, &mut out);
+                self.note_newer_epoch(epoch, now_ms, &mut out);
             }
-        } else if !self.knows(epoch) {
-            return Err(format!("the change's epoch {} is not in this replica's epoch history", epoch.number));
+        } else if !self.knows_epoch(epoch) {
+            return Err(format!(
+                "the change's epoch {} is not in this replica's epoch history",
+                epoch.number
+            ));
         }
         if epoch.number >= self.epoch.number {
             let sender = self
                 .incoming
                 .map(|stream| (stream.from, stream.incarnation));
-            self.heard_order_of = sender.filter(|_| self.epoch.primary == from.0);
+            self.tail_received_from = sender.filter(|_| self.epoch.primary == from.0);
         }
         self.last_number = self.last_number.max(number);
         if number > self.complete {
@@ -201,107 +219,110 @@ impl Core {
 
     /// Records that no dirty records remain for the syncing replica `brick`, so that its join into
     /// the epoch can begin.
-    pub fn heal_quiet(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
+    pub fn on_heal_complete(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
-        if let Some(copy) = self.syncing.get_mut(&brick) {
-            copy.quiet = copy.up;
+        if let Some(replica) = self.syncing.get_mut(&brick) {
+            replica.clean = replica.up;
         }
-        self.settle(now_ms, &mut out);
+        self.reconcile(now_ms, &mut out);
         out
     }
 
     /// Aborts the failed heal of `brick` and schedules a retry after a delay.
     pub fn heal_failed(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
-        self.give_up_syncing(brick, now_ms, &mut out);
+        self.abort_heal(brick, now_ms, &mut out);
         out
     }
 
     /// Begins the join of a fully healed replica into the epoch, unless another join is in
     /// progress.
-    pub(super) fn begin_switch(&mut self, now_ms: u64) {
+    pub(super) fn begin_join(&mut self, now_ms: u64) {
         // A change that waits for free space could keep ordering paused for a long time.
-        let waits = |pending: &Pending| pending.waits_for_room && !pending.applied_here;
-        if self.role != Role::Primary || self.switch.is_some() || self.pending.values().any(waits) {
+        let waits = |pending: &PendingChange| pending.waits_for_space && !pending.applied_here;
+        if self.role != Role::Primary || self.join.is_some() || self.pending.values().any(waits) {
             return;
         }
-        let healed = self.syncing.iter().find(|(_, copy)| copy.up && copy.quiet);
-        self.switch = healed.map(|(brick, _)| Switch {
+        let healed = self
+            .syncing
+            .iter()
+            .find(|(_, replica)| replica.up && replica.clean);
+        self.join = healed.map(|(brick, _)| PendingJoin {
             brick: *brick,
             since_ms: now_ms,
-            stage: Stage::Draining,
+            stage: JoinStage::Draining,
         });
     }
 
     /// Returns whether `brick` is waiting for the session state, the step of its join that follows
     /// the heal and the drain of changes in flight.
-    pub fn awaits_table(&self, brick: BrickId) -> bool {
-        self.switch
-            .is_some_and(|switch| switch.brick == brick && switch.stage == Stage::Table)
+    pub fn awaits_session_state(&self, brick: BrickId) -> bool {
+        self.join
+            .is_some_and(|join| join.brick == brick && join.stage == JoinStage::SendingSessionState)
     }
 
     /// Handles the joining replica's ack of the session state. From now on its acks are required,
     /// and an epoch that includes it can be proposed.
-    pub fn table_held(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
+    pub fn on_session_state_acked(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
-        if let Some(switch) = &mut self.switch
-            && switch.brick == brick
-            && switch.stage == Stage::Table
-            && let Some(copy) = self.syncing.remove(&brick)
+        if let Some(join) = &mut self.join
+            && join.brick == brick
+            && join.stage == JoinStage::SendingSessionState
+            && let Some(replica) = self.syncing.remove(&brick)
         {
-            switch.stage = Stage::Proposed;
+            join.stage = JoinStage::Proposed;
             let link = Link {
-                incarnation: copy.incarnation,
+                incarnation: replica.incarnation,
                 up: true,
                 down_ms: now_ms,
                 heard_ms: now_ms,
-                answered_ms: now_ms,
+                replied_ms: now_ms,
                 // The replica cannot have entered the new epoch, or proposed itself as primary,
                 // before now.
                 lease_ms: Some(now_ms),
-                behind: None,
+                unacked_tail: None,
                 failed: false,
             };
             self.links.insert(brick, link);
         }
-        self.settle(now_ms, &mut out);
+        self.reconcile(now_ms, &mut out);
         out
     }
 
     /// Advances a pending join: sends the session state once all changes in flight are
     /// acknowledged. Aborts a join that takes too long, because ordering is paused meanwhile.
-    pub(super) fn drain_switch(&mut self, now_ms: u64, out: &mut Vec<Command>) {
-        let Some(switch) = self.switch else { return };
-        if switch.stage == Stage::Proposed {
+    pub(super) fn advance_join(&mut self, now_ms: u64, out: &mut Vec<Command>) {
+        let Some(join) = self.join else { return };
+        if join.stage == JoinStage::Proposed {
             return;
         }
         let drained = self.pending.is_empty()
             && self
                 .links
                 .values()
-                .all(|link| link.up && link.behind.is_none())
+                .all(|link| link.up && link.unacked_tail.is_none())
             && self
                 .syncing
-                .get(&switch.brick)
-                .is_some_and(|copy| copy.unanswered.is_empty());
-        let free = self.proposal.is_none() && !self.unseen;
-        if switch.stage == Stage::Draining && drained && free {
-            self.switch = Some(Switch {
-                stage: Stage::Table,
-                ..switch
+                .get(&join.brick)
+                .is_some_and(|replica| replica.unacked.is_empty());
+        let free = self.proposal.is_none() && !self.unregistered;
+        if join.stage == JoinStage::Draining && drained && free {
+            self.join = Some(PendingJoin {
+                stage: JoinStage::SendingSessionState,
+                ..join
             });
-            out.push(Command::SendTable(switch.brick));
-        } else if now_ms >= switch.since_ms + SWITCH_DRAIN_MS {
-            self.switch = None;
-            if switch.stage == Stage::Table {
+            out.push(Command::SendSessionState(join.brick));
+        } else if now_ms >= join.since_ms + JOIN_DRAIN_MS {
+            self.join = None;
+            if join.stage == JoinStage::SendingSessionState {
                 // A late ack of this session state must not be mistaken for an ack of the next
                 // attempt.
-                return self.give_up_syncing(switch.brick, now_ms, out);
+                return self.abort_heal(join.brick, now_ms, out);
             }
-            if let Some(copy) = self.syncing.get_mut(&switch.brick) {
-                copy.quiet = false;
+            if let Some(replica) = self.syncing.get_mut(&join.brick) {
+                replica.clean = false;
             }
-            out.push(Command::StartHeal(switch.brick));
+            out.push(Command::StartHeal(join.brick));
         }
     }
 
@@ -313,17 +334,17 @@ impl Core {
         }
         self.next_open_ms = now_ms + OPEN_RETRY_MS;
         for (to, link) in self.links.iter().filter(|(_, link)| !link.up) {
-            let joined = history::listed(&self.epoch, *to) == Some(link.incarnation);
+            let joined = history::member_incarnation(&self.epoch, *to) == Some(link.incarnation);
             out.push(Command::OpenStream {
                 to: *to,
                 incarnation: link.incarnation,
                 joined,
             });
         }
-        self.find_copies_to_heal(now_ms);
-        for (to, copy) in &mut self.syncing {
-            if !copy.up && now_ms >= copy.not_before_ms {
-                let incarnation = copy.incarnation;
+        self.find_heal_targets(now_ms);
+        for (to, replica) in &mut self.syncing {
+            if !replica.up && now_ms >= replica.not_before_ms {
+                let incarnation = replica.incarnation;
                 out.push(Command::OpenStream {
                     to: *to,
                     incarnation,
@@ -335,7 +356,7 @@ impl Core {
 
     /// Updates the heal targets: replicas that replied recently, are out of sync, and whose epoch
     /// is the current one or an ancestor.
-    fn find_copies_to_heal(&mut self, now_ms: u64) {
+    fn find_heal_targets(&mut self, now_ms: u64) {
         let bricks = self
             .view
             .as_ref()
@@ -347,27 +368,27 @@ impl Core {
             let Some(seen) = self.states.get(&brick) else {
                 continue;
             };
-            let life = Incarnation(seen.state.incarnation);
+            let incarnation = Incarnation(seen.state.incarnation);
             let relation = self.relation_to(&seen.state);
             let heals = now_ms < seen.at_ms + STATE_FRESH_MS
                 && matches!(relation, Relation::Same | Relation::Older)
-                && !self.is_dead(brick, life)
-                && history::listed(&self.epoch, brick) != Some(life);
+                && !self.is_dead(brick, incarnation)
+                && history::member_incarnation(&self.epoch, brick) != Some(incarnation);
             match self.syncing.get(&brick) {
-                Some(copy) if copy.up || copy.incarnation == life && heals => {}
+                Some(replica) if replica.up || replica.incarnation == incarnation && heals => {}
                 _ if heals => {
                     // After a crash, a replica treats its recently changed objects as being as new
                     // as any number it could have used. Changes sent from now on must have higher
                     // numbers.
                     self.last_number = self.last_number.max(seen.state.last_number);
-                    let copy = Syncing {
-                        incarnation: life,
+                    let replica = Syncing {
+                        incarnation,
                         up: false,
-                        unanswered: Default::default(),
+                        unacked: Default::default(),
                         not_before_ms: now_ms,
-                        quiet: false,
+                        clean: false,
                     };
-                    self.syncing.insert(brick, copy);
+                    self.syncing.insert(brick, replica);
                 }
                 _ => {
                     self.syncing.remove(&brick);
@@ -380,7 +401,7 @@ impl Core {
     /// reads are served.
     pub(super) fn expect_tail(&mut self, number: u64, now_ms: u64) {
         for link in self.links.values_mut() {
-            link.behind = Some(Behind {
+            link.unacked_tail = Some(InheritedTail {
                 number,
                 since_ms: now_ms,
             });
@@ -390,7 +411,7 @@ impl Core {
     }
 
     /// Returns whether this replica, in its current incarnation, is a member of the current epoch.
-    pub(super) fn is_listed(&self) -> bool {
-        history::listed(&self.epoch, self.me) == Some(self.incarnation)
+    pub(super) fn is_member(&self) -> bool {
+        history::member_incarnation(&self.epoch, self.me) == Some(self.incarnation)
     }
 }

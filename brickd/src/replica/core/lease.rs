@@ -5,33 +5,33 @@ use mortar_proto::data::EpochRef;
 
 use mortar_proto::registry::Epoch;
 
-use super::history::{self, Relation, Way};
-use super::{Command, Core, Link, NotNow, PartnerState, Role, Votes};
+use super::history::{self, EpochLineage, Relation};
+use super::{Command, Core, Link, NotServing, PartnerState, Role, VotingMode};
 
 impl Core {
     /// Checks that this replica is the primary and holds a valid read lease from every backup. Call
     /// it just before sending a read reply.
     ///
     /// # Errors
-    /// [`NotNow`] if this replica is not the primary or has no lease.
-    pub fn may_read(&self, now_ms: u64) -> Result<(), NotNow> {
+    /// [`NotServing`] if this replica is not the primary or has no lease.
+    pub fn may_read(&self, now_ms: u64) -> Result<(), NotServing> {
         if self.role != Role::Primary || self.newer.is_some() {
-            return Err(self.not_now());
+            return Err(self.not_serving_reason());
         }
-        let vouches = |link: &Link| {
+        let grants_lease = |link: &Link| {
             let fresh = |sent: u64| now_ms < sent.saturating_add(self.timing.lease_ms);
-            link.behind.is_none() && link.lease_ms.is_some_and(fresh)
+            link.unacked_tail.is_none() && link.lease_ms.is_some_and(fresh)
         };
-        if self.links.values().all(vouches) {
+        if self.links.values().all(grants_lease) {
             Ok(())
         } else {
-            Err(NotNow::Wait)
+            Err(NotServing::Wait)
         }
     }
 
     /// Records a client's report that the primary has just replied to it. With two voters, this
     /// keeps a backup from going standalone.
-    pub fn client_heard(&mut self, now_ms: u64) {
+    pub fn note_client_reached_primary(&mut self, now_ms: u64) {
         self.client_heard_ms = Some(now_ms);
     }
 
@@ -39,24 +39,24 @@ impl Core {
     ///
     /// With two voters, the first one after an idle period restarts the other replicas' timeouts,
     /// because it may mean that this host's own network has just come back.
-    pub fn client_here(&mut self, now_ms: u64) {
-        let lately = self
-            .client_here_ms
-            .is_some_and(|here| now_ms < here + self.timing.witness_ms);
-        if !lately && self.votes() == Votes::Two {
-            self.forgive_silence(now_ms);
+    pub fn note_client_request(&mut self, now_ms: u64) {
+        let recent = self
+            .client_request_ms
+            .is_some_and(|here| now_ms < here + self.timing.client_activity_ms);
+        if !recent && self.votes() == VotingMode::Two {
+            self.restart_liveness_timeouts(now_ms);
         }
-        self.client_here_ms = Some(now_ms);
+        self.client_request_ms = Some(now_ms);
     }
 
     /// Records the lease duration announced by a primary. It can exceed the local one if that brick
     /// started with a longer `network.ping-timeout`.
-    pub fn leased_for(&mut self, lease_ms: u64) {
+    pub fn note_primary_lease(&mut self, lease_ms: u64) {
         self.longest_lease_ms = self.longest_lease_ms.max(lease_ms);
     }
 
     /// Returns how long a primary must be silent before its read lease has certainly expired.
-    pub(super) fn silence_ms(&self) -> u64 {
+    pub(super) fn primary_timeout_ms(&self) -> u64 {
         self.timing
             .ping_timeout_ms
             .max(self.longest_lease_ms * 5 / 3)
@@ -64,7 +64,7 @@ impl Core {
 
     /// Handles a heartbeat that replica `from` sent in `epoch` at time `sent`. A reply in the same
     /// epoch renews the sender's read lease.
-    pub fn beacon(
+    pub fn on_heartbeat(
         &mut self,
         from: BrickId,
         epoch: EpochRef,
@@ -78,36 +78,40 @@ impl Core {
         let mine = self.epoch_ref();
         // A reply carries no incarnation, so only an incarnation that the sender is addressing may
         // reply.
-        let meant = self.is_listed() || self.role == Role::Syncing;
+        let is_addressed = self.is_member() || self.role == Role::Syncing;
         if epoch == mine {
             // A replica that has proposed itself as primary, or knows of a newer epoch, grants no
             // lease.
             let settled = self.proposal.is_none() && self.storing.is_none();
-            if BrickId(self.epoch.primary) == from && meant && settled && self.newer.is_none() {
-                self.last_beacon_ms = now_ms;
+            if BrickId(self.epoch.primary) == from
+                && is_addressed
+                && settled
+                && self.newer.is_none()
+            {
+                self.last_heartbeat_ms = now_ms;
                 self.primary_heard_ms = now_ms;
-                out.push(Command::AnswerBeacon { to: from, sent });
+                out.push(Command::HeartbeatReply { to: from, sent });
             }
         } else if epoch.number > mine.number {
             // The reply shows that this replica is alive, but grants no lease in an epoch that is
             // unknown here.
-            self.heard_of(epoch, now_ms, &mut out);
-            if meant {
-                out.push(Command::AnswerBeacon { to: from, sent });
+            self.note_newer_epoch(epoch, now_ms, &mut out);
+            if is_addressed {
+                out.push(Command::HeartbeatReply { to: from, sent });
             }
         } else if epoch.number == mine.number {
             out.push(Command::Query(from));
-            out.push(Command::AnswerBeacon { to: from, sent });
+            out.push(Command::HeartbeatReply { to: from, sent });
         } else {
             // The reply tells a stale primary that it has been replaced.
-            out.push(Command::AnswerBeacon { to: from, sent });
+            out.push(Command::HeartbeatReply { to: from, sent });
         }
         out
     }
 
     /// Handles a heartbeat reply from replica `from`, which is in `epoch`. If that is the current
     /// or the upcoming epoch, renews the read lease from `sent`, the heartbeat's send time.
-    pub fn beacon_answer(
+    pub fn on_heartbeat_reply(
         &mut self,
         from: BrickId,
         epoch: EpochRef,
@@ -116,20 +120,20 @@ impl Core {
     ) -> Vec<Command> {
         let mut out = Vec::new();
         let mine = self.epoch_ref();
-        let on_its_way = |next: &Epoch| history::reference(next) == epoch;
+        let is_upcoming = |next: &Epoch| history::epoch_ref(next) == epoch;
         let expected = epoch == mine
             || self
                 .proposal
                 .as_ref()
-                .is_some_and(|proposal| on_its_way(&proposal.next))
+                .is_some_and(|proposal| is_upcoming(&proposal.next))
             || self
                 .storing
                 .as_ref()
-                .is_some_and(|storing| on_its_way(&storing.epoch));
+                .is_some_and(|storing| is_upcoming(&storing.epoch));
         if self.is_primary()
             && let Some(link) = self.links.get_mut(&from)
         {
-            link.hears(now_ms);
+            link.record_reply(now_ms);
             if expected {
                 link.lease_ms = link.lease_ms.max(Some(sent));
             }
@@ -138,7 +142,7 @@ impl Core {
             return out;
         }
         if epoch.number > mine.number {
-            self.heard_of(epoch, now_ms, &mut out);
+            self.note_newer_epoch(epoch, now_ms, &mut out);
         } else if epoch.number == mine.number {
             out.push(Command::Query(from));
         }
@@ -147,7 +151,12 @@ impl Core {
 
     /// Handles evidence that a newer epoch exists: steps down as primary and reads the registry.
     /// The replica cannot continue until it has learned that epoch.
-    pub(super) fn heard_of(&mut self, epoch: EpochRef, now_ms: u64, out: &mut Vec<Command>) {
+    pub(super) fn note_newer_epoch(
+        &mut self,
+        epoch: EpochRef,
+        now_ms: u64,
+        out: &mut Vec<Command>,
+    ) {
         let known = self
             .storing
             .as_ref()
@@ -158,7 +167,7 @@ impl Core {
         let proposed = self
             .proposal
             .as_ref()
-            .map(|proposal| history::reference(&proposal.next));
+            .map(|proposal| history::epoch_ref(&proposal.next));
         if proposed == Some(epoch) && self.is_primary() {
             // The registry has committed this primary's own proposal; its reply is still in flight.
             return;
@@ -178,20 +187,20 @@ impl Core {
 
     /// Returns how the epoch in another replica's `state` relates to this replica's epoch.
     pub(super) fn relation_to(&self, state: &PartnerState) -> Relation {
-        self.relation_to_way(&Way {
+        self.relation_to_lineage(&EpochLineage {
             epoch: state.epoch.unwrap_or_default(),
             history: &state.history,
-            alone: state.alone,
+            standalone: state.alone,
         })
     }
 
     /// Returns how the epoch of `theirs` relates to this replica's epoch, judging by both
     /// histories.
-    pub(super) fn relation_to_way(&self, theirs: &Way<'_>) -> Relation {
-        let mine = Way {
+    pub(super) fn relation_to_lineage(&self, theirs: &EpochLineage<'_>) -> Relation {
+        let mine = EpochLineage {
             epoch: self.epoch_ref(),
             history: &self.history,
-            alone: self.alone,
+            standalone: self.standalone,
         };
         history::relation(&mine, theirs)
     }
@@ -201,7 +210,7 @@ impl Core {
     pub(super) fn is_lost(&self, brick: BrickId, link: &Link, now_ms: u64) -> bool {
         link.failed
             || self.is_dead(brick, link.incarnation)
-            || self.is_stranger(brick)
+            || self.is_removed(brick)
             || self.is_silent(link, now_ms)
             || self.is_stalled(brick, link, now_ms)
     }
@@ -209,7 +218,7 @@ impl Core {
     /// Returns whether `brick` has timed out but is not known to have failed, died or left the
     /// replica set.
     pub(super) fn is_only_silent(&self, brick: BrickId, link: &Link, now_ms: u64) -> bool {
-        let known = link.failed || self.is_dead(brick, link.incarnation) || self.is_stranger(brick);
+        let known = link.failed || self.is_dead(brick, link.incarnation) || self.is_removed(brick);
         self.is_silent(link, now_ms) && !known
     }
 
@@ -220,7 +229,7 @@ impl Core {
     /// be committed late, after that replica has gone standalone.
     pub(super) fn is_silent(&self, link: &Link, now_ms: u64) -> bool {
         let timeout_ms = self.timing.ping_timeout_ms;
-        let stream_ms = if self.decides_alone() {
+        let stream_ms = if self.is_two_voter_pair() {
             self.timing.stall_timeout_ms
         } else {
             timeout_ms
@@ -232,7 +241,8 @@ impl Core {
     /// Returns whether `brick` has left a change unapplied for the stall timeout.
     fn is_stalled(&self, brick: BrickId, link: &Link, now_ms: u64) -> bool {
         let stalled = |since_ms: u64| now_ms >= since_ms + self.timing.stall_timeout_ms;
-        link.behind.is_some_and(|behind| stalled(behind.since_ms))
+        link.unacked_tail
+            .is_some_and(|behind| stalled(behind.since_ms))
             || self
                 .pending
                 .values()
@@ -242,7 +252,7 @@ impl Core {
 
     /// Returns whether a local apply has been outstanding for the stall timeout, which means that
     /// this replica's disk hangs.
-    pub(super) fn stalls_itself(&self, now_ms: u64) -> bool {
+    pub(super) fn is_local_disk_stalled(&self, now_ms: u64) -> bool {
         self.pending.values().any(|pending| {
             !pending.applied_here
                 && pending

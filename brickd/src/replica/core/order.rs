@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 
-use super::{Answer, Command, Core, NotNow, Ordered, Pending, Role, WaitFor};
+use super::{ChangeAck, Command, Core, NotServing, OrderedChange, PendingChange, Role, WaitFor};
 
 /// Maximum number of changes in flight. Further changes wait before they are ordered.
 pub const IN_FLIGHT_MAX: usize = 4096;
@@ -15,16 +15,16 @@ impl Core {
     /// change to. `wait` selects which acks the change needs.
     ///
     /// # Errors
-    /// [`NotNow`] if this replica is not the primary or cannot order changes at the moment.
-    pub fn order(&mut self, wait: WaitFor, now_ms: u64) -> Result<Ordered, NotNow> {
+    /// [`NotServing`] if this replica is not the primary or cannot order changes at the moment.
+    pub fn order(&mut self, wait: WaitFor, now_ms: u64) -> Result<OrderedChange, NotServing> {
         self.may_order(wait, now_ms)?;
         let number = self.last_number + 1;
         self.last_number = number;
         let mut commands = Vec::new();
         let to = match wait {
             WaitFor::Heal(brick) => {
-                if let Some(copy) = self.syncing.get_mut(&brick) {
-                    copy.unanswered.insert(number, now_ms);
+                if let Some(replica) = self.syncing.get_mut(&brick) {
+                    replica.unacked.insert(number, now_ms);
                 }
                 vec![brick]
             }
@@ -33,21 +33,21 @@ impl Core {
                     WaitFor::Everyone => self.links.keys().copied().collect(),
                     _ => BTreeSet::new(),
                 };
-                let pending = Pending {
+                let pending = PendingChange {
                     ordered_ms: now_ms,
                     to_hold: waited_for.clone(),
                     to_apply: waited_for,
                     apply_ms: None,
-                    waits_for_room: false,
+                    waits_for_space: false,
                     applied_here: false,
                 };
                 self.pending.insert(number, pending);
-                self.flush(now_ms, &mut commands);
-                self.send_to_all(number, now_ms)
+                self.advance_pending(now_ms, &mut commands);
+                self.record_recipients(number, now_ms)
             }
         };
-        self.count_complete();
-        Ok(Ordered {
+        self.update_complete();
+        Ok(OrderedChange {
             number,
             epoch: self.epoch_ref(),
             to,
@@ -58,41 +58,44 @@ impl Core {
 
     /// Handles the ack of change `number` from replica `from`, and applies or replies to the
     /// changes that it unblocks.
-    pub fn answered(
+    pub fn on_ack(
         &mut self,
         from: BrickId,
         number: u64,
-        answer: Answer,
+        ack: ChangeAck,
         now_ms: u64,
     ) -> Vec<Command> {
         let mut out = Vec::new();
         if !self.is_primary() {
             return out;
         }
-        if let Some(copy) = self.syncing.get_mut(&from) {
-            match answer {
-                Answer::Held => {}
-                Answer::Applied => {
-                    copy.unanswered.remove(&number);
+        if let Some(replica) = self.syncing.get_mut(&from) {
+            match ack {
+                ChangeAck::Held => {}
+                ChangeAck::Applied => {
+                    replica.unacked.remove(&number);
                 }
-                Answer::Failed => self.give_up_syncing(from, now_ms, &mut out),
+                ChangeAck::Failed => self.abort_heal(from, now_ms, &mut out),
             }
-            if self.switch.is_some() {
-                self.settle(now_ms, &mut out);
+            if self.join.is_some() {
+                self.reconcile(now_ms, &mut out);
             }
             return out;
         }
         let Some(link) = self.links.get_mut(&from) else {
             return out;
         };
-        link.hears(now_ms);
-        if answer == Answer::Failed {
+        link.record_reply(now_ms);
+        if ack == ChangeAck::Failed {
             link.failed = true;
-            self.settle(now_ms, &mut out);
+            self.reconcile(now_ms, &mut out);
             return out;
         }
-        if link.behind.is_some_and(|behind| number >= behind.number) {
-            link.behind = None;
+        if link
+            .unacked_tail
+            .is_some_and(|behind| number >= behind.number)
+        {
+            link.unacked_tail = None;
         }
         // Streams are ordered, so an ack implies receipt of all earlier changes.
         for pending in self
@@ -102,28 +105,28 @@ impl Core {
         {
             pending.to_hold.remove(&from);
         }
-        if answer == Answer::Applied
+        if ack == ChangeAck::Applied
             && let Some(pending) = self.pending.get_mut(&number)
         {
             pending.to_apply.remove(&from);
         }
-        self.flush(now_ms, &mut out);
-        if self.switch.is_some() {
-            self.settle(now_ms, &mut out);
+        self.advance_pending(now_ms, &mut out);
+        if self.join.is_some() {
+            self.reconcile(now_ms, &mut out);
         }
         out
     }
 
     /// Records that the driver has applied change `number` locally, and replies to the client if
     /// all backups have applied it too.
-    pub fn applied(&mut self, number: u64, now_ms: u64) -> Vec<Command> {
+    pub fn on_applied(&mut self, number: u64, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(pending) = self.pending.get_mut(&number) {
             pending.applied_here = true;
-            self.flush(now_ms, &mut out);
+            self.advance_pending(now_ms, &mut out);
         }
-        if self.switch.is_some() {
-            self.settle(now_ms, &mut out);
+        if self.join.is_some() {
+            self.reconcile(now_ms, &mut out);
         }
         out
     }
@@ -131,7 +134,7 @@ impl Core {
     /// Returns whether an in-sync backup has applied the pending change `number`, and could
     /// therefore continue without this replica.
     pub fn is_applied_elsewhere(&self, number: u64) -> bool {
-        let has_applied = |pending: &Pending| {
+        let has_applied = |pending: &PendingChange| {
             let mut others = self.links.keys();
             others.any(|brick| !pending.to_apply.contains(brick))
         };
@@ -140,58 +143,60 @@ impl Core {
 
     /// Records that the local apply of change `number` is waiting for free space. Restarts its
     /// stall timer, so that a full disk is not mistaken for a hung one.
-    pub fn waits_for_room(&mut self, number: u64, now_ms: u64) {
+    pub fn note_waiting_for_space(&mut self, number: u64, now_ms: u64) {
         if let Some(pending) = self.pending.get_mut(&number) {
             pending.apply_ms = Some(now_ms);
-            pending.waits_for_room = true;
+            pending.waits_for_space = true;
         }
     }
 
-    fn may_order(&self, wait: WaitFor, now_ms: u64) -> Result<(), NotNow> {
+    fn may_order(&self, wait: WaitFor, now_ms: u64) -> Result<(), NotServing> {
         if self.role != Role::Primary || self.newer.is_some() {
-            return Err(self.not_now());
+            return Err(self.not_serving_reason());
         }
-        if self.switch.is_some() || self.pending.len() >= IN_FLIGHT_MAX {
-            return Err(NotNow::Wait);
+        if self.join.is_some() || self.pending.len() >= IN_FLIGHT_MAX {
+            return Err(NotServing::Wait);
         }
         match wait {
             // No backup acknowledges such a change, so it needs the read lease.
             WaitFor::Nothing => self.may_read(now_ms),
             WaitFor::Everyone => Ok(()),
             WaitFor::Heal(brick) => match self.syncing.get(&brick) {
-                Some(copy) if copy.up && copy.unanswered.len() < IN_FLIGHT_MAX => Ok(()),
-                Some(copy) if copy.up => Err(NotNow::Wait),
-                _ => Err(NotNow::Closed(format!("brick {brick} is not being healed"))),
+                Some(replica) if replica.up && replica.unacked.len() < IN_FLIGHT_MAX => Ok(()),
+                Some(replica) if replica.up => Err(NotServing::Wait),
+                _ => Err(NotServing::Unavailable(format!(
+                    "brick {brick} is not being healed"
+                ))),
             },
         }
     }
 
     /// Returns the reason why this replica cannot serve requests in its current role.
-    pub(super) fn not_now(&self) -> NotNow {
+    pub(super) fn not_serving_reason(&self) -> NotServing {
         match &self.role {
             // A primary only gets here after learning of a newer epoch.
-            Role::Primary => NotNow::NotPrimary(None),
-            Role::Recovering | Role::Starting => NotNow::Wait,
-            Role::Backup | Role::Syncing | Role::Out => NotNow::NotPrimary(self.primary()),
-            Role::Waiting(awaited) => NotNow::Awaits(*awaited),
-            Role::Split => NotNow::Closed(
+            Role::Primary => NotServing::NotPrimary(None),
+            Role::Recovering | Role::Starting => NotServing::Wait,
+            Role::Backup | Role::Syncing | Role::Out => NotServing::NotPrimary(self.primary()),
+            Role::Waiting(awaited) => NotServing::Awaits(*awaited),
+            Role::Split => NotServing::Unavailable(
                 "split-brain: both replicas continued standalone; choose the surviving brick \
                  with 'volume start V force BRICK'"
                     .to_owned(),
             ),
             Role::Stopped(reason) => match self.primary() {
-                Some(primary) if primary != self.me => NotNow::NotPrimary(Some(primary)),
-                _ => NotNow::Closed(reason.clone()),
+                Some(primary) if primary != self.me => NotServing::NotPrimary(Some(primary)),
+                _ => NotServing::Unavailable(reason.clone()),
             },
         }
     }
 
     /// Returns the replicas that change `number` must be sent to, and records it as unacknowledged
     /// for each syncing replica among them.
-    fn send_to_all(&mut self, number: u64, now_ms: u64) -> Vec<BrickId> {
+    fn record_recipients(&mut self, number: u64, now_ms: u64) -> Vec<BrickId> {
         let mut to: Vec<BrickId> = self.links.keys().copied().collect();
-        for (brick, copy) in self.syncing.iter_mut().filter(|(_, copy)| copy.up) {
-            copy.unanswered.insert(number, now_ms);
+        for (brick, replica) in self.syncing.iter_mut().filter(|(_, replica)| replica.up) {
+            replica.unacked.insert(number, now_ms);
             to.push(*brick);
         }
         to
@@ -199,25 +204,25 @@ impl Core {
 
     /// Emits a local apply for each pending change that all backups hold, and a client reply for
     /// each one that is applied on all replicas.
-    pub(super) fn flush(&mut self, now_ms: u64, out: &mut Vec<Command>) {
-        let mut answered = Vec::new();
+    pub(super) fn advance_pending(&mut self, now_ms: u64, out: &mut Vec<Command>) {
+        let mut completed = Vec::new();
         for (number, pending) in &mut self.pending {
             if pending.apply_ms.is_none() && pending.to_hold.is_empty() {
                 pending.apply_ms = Some(now_ms);
                 out.push(Command::Apply(*number));
             }
             if pending.applied_here && pending.to_apply.is_empty() {
-                answered.push(*number);
+                completed.push(*number);
             }
         }
-        for number in answered {
+        for number in completed {
             self.pending.remove(&number);
-            out.push(Command::Answer(number));
+            out.push(Command::Reply(number));
         }
-        self.count_complete();
+        self.update_complete();
     }
 
-    fn count_complete(&mut self) {
+    fn update_complete(&mut self) {
         let below = self
             .pending
             .keys()
@@ -227,7 +232,7 @@ impl Core {
         if self
             .links
             .values()
-            .all(|link| link.up && link.behind.is_none())
+            .all(|link| link.up && link.unacked_tail.is_none())
         {
             self.complete = self.complete.max(below);
         }
@@ -236,18 +241,18 @@ impl Core {
     /// Stops waiting for acks from `brick`, and returns the numbers of the pending changes that it
     /// has not confirmed as applied.
     pub(super) fn stop_waiting_for(&mut self, brick: BrickId) -> Vec<u64> {
-        let mut unanswered = Vec::new();
+        let mut unacked = Vec::new();
         for (number, pending) in &mut self.pending {
             pending.to_hold.remove(&brick);
             if pending.to_apply.remove(&brick) {
-                unanswered.push(*number);
+                unacked.push(*number);
             }
         }
-        unanswered
+        unacked
     }
 
     /// Returns whether `epoch` is the current epoch or is in this replica's epoch history.
-    pub(super) fn knows(&self, epoch: EpochRef) -> bool {
+    pub(super) fn knows_epoch(&self, epoch: EpochRef) -> bool {
         epoch == self.epoch_ref() || self.history.contains(&epoch)
     }
 }

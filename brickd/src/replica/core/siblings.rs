@@ -20,7 +20,7 @@
 //! coordination.
 
 use super::history::Relation;
-use super::{Command, Core, PartnerState, Role, Votes};
+use super::{Command, Core, PartnerState, Role, VotingMode};
 
 /// A replica's replication state, as seen by its siblings (the same host's replicas of the volume's
 /// other replica sets).
@@ -29,31 +29,31 @@ pub enum Pairing {
     /// In sync with another replica.
     Paired,
     /// Standalone, in an epoch that the registry has not committed yet.
-    Alone,
+    Standalone,
     /// The only in-sync replica, in an epoch that the registry has committed.
     Sole,
     /// Fenced after a split-brain.
-    Closed,
+    Fenced,
     /// Starting; its role is not determined yet.
     Starting,
     /// Out of sync, failed or missing.
-    Away,
+    Unavailable,
 }
 
 impl Pairing {
     /// Returns whether a replica in this state can be one side of a split-brain. The
     /// administrator's choice of a survivor applies to all such replicas of a host.
-    pub fn is_a_side(self) -> bool {
+    pub fn is_split_brain_candidate(self) -> bool {
         match self {
-            Pairing::Alone | Pairing::Sole | Pairing::Closed => true,
-            Pairing::Paired | Pairing::Starting | Pairing::Away => false,
+            Pairing::Standalone | Pairing::Sole | Pairing::Fenced => true,
+            Pairing::Paired | Pairing::Starting | Pairing::Unavailable => false,
         }
     }
 }
 
 /// Whether a host made changes while it was standalone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AloneWork {
+pub enum StandaloneChanges {
     /// No changes, so discarding its history loses nothing.
     None,
     /// Changes were made, or it is unknown.
@@ -73,7 +73,7 @@ pub enum Siblings {
         /// No other set is still paired, so none can go standalone later.
         all_followed: bool,
         /// Whether any replica on this host has changes that the other host lacks.
-        changed: AloneWork,
+        changed: StandaloneChanges,
     },
     /// Another set leads. Holds the state of the lead set's replica on this host.
     Follow(Pairing),
@@ -82,10 +82,13 @@ pub enum Siblings {
 impl Siblings {
     /// Builds the input for the lead set's replica from the states of the host's `others` replicas,
     /// and from whether the host made changes while standalone.
-    pub fn to_lead(others: impl Iterator<Item = Pairing>, changed: AloneWork) -> Self {
+    pub fn for_lead(others: impl Iterator<Item = Pairing>, changed: StandaloneChanges) -> Self {
         let (mut all_in_sync, mut all_followed) = (true, true);
         for pairing in others {
-            all_in_sync &= matches!(pairing, Pairing::Paired | Pairing::Alone | Pairing::Sole);
+            all_in_sync &= matches!(
+                pairing,
+                Pairing::Paired | Pairing::Standalone | Pairing::Sole
+            );
             all_followed &= pairing != Pairing::Paired;
         }
         Siblings::Lead {
@@ -103,12 +106,12 @@ impl Core {
         match &self.role {
             Role::Primary | Role::Recovering | Role::Backup => match self.epoch.in_sync.len() {
                 2.. => Pairing::Paired,
-                _ if self.unseen => Pairing::Alone,
+                _ if self.unregistered => Pairing::Standalone,
                 _ => Pairing::Sole,
             },
-            Role::Split => Pairing::Closed,
+            Role::Split => Pairing::Fenced,
             Role::Starting | Role::Waiting(_) => Pairing::Starting,
-            Role::Out | Role::Syncing | Role::Stopped(_) => Pairing::Away,
+            Role::Out | Role::Syncing | Role::Stopped(_) => Pairing::Unavailable,
         }
     }
 
@@ -119,31 +122,33 @@ impl Core {
         if self.siblings != siblings {
             self.siblings = siblings;
             match siblings {
-                Siblings::Follow(Pairing::Closed) if self.unseen => self.split(&mut out),
+                Siblings::Follow(Pairing::Fenced) if self.unregistered => {
+                    self.fence_on_split_brain(&mut out)
+                }
                 // Both replicas were fenced, and the registry turned out to hold this host's
                 // history.
-                Siblings::Follow(Pairing::Sole) if self.was_closed_in_vain() => {
+                Siblings::Follow(Pairing::Sole) if self.can_unfence() => {
                     let same = self.epoch.clone();
                     self.begin_recovery(&same, now_ms, &mut out);
                 }
                 Siblings::Follow(_) | Siblings::Lead { .. } | Siblings::None => {}
             }
-            self.settle(now_ms, &mut out);
+            self.reconcile(now_ms, &mut out);
         }
         out
     }
 
     /// Returns whether this replica is a fenced primary that can resume, because the registry still
     /// holds an ancestor of its epoch.
-    fn was_closed_in_vain(&self) -> bool {
-        let serves = self.is_listed() && self.epoch.primary == self.me.0;
-        self.role == Role::Split && serves && self.unseen_expect().is_some()
+    fn can_unfence(&self) -> bool {
+        let serves = self.is_member() && self.epoch.primary == self.me.0;
+        self.role == Role::Split && serves && self.stale_registry_epoch().is_some()
     }
 
     /// Returns whether, with two voters, this replica may continue without a partner that has
     /// merely timed out. This requires an active client and the consent of the sibling sets.
-    pub(super) fn may_judge_silence(&self, now_ms: u64) -> bool {
-        self.silence_counts(now_ms) && self.a_client_is_here(now_ms)
+    pub(super) fn may_evict_on_timeout(&self, now_ms: u64) -> bool {
+        self.siblings_allow_timeout(now_ms) && self.has_active_client(now_ms)
     }
 
     /// Returns whether the sibling sets allow this replica to act on its partner's timeout, with
@@ -151,75 +156,78 @@ impl Core {
     ///
     /// Coordinated sets also require an active client: where split-brains are not merged, diverging
     /// without one benefits nobody.
-    pub(super) fn silence_counts(&self, now_ms: u64) -> bool {
+    pub(super) fn siblings_allow_timeout(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
-            Siblings::Lead { all_in_sync, .. } => all_in_sync && self.a_client_is_here(now_ms),
-            Siblings::Follow(lead) => lead == Pairing::Sole && self.a_client_is_here(now_ms),
+            Siblings::Lead { all_in_sync, .. } => all_in_sync && self.has_active_client(now_ms),
+            Siblings::Follow(lead) => lead == Pairing::Sole && self.has_active_client(now_ms),
         }
     }
 
     /// Returns whether this replica must go standalone because the lead set's replica on this host
     /// has done so.
-    pub(super) fn follows_alone(&self) -> bool {
-        self.siblings == Siblings::Follow(Pairing::Alone)
-            && self.votes() == Votes::Two
+    pub(super) fn must_follow_lead_standalone(&self) -> bool {
+        self.siblings == Siblings::Follow(Pairing::Standalone)
+            && self.votes() == VotingMode::Two
             && self.epoch.in_sync.len() == 2
-            && self.is_listed()
+            && self.is_member()
             && !matches!(self.role, Role::Split | Role::Stopped(_))
     }
 
     /// Returns whether the sibling sets allow this replica to resolve a possible split-brain now,
     /// by fencing itself or by registering its standalone epoch.
-    pub(super) fn may_meet_the_other_side(&self, now_ms: u64) -> bool {
+    pub(super) fn may_resolve_split_brain(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
             // This replica has not diverged. The other sets may have been back in sync with their
             // partners for a long time.
-            Siblings::Lead { .. } if !self.alone && !self.unseen => true,
+            Siblings::Lead { .. } if !self.standalone && !self.unregistered => true,
             Siblings::Lead { all_followed, .. } => {
-                all_followed && self.knows_the_other_side(now_ms)
+                all_followed && self.partner_reported_or_timed_out(now_ms)
             }
-            Siblings::Follow(lead) => !matches!(lead, Pairing::Alone | Pairing::Starting),
+            Siblings::Follow(lead) => !matches!(lead, Pairing::Standalone | Pairing::Starting),
         }
     }
 
     /// Returns whether the partner has reported its state since this replica went standalone, or
     /// has failed to for the ping timeout although the registry has quorum.
-    fn knows_the_other_side(&self, now_ms: u64) -> bool {
+    fn partner_reported_or_timed_out(&self, now_ms: u64) -> bool {
         let mut others = self.states.values();
         let since_ms = self.entered_ms;
-        others.any(|seen| seen.at_ms > since_ms)
-            || (self.quorum_ms).is_some_and(|met| now_ms >= met + self.timing.ping_timeout_ms)
+        others.any(|reported| reported.at_ms > since_ms)
+            || (self.quorum_ms)
+                .is_some_and(|quorum_ms| now_ms >= quorum_ms + self.timing.ping_timeout_ms)
     }
 
     /// Returns whether this replica is in the lead set and a diverged partner is known to be the
     /// survivor of the split-brain.
-    pub(super) fn loses_to_the_other_side(&self) -> bool {
-        let is_apart = |state: &PartnerState| self.relation_to(state) == Relation::Diverged;
-        let mut others = self.states.values().map(|seen| &seen.state);
+    pub(super) fn loses_split_brain(&self) -> bool {
+        let has_diverged = |state: &PartnerState| self.relation_to(state) == Relation::Diverged;
+        let mut others = self.states.values().map(|reported| &reported.state);
         matches!(self.siblings, Siblings::Lead { .. })
-            && others.any(|state| is_apart(state) && !self.is_base(state))
+            && others.any(|state| has_diverged(state) && !self.is_survivor(state))
     }
 
     /// Returns whether this replica survives a split-brain, if the lead set has decided or only one
     /// host made changes (`theirs` is the other host's). `None` leaves the decision to the
     /// registry.
-    pub(super) fn is_base_by_siblings(&self, theirs: AloneWork) -> Option<bool> {
+    pub(super) fn is_survivor_by_siblings(&self, theirs: StandaloneChanges) -> Option<bool> {
         match self.siblings {
             Siblings::Follow(Pairing::Sole) => Some(true),
-            Siblings::Follow(Pairing::Closed) => Some(false),
-            Siblings::Lead { changed, .. } if changed != theirs => Some(changed == AloneWork::Some),
+            Siblings::Follow(Pairing::Fenced) => Some(false),
+            Siblings::Lead { changed, .. } if changed != theirs => {
+                Some(changed == StandaloneChanges::Some)
+            }
             Siblings::Follow(_) | Siblings::Lead { .. } | Siblings::None => None,
         }
     }
 
     /// Returns whether this host made changes while standalone, for reporting to the partner. A
     /// replica outside the lead set always reports that it did.
-    pub fn alone_work(&self) -> AloneWork {
+    pub fn standalone_changes(&self) -> StandaloneChanges {
         match self.siblings {
             Siblings::Lead { changed, .. } => changed,
-            Siblings::Follow(_) | Siblings::None => AloneWork::Some,
+            Siblings::Follow(_) | Siblings::None => StandaloneChanges::Some,
         }
     }
 }

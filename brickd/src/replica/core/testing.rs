@@ -4,11 +4,11 @@ use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{CopyState, EpochRef};
 use mortar_proto::registry::{Copy, Epoch};
 
-use super::{Command, Core, Proposed, RegistryView, Role, Timing, Votes};
+use super::{Command, Core, ProposalOutcome, RegistryView, Role, Timing, VotingMode};
 use crate::brick::store::StoredState;
 
 /// Returns the default incarnation of `brick` in tests.
-pub fn life(brick: u64) -> Incarnation {
+pub fn incarnation_of(brick: u64) -> Incarnation {
     Incarnation(brick * 11)
 }
 
@@ -17,7 +17,7 @@ pub fn epoch(number: u64, id: u64, bricks: &[u64], primary: u64) -> Epoch {
         .iter()
         .map(|brick| Copy {
             brick: *brick,
-            incarnation: life(*brick).0,
+            incarnation: incarnation_of(*brick).0,
         })
         .collect();
     Epoch {
@@ -28,7 +28,7 @@ pub fn epoch(number: u64, id: u64, bricks: &[u64], primary: u64) -> Epoch {
     }
 }
 
-pub fn named(epoch: &Epoch) -> EpochRef {
+pub fn ref_of(epoch: &Epoch) -> EpochRef {
     EpochRef {
         number: epoch.number,
         id: epoch.id,
@@ -36,21 +36,22 @@ pub fn named(epoch: &Epoch) -> EpochRef {
 }
 
 /// The replica under test (brick 1 unless stated otherwise) and its simulated clock.
-pub struct Bench {
+pub struct Harness {
     pub core: Core,
     pub now: u64,
-    pub votes: Votes,
+    pub votes: VotingMode,
     pub bricks: u64,
 }
 
-impl Bench {
+impl Harness {
     /// Starts brick `me` of a set of `bricks` replicas from the state `stored`.
-    pub fn start(me: u64, bricks: u64, votes: Votes, stored: StoredState) -> Bench {
+    pub fn start(me: u64, bricks: u64, votes: VotingMode, stored: StoredState) -> Harness {
         let now = 1_000_000;
         let timing = Timing::default();
-        let (core, commands) = Core::start(BrickId(me), life(me), &stored, timing, me, now);
+        let (core, commands) =
+            Core::start(BrickId(me), incarnation_of(me), &stored, timing, me, now);
         assert_eq!(commands, [Command::ReadRegistry]);
-        Bench {
+        Harness {
             core,
             now,
             votes,
@@ -59,21 +60,32 @@ impl Bench {
     }
 
     /// Starts brick `me` in a new incarnation, with epoch `newest` stored on its disk.
-    pub fn restarted(me: u64, bricks: u64, votes: Votes, newest: &Epoch, alone: bool) -> Bench {
+    pub fn restarted(
+        me: u64,
+        bricks: u64,
+        votes: VotingMode,
+        newest: &Epoch,
+        standalone: bool,
+    ) -> Harness {
         let stored = StoredState {
             epoch: Some(newest.clone()),
-            alone: alone.then(|| named(newest)),
+            alone: standalone.then(|| ref_of(newest)),
             ..StoredState::default()
         };
         Self::restarted_with(me, bricks, votes, &stored)
     }
 
     /// Starts brick `me` in a new incarnation, with the state `stored` on its disk.
-    pub fn restarted_with(me: u64, bricks: u64, votes: Votes, stored: &StoredState) -> Bench {
+    pub fn restarted_with(
+        me: u64,
+        bricks: u64,
+        votes: VotingMode,
+        stored: &StoredState,
+    ) -> Harness {
         let now = 1_000_000;
         let timing = Timing::default();
         let (core, _) = Core::start(BrickId(me), Incarnation(me + 900), stored, timing, me, now);
-        Bench {
+        Harness {
             core,
             now,
             votes,
@@ -83,33 +95,35 @@ impl Bench {
 
     /// Returns brick 1 as the primary of an epoch with all bricks, with all streams up and a fresh
     /// lease.
-    pub fn primary(bricks: u64, votes: Votes) -> Bench {
+    pub fn primary(bricks: u64, votes: VotingMode) -> Harness {
         let all: Vec<u64> = (1..=bricks).collect();
-        let mut bench = Bench::start(1, bricks, votes, StoredState::default());
-        bench.learn(&epoch(1, 1, &all, 1), &[]);
-        assert_eq!(bench.core.role(), &Role::Recovering);
-        let now = bench.now;
-        bench.core.recovered(0, now);
+        let mut harness = Harness::start(1, bricks, votes, StoredState::default());
+        harness.learn(&epoch(1, 1, &all, 1), &[]);
+        assert_eq!(harness.core.role(), &Role::Recovering);
+        let now = harness.now;
+        harness.core.on_recovered(0, now);
         for brick in 2..=bricks {
-            bench.core.stream_up(BrickId(brick), life(brick), 0, now);
+            harness
+                .core
+                .stream_up(BrickId(brick), incarnation_of(brick), 0, now);
         }
-        bench.answer_beacons();
-        bench
+        harness.ack_heartbeats();
+        harness
     }
 
     /// Returns brick 2 as an in-sync backup of brick 1.
-    pub fn backup(bricks: u64, votes: Votes) -> Bench {
+    pub fn backup(bricks: u64, votes: VotingMode) -> Harness {
         let all: Vec<u64> = (1..=bricks).collect();
-        let mut bench = Bench::start(2, bricks, votes, StoredState::default());
+        let mut harness = Harness::start(2, bricks, votes, StoredState::default());
         let first = epoch(1, 1, &all, 1);
-        bench.learn(&first, &[]);
-        let now = bench.now;
-        bench
+        harness.learn(&first, &[]);
+        let now = harness.now;
+        harness
             .core
-            .accepts_stream(BrickId(1), life(1), named(&first), true, now)
+            .accept_stream(BrickId(1), incarnation_of(1), ref_of(&first), true, now)
             .expect("stream");
-        assert_eq!(bench.core.role(), &Role::Backup);
-        bench
+        assert_eq!(harness.core.role(), &Role::Backup);
+        harness
     }
 
     pub fn view(
@@ -133,12 +147,15 @@ impl Bench {
     /// commands emitted on entering the epoch.
     pub fn learn(&mut self, epoch: &Epoch, history: &[EpochRef]) -> Vec<Command> {
         let commands = self.view(epoch, history, true);
-        assert!(stored(&commands).is_some(), "no epoch was stored: {commands:?}");
-        self.core.stored(named(epoch), self.now)
+        assert!(
+            stored(&commands).is_some(),
+            "no epoch was stored: {commands:?}"
+        );
+        self.core.on_epoch_stored(ref_of(epoch), self.now)
     }
 
     /// Advances the clock by `ms` in 50 ms ticks, and returns the commands emitted meanwhile.
-    pub fn pass(&mut self, ms: u64) -> Vec<Command> {
+    pub fn advance(&mut self, ms: u64) -> Vec<Command> {
         let mut all = Vec::new();
         let until = self.now + ms;
         while self.now < until {
@@ -149,10 +166,11 @@ impl Bench {
     }
 
     /// Delivers a reply to a heartbeat sent just now from every replica whose acks are required.
-    pub fn answer_beacons(&mut self) {
-        for brick in self.core.required() {
+    pub fn ack_heartbeats(&mut self) {
+        for brick in self.core.required_replicas() {
             let epoch = self.core.epoch_ref();
-            self.core.beacon_answer(brick, epoch, self.now, self.now);
+            self.core
+                .on_heartbeat_reply(brick, epoch, self.now, self.now);
         }
     }
 
@@ -160,28 +178,34 @@ impl Bench {
     /// the commands emitted on entering it.
     pub fn commit(&mut self, commands: &[Command]) -> (Epoch, Vec<Command>) {
         let (expect, next, _) = proposal(commands).expect("a proposal");
-        let answer = self.core.proposed(expect, Proposed::Committed, self.now);
-        assert_eq!(stored(&answer).map(named), Some(named(&next)), "{answer:?}");
-        let commands = self.core.stored(named(&next), self.now);
+        let answer = self
+            .core
+            .on_proposal_outcome(expect, ProposalOutcome::Committed, self.now);
+        assert_eq!(
+            stored(&answer).map(ref_of),
+            Some(ref_of(&next)),
+            "{answer:?}"
+        );
+        let commands = self.core.on_epoch_stored(ref_of(&next), self.now);
         (next, commands)
     }
 
     /// Delivers a state report from replica `brick`, and returns the resulting commands.
-    pub fn state(
+    pub fn report_state(
         &mut self,
         brick: u64,
-        life: Incarnation,
+        incarnation: Incarnation,
         epoch: EpochRef,
         history: &[EpochRef],
     ) -> Vec<Command> {
         let state = CopyState {
             brick,
-            incarnation: life.0,
+            incarnation: incarnation.0,
             epoch: Some(epoch),
             history: history.to_vec(),
             ..CopyState::default()
         };
-        self.core.copy_state(state, self.now)
+        self.core.on_partner_state(state, self.now)
     }
 }
 
@@ -189,7 +213,11 @@ impl Bench {
 /// `commands`, if any.
 pub fn proposal(commands: &[Command]) -> Option<(EpochRef, Epoch, Vec<Epoch>)> {
     commands.iter().rev().find_map(|command| match command {
-        Command::Propose { expect, next, lone } => Some((*expect, next.clone(), lone.clone())),
+        Command::Propose {
+            expect,
+            next,
+            unregistered_ancestors: lone,
+        } => Some((*expect, next.clone(), lone.clone())),
         _ => None,
     })
 }
@@ -204,5 +232,5 @@ pub fn stored(commands: &[Command]) -> Option<&Epoch> {
 
 /// Returns the brick ids of the in-sync replicas of `epoch`.
 pub fn members(epoch: &Epoch) -> Vec<u64> {
-    epoch.in_sync.iter().map(|copy| copy.brick).collect()
+    epoch.in_sync.iter().map(|member| member.brick).collect()
 }

@@ -10,7 +10,7 @@ use super::Awaited;
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     /// Interval between the primary's heartbeats to each in-sync backup.
-    pub beacon_ms: u64,
+    pub heartbeat_ms: u64,
     /// Duration of the read lease. The primary serves while every in-sync backup has acknowledged a
     /// heartbeat sent less than this long ago.
     pub lease_ms: u64,
@@ -27,19 +27,19 @@ pub struct Timing {
     pub propose_retry_ms: u64,
     /// How long client activity counts as recent. With two voters, a backup does not go standalone
     /// if a client has heard from the primary within this time.
-    pub witness_ms: u64,
+    pub client_activity_ms: u64,
 }
 
 impl Default for Timing {
     fn default() -> Self {
         Timing {
-            beacon_ms: 250,
+            heartbeat_ms: 250,
             lease_ms: 3_000,
             ping_timeout_ms: 5_000,
             stall_timeout_ms: 20_000,
             first_start_ms: 3_000,
             propose_retry_ms: 500,
-            witness_ms: 2_000,
+            client_activity_ms: 2_000,
         }
     }
 }
@@ -49,19 +49,19 @@ impl Timing {
     /// that it expires well before a primary can be replaced; otherwise the old and the new primary
     /// could both serve reads.
     pub fn with_timeouts(ping_timeout_ms: u64, stall_timeout_ms: u64) -> Self {
-        let usual = Timing::default();
+        let defaults = Timing::default();
         Timing {
-            lease_ms: usual.lease_ms.min(ping_timeout_ms * 3 / 5),
+            lease_ms: defaults.lease_ms.min(ping_timeout_ms * 3 / 5),
             ping_timeout_ms,
             stall_timeout_ms,
-            ..usual
+            ..defaults
         }
     }
 }
 
 /// The registry's voting mode, which depends on its number of voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Votes {
+pub enum VotingMode {
     /// One voter, or three or more: a replica acts in an epoch only after a quorum has committed
     /// it.
     Quorum,
@@ -99,7 +99,7 @@ pub enum Command {
     /// backup holds it.
     Apply(u64),
     /// Reply to the client: every in-sync replica has applied the change with this number.
-    Answer(u64),
+    Reply(u64),
     /// Abandon the changes with these numbers and redirect their clients to the next primary. The
     /// clients retransmit, and are answered from the reply cache.
     Abandon(Vec<u64>),
@@ -116,14 +116,14 @@ pub enum Command {
     /// Close the stream to this replica and drop the changes queued for retransmission to it.
     CloseStream(BrickId),
     /// Send a heartbeat.
-    Beacon {
+    Heartbeat {
         /// The receiving replica.
         to: BrickId,
         /// The send time (`now_ms`), which the reply echoes.
         sent: u64,
     },
     /// Reply to a heartbeat with this replica's current epoch.
-    AnswerBeacon {
+    HeartbeatReply {
         /// The sender of the heartbeat.
         to: BrickId,
         /// The send time, echoed from the heartbeat.
@@ -142,7 +142,7 @@ pub enum Command {
         next: Epoch,
         /// Ancestors of `next` that the registry has not seen, such as standalone epochs, oldest
         /// first.
-        lone: Vec<Epoch>,
+        unregistered_ancestors: Vec<Epoch>,
     },
     /// Durably store the epoch, its history and the standalone flag, then call
     /// [`super::Core::stored`].
@@ -152,11 +152,11 @@ pub enum Command {
         /// Its ancestors, newest last.
         history: Vec<EpochRef>,
         /// Whether the epoch was created standalone, without the registry.
-        alone: bool,
+        standalone: bool,
     },
     /// Start dirty tracking for an evicted replica. Record the changes it may lack, durably enough
     /// that no acknowledged change is missed, and record every later change too.
-    Mark {
+    MarkDirty {
         /// The evicted replica.
         brick: BrickId,
         /// Its incarnation at the time of the eviction.
@@ -165,15 +165,15 @@ pub enum Command {
         epoch: EpochRef,
         /// Changes that it was sent but has not confirmed as applied. It may lack these in addition
         /// to the changes it has not synced.
-        unanswered: Vec<u64>,
+        unacked: Vec<u64>,
     },
-    /// Schedule a full comparison for the replica of the preceding [`Command::Mark`]. It may hold
+    /// Schedule a full comparison for the replica of the preceding [`Command::MarkDirty`]. It may hold
     /// changes that this replica never received, because the primary that sent them is gone too or
     /// has not sent them here yet.
     ///
     /// The comparison is cancelled if `cleared_by` delivers a change ordered in an epoch after
     /// `epoch`. By then it has sent this replica everything that it sent to the evicted one.
-    Doubt {
+    SuspectDivergence {
         /// The evicted replica.
         brick: BrickId,
         /// The last epoch in which it was in sync.
@@ -187,9 +187,9 @@ pub enum Command {
     /// primary.
     StopHeal(BrickId),
     /// Send this replica the session state (sessions, opens, locks and reply cache), after all
-    /// changes ordered so far and before any later one. Call [`super::Core::table_held`] when it
+    /// changes ordered so far and before any later one. Call [`super::Core::on_session_state_acked`] when it
     /// acknowledges.
-    SendTable(BrickId),
+    SendSessionState(BrickId),
     /// Recover as the new primary: apply all received changes, fetch the longest tail from the
     /// other in-sync replicas, then call [`super::Core::recovered`].
     ///
@@ -204,7 +204,7 @@ pub enum Command {
 
 /// The outcome of an epoch proposal.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Proposed {
+pub enum ProposalOutcome {
     /// The registry now holds the proposed epoch.
     Committed,
     /// The compare-and-set failed, because the registry holds this other epoch.
@@ -215,7 +215,7 @@ pub enum Proposed {
 
 /// A change that has been assigned its sequence number.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Ordered {
+pub struct OrderedChange {
     /// The change's sequence number.
     pub number: u64,
     /// The epoch in which the change was ordered.
@@ -230,7 +230,7 @@ pub struct Ordered {
 
 /// The reason why a change cannot be ordered, or a read served, at the moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NotNow {
+pub enum NotServing {
     /// This replica is not the primary. Holds the primary, if known.
     NotPrimary(Option<BrickId>),
     /// A transient condition: recovery, a join in progress, an expired lease or too many changes in
@@ -239,7 +239,7 @@ pub enum NotNow {
     /// Blocked until the condition is met or the administrator intervenes.
     Awaits(Awaited),
     /// The replica is fenced or stopped, or the heal target is gone. Holds the reason for the log.
-    Closed(String),
+    Unavailable(String),
 }
 
 /// The acks that an ordered change needs before it is applied locally and replied to.
@@ -256,7 +256,7 @@ pub enum WaitFor {
 
 /// A replica's acknowledgement of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum ChangeAck {
     /// Received in order and held in memory, but not applied yet.
     Held,
     /// Applied. From a syncing replica, it can also mean skipped and marked dirty again.
@@ -275,7 +275,7 @@ pub struct RegistryView {
     /// The set's bricks, in the order of `volume create`.
     pub bricks: Vec<BrickId>,
     /// The registry's voting mode.
-    pub votes: Votes,
+    pub votes: VotingMode,
     /// The change number up to which this replica is known to have synced while it was the only one
     /// in sync; 0 if unknown.
     pub synced: u64,
@@ -286,7 +286,7 @@ pub struct RegistryView {
 
 /// The evidence that another replica's incarnation has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Gone {
+pub enum DeathCause {
     /// Its process died: a FIN was followed by a refused connection. With two voters, its vote is
     /// lost too.
     ProcessDied,
@@ -305,11 +305,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_ends_before_its_primary_is_thought_lost() {
+    fn lease_expires_before_the_ping_timeout() {
         for ping_timeout_ms in [1_000, 2_000, 5_000, 60_000] {
             let timing = Timing::with_timeouts(ping_timeout_ms, 20_000);
             assert!(timing.lease_ms < ping_timeout_ms, "{timing:?}");
-            assert!(timing.lease_ms > 2 * timing.beacon_ms, "{timing:?}");
+            assert!(timing.lease_ms > 2 * timing.heartbeat_ms, "{timing:?}");
         }
         assert_eq!(Timing::with_timeouts(5_000, 20_000).lease_ms, 3_000);
     }

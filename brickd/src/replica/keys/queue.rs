@@ -7,7 +7,7 @@ use super::{Key, Keys, Mode};
 
 /// A FIFO per conflict key. A ticket is queued on all its keys at once, and runs when all of them
 /// are granted. A key is granted when every earlier ticket has been granted it and no current
-/// holder blocks the requested mode ([`Mode::holds_up`]), so no ticket overtakes another.
+/// holder blocks the requested mode ([`Mode::blocks`]), so no ticket overtakes another.
 ///
 /// The cost of an operation is proportional to the number of keys of the tickets that it affects.
 /// The caller bounds the number of tickets.
@@ -35,7 +35,7 @@ impl<T> Lane<T> {
     fn is_free_for(&self, mode: Mode) -> bool {
         Mode::ALL
             .iter()
-            .all(|held| self.running[held.index()] == 0 || !held.holds_up(mode))
+            .all(|held| self.running[held.index()] == 0 || !held.blocks(mode))
     }
 }
 
@@ -58,10 +58,7 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
     /// it can run immediately; otherwise a later [`KeyQueue::done`] returns it. A ticket must not
     /// be admitted again before it is done.
     pub fn admit(&mut self, ticket: T, keys: Keys) -> bool {
-        debug_assert!(
-            !self.tickets.contains_key(&ticket),
-            "ticket admitted twice"
-        );
+        debug_assert!(!self.tickets.contains_key(&ticket), "ticket admitted twice");
         let mut missing = 0;
         for (key, mode) in keys.iter() {
             let lane = self.lanes.entry(key).or_insert_with(|| Lane {
@@ -142,7 +139,7 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
 
     /// Returns the number of keys that are held or waited for.
     #[cfg(test)]
-    pub(super) fn lanes_left(&self) -> usize {
+    pub(super) fn active_keys(&self) -> usize {
         self.lanes.len()
     }
 }

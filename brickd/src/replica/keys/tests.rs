@@ -28,7 +28,7 @@ impl Oracle {
                 let up = !blocked.contains(&key)
                     && !held
                         .iter()
-                        .any(|(have, by)| *have == key && by.holds_up(mode));
+                        .any(|(have, by)| *have == key && by.blocks(mode));
                 if up {
                     held.push((key, mode));
                 } else {
@@ -62,7 +62,7 @@ fn random_keys(random: &mut StdRng) -> Keys {
 }
 
 #[test]
-fn the_queue_does_what_the_oracle_says() {
+fn queue_matches_the_reference_model() {
     for seed in 0..300 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut queue = KeyQueue::new();
@@ -81,12 +81,12 @@ fn the_queue_does_what_the_oracle_says() {
                 next += 1;
             } else {
                 // Usually finish a running ticket; occasionally cancel a waiting one.
-                let give_up = random.random_bool(0.1);
+                let cancel = random.random_bool(0.1);
                 let candidates: Vec<u32> = oracle
                     .tickets
                     .iter()
                     .map(|(ticket, _)| *ticket)
-                    .filter(|ticket| give_up || before.contains(ticket))
+                    .filter(|ticket| cancel || before.contains(ticket))
                     .collect();
                 assert!(
                     !candidates.is_empty(),
@@ -114,7 +114,7 @@ fn the_queue_does_what_the_oracle_says() {
         for ticket in all {
             queue.done(&ticket);
         }
-        assert!(queue.is_empty() && queue.lanes_left() == 0, "seed {seed}");
+        assert!(queue.is_empty() && queue.active_keys() == 0, "seed {seed}");
     }
 }
 
@@ -130,7 +130,7 @@ fn conflict(earlier: &Keys, later: &Keys) -> bool {
     earlier.iter().any(|(key, mode)| {
         later
             .iter()
-            .any(|(other, wants)| key == other && mode.holds_up(wants))
+            .any(|(other, wants)| key == other && mode.blocks(wants))
     })
 }
 
@@ -157,7 +157,7 @@ fn creates_run_in_parallel_and_a_removal_of_their_directory_waits() {
 }
 
 #[test]
-fn an_fsync_waits_for_writes_and_only_a_removal_waits_for_it() {
+fn fsync_waits_for_writes_and_blocks_only_removals() {
     let write = keys(Step::Write(WriteStep {
         gfid: Some(gfid(5)),
         ..Default::default()
@@ -191,7 +191,7 @@ fn an_fsync_waits_for_writes_and_only_a_removal_waits_for_it() {
 /// On every replica alike, a session's open or lock is either granted before the session ends or
 /// refused afterwards.
 #[test]
-fn what_a_session_holds_keeps_its_order_with_its_end() {
+fn opens_and_locks_conflict_with_the_end_of_their_session() {
     let file = Some(gfid(5));
     let end = keys(Step::SessionEnd(SessionEndStep { session: 1 }));
     let other_end = keys(Step::SessionEnd(SessionEndStep { session: 2 }));
@@ -243,7 +243,7 @@ fn a_change_has_the_keys_of_its_step() {
 }
 
 #[test]
-fn directories_that_move_keep_their_order() {
+fn directory_moves_conflict_with_each_other() {
     let moved = |object: u64| {
         keys(Step::Rename(RenameStep {
             from_parent: Some(gfid(object * 10)),
@@ -259,7 +259,7 @@ fn directories_that_move_keep_their_order() {
 }
 
 #[test]
-fn covering() {
+fn stronger_modes_cover_weaker_ones() {
     let mut held = Keys::none();
     held.add(Key::Tree, Mode::Use);
     let mut needed = Keys::none();

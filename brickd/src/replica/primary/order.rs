@@ -11,11 +11,11 @@ use mortar_common::{BrickId, Gfid, SessionId};
 use mortar_proto::data::{Change, CopySynced, SettledStep, Time, change::Step};
 use tracing::{debug, error};
 
-use super::gate::Pass;
+use super::conflict_scheduler::KeyGuard;
 use super::pending::{Stage, Waiter};
-use super::streams::{Leaves, Numbered, Outgoing};
+use super::streams::{FlushMode, OrderedChange, OutgoingStream};
 use crate::brick::BrickError;
-use crate::replica::core::{Answer, Command, NotNow, Role, WaitFor};
+use crate::replica::core::{ChangeAck, Command, NotServing, Role, WaitFor};
 use crate::replica::{Replica, now_ms};
 use crate::steps::is_memory_only;
 
@@ -35,7 +35,7 @@ pub struct Origin {
 impl Origin {
     /// Returns a hash that identifies the client operation and is the same for every
     /// retransmission.
-    pub fn number(&self) -> u64 {
+    pub fn stable_hash(&self) -> u64 {
         let Origin {
             session,
             slot,
@@ -50,9 +50,9 @@ impl Origin {
 
 /// Why a change did not complete on this primary.
 #[derive(Debug)]
-pub enum NotDone {
+pub enum ChangeError {
     /// The change was not ordered and had no effect.
-    NotNow(NotNow),
+    NotNow(NotServing),
     /// The change was ordered, but this replica may no longer report its outcome. The client
     /// retries with the next primary, which knows it.
     Abandoned,
@@ -62,8 +62,8 @@ pub enum NotDone {
 }
 
 /// An ordered change and the metadata sent with it on the replication streams.
-struct Sending<'a> {
-    numbered: &'a Arc<Numbered>,
+struct OutgoingChange<'a> {
+    numbered: &'a Arc<OrderedChange>,
     /// All changes up to this number are applied on every in-sync replica.
     complete: u64,
     /// The replicas' sync confirmations, piggybacked on the change.
@@ -73,7 +73,7 @@ struct Sending<'a> {
 
 impl Replica {
     /// Assigns a change its number and timestamp and sends it to the other replicas. Retries for up
-    /// to `patience` while the replica set is not ready. Returns the change and a handle to wait
+    /// to `timeout` while the replica set is not ready. Returns the change and a handle to wait
     /// for its acks.
     ///
     /// `step_at` builds the step once the timestamp is known. If it returns `None`, the change
@@ -84,16 +84,16 @@ impl Replica {
         payload: Bytes,
         origin: Origin,
         wait: WaitFor,
-        patience: Duration,
-    ) -> Result<(Arc<Numbered>, Arc<Waiter>), NotDone> {
-        let give_up_ms = now_ms() + patience.as_millis() as u64;
+        timeout: Duration,
+    ) -> Result<(Arc<OrderedChange>, Arc<Waiter>), ChangeError> {
+        let deadline_ms = now_ms() + timeout.as_millis() as u64;
         loop {
             match self.try_order(step_at, &payload, origin, wait) {
                 Ok(done) => return Ok(done),
-                Err(NotNow::Wait) if now_ms() < give_up_ms && !self.is_stopped() => {
-                    self.wait_for_move(Duration::from_millis(50));
+                Err(NotServing::Wait) if now_ms() < deadline_ms && !self.is_stopped() => {
+                    self.wait_for_core_change(Duration::from_millis(50));
                 }
-                Err(not_now) => return Err(NotDone::NotNow(not_now)),
+                Err(not_now) => return Err(ChangeError::NotNow(not_now)),
             }
         }
     }
@@ -104,7 +104,7 @@ impl Replica {
         payload: &Bytes,
         origin: Origin,
         wait: WaitFor,
-    ) -> Result<(Arc<Numbered>, Arc<Waiter>), NotNow> {
+    ) -> Result<(Arc<OrderedChange>, Arc<Waiter>), NotServing> {
         let mut streams = self.streams.lock();
         let (ordered, waiter) = {
             let mut core = self.lock_core();
@@ -114,7 +114,7 @@ impl Replica {
         };
         let time = self.next_time();
         let step = step_at(time);
-        let numbered = Arc::new(Numbered {
+        let numbered = Arc::new(OrderedChange {
             change: Change {
                 number: ordered.number,
                 epoch: Some(ordered.epoch),
@@ -128,123 +128,126 @@ impl Replica {
             payload: payload.clone(),
         });
         let mut commands = ordered.commands;
-        let synced = self.absent.news_of_syncs();
-        self.absent.fsync_ordered(&numbered.change);
+        let synced = self.heal_tracker.sync_points();
+        self.heal_tracker.fsync_ordered(&numbered.change);
         if let ([to], WaitFor::Everyone) = (&ordered.to[..], wait)
-            && let Some(answers) = streams.get(to).and_then(|stream| stream.answers.clone())
+            && let Some(acks) = streams.get(to).and_then(|stream| stream.acks.clone())
         {
-            waiter.answered_by(answers);
+            waiter.set_ack_reader(acks);
         }
-        let sending = Sending {
+        let sending = OutgoingChange {
             numbered: &numbered,
             complete: ordered.complete,
             synced,
             wait,
         };
-        commands.extend(self.send(&mut streams, &ordered.to, &sending));
+        commands.extend(self.send_to_streams(&mut streams, &ordered.to, &sending));
         if wait == WaitFor::Nothing {
-            self.streams.held_back();
+            self.streams.mark_unflushed();
             // No thread waits for this change. Apply it under the order lock, so that it is in the
             // session state sent to a replica that joins right afterwards.
-            self.lock_memory().apply(&numbered.change);
+            self.lock_session_state().apply(&numbered.change);
         }
         if matches!(wait, WaitFor::Heal(_)) {
-            self.pending.advance(ordered.number, Stage::MayAnswer); // No thread waits for a heal change here.
+            self.pending.advance(ordered.number, Stage::MayReply); // No thread waits for a heal change here.
         } else {
-            self.tail.keep(&numbered, ordered.complete);
+            self.tail.push(&numbered, ordered.complete);
         }
         drop(streams);
-        self.run(commands);
+        self.run_commands(commands);
         Ok((numbered, waiter))
     }
 
-    /// Writes a change to the replication streams of `copies`, and returns the commands that the
+    /// Writes a change to the replication streams of `targets`, and returns the commands that the
     /// core emits. A syncing replica that lacks the change's prerequisites is skipped; the change
     /// goes to its heal log instead.
-    fn send(
+    fn send_to_streams(
         &self,
-        streams: &mut HashMap<BrickId, Outgoing>,
-        copies: &[BrickId],
-        sending: &Sending<'_>,
+        streams: &mut HashMap<BrickId, OutgoingStream>,
+        targets: &[BrickId],
+        sending: &OutgoingChange<'_>,
     ) -> Vec<Command> {
         let change = &sending.numbered.change;
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
-        let leaves = match sending.wait {
+        let flush = match sending.wait {
             // One request may carry hundreds of such changes. The serving thread flushes at its
             // end.
-            WaitFor::Nothing => Leaves::WithTheNext,
-            WaitFor::Everyone | WaitFor::Heal(_) => Leaves::Now,
+            WaitFor::Nothing => FlushMode::Deferred,
+            WaitFor::Everyone | WaitFor::Heal(_) => FlushMode::Now,
         };
         let mut commands = Vec::new();
-        for to in copies {
+        for to in targets {
             let Some(stream) = streams.get_mut(to) else {
                 continue;
             };
-            let is_passed_over = match (stream.joined, memory_only) {
+            let is_skipped = match (stream.joined, memory_only) {
                 (true, _) => false,
                 _ if sending.wait == WaitFor::Heal(*to) => false,
-                (false, true) => !stream.has_table,
-                (false, false) => self.absent.skips(*to, change),
+                (false, true) => !stream.has_session_state,
+                (false, false) => self.heal_tracker.withhold_if_dirty(*to, change),
             };
-            if is_passed_over {
+            if is_skipped {
                 let mut core = self.lock_core();
-                commands.extend(core.answered(*to, change.number, Answer::Applied, now_ms()));
+                commands.extend(core.on_ack(*to, change.number, ChangeAck::Applied, now_ms()));
             } else {
                 let synced = sending.synced.clone();
-                stream.send(*to, sending.numbered, sending.complete, synced, leaves);
+                stream.send(*to, sending.numbered, sending.complete, synced, flush);
             }
         }
         commands
     }
 
     /// Completes an ordered change: waits until all in-sync backups have received it, applies it
-    /// locally, releases the conflict keys in `pass`, and waits until all in-sync replicas have
+    /// locally, releases the conflict keys in `guard`, and waits until all in-sync replicas have
     /// applied it.
-    pub(in crate::replica) fn finish(
+    pub(in crate::replica) fn complete_change(
         self: &Arc<Self>,
-        numbered: &Arc<Numbered>,
+        numbered: &Arc<OrderedChange>,
         waiter: &Arc<Waiter>,
-        pass: Option<Pass<'_>>,
-    ) -> Result<(), NotDone> {
-        if self.wait_for(waiter, Stage::MayApply) == Stage::Abandoned {
-            return Err(NotDone::Abandoned);
+        guard: Option<KeyGuard<'_>>,
+    ) -> Result<(), ChangeError> {
+        if self.wait_for_stage(waiter, Stage::MayApply) == Stage::Abandoned {
+            return Err(ChangeError::Abandoned);
         }
         self.apply_as_primary(numbered)?;
         let number = numbered.change.number;
-        self.event(|core, now| core.applied(number, now));
-        drop(pass);
-        match self.wait_for(waiter, Stage::MayAnswer) {
+        self.event(|core, now| core.on_applied(number, now));
+        drop(guard);
+        match self.wait_for_stage(waiter, Stage::MayReply) {
             // This replica has just been fenced, and the split-brain merge will include the change.
-            Stage::Abandoned if self.is_merged_too() => Ok(()),
-            Stage::Abandoned => Err(NotDone::Abandoned),
-            Stage::Ordered | Stage::MayApply | Stage::MayAnswer => Ok(()),
+            Stage::Abandoned if self.merge_will_include_change() => Ok(()),
+            Stage::Abandoned => Err(ChangeError::Abandoned),
+            Stage::Ordered | Stage::MayApply | Stage::MayReply => Ok(()),
         }
     }
 
     /// Applies a change to the local brick and session state, and logs it for replicas that may
     /// miss it. Used by both the primary and the backups.
-    pub(in crate::replica) fn apply_here(&self, numbered: &Numbered) -> Result<(), BrickError> {
+    pub(in crate::replica) fn apply_locally(
+        &self,
+        numbered: &OrderedChange,
+    ) -> Result<(), BrickError> {
         let change = &numbered.change;
         if let Some(time) = change.time {
-            self.saw_time(time);
+            self.observe_change_time(time);
         }
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
         if !memory_only {
-            self.absent.note(change)?;
-            self.lost_names.note(change, now_ms());
+            self.heal_tracker.record_change(change)?;
+            self.invalidated_dentries.record_change(change, now_ms());
             if let Err(failure) = self.store.apply(change, &numbered.payload) {
-                self.say_not_applied(change.number, &failure);
-                return Err(self.why_refused(failure));
+                self.log_apply_failure(change.number, &failure);
+                return Err(self.diagnose_refusal(failure));
             }
-            self.conflicts.applied(change);
-            self.relocations.watched.applied(change);
+            self.conflicts.on_change_applied(change);
+            self.relocations.dirty.record_change(change);
         }
         let bytes = numbered.payload.len() as u64;
-        self.usage.applied(bytes);
-        let mut memory = self.lock_memory();
+        self.usage.add_applied(bytes);
+        let mut memory = self.lock_session_state();
         let session = SessionId(change.session);
-        if session != SessionId(0) && !memory.is_of_a_set(session) {
-            self.usage.wrote(bytes);
+        if session != SessionId(0) && !memory.is_inter_set_session(session) {
+            self.usage.add_written(bytes);
         }
         memory.apply(change);
         drop(memory);
@@ -253,7 +256,7 @@ impl Replica {
             ..
         })) = &change.step
         {
-            self.note_lost_name(lost);
+            self.record_dentry_invalidation(lost);
         }
         Ok(())
     }
@@ -262,11 +265,11 @@ impl Replica {
     ///
     /// Two failures are expected. A syncing replica may lack the change's prerequisites, and the
     /// primary then marks the change dirty again. A disk may be full, which is reported elsewhere.
-    fn say_not_applied(&self, number: u64, failure: &BrickError) {
+    fn log_apply_failure(&self, number: u64, failure: &BrickError) {
         let is_refused = matches!(failure, BrickError::Refused { .. });
         if is_refused && *self.lock_core().role() == Role::Syncing {
             debug!(number, %failure, "change rejected: the heal has not yet copied its prerequisites");
-        } else if failure.is_for_room() {
+        } else if failure.is_out_of_resources() {
             debug!(number, %failure, "change not applied: no free space on the brick");
         } else {
             error!(number, %failure, "cannot apply an ordered change to the brick");

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use mortar_common::Signal;
 
-use super::answers::Answers;
+use super::ack_reader::AckReader;
 
 /// The replication progress of a change that this primary has ordered.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -16,7 +16,7 @@ pub enum Stage {
     /// Every in-sync backup has received the change, so the primary may apply it.
     MayApply,
     /// Every in-sync replica has applied the change, so the primary may reply.
-    MayAnswer,
+    MayReply,
     /// This replica may no longer report the outcome of the change.
     Abandoned,
 }
@@ -32,18 +32,18 @@ pub struct Waiter {
     progress: Mutex<Progress>,
     woken: Signal,
     /// The source of the change's acks. Set only if the change goes to exactly one backup.
-    answers: OnceLock<Arc<Answers>>,
+    answers: OnceLock<Arc<AckReader>>,
 }
 
 struct Progress {
     stage: Stage,
     /// Set when the waiting thread is to take over reading acks.
-    to_read: bool,
+    must_read: bool,
 }
 
 /// The outcome of [`Waiter::wait_or_read`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wait {
+pub enum WaitOutcome {
     /// The change has reached the requested stage or a later one.
     Reached {
         /// The stage that the change has reached.
@@ -61,7 +61,7 @@ impl Pending {
         let waiter = Arc::new(Waiter {
             progress: Mutex::new(Progress {
                 stage: Stage::Ordered,
-                to_read: false,
+                must_read: false,
             }),
             woken: Signal::default(),
             answers: OnceLock::new(),
@@ -74,13 +74,13 @@ impl Pending {
     /// and ignores unregistered changes.
     pub fn advance(&self, number: u64, stage: Stage) {
         let waiter = match stage {
-            Stage::MayAnswer | Stage::Abandoned => self.lock().remove(&number),
+            Stage::MayReply | Stage::Abandoned => self.lock().remove(&number),
             Stage::Ordered | Stage::MayApply => self.lock().get(&number).cloned(),
         };
         if let Some(waiter) = waiter {
-            let mut present = waiter.lock();
-            if present.stage < stage {
-                present.stage = stage;
+            let mut progress = waiter.lock();
+            if progress.stage < stage {
+                progress.stage = stage;
                 waiter.woken.notify_all();
             }
         }
@@ -94,56 +94,56 @@ impl Pending {
 impl Waiter {
     /// Blocks until the change reaches `stage` or a later one, and returns the stage reached.
     pub fn wait(&self, stage: Stage) -> Stage {
-        let mut present = self.lock();
-        while present.stage < stage {
-            present = self.woken.wait(present);
+        let mut progress = self.lock();
+        while progress.stage < stage {
+            progress = self.woken.wait(progress);
         }
-        present.stage
+        progress.stage
     }
 
     /// Blocks until the change reaches `stage`, or until this thread is told to take over reading
     /// the backup's acks.
-    pub fn wait_or_read(&self, stage: Stage) -> Wait {
-        let mut present = self.lock();
-        while present.stage < stage && !present.to_read {
-            present = self.woken.wait(present);
+    pub fn wait_or_read(&self, stage: Stage) -> WaitOutcome {
+        let mut progress = self.lock();
+        while progress.stage < stage && !progress.must_read {
+            progress = self.woken.wait(progress);
         }
-        let to_read = std::mem::take(&mut present.to_read);
-        if present.stage < stage {
-            return Wait::Read;
+        let to_read = std::mem::take(&mut progress.must_read);
+        if progress.stage < stage {
+            return WaitOutcome::Read;
         }
-        let stage = present.stage;
-        Wait::Reached { stage, to_read }
+        let stage = progress.stage;
+        WaitOutcome::Reached { stage, to_read }
     }
 
     /// Returns the current stage of the change if it is `stage` or later. Does not block.
     pub fn reached(&self, stage: Stage) -> Option<Stage> {
-        let present = self.lock().stage;
-        (present >= stage).then_some(present)
+        let progress = self.lock().stage;
+        (progress >= stage).then_some(progress)
     }
 
     /// Wakes the waiting thread to take over reading the backup's acks. Returns `false`, without
     /// waking it, if the change has already reached `stage`.
     pub fn offer_reading(&self, stage: Stage) -> bool {
-        let mut present = self.lock();
-        if present.stage >= stage {
+        let mut progress = self.lock();
+        if progress.stage >= stage {
             return false;
         }
-        present.to_read = true;
+        progress.must_read = true;
         self.woken.notify_all();
         true
     }
 
     /// Sets the connection on which the acks for this change arrive, so that the waiting thread can
     /// read them itself. Only for a change sent to a single backup.
-    pub fn answered_by(&self, answers: Arc<Answers>) {
+    pub fn set_ack_reader(&self, acks: Arc<AckReader>) {
         // Cannot fail: a change is ordered only once.
-        let _ = self.answers.set(answers);
+        let _ = self.answers.set(acks);
     }
 
     /// Returns the connection from which the waiting thread may read acks itself, or `None` unless
     /// the change went to exactly one backup.
-    pub fn answers(&self) -> Option<&Arc<Answers>> {
+    pub fn answers(&self) -> Option<&Arc<AckReader>> {
         self.answers.get()
     }
 
@@ -162,8 +162,8 @@ mod tests {
         let waiter = pending.insert(7);
         pending.advance(7, Stage::MayApply);
         assert_eq!(waiter.wait(Stage::MayApply), Stage::MayApply);
-        pending.advance(7, Stage::MayAnswer);
+        pending.advance(7, Stage::MayReply);
         pending.advance(7, Stage::MayApply);
-        assert_eq!(waiter.wait(Stage::MayApply), Stage::MayAnswer);
+        assert_eq!(waiter.wait(Stage::MayApply), Stage::MayReply);
     }
 }

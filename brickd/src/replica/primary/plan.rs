@@ -3,8 +3,8 @@
 //!
 //! [`plan`] runs while the operation holds its conflict keys ([`crate::replica::keys`]), so the
 //! current state includes every ordered change that could affect it. Planning has no side effects.
-//! [`read()`] executes read-only operations. [`reply_of`] builds the reply once a step is applied,
-//! and [`reply_of_recorded`] builds it for a retransmitted request.
+//! [`read()`] executes read-only operations. [`build_reply`] builds the reply once a step is applied,
+//! and [`rebuild_reply`] builds it for a retransmitted request.
 //!
 //! The kernel checks the caller's permissions (`default_permissions`); the planner does not. Errors
 //! have the same precedence as on ext4, with one addition: ESTALE if an object addressed by gfid no
@@ -12,23 +12,23 @@
 //! retries the operation.
 
 mod acl;
-mod arrival;
-mod ask;
 mod context;
-mod copy;
+mod copy_range;
 mod create;
-mod departure;
 #[cfg(test)]
-mod double;
-mod elsewhere;
+mod fake_store;
 mod fallocate;
-mod given;
+mod forwarding;
 mod link;
 mod lock;
-mod pointers;
+mod migration;
 mod read;
-mod relocate;
+mod remote;
+mod remote_request;
 mod rename;
+mod rename_destination;
+mod rename_pointer;
+mod rename_source;
 mod reply;
 mod session;
 mod setattr;
@@ -46,19 +46,20 @@ use mortar_proto::data::{Caller, Object, Op, SplitWork, Time, result};
 use mortar_proto::registry::Limits;
 
 use crate::brick::store::{BrickError, Store};
-use crate::replica::clients::memory::Recall;
+use crate::replica::clients::session_state::SessionAccess;
 use crate::replica::keys::{Keys, keys_of};
 use crate::replica::primary::order::Origin;
 
-pub use ask::{Ask, Target, Told};
-pub use copy::COPY_RANGE_BYTES_MAX;
-pub use elsewhere::{
-    First, HIDDEN_MODE, OtherSets, folder_of, hidden_pointer, is_hidden, is_private, read_pointer,
-};
-pub use given::Given;
+pub use copy_range::COPY_RANGE_BYTES_MAX;
+pub use forwarding::ForwardingAction;
 pub use read::{READ_BYTES_MAX, read};
-pub use reply::{refused, reply_of, reply_of_recorded, returned};
-pub use space::{Space, part_of, smaller, takes_pointers};
+pub use remote::{
+    INTERNAL_DIR_MODE, OtherSets, Prerequisite, hidden_pointer_removal, is_internal,
+    is_internal_op, pointer_dir_of, read_pointer,
+};
+pub use remote_request::{RemoteObject, RemoteRequest, RemoteResult};
+pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};
+pub use space::{Space, min_statfs, per_set_share, reserve_fits_pointer};
 
 /// The reason why an operation could not be planned or executed.
 #[derive(Debug, thiserror::Error)]
@@ -71,12 +72,12 @@ pub enum PlanError {
     Brick(BrickError),
     /// Not a failure: planning can only finish after this prerequisite has been carried out.
     #[error("the operation has an unmet prerequisite")]
-    First(Box<First>),
+    Prerequisite(Box<Prerequisite>),
 }
 
-impl From<First> for PlanError {
-    fn from(first: First) -> Self {
-        PlanError::First(Box::new(first))
+impl From<Prerequisite> for PlanError {
+    fn from(first: Prerequisite) -> Self {
+        PlanError::Prerequisite(Box::new(first))
     }
 }
 
@@ -105,13 +106,13 @@ pub struct Context<'a> {
     /// The local brick.
     pub store: &'a dyn Store,
     /// The local session state, which is locked only briefly for each query.
-    pub memory: &'a dyn Recall,
+    pub memory: &'a dyn SessionAccess,
     /// The volume's limits; 0 = unlimited.
     pub limits: Limits,
     /// The free space on the replicas' disks.
     pub space: Space,
     /// The conflict keys that the operation holds.
-    pub held: &'a Keys,
+    pub held_keys: &'a Keys,
     /// The operation's role in a split-brain merge, if any.
     pub split: SplitWork,
     /// The volume's other replica sets; `None` if it has only one.
@@ -127,7 +128,7 @@ pub enum Plan {
     /// again.
     MoreKeys(Keys),
     /// Release the conflict keys, carry out this prerequisite and plan again.
-    First(First),
+    Prerequisite(Prerequisite),
 }
 
 impl From<Planned> for Plan {
@@ -147,28 +148,28 @@ pub struct Planned {
     /// parents, then any others that changed.
     pub touched: Vec<Gfid>,
     /// The status and return value for the reply.
-    pub answer: Answer,
+    pub reply: PlannedReply,
     /// The most disk space the step can use on each replica. It is subtracted from the free space
     /// while the step is in flight.
     pub space_bytes: u64,
     /// The number of inodes that the step uses on each replica.
     pub space_objects: u64,
     /// Steps to order after the first, in sequence, before the conflict keys are released.
-    pub then: Vec<Step>,
+    pub next_steps: Vec<Step>,
     /// The step that is recorded in the reply cache for retransmissions.
-    pub decides: Decides,
+    pub commit_point: CommitPoint,
     /// The origin to use in the reply cache, if the step completes an operation other than the
     /// planned one.
     pub recorded_as: Option<Origin>,
     /// A directory to fsync before replying.
-    pub synced: Option<Gfid>,
+    pub dir_to_sync: Option<Gfid>,
     /// Pointers whose last link is removed. The home set of each target is notified immediately.
-    pub leaves: Vec<Pointer>,
+    pub removed_pointers: Vec<Pointer>,
     /// A remote file whose pointer is renamed. Its home set is notified immediately.
-    pub renamed: Option<Target>,
+    pub renamed: Option<RemoteObject>,
     /// Objects reported by other replica sets or located in them. The reply lists them before the
     /// touched objects.
-    pub told: Vec<Object>,
+    pub remote_objects: Vec<Object>,
     /// The last attributes of the object that the step frees, if any.
     freed: Option<Object>,
     stamp: Stamp,
@@ -176,7 +177,7 @@ pub struct Planned {
 
 /// Selects the step at which a multi-step operation counts as complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decides {
+pub enum CommitPoint {
     /// The first step; the remaining steps only clean up.
     First,
     /// The last step; until it is applied, a retransmitted operation is planned again.
@@ -196,7 +197,7 @@ pub enum Work {
 
 /// The result that the client receives once the step, if any, is applied on all replicas.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum PlannedReply {
     /// The operation succeeds.
     Done {
         /// The return value, such as an append's offset or a byte count.
@@ -237,7 +238,7 @@ impl Planned {
 
     /// Returns whether the step removes an object's last link, so that the object is freed or, by
     /// an unlink, orphaned.
-    pub fn frees(&self) -> bool {
+    pub fn removes_last_link(&self) -> bool {
         let orphan = matches!(self.step(), Some(Step::Unlink(step)) if step.orphan);
         self.freed.is_some() || orphan
     }
@@ -255,19 +256,19 @@ impl Planned {
             work,
             payload_bytes: 0,
             touched,
-            answer: Answer::Done {
+            reply: PlannedReply::Done {
                 ok: None,
                 created: false,
             },
             space_bytes: 0,
             space_objects: 0,
-            then: Vec::new(),
-            decides: Decides::First,
+            next_steps: Vec::new(),
+            commit_point: CommitPoint::First,
             recorded_as: None,
-            synced: None,
-            leaves: Vec::new(),
+            dir_to_sync: None,
+            removed_pointers: Vec::new(),
             renamed: None,
-            told: Vec::new(),
+            remote_objects: Vec::new(),
             freed: None,
             stamp: Stamp::default(),
         }
@@ -285,8 +286,8 @@ impl Planned {
         Planned::new(Work::Nothing, touched)
     }
 
-    fn answering(mut self, ok: result::Ok) -> Self {
-        self.answer = Answer::Done {
+    fn with_result(mut self, ok: result::Ok) -> Self {
+        self.reply = PlannedReply::Done {
             ok: Some(ok),
             created: false,
         };
@@ -294,19 +295,19 @@ impl Planned {
     }
 
     fn created(mut self) -> Self {
-        self.answer = Answer::Done {
+        self.reply = PlannedReply::Done {
             ok: None,
             created: true,
         };
         self
     }
 
-    fn taking(mut self, bytes: u64) -> Self {
+    fn using_bytes(mut self, bytes: u64) -> Self {
         self.space_bytes = bytes;
         self
     }
 
-    fn making(mut self, objects: u64) -> Self {
+    fn using_inodes(mut self, objects: u64) -> Self {
         self.space_objects = objects;
         self
     }
@@ -323,7 +324,7 @@ impl Planned {
 /// object is released.
 pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
-        Err(PlanError::First(first)) => Ok(Plan::First(*first)),
+        Err(PlanError::Prerequisite(first)) => Ok(Plan::Prerequisite(*first)),
         other => other,
     }
 }
@@ -341,18 +342,18 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
             Plan::Ready(planned) => Ok(*planned),
             more => return Ok(more),
         },
-        OpKind::Arrive(op) => match arrival::arrive(op, context)? {
+        OpKind::Arrive(op) => match rename_destination::plan_destination(op, context)? {
             Plan::Ready(planned) => Ok(*planned),
             more => return Ok(more),
         },
-        OpKind::EndMove(op) => match departure::end_move(op, context)? {
+        OpKind::EndMove(op) => match rename_source::complete_rename(op, context)? {
             Plan::Ready(planned) => Ok(*planned),
             more => return Ok(more),
         },
         OpKind::Setattr(op) => setattr::setattr(op, context),
         OpKind::Write(op) => write::write(op, context),
         OpKind::Fallocate(op) => fallocate::fallocate(op, context),
-        OpKind::CopyRange(op) => copy::copy_range(op, context),
+        OpKind::CopyRange(op) => copy_range::copy_range(op, context),
         OpKind::Setxattr(op) => xattr::set(op, context),
         OpKind::Removexattr(op) => xattr::remove(op, context),
         OpKind::Fsync(op) => write::fsync(op, context),
@@ -363,10 +364,10 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         OpKind::Release(op) => session::release(op, context),
         OpKind::Setlock(op) => lock::set(op, context),
         OpKind::ReleaseOwner(op) => lock::release(op, context),
-        OpKind::MakeAway(op) => elsewhere::make_away(op, context),
-        OpKind::Relocate(op) => relocate::relocate(op, context),
-        OpKind::TakeOver(op) => relocate::take_over(op, context),
-        OpKind::Repoint(op) => given::repoint(op, context),
+        OpKind::MakeAway(op) => remote::create_pointer_target(op, context),
+        OpKind::Relocate(op) => migration::relocate(op, context),
+        OpKind::TakeOver(op) => migration::take_over(op, context),
+        OpKind::Repoint(op) => forwarding::repoint(op, context),
         OpKind::Lookup(_)
         | OpKind::Getattr(_)
         | OpKind::Readlink(_)
@@ -386,22 +387,25 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         | OpKind::LeaveAway(_)
         | OpKind::MergeEnd(_) => Err(FsError::Invalid.into()),
     }?;
-    Ok(with_keys(planned, context))
+    Ok(check_keys(planned, context))
 }
 
 /// Returns whether an operation that failed with ENOSPC would get past that error with more free
 /// disk space. Returns `false` if it exceeds a volume limit, since freeing space cannot help then.
-pub fn room_would_help(op: &Op, context: &Context<'_>) -> bool {
-    let endless = Space {
+pub fn more_space_would_help(op: &Op, context: &Context<'_>) -> bool {
+    let unlimited = Space {
         bytes_left: u64::MAX,
         objects_left: u64::MAX,
         ..context.space
     };
-    let roomy = Context {
-        space: endless,
+    let with_space = Context {
+        space: unlimited,
         ..*context
     };
-    !matches!(plan(op, &roomy), Err(PlanError::Refused(FsError::NoSpace)))
+    !matches!(
+        plan(op, &with_space),
+        Err(PlanError::Refused(FsError::NoSpace))
+    )
 }
 
 /// Returns whether `op` is read-only. Such operations are executed by [`read()`] and take no
@@ -427,14 +431,14 @@ pub fn is_read(op: &Op) -> bool {
 
 /// Returns `planned` as ready if the held conflict keys cover all its steps; otherwise requests the
 /// missing keys.
-fn with_keys(planned: Planned, context: &Context<'_>) -> Plan {
-    let steps = planned.step().into_iter().chain(&planned.then);
+fn check_keys(planned: Planned, context: &Context<'_>) -> Plan {
+    let steps = planned.step().into_iter().chain(&planned.next_steps);
     let needed = steps.fold(Keys::none(), |keys, step| {
         keys.union(&keys_of(step, context.session))
     });
-    if context.held.covers(&needed) {
+    if context.held_keys.covers(&needed) {
         planned.into()
     } else {
-        Plan::MoreKeys(context.held.clone().union(&needed))
+        Plan::MoreKeys(context.held_keys.clone().union(&needed))
     }
 }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mortar_common::ids::GfidMaker;
+use mortar_common::ids::GfidGenerator;
 use mortar_common::name::QUARANTINE_DIR;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, pointer};
@@ -22,16 +22,16 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Create, DirEntry, GetAttr, Lookup, Op, Rename, RenameMode};
 use tracing::{debug, info, warn};
 
-use super::plan::{HIDDEN_MODE, folder_of};
+use super::plan::{INTERNAL_DIR_MODE, pointer_dir_of};
 use crate::brick::BrickError;
 use crate::replica::core::Role;
 use crate::replica::{Replica, lock, now_ms};
-use schedule::{Coverage, Pass, Schedule};
+use schedule::{Coverage, QuarantinePass, Schedule};
 
 /// Timeout of a request to another replica set.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of objects queried in one request.
-const ASKED_AT_ONCE: usize = 32;
+const QUERY_BATCH: usize = 32;
 /// Number of candidate names for the quarantine directory. Users of older releases may have taken
 /// some.
 const DIRECTORY_NAMES: usize = 8;
@@ -45,14 +45,14 @@ pub struct Quarantine {
     searched_version: AtomicU64,
     directory: Mutex<Option<Gfid>>,
     /// Number of entries in the quarantine directory.
-    shown: AtomicU64,
-    /// Names of the objects that have no pointer but must stay in [`Gfid::AWAY`].
+    visible_count: AtomicU64,
+    /// Names of the objects that have no pointer but must stay in [`Gfid::REMOTE`].
     stranded: Mutex<BTreeSet<Bytes>>,
 }
 
 /// Whether an object or pointer exists, according to the replica sets queried.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Evidence {
+enum Existence {
     Exists,
     Missing,
     /// A set did not reply, or replied with an unexpected error.
@@ -60,7 +60,7 @@ enum Evidence {
 }
 
 /// A local object whose directory entry is a pointer in another replica set.
-struct Remote {
+struct PointerTarget {
     name: Bytes,
     object: Gfid,
     is_directory: bool,
@@ -68,11 +68,11 @@ struct Remote {
     pointer_set: SetIndex,
 }
 
-impl Remote {
-    fn of(entry: DirEntry) -> Option<Self> {
+impl PointerTarget {
+    fn from_entry(entry: DirEntry) -> Option<Self> {
         let object = entry.gfid?;
         let (pointer, set) = pointer::pointer_to(object, &entry.name)?;
-        Some(Remote {
+        Some(PointerTarget {
             is_directory: entry.r#type << 12 == libc::S_IFDIR,
             name: entry.name,
             object,
@@ -93,12 +93,12 @@ impl Replica {
     /// could be moved into the quarantine directory.
     pub fn quarantined(&self) -> u64 {
         let stranded = lock(&self.quarantine.stranded).len() as u64;
-        self.quarantine.shown.load(Ordering::Relaxed) + stranded
+        self.quarantine.visible_count.load(Ordering::Relaxed) + stranded
     }
 
     /// Spawns the next quarantine pass (scan, confirm or count) in the background, if one is due
     /// and none is running.
-    pub(in crate::replica) fn look_after_quarantine(self: &Arc<Self>) {
+    pub(in crate::replica) fn spawn_quarantine_pass(self: &Arc<Self>) {
         let (state, began_ms) = (&self.quarantine, now_ms());
         let Some(layout) = self
             .layout()
@@ -114,23 +114,23 @@ impl Replica {
         self.in_background("quarantine", move |replica| {
             let state = &replica.quarantine;
             let done = match pass {
-                Pass::Scan => {
-                    let scanned = replica.scan(&layout);
+                QuarantinePass::Scan => {
+                    let scanned = replica.scan_for_missing_pointers(&layout);
                     let (suspects, coverage) = scanned.unwrap_or_else(|failure| {
                         debug!(%failure, "quarantine scan failed: cannot list the targets of remote pointers");
                         (BTreeSet::new(), Coverage::Partial)
                     });
-                    lock(&state.schedule).scanned((began_ms, now_ms()), suspects, coverage);
+                    lock(&state.schedule).scan_finished((began_ms, now_ms()), suspects, coverage);
                     Ok(())
                 }
-                Pass::Confirm(names) => replica.confirm(&layout, &names),
-                Pass::Count => Ok(()),
+                QuarantinePass::Confirm(names) => replica.quarantine_confirmed(&layout, &names),
+                QuarantinePass::Count => Ok(()),
             };
             let counting_ms = now_ms();
             if let Err(failure) = done.and_then(|()| replica.count_quarantined()) {
                 debug!(%failure, "quarantine pass failed: cannot list its objects");
             }
-            lock(&state.schedule).counted((counting_ms, now_ms()));
+            lock(&state.schedule).count_finished((counting_ms, now_ms()));
             state.is_busy.store(false, Ordering::Release);
         });
     }
@@ -138,7 +138,10 @@ impl Replica {
     /// Checks the pointers of all objects that are linked from other replica sets, and restores
     /// quarantined objects whose pointer has reappeared. Returns the names of the objects newly
     /// found without a pointer, and whether the scan was complete.
-    fn scan(&self, layout: &Layout) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
+    fn scan_for_missing_pointers(
+        &self,
+        layout: &Layout,
+    ) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
         let (mut coverage, version) = (Coverage::Complete, self.layout_version());
         if self.quarantine.searched_version.load(Ordering::Relaxed) != version {
             coverage = self.record_misplaced()?;
@@ -148,10 +151,14 @@ impl Replica {
                     .store(version, Ordering::Relaxed);
             }
         }
-        match self.find_directory() {
+        match self.find_quarantine_dir() {
             Some(Ok(directory)) => {
-                for (remote, evidence) in self.judge(layout, self.remotes_in(directory)?) {
-                    if evidence == Evidence::Exists && self.rename(&remote, directory, Gfid::AWAY) {
+                for (remote, existence) in
+                    self.check_pointers(layout, self.pointer_targets_in(directory)?)
+                {
+                    if existence == Existence::Exists
+                        && self.move_pointer_target(&remote, directory, Gfid::REMOTE)
+                    {
                         info!(gfid = %remote.object, "object restored from quarantine: its directory entry has reappeared");
                     }
                 }
@@ -160,13 +167,15 @@ impl Replica {
             None => coverage = Coverage::Partial,
         }
         let mut suspects = BTreeSet::new();
-        for (remote, evidence) in self.judge(layout, self.remotes_in(Gfid::AWAY)?) {
-            match evidence {
-                Evidence::Missing if self.has_content(&remote) => {
+        for (remote, existence) in
+            self.check_pointers(layout, self.pointer_targets_in(Gfid::REMOTE)?)
+        {
+            match existence {
+                Existence::Missing if self.has_content(&remote) => {
                     suspects.insert(remote.name);
                 }
-                Evidence::Missing | Evidence::Exists => {}
-                Evidence::Unknown => coverage = Coverage::Partial,
+                Existence::Missing | Existence::Exists => {}
+                Existence::Unknown => coverage = Coverage::Partial,
             }
         }
         if coverage == Coverage::Complete {
@@ -180,33 +189,37 @@ impl Replica {
 
     /// Returns whether `remote` is a non-empty file or directory. Empty objects are not quarantined
     /// or reported, because an interrupted create leaves them behind.
-    fn has_content(&self, remote: &Remote) -> bool {
+    fn has_content(&self, remote: &PointerTarget) -> bool {
         let is_empty = |directory| match self.store.is_empty_dir(directory) {
             Ok(is_empty) => is_empty,
             Err(error) => matches!(error, BrickError::Refused { .. }),
         };
         match remote.is_directory {
-            true => !is_empty(remote.object) || !is_empty(folder_of(remote.object)),
+            true => !is_empty(remote.object) || !is_empty(pointer_dir_of(remote.object)),
             false => self.store.object(remote.object).is_ok_and(|it| it.size > 0),
         }
     }
 
-    fn confirm(&self, layout: &Layout, names: &BTreeSet<Bytes>) -> Result<(), BrickError> {
-        let mut remotes = self.remotes_in(Gfid::AWAY)?;
+    fn quarantine_confirmed(
+        &self,
+        layout: &Layout,
+        names: &BTreeSet<Bytes>,
+    ) -> Result<(), BrickError> {
+        let mut remotes = self.pointer_targets_in(Gfid::REMOTE)?;
         remotes.retain(|remote| names.contains(&remote.name));
         let mut directory = None;
-        for (remote, evidence) in self.judge(layout, remotes) {
-            if evidence != Evidence::Missing {
+        for (remote, existence) in self.check_pointers(layout, remotes) {
+            if existence != Existence::Missing {
                 continue;
             }
             let (name, gfid) = (String::from_utf8_lossy(&remote.name), remote.object);
-            match self.can_be_shown(layout, &remote) {
+            match self.can_be_quarantined(layout, &remote) {
                 Some(true) => {
-                    directory = directory.or_else(|| self.make_directory(layout));
+                    directory = directory.or_else(|| self.ensure_quarantine_dir(layout));
                     let Some(directory) = directory else {
                         return Ok(());
                     };
-                    if self.rename(&remote, Gfid::AWAY, directory) {
+                    if self.move_pointer_target(&remote, Gfid::REMOTE, directory) {
                         warn!(%name, %gfid, "object quarantined: its directory entry in another replica set is \
                              missing");
                     }
@@ -228,17 +241,17 @@ impl Replica {
     ///
     /// Clients locate an object by its gfid. They would confuse it with a duplicate in a restored
     /// set, and would look for a misplaced object in the wrong set.
-    fn can_be_shown(&self, layout: &Layout, remote: &Remote) -> Option<bool> {
+    fn can_be_quarantined(&self, layout: &Layout, remote: &PointerTarget) -> Option<bool> {
         let this = SetIndex(self.setting().set);
-        if remote.is_directory || !layout.has_relocated() {
+        if remote.is_directory || !layout.has_migrated() {
             return Some(layout.home_of(remote.object) == this);
         }
         let others: BTreeSet<SetIndex> = layout.sets().filter(|set| *set != this).collect();
         for set in others {
-            match self.exist(set, &[remote.object])[0] {
-                Evidence::Exists => return Some(false),
-                Evidence::Missing => {}
-                Evidence::Unknown => return None,
+            match self.query_existence(set, &[remote.object])[0] {
+                Existence::Exists => return Some(false),
+                Existence::Missing => {}
+                Existence::Unknown => return None,
             }
         }
         Some(true)
@@ -246,45 +259,57 @@ impl Replica {
 
     fn count_quarantined(&self) -> Result<(), BrickError> {
         let directory = *lock(&self.quarantine.directory);
-        let entries = directory.map(|it| self.entries_of(it)).transpose()?;
+        let entries = directory.map(|it| self.list_all_entries(it)).transpose()?;
         let count = entries.map_or(0, |entries| entries.len() as u64);
-        self.quarantine.shown.store(count, Ordering::Relaxed);
+        self.quarantine
+            .visible_count
+            .store(count, Ordering::Relaxed);
         Ok(())
     }
 
-    fn remotes_in(&self, directory: Gfid) -> Result<Vec<Remote>, BrickError> {
-        let entries = self.entries_of(directory)?.into_iter();
-        Ok(entries.filter_map(Remote::of).collect())
+    fn pointer_targets_in(&self, directory: Gfid) -> Result<Vec<PointerTarget>, BrickError> {
+        let entries = self.list_all_entries(directory)?.into_iter();
+        Ok(entries.filter_map(PointerTarget::from_entry).collect())
     }
 
     /// Queries the replica sets for the pointer of each of `remotes`, and returns whether it
     /// exists. A directory's pointer keeps its gfid when it moves to another set, so it counts as
     /// missing only if no set has it.
-    fn judge(&self, layout: &Layout, remotes: Vec<Remote>) -> Vec<(Remote, Evidence)> {
-        let mut by_set: BTreeMap<SetIndex, Vec<Remote>> = BTreeMap::new();
+    fn check_pointers(
+        &self,
+        layout: &Layout,
+        remotes: Vec<PointerTarget>,
+    ) -> Vec<(PointerTarget, Existence)> {
+        let mut by_set: BTreeMap<SetIndex, Vec<PointerTarget>> = BTreeMap::new();
         for remote in remotes {
             by_set.entry(remote.pointer_set).or_default().push(remote);
         }
-        let mut judged = Vec::new();
+        let mut checked = Vec::new();
         for (set, remotes) in by_set {
             let pointers: Vec<Gfid> = remotes.iter().map(|remote| remote.pointer).collect();
-            judged.extend(remotes.into_iter().zip(self.exist(set, &pointers)));
+            checked.extend(
+                remotes
+                    .into_iter()
+                    .zip(self.query_existence(set, &pointers)),
+            );
         }
         for set in layout.sets().collect::<BTreeSet<_>>() {
-            let may_be_there = |(remote, evidence): &&mut (Remote, Evidence)| {
-                remote.is_directory && remote.pointer_set != set && *evidence == Evidence::Missing
+            let may_be_there = |(remote, existence): &&mut (PointerTarget, Existence)| {
+                remote.is_directory && remote.pointer_set != set && *existence == Existence::Missing
             };
-            let moved: Vec<_> = judged.iter_mut().filter(may_be_there).collect();
+            let moved: Vec<_> = checked.iter_mut().filter(may_be_there).collect();
             let pointers: Vec<Gfid> = moved.iter().map(|(remote, _)| remote.pointer).collect();
-            for ((_, evidence), there) in moved.into_iter().zip(self.exist(set, &pointers)) {
-                *evidence = there;
+            for ((_, existence), there) in
+                moved.into_iter().zip(self.query_existence(set, &pointers))
+            {
+                *existence = there;
             }
         }
-        judged
+        checked
     }
 
     /// Queries replica set `set` and returns, for each of `gfids`, whether the object exists there.
-    fn exist(&self, set: SetIndex, gfids: &[Gfid]) -> Vec<Evidence> {
+    fn query_existence(&self, set: SetIndex, gfids: &[Gfid]) -> Vec<Existence> {
         let mut found = Vec::new();
         while found.len() < gfids.len() && !self.is_stopped() && self.role().0 == Role::Primary {
             let getattr = |gfid: &Gfid| Op {
@@ -293,33 +318,33 @@ impl Replica {
                     ..GetAttr::default()
                 })),
             };
-            let ops = gfids[found.len()..].iter().take(ASKED_AT_ONCE).map(getattr);
+            let ops = gfids[found.len()..].iter().take(QUERY_BATCH).map(getattr);
             // A request stops at its first failed operation.
-            let results = self.ports.ask(set, ops.collect(), PATIENCE);
+            let results = self.ports.request_set(set, ops.collect(), REMOTE_TIMEOUT);
             let Some(results) = results.filter(|results| !results.is_empty()) else {
                 break;
             };
             found.extend(results.iter().map(|result| match result.errno {
-                0 => Evidence::Exists,
-                libc::ESTALE => Evidence::Missing,
-                _ => Evidence::Unknown,
+                0 => Existence::Exists,
+                libc::ESTALE => Existence::Missing,
+                _ => Existence::Unknown,
             }));
         }
-        found.resize(gfids.len(), Evidence::Unknown);
+        found.resize(gfids.len(), Existence::Unknown);
         found
     }
 
     /// Looks up this set's quarantine directory. Returns `Ok` with its gfid if it exists, or `Err`
     /// with an unused name to create it under. Returns `None` if the root's set does not reply or
     /// all candidate names are taken.
-    fn find_directory(&self) -> Option<Result<Gfid, Bytes>> {
+    fn find_quarantine_dir(&self) -> Option<Result<Gfid, Bytes>> {
         let mut name = format!("{QUARANTINE_DIR}{}", self.setting().set);
         for _ in 0..DIRECTORY_NAMES {
             let lookup = Lookup {
                 parent: Some(Gfid::ROOT),
                 name: name.clone().into(),
             };
-            let result = self.ask_one(SetIndex(0), OpKind::Lookup(lookup))?;
+            let result = self.request_one_op(SetIndex(0), OpKind::Lookup(lookup))?;
             let gfid = result.objects.first().and_then(|object| object.gfid);
             let is_ours = |gfid: &Gfid| {
                 let found = self.store.object(*gfid);
@@ -335,8 +360,8 @@ impl Replica {
         None
     }
 
-    fn make_directory(&self, layout: &Layout) -> Option<Gfid> {
-        let name = match self.find_directory()? {
+    fn ensure_quarantine_dir(&self, layout: &Layout) -> Option<Gfid> {
+        let name = match self.find_quarantine_dir()? {
             Ok(directory) => return Some(directory),
             Err(name) => name,
         };
@@ -344,21 +369,23 @@ impl Replica {
         let create = Create {
             parent: Some(Gfid::ROOT),
             name,
-            gfid: Some(GfidMaker::default().make_in(layout, slot)),
-            mode: libc::S_IFDIR | HIDDEN_MODE,
+            gfid: Some(GfidGenerator::default().generate_in(layout, slot)),
+            mode: libc::S_IFDIR | INTERNAL_DIR_MODE,
             exclusive: true,
             ..Create::default()
         };
-        let errno = self.ask_one(SetIndex(0), OpKind::Create(create))?.errno;
+        let errno = self
+            .request_one_op(SetIndex(0), OpKind::Create(create))?
+            .errno;
         if errno != 0 {
             warn!(errno, "cannot create the quarantine directory");
         }
-        self.find_directory()?.ok()
+        self.find_quarantine_dir()?.ok()
     }
 
     /// Moves `remote` from directory `from` to directory `to` of this set, keeping its name.
     /// Returns whether the rename succeeded.
-    fn rename(&self, remote: &Remote, from: Gfid, to: Gfid) -> bool {
+    fn move_pointer_target(&self, remote: &PointerTarget, from: Gfid, to: Gfid) -> bool {
         let rename = Rename {
             from_parent: Some(from),
             from_name: remote.name.clone(),
@@ -368,12 +395,14 @@ impl Replica {
             how: RenameMode::RenameNoreplace.into(),
             ..Rename::default()
         };
-        let result = self.ask_one(SetIndex(self.setting().set), OpKind::Rename(rename));
+        let result = self.request_one_op(SetIndex(self.setting().set), OpKind::Rename(rename));
         result.is_some_and(|result| result.errno == 0)
     }
 
-    fn ask_one(&self, set: SetIndex, op: OpKind) -> Option<data::Result> {
-        let results = self.ports.ask(set, vec![Op { op: Some(op) }], PATIENCE)?;
+    fn request_one_op(&self, set: SetIndex, op: OpKind) -> Option<data::Result> {
+        let results = self
+            .ports
+            .request_set(set, vec![Op { op: Some(op) }], REMOTE_TIMEOUT)?;
         results.into_iter().next()
     }
 }

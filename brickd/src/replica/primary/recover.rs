@@ -13,13 +13,13 @@ use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::registry::Epoch;
 use tracing::{debug, info};
 
-use super::streams::Numbered;
+use super::streams::OrderedChange;
 use crate::brick::BrickError;
 use crate::replica::Replica;
 use crate::replica::core::Role;
 
 /// Delay before a failed tail request is retried.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// I/O timeout of a tail transfer, after which the request is retried.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -29,13 +29,13 @@ const KEPT_MAX: usize = 4096;
 /// Recent changes that some in-sync replica may lack, retained until all have applied them.
 #[derive(Default)]
 pub struct Tail {
-    changes: Mutex<BTreeMap<u64, Arc<Numbered>>>,
+    changes: Mutex<BTreeMap<u64, Arc<OrderedChange>>>,
 }
 
 impl Tail {
     /// Appends a change to the tail, and drops the changes up to number `complete`, which all
     /// in-sync replicas have applied.
-    pub fn keep(&self, numbered: &Arc<Numbered>, complete: u64) {
+    pub fn push(&self, numbered: &Arc<OrderedChange>, complete: u64) {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         changes.insert(numbered.change.number, Arc::clone(numbered));
         while changes
@@ -48,7 +48,7 @@ impl Tail {
     }
 
     /// Returns the changes with the given `numbers` that are still in the tail.
-    pub fn get(&self, numbers: &[u64]) -> Vec<Arc<Numbered>> {
+    pub fn get(&self, numbers: &[u64]) -> Vec<Arc<OrderedChange>> {
         let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         numbers
             .iter()
@@ -57,7 +57,7 @@ impl Tail {
     }
 
     /// Returns the retained changes numbered above `number`, in order.
-    pub fn above(&self, number: u64) -> Vec<Arc<Numbered>> {
+    pub fn above(&self, number: u64) -> Vec<Arc<OrderedChange>> {
         let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         changes
             .range(number + 1..)
@@ -66,19 +66,19 @@ impl Tail {
     }
 
     /// Returns the changes on which an evicted replica may differ from this one: the retained ones
-    /// that the core `named`, the rest of the tail, and those `unanswered` on its stream. May
+    /// that the core `named`, the rest of the tail, and those `unacked` on its stream. May
     /// contain duplicates.
     ///
     /// The whole tail is included because the evicted replica may have applied changes that this
     /// one has not applied yet. If this process dies first, the evicted replica is ahead.
-    pub fn concerning_lost(
+    pub fn possibly_divergent(
         &self,
         named: &[u64],
-        unanswered: impl IntoIterator<Item = Arc<Numbered>>,
-    ) -> Vec<Arc<Numbered>> {
+        unacked: impl IntoIterator<Item = Arc<OrderedChange>>,
+    ) -> Vec<Arc<OrderedChange>> {
         let mut concerned = self.get(named);
         concerned.extend(self.above(0));
-        concerned.extend(unanswered);
+        concerned.extend(unacked);
         concerned
     }
 }
@@ -90,20 +90,20 @@ impl Replica {
     /// Executes [`crate::replica::core::Command::Recover`] on a dedicated thread. Returns early if
     /// the epoch changes, because a new recovery has then been started.
     pub(in crate::replica) fn recover(self: &Arc<Self>) {
-        self.follower.shut();
+        self.follower.disconnect();
         let (_, epoch) = self.role();
-        while !self.follower.drained(Duration::from_millis(100)) {
+        while !self.follower.wait_until_applied(Duration::from_millis(100)) {
             if self.is_stopped() {
                 return;
             }
         }
-        for copy in &epoch.in_sync {
-            let from = BrickId(copy.brick);
+        for member in &epoch.in_sync {
+            let from = BrickId(member.brick);
             if from != self.setting().me && !self.fetch_tail(from, &epoch) {
                 return;
             }
         }
-        if let Err(failure) = self.ensure_marks() {
+        if let Err(failure) = self.ensure_heal_logs() {
             return self.disk_failed(&failure);
         }
         let last = self
@@ -114,7 +114,7 @@ impl Replica {
             volume = self.setting().volume_name,
             last, "primary recovery complete: all received changes are applied"
         );
-        self.event(|core, now| core.recovered(last, now));
+        self.event(|core, now| core.on_recovered(last, now));
     }
 
     /// Fetches and applies the changes that in-sync replica `from` has received and this one has
@@ -122,7 +122,7 @@ impl Replica {
     /// replica stops or its disk fails.
     fn fetch_tail(self: &Arc<Self>, from: BrickId, epoch: &Epoch) -> bool {
         while !self.is_stopped() && self.role() == (Role::Recovering, epoch.clone()) {
-            match self.ask_tail(from, epoch) {
+            match self.request_tail(from, epoch) {
                 Ok(changes) => {
                     for numbered in changes {
                         if let Err(failure) = self.apply_fetched(&numbered) {
@@ -132,16 +132,22 @@ impl Replica {
                     }
                     return true;
                 }
-                Err(error) => debug!(copy = self.ports.name_of(from), %error, "cannot fetch a replica's latest changes; retrying"),
+                Err(error) => {
+                    debug!(copy = self.ports.name_of(from), %error, "cannot fetch a replica's latest changes; retrying")
+                }
             }
-            if self.stop.sleep(RETRY) {
+            if self.stop.sleep(RETRY_DELAY) {
                 return false;
             }
         }
         false
     }
 
-    fn ask_tail(&self, from: BrickId, epoch: &Epoch) -> Result<Vec<Arc<Numbered>>, FrameError> {
+    fn request_tail(
+        &self,
+        from: BrickId,
+        epoch: &Epoch,
+    ) -> Result<Vec<Arc<OrderedChange>>, FrameError> {
         let hello = Hello {
             volume: self.volume_bytes(),
             to_brick: from.0,
@@ -166,14 +172,14 @@ impl Replica {
                 return Ok(changes);
             };
             let payload = frame.payload;
-            changes.push(Arc::new(Numbered { change, payload }));
+            changes.push(Arc::new(OrderedChange { change, payload }));
         }
     }
 
-    fn apply_fetched(&self, numbered: &Arc<Numbered>) -> Result<(), BrickError> {
+    fn apply_fetched(&self, numbered: &Arc<OrderedChange>) -> Result<(), BrickError> {
         if self.follower.note_fetched(numbered.change.number) {
-            self.apply_here(numbered)?;
-            self.tail.keep(numbered, 0);
+            self.apply_locally(numbered)?;
+            self.tail.push(numbered, 0);
         }
         Ok(())
     }
@@ -183,7 +189,7 @@ impl Replica {
     ///
     /// Refuses unless this replica is a backup in the epoch that `hello` names, which guarantees
     /// that it accepts no more changes from the old primary.
-    pub fn give_tail(&self, mut to: TcpStream, hello: &Hello) -> Result<(), FrameError> {
+    pub fn serve_tail(&self, mut to: TcpStream, hello: &Hello) -> Result<(), FrameError> {
         let refusal = {
             let core = self.lock_core();
             let known = Some(core.epoch_ref()) == hello.epoch;
@@ -226,8 +232,8 @@ mod tests {
     use super::*;
     use mortar_proto::data::Change;
 
-    fn numbered(number: u64) -> Arc<Numbered> {
-        Arc::new(Numbered {
+    fn numbered(number: u64) -> Arc<OrderedChange> {
+        Arc::new(OrderedChange {
             change: Change {
                 number,
                 ..Default::default()
@@ -236,7 +242,7 @@ mod tests {
         })
     }
 
-    fn numbers(changes: Vec<Arc<Numbered>>) -> Vec<u64> {
+    fn numbers(changes: Vec<Arc<OrderedChange>>) -> Vec<u64> {
         let mut numbers: Vec<u64> = changes.iter().map(|kept| kept.change.number).collect();
         numbers.sort_unstable();
         numbers.dedup();
@@ -244,9 +250,9 @@ mod tests {
     }
 
     #[test]
-    fn what_all_copies_have_is_let_go_of() {
+    fn changes_applied_on_all_replicas_are_dropped() {
         let tail = Tail::default();
-        (1..=5).for_each(|number| tail.keep(&numbered(number), number.saturating_sub(3)));
+        (1..=5).for_each(|number| tail.push(&numbered(number), number.saturating_sub(3)));
         assert_eq!(numbers(tail.above(0)), [3, 4, 5]);
         assert_eq!(numbers(tail.above(4)), [5]);
         assert_eq!(numbers(tail.get(&[1, 3, 9])), [3]);
@@ -255,10 +261,10 @@ mod tests {
     /// The evicted replica acknowledged change 4 as applied, but this one has not applied it. The
     /// core does not name it, yet it must be marked dirty.
     #[test]
-    fn a_lost_copy_may_have_what_it_answered_and_this_one_not() {
+    fn change_acked_only_by_an_evicted_replica_is_marked_dirty() {
         let tail = Tail::default();
-        (3..=5).for_each(|number| tail.keep(&numbered(number), 2));
-        let concerned = tail.concerning_lost(&[5], [numbered(7)]);
+        (3..=5).for_each(|number| tail.push(&numbered(number), 2));
+        let concerned = tail.possibly_divergent(&[5], [numbered(7)]);
         assert_eq!(numbers(concerned), [3, 4, 5, 7]);
     }
 }

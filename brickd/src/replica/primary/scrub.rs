@@ -8,11 +8,11 @@
 mod bad_blocks;
 mod content;
 mod damaged;
+mod directory;
 mod error;
-mod names;
 mod repair;
 #[cfg(test)]
-pub(crate) mod rig;
+pub(crate) mod test_fixture;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -33,14 +33,14 @@ use mortar_proto::data::{self, Lookup, Op};
 use mortar_proto::wire::LEVEL_LOSE;
 use tracing::{info, warn};
 
-use super::asker::Asker;
-use super::gate::Pass;
+use super::conflict_scheduler::KeyGuard;
+use super::replica_client::ReplicaClient;
 use crate::heal::checksums::{Checksums, Version};
 use crate::heal::query::{
-    NO_DATA, ask_plain_stat, ask_sum_on_disk, data_of_any, file_type, found, plain_sum,
-    told_data_from, with_labels,
+    NO_DATA, disk_sum_query, file_type, if_exists, next_data_on_any_replica, parse_seek_reply,
+    scrub_stat_query, scrub_sum, with_labels,
 };
-use crate::heal::scrub::{Extent, Finding, Judgement, Scrub, What, judge};
+use crate::heal::scrub::{Finding, Mismatch, Scrub, ScrubScope, VoteOutcome, majority_vote};
 use crate::replica::core::Role;
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::{Replica, now_ms};
@@ -58,16 +58,16 @@ const FINE_SUM_BYTES: u64 = 64 * 1024;
 /// Maximum number of suspect pieces rechecked in one batch. A file may differ throughout.
 const PIECES_MAX: usize = 1_024;
 /// Maximum number of differing ranges listed in a log line. The rest are only counted.
-const RANGES_SAID: usize = 4;
+const RANGES_LOGGED_MAX: usize = 4;
 /// Timeout for earlier changes to be applied on all replicas. After it, the object is left for a
 /// later scrub.
-const APPLIED_WITHIN_MS: u64 = 5_000;
+const DRAIN_TIMEOUT_MS: u64 = 5_000;
 /// Timeout for ordering a repair.
-const PATIENCE: Duration = Duration::from_secs(10);
+const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A file whose data differs between replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Differing {
+pub struct DataMismatch {
     /// The gfid of the file.
     pub gfid: Gfid,
     /// The byte ranges that differ.
@@ -76,7 +76,7 @@ pub struct Differing {
 
 /// The findings so far for the object being scrubbed.
 #[derive(Default)]
-struct Seen {
+struct ObjectFindings {
     /// The checksums stored by the previous scrub.
     stored: Checksums,
     /// Checksums of the pieces that were equal on all replicas, by piece index.
@@ -88,7 +88,7 @@ struct Seen {
     /// Number of differing bytes for which no replica is known to be correct.
     differing_bytes: u64,
     /// The difference has been reported to the administrator.
-    told: bool,
+    reported: bool,
 }
 
 /// The checksums to store for an object after its comparison.
@@ -101,7 +101,7 @@ enum Compared {
 
 /// The remedy to recommend to the administrator for a finding.
 #[derive(Clone, Copy)]
-enum Cure {
+enum Remedy {
     /// Overwrite only this file. The correct replica may differ from file to file.
     Overwrite,
     /// Reset and refill the whole brick.
@@ -115,7 +115,7 @@ pub trait KeepVersions {
     ///
     /// # Errors
     /// Fails if the version cannot be saved. The file is then reported as differing.
-    fn keep(&self, scrubber: &Scrubber<'_>, differing: &Differing) -> Result<(), ScrubError>;
+    fn keep(&self, scrubber: &Scrubber<'_>, mismatch: &DataMismatch) -> Result<(), ScrubError>;
 }
 
 /// One scrub run, in which the primary compares the replicas of its set.
@@ -123,8 +123,8 @@ pub struct Scrubber<'a> {
     replica: &'a Arc<Replica>,
     scrub: Arc<Scrub>,
     epoch: u64,
-    copies: Arc<[Asker]>,
-    rested: Cell<Instant>,
+    clients: Arc<[ReplicaClient]>,
+    paused_at: Cell<Instant>,
 }
 
 impl Replica {
@@ -138,7 +138,7 @@ impl Replica {
     ///
     /// If a scrub is already running, a scheduled request is dropped (`None`). A full request
     /// replaces a scheduled scrub, and makes a running full scrub repeat (`None`).
-    pub fn begin_scrub(self: &Arc<Self>, extent: Extent) -> Option<Scrubber<'_>> {
+    pub fn begin_scrub(self: &Arc<Self>, extent: ScrubScope) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();
         let whole = bricks.len() > 1 && epoch.in_sync.len() == bricks.len();
@@ -148,13 +148,13 @@ impl Replica {
         let mut last = crate::replica::lock(&self.scrub);
         if let Some(running) = last.as_ref().filter(|last| !last.has_ended()) {
             match (running.extent(), extent) {
-                (_, Extent::Due(_)) => return None,
-                (Extent::All, Extent::All) if running.request_repeat() => return None,
-                (_, Extent::All) => running.end(),
+                (_, ScrubScope::Due(_)) => return None,
+                (ScrubScope::All, ScrubScope::All) if running.request_repeat() => return None,
+                (_, ScrubScope::All) => running.end(),
             }
         }
-        let others = self.others();
-        let scrub = Arc::new(Scrub::with(others.clone(), extent));
+        let others = self.partner_bricks();
+        let scrub = Arc::new(Scrub::new(others.clone(), extent));
         *last = Some(Arc::clone(&scrub));
         Some(Scrubber::new(self, scrub, epoch.id, others))
     }
@@ -162,13 +162,15 @@ impl Replica {
 
 impl<'a> Scrubber<'a> {
     fn new(replica: &'a Arc<Replica>, scrub: Arc<Scrub>, epoch: u64, others: Vec<BrickId>) -> Self {
-        let copies = others.into_iter().map(|brick| Asker::new(replica, brick));
+        let copies = others
+            .into_iter()
+            .map(|brick| ReplicaClient::new(replica, brick));
         Scrubber {
             replica,
             scrub,
             epoch,
-            copies: copies.collect(),
-            rested: Cell::new(Instant::now()),
+            clients: copies.collect(),
+            paused_at: Cell::new(Instant::now()),
         }
     }
 
@@ -197,10 +199,10 @@ impl<'a> Scrubber<'a> {
 
     /// Returns the bricks that the primary is compared with.
     pub fn others(&self) -> Vec<BrickId> {
-        self.copies.iter().map(Asker::copy).collect()
+        self.clients.iter().map(ReplicaClient::brick).collect()
     }
 
-    fn check(&self) -> Result<(), ScrubError> {
+    fn check_running(&self) -> Result<(), ScrubError> {
         let (role, epoch) = self.replica.role();
         let same = role == Role::Primary && epoch.id == self.epoch && !self.replica.is_stopped();
         if same && !self.scrub.has_ended() {
@@ -216,126 +218,126 @@ impl<'a> Scrubber<'a> {
         stored: Checksums,
         versions: &dyn KeepVersions,
     ) -> Result<Compared, ScrubError> {
-        let Some(object) = found(self.replica.store().object(gfid))? else {
+        let Some(object) = if_exists(self.replica.store().object(gfid))? else {
             return Ok(Compared::Sound(Checksums::default()));
         };
-        let mut seen = Seen {
+        let mut findings = ObjectFindings {
             stored,
-            ..Seen::default()
+            ..ObjectFindings::default()
         };
-        if judge(&self.plain_sums(gfid)?) != Judgement::Equal {
-            self.look_again(gfid, vec![What::Attributes], &mut seen, versions)?;
+        if majority_vote(&self.attribute_sums(gfid)?) != VoteOutcome::Equal {
+            self.recheck(gfid, vec![Mismatch::Attributes], &mut findings, versions)?;
         }
         match file_type(&object) {
-            libc::S_IFREG => self.compare_content(gfid, object.size, &mut seen, versions)?,
+            libc::S_IFREG => self.compare_content(gfid, object.size, &mut findings, versions)?,
             libc::S_IFDIR => {
-                let names = self.differing_names(gfid)?.map(What::Name).collect();
-                self.look_again(gfid, names, &mut seen, versions)?;
+                let names = self.differing_names(gfid)?.map(Mismatch::Name).collect();
+                self.recheck(gfid, names, &mut findings, versions)?;
             }
             _ => {}
         }
-        self.conclude(gfid, &seen)?;
-        self.judge_content(gfid, Version::of(&object), seen)
+        self.finish_object(gfid, &findings)?;
+        self.checksums_to_store(gfid, Version::of(&object), findings)
     }
 
     /// Rechecks each `suspected` difference of object `gfid` under its conflict key. Repairs data
     /// by majority, and reports or preserves the differences that remain.
-    fn look_again(
+    fn recheck(
         &self,
         gfid: Gfid,
-        suspected: Vec<What>,
-        seen: &mut Seen,
+        suspected: Vec<Mismatch>,
+        findings: &mut ObjectFindings,
         versions: &dyn KeepVersions,
     ) -> Result<(), ScrubError> {
         let mut ranges = Vec::new();
         for what in suspected {
-            let Some(pass) = self.enter(gfid, &what)? else {
+            let Some(guard) = self.lock_and_drain(gfid, &what)? else {
                 continue; // Earlier changes are still in flight. The next scrub rechecks it.
             };
             // If the epoch is unchanged, every replica now has all ordered changes. An evicted
             // replica could otherwise outvote the current ones with stale data.
-            self.check()?;
+            self.check_running()?;
             match what {
-                What::Attributes => {
-                    if judge(&self.plain_sums(gfid)?) != Judgement::Equal {
-                        self.tell(gfid, "attributes differ", Cure::Refill);
+                Mismatch::Attributes => {
+                    if majority_vote(&self.attribute_sums(gfid)?) != VoteOutcome::Equal {
+                        self.report_finding(gfid, "attributes differ", Remedy::Refill);
                     }
                 }
-                What::Name(name) => {
-                    if judge(&self.held(gfid, &name)?) != Judgement::Equal {
+                Mismatch::Name(name) => {
+                    if majority_vote(&self.lookup_on_all(gfid, &name)?) != VoteOutcome::Equal {
                         let name = String::from_utf8_lossy(&name).into_owned();
-                        self.tell(
+                        self.report_finding(
                             gfid,
                             &format!("directory entry '{name}' differs"),
-                            Cure::Refill,
+                            Remedy::Refill,
                         );
                     }
                 }
-                What::Bytes(range) => match judge(&self.sums(gfid, &range)?) {
-                    Judgement::Equal => {}
-                    Judgement::Right(copy) => {
+                Mismatch::Bytes(range) => match majority_vote(&self.data_sums(gfid, &range)?) {
+                    VoteOutcome::Equal => {}
+                    VoteOutcome::Majority(copy) => {
                         let bytes = self.read(copy, gfid, &range)?;
                         self.repair(gfid, &range, bytes)?;
-                        seen.repaired = true;
+                        findings.repaired = true;
                     }
-                    Judgement::Nobody => add_range(&mut ranges, range),
+                    VoteOutcome::NoMajority => add_range(&mut ranges, range),
                 },
             }
-            drop(pass);
+            drop(guard);
         }
         if ranges.is_empty() {
             return Ok(());
         }
-        self.settle(Differing { gfid, ranges }, seen, versions)
+        self.handle_mismatch(DataMismatch { gfid, ranges }, findings, versions)
     }
 
     /// Handles differing ranges for which no replica is known to be correct. The file becomes a
     /// conflict that keeps both versions. If that is not possible, reads of the ranges return EIO
     /// and each brick keeps its data.
-    fn settle(
+    fn handle_mismatch(
         &self,
-        differing: Differing,
-        seen: &mut Seen,
+        mismatch: DataMismatch,
+        findings: &mut ObjectFindings,
         versions: &dyn KeepVersions,
     ) -> Result<(), ScrubError> {
-        let (gfid, ranges) = (differing.gfid, &differing.ranges);
-        if seen.differing_bytes == 0 {
+        let (gfid, ranges) = (mismatch.gfid, &mismatch.ranges);
+        if findings.differing_bytes == 0 {
             warn!(
                 path = self.replica.store().path_of(gfid).unwrap_or_default(),
                 %gfid,
                 ranges = ranges.len(),
-                first = ?&ranges[..ranges.len().min(RANGES_SAID)],
+                first = ?&ranges[..ranges.len().min(RANGES_LOGGED_MAX)],
                 "data mismatch between the replicas of a file; no replica is known to be correct"
             );
         }
-        seen.differing_bytes += ranges.iter().map(|it| it.end - it.start).sum::<u64>();
-        let kept = match (seen.told, self.copies.len()) {
-            (false, 1) => versions.keep(self, &differing),
+        findings.differing_bytes += ranges.iter().map(|it| it.end - it.start).sum::<u64>();
+        let kept = match (findings.reported, self.clients.len()) {
+            (false, 1) => versions.keep(self, &mismatch),
             _ => Err(ScrubError::NoVersions),
         };
         if let Err(error) = kept {
-            let can_lose = self.replica.ports.level_of_others() >= LEVEL_LOSE;
-            if !std::mem::replace(&mut seen.told, true) {
+            let can_lose = self.replica.ports.min_peer_level() >= LEVEL_LOSE;
+            if !std::mem::replace(&mut findings.reported, true) {
                 info!(%gfid, %error, "cannot keep both versions of a mismatched file as a conflict");
                 if !can_lose {
-                    self.tell(gfid, "content differs", Cure::Overwrite);
+                    self.report_finding(gfid, "content differs", Remedy::Overwrite);
                 }
             }
             if can_lose {
-                self.lose(&differing)?;
+                self.mark_lost(&mismatch)?;
             }
-            self.replica.list_damage(gfid, Damage::Unreadable)?;
+            self.replica.record_damage(gfid, Damage::Unreadable)?;
         }
-        self.check()
+        self.check_running()
     }
 
-    fn conclude(&self, gfid: Gfid, seen: &Seen) -> Result<(), ScrubError> {
-        if seen.differing_bytes > 0 {
-            info!(%gfid, bytes = seen.differing_bytes, "total size of the mismatched ranges of a file");
+    fn finish_object(&self, gfid: Gfid, findings: &ObjectFindings) -> Result<(), ScrubError> {
+        if findings.differing_bytes > 0 {
+            info!(%gfid, bytes = findings.differing_bytes, "total size of the mismatched ranges of a file");
         }
-        if seen.repaired {
+        if findings.repaired {
             self.sync(gfid)?;
-            self.check()?; // An evicted replica is not repaired yet: the repair is only in its heal log.
+            self.check_running()?; // An evicted replica is not repaired yet: the repair is only in its heal log.
             let path = self.replica.store().path_of(gfid).unwrap_or_default();
             warn!(path, %gfid, "corrupt data on one replica was repaired from another replica");
             self.scrub.add_repaired();
@@ -345,38 +347,42 @@ impl<'a> Scrubber<'a> {
 
     /// Acquires the conflict key for the `what` part of object `gfid`, and waits until all earlier
     /// changes are applied on every in-sync replica. Returns `None` if that wait times out.
-    fn enter(&self, gfid: Gfid, what: &What) -> Result<Option<Pass<'_>>, ScrubError> {
+    fn lock_and_drain(
+        &self,
+        gfid: Gfid,
+        what: &Mismatch,
+    ) -> Result<Option<KeyGuard<'_>>, ScrubError> {
         let mut keys = Keys::none();
         match what {
-            What::Attributes | What::Bytes(_) => keys.add(Key::Object(gfid), Mode::Remove),
-            What::Name(name) => keys.add(Key::Name(gfid, name_hash(gfid, name)), Mode::Change),
+            Mismatch::Attributes | Mismatch::Bytes(_) => keys.add(Key::Object(gfid), Mode::Remove),
+            Mismatch::Name(name) => keys.add(Key::Name(gfid, name_hash(gfid, name)), Mode::Change),
         }
-        let pass = self.replica.gate.enter(keys);
+        let guard = self.replica.scheduler.acquire(keys);
         let number = self.replica.lock_core().last_number();
-        let give_up_ms = now_ms() + APPLIED_WITHIN_MS;
+        let deadline_ms = now_ms() + DRAIN_TIMEOUT_MS;
         while self.replica.lock_core().complete() < number {
-            self.check()?;
-            if now_ms() >= give_up_ms {
+            self.check_running()?;
+            if now_ms() >= deadline_ms {
                 return Ok(None);
             }
-            self.replica.wait_for_move(Duration::from_millis(5));
+            self.replica.wait_for_core_change(Duration::from_millis(5));
         }
-        Ok(Some(pass))
+        Ok(Some(guard))
     }
 
-    fn tell(&self, gfid: Gfid, what: &str, cure: Cure) {
+    fn report_finding(&self, gfid: Gfid, what: &str, remedy: Remedy) {
         let names: Vec<String> = self
             .others()
             .into_iter()
             .map(|copy| self.replica.ports.name_of(copy))
             .collect();
         let volume = &self.replica.setting().volume_name;
-        let cure = match cure {
-            Cure::Overwrite => format!(
+        let remedy = match remedy {
+            Remedy::Overwrite => format!(
                 "copy the correct version from its brick to a temporary location, copy it from \
                  there over the file in the mount, and run 'mortar volume heal {volume} full'"
             ),
-            Cure::Refill => format!(
+            Remedy::Refill => format!(
                 "save the listed files from the faulty brick, then rebuild it with 'mortar \
                  volume reset-brick {volume} BRICK start' and 'mortar volume reset-brick {volume} \
                  BRICK BRICK commit force'"
@@ -384,44 +390,44 @@ impl<'a> Scrubber<'a> {
         };
         let others = names.join(", ");
         let why =
-            format!("{what} between this brick and {others}, although both are in sync: {cure}");
+            format!("{what} between this brick and {others}, although both are in sync: {remedy}");
         warn!(%gfid, what, "scrub: an object's copies differ although their replicas are in sync");
-        self.scrub.found(Finding { gfid, why });
+        self.scrub.add_finding(Finding { gfid, why });
     }
 
     /// Returns a checksum of the attributes of object `gfid` from each replica, the primary first.
     /// An element is `None` if that replica lacks the object.
-    fn plain_sums(&self, gfid: Gfid) -> Result<Vec<Option<u64>>, ScrubError> {
-        let mine = found(self.replica.store().heal_object(gfid))?;
-        let older = mine
+    fn attribute_sums(&self, gfid: Gfid) -> Result<Vec<Option<u64>>, ScrubError> {
+        let local = if_exists(self.replica.store().heal_object(gfid))?;
+        let older = local
             .clone()
-            .map(|mine| with_labels(&**self.replica.store(), mine));
-        let older = older.transpose()?.as_ref().map(plain_sum);
-        let mine = mine.as_ref().map(plain_sum);
-        self.with_others(mine, ask_plain_stat(gfid), |answer| {
+            .map(|local| with_labels(&**self.replica.store(), local));
+        let older = older.transpose()?.as_ref().map(scrub_sum);
+        let local = local.as_ref().map(scrub_sum);
+        self.collect_from_replicas(local, scrub_stat_query(gfid), |answer| {
             answer.objects.first()?;
             // An older release computes a different checksum for the same attributes.
-            sum_of(answer).map(|sum| mine.filter(|_| Some(sum) == older).unwrap_or(sum))
+            sum_of(answer).map(|sum| local.filter(|_| Some(sum) == older).unwrap_or(sum))
         })
     }
 
-    fn sums(&self, gfid: Gfid, range: &Range<u64>) -> Result<Vec<Option<u64>>, ScrubError> {
+    fn data_sums(&self, gfid: Gfid, range: &Range<u64>) -> Result<Vec<Option<u64>>, ScrubError> {
         let (store, len) = (self.replica.store(), range.end - range.start);
-        store.forget_cached(gfid, range.start, len);
-        let mine = found(store.sum(gfid, range.start, len))?;
-        self.with_others(mine, ask_sum_on_disk(gfid, range.start, len), sum_of)
+        store.drop_page_cache(gfid, range.start, len);
+        let local = if_exists(store.checksum(gfid, range.start, len))?;
+        self.collect_from_replicas(local, disk_sum_query(gfid, range.start, len), sum_of)
     }
 
     fn data_of_any(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<u64>, ScrubError> {
-        data_of_any(&**self.replica.store(), gfid, range, SUM_BYTES, |ask| {
-            self.with_others(Some(NO_DATA), ask, told_data_from)
+        next_data_on_any_replica(&**self.replica.store(), gfid, range, SUM_BYTES, |ask| {
+            self.collect_from_replicas(Some(NO_DATA), ask, parse_seek_reply)
         })
     }
 
     /// Looks up `name` in directory `parent` on each replica, the primary first. An element is
     /// `None` if that replica has no such entry.
-    fn held(&self, parent: Gfid, name: &[u8]) -> Result<Vec<Option<Gfid>>, ScrubError> {
-        let mine = found(self.replica.store().lookup(parent, name))?;
+    fn lookup_on_all(&self, parent: Gfid, name: &[u8]) -> Result<Vec<Option<Gfid>>, ScrubError> {
+        let local = if_exists(self.replica.store().lookup(parent, name))?;
         let lookup = Lookup {
             parent: Some(parent),
             name: Bytes::copy_from_slice(name),
@@ -429,27 +435,27 @@ impl<'a> Scrubber<'a> {
         let ask = Op {
             op: Some(OpKind::Lookup(lookup)),
         };
-        self.with_others(mine.and_then(|mine| mine.gfid), ask, |answer| {
+        self.collect_from_replicas(local.and_then(|local| local.gfid), ask, |answer| {
             answer.objects.first().and_then(|object| object.gfid)
         })
     }
 
-    fn with_others<T>(
+    fn collect_from_replicas<T>(
         &self,
-        mine: Option<T>,
+        local: Option<T>,
         ask: Op,
-        told: impl Fn(&data::Result) -> Option<T>,
+        extract: impl Fn(&data::Result) -> Option<T>,
     ) -> Result<Vec<Option<T>>, ScrubError> {
-        let mut all = vec![mine];
-        for copy in self.copies.iter() {
-            let (answers, _) = copy.ask(vec![ask.clone()])?;
+        let mut all = vec![local];
+        for copy in self.clients.iter() {
+            let (answers, _) = copy.query(vec![ask.clone()])?;
             let answer = answers.first().ok_or(ScrubError::Changed)?;
             let absent = [libc::ENOENT, libc::ESTALE, libc::ENOTDIR];
             if answer.errno != 0 && !absent.contains(&answer.errno) {
-                return Err(ScrubError::of_errno(answer.errno));
+                return Err(ScrubError::from_errno(answer.errno));
             }
             all.push(if answer.errno == 0 {
-                told(answer)
+                extract(answer)
             } else {
                 None
             });

@@ -16,14 +16,14 @@ use mortar_proto::data::{Change, CopySynced, Ordered, PageCache};
 use mortar_proto::frame::{self, Kind};
 use tracing::debug;
 
-use super::answers::Answers;
+use super::ack_reader::AckReader;
 
 /// Size of the write buffer, so that one syscall sends a small frame or several deferred ones.
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
 
 /// An ordered change with its payload: the unit that is sent, applied, retained and retransmitted.
 #[derive(Debug)]
-pub struct Numbered {
+pub struct OrderedChange {
     /// The change, including its number and timestamp.
     pub change: Change,
     /// The file data that the change writes, if any.
@@ -31,7 +31,7 @@ pub struct Numbered {
 }
 
 /// The changes sent to one replica that it has not acknowledged as applied, by number.
-pub type Unanswered = Arc<Mutex<BTreeMap<u64, Arc<Numbered>>>>;
+pub type UnackedChanges = Arc<Mutex<BTreeMap<u64, Arc<OrderedChange>>>>;
 
 /// Distinguishes a stream from earlier ones to the same incarnation of a replica. A stream thread
 /// exits when its serial is outdated; two threads for one stream would break each other's
@@ -42,7 +42,7 @@ pub struct StreamSerial(u64);
 /// All replication streams of one primary.
 #[derive(Default)]
 pub struct Streams {
-    table: Mutex<HashMap<BrickId, Outgoing>>,
+    table: Mutex<HashMap<BrickId, OutgoingStream>>,
     serials: AtomicU64,
     /// Clones of the sockets, so that a stream with a blocked writer can be shut down without the
     /// order lock.
@@ -53,16 +53,16 @@ pub struct Streams {
 
 /// When a change is flushed to the socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Leaves {
+pub enum FlushMode {
     /// Flush immediately.
     Now,
     /// Flush with the next change or at [`Streams::flush`]. For changes whose acks no thread waits
     /// for.
-    WithTheNext,
+    Deferred,
 }
 
 /// The primary's end of one replication stream.
-pub struct Outgoing {
+pub struct OutgoingStream {
     /// The incarnation of the receiving replica.
     pub incarnation: Incarnation,
     /// Distinguishes this stream from earlier ones to the same replica.
@@ -70,12 +70,12 @@ pub struct Outgoing {
     /// Whether changes must wait for this replica's acks.
     pub joined: bool,
     /// Whether the replica has the session state, and so also receives memory-only changes.
-    pub has_table: bool,
+    pub has_session_state: bool,
     writer: Option<BufWriter<TcpStream>>,
     /// Changes that the replica has not acknowledged as applied.
-    pub unanswered: Unanswered,
+    pub unacked: UnackedChanges,
     /// The read side of the connection, or `None` while disconnected.
-    pub answers: Option<Arc<Answers>>,
+    pub acks: Option<Arc<AckReader>>,
     /// The identity of the replica's page cache, as reported in the handshake.
     pub page_cache: Option<PageCache>,
 }
@@ -83,7 +83,7 @@ pub struct Outgoing {
 impl Streams {
     /// Takes the order lock, which serializes the numbering and sending of changes, and returns the
     /// stream table.
-    pub fn lock(&self) -> MutexGuard<'_, HashMap<BrickId, Outgoing>> {
+    pub fn lock(&self) -> MutexGuard<'_, HashMap<BrickId, OutgoingStream>> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -94,7 +94,7 @@ impl Streams {
     /// Returns the new stream's serial, for which the caller must spawn the stream thread. Returns
     /// `None` if the stream already exists, or if `is_wanted`, which runs under the order lock,
     /// returns false.
-    pub fn begin(
+    pub fn register(
         &self,
         to: BrickId,
         incarnation: Incarnation,
@@ -112,24 +112,24 @@ impl Streams {
             return None;
         }
         let serial = StreamSerial(self.serials.fetch_add(1, Ordering::Relaxed));
-        let outgoing = Outgoing {
+        let outgoing = OutgoingStream {
             incarnation,
             serial,
             joined,
-            has_table: joined,
+            has_session_state: joined,
             writer: None,
-            unanswered: Unanswered::default(),
-            answers: None,
+            unacked: UnackedChanges::default(),
+            acks: None,
             page_cache: None,
         };
         table.insert(to, outgoing);
         drop(table);
-        self.shut(to);
+        self.disconnect(to);
         Some(serial)
     }
 
     /// Returns whether `serial` is still the current stream to brick `to`.
-    pub fn wants(&self, to: BrickId, serial: StreamSerial) -> bool {
+    pub fn is_current(&self, to: BrickId, serial: StreamSerial) -> bool {
         self.lock()
             .get(&to)
             .is_some_and(|stream| stream.serial == serial)
@@ -137,42 +137,42 @@ impl Streams {
 
     /// Disconnects the stream to brick `to` and removes it from the table.
     pub fn close(&self, to: BrickId) {
-        self.shut(to); // First, because the holder of the order lock may be blocked writing to it.
+        self.disconnect(to); // First, because the holder of the order lock may be blocked writing to it.
         self.lock().remove(&to);
-        self.shut(to); // Again, in case it reconnected meanwhile.
+        self.disconnect(to); // Again, in case it reconnected meanwhile.
     }
 
     /// Disconnects and removes the stream to brick `to`, unless a stream other than `serial` has
     /// replaced it.
-    pub fn close_one(&self, to: BrickId, serial: StreamSerial) {
-        self.shut_one(to, serial);
+    pub fn close_if_current(&self, to: BrickId, serial: StreamSerial) {
+        self.disconnect_if_current(to, serial);
         let mut table = self.lock();
         if table.get(&to).is_some_and(|it| it.serial == serial) {
             table.remove(&to);
         }
         drop(table);
-        self.shut_one(to, serial);
+        self.disconnect_if_current(to, serial);
     }
 
     /// Disconnects and removes all streams.
     pub fn close_all(&self) {
         let all: Vec<BrickId> = self.shutters().keys().copied().collect();
         for to in all {
-            self.shut(to);
+            self.disconnect(to);
         }
         self.lock().clear();
     }
 
     /// Shuts down the socket of the stream to brick `to`, which unblocks its readers and writers.
     /// The stream stays in the table.
-    pub fn shut(&self, to: BrickId) {
+    pub fn disconnect(&self, to: BrickId) {
         if let Some((_, socket)) = self.shutters().remove(&to) {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
 
     /// Shuts down the socket of the stream to brick `to`, if it still belongs to stream `serial`.
-    pub fn shut_one(&self, to: BrickId, serial: StreamSerial) {
+    pub fn disconnect_if_current(&self, to: BrickId, serial: StreamSerial) {
         let mut shutters = self.shutters();
         if shutters.get(&to).is_some_and(|(of, _)| *of == serial)
             && let Some((_, socket)) = shutters.remove(&to)
@@ -185,7 +185,7 @@ impl Streams {
         self.shutters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Flushes the changes that were buffered with [`Leaves::WithTheNext`] on all streams.
+    /// Flushes the changes that were buffered with [`FlushMode::Deferred`] on all streams.
     pub fn flush(&self) {
         if self.unflushed.swap(false, Ordering::AcqRel) {
             for (to, stream) in self.lock().iter_mut() {
@@ -196,7 +196,7 @@ impl Streams {
 
     /// Records that a stream has buffered changes for the next flush. Call with the order lock
     /// held.
-    pub fn held_back(&self) {
+    pub fn mark_unflushed(&self) {
         self.unflushed.store(true, Ordering::Release);
     }
 
@@ -208,21 +208,19 @@ impl Streams {
     pub fn attach(
         &self,
         to: BrickId,
-        stream: &mut Outgoing,
+        stream: &mut OutgoingStream,
         connection: TcpStream,
-        tail: Vec<Arc<Numbered>>,
+        tail: Vec<Arc<OrderedChange>>,
     ) {
         if let Ok(shutter) = connection.try_clone() {
             self.shutters().insert(to, (stream.serial, shutter));
         }
         stream.writer = Some(BufWriter::with_capacity(WRITE_BUFFER_BYTES, connection));
         for numbered in tail {
-            lock_unanswered(&stream.unanswered).insert(numbered.change.number, numbered);
+            lock_unacked(&stream.unacked).insert(numbered.change.number, numbered);
         }
-        let again: Vec<Arc<Numbered>> = lock_unanswered(&stream.unanswered)
-            .values()
-            .cloned()
-            .collect();
+        let again: Vec<Arc<OrderedChange>> =
+            lock_unacked(&stream.unacked).values().cloned().collect();
         for numbered in again {
             stream.write(
                 to,
@@ -237,19 +235,19 @@ impl Streams {
     }
 }
 
-impl Outgoing {
+impl OutgoingStream {
     /// Sends one change and retains it until it is acknowledged. If the stream is disconnected, the
     /// change is sent on reconnect. `complete` (the number up to which all replicas have applied
     /// changes) and the `synced` confirmations are piggybacked.
     pub fn send(
         &mut self,
         to: BrickId,
-        numbered: &Arc<Numbered>,
+        numbered: &Arc<OrderedChange>,
         complete: u64,
         synced: Vec<CopySynced>,
-        leaves: Leaves,
+        flush: FlushMode,
     ) {
-        lock_unanswered(&self.unanswered).insert(numbered.change.number, Arc::clone(numbered));
+        lock_unacked(&self.unacked).insert(numbered.change.number, Arc::clone(numbered));
         let ordered = Ordered {
             change: Some(numbered.change.clone()),
             complete,
@@ -257,15 +255,15 @@ impl Outgoing {
             ..Default::default()
         };
         self.write(to, &ordered, &numbered.payload);
-        if leaves == Leaves::Now {
+        if flush == FlushMode::Now {
             self.flush(to);
         }
     }
 
     /// Sends the session state (sessions, opens, locks and reply cache), already split into
     /// `parts`, and flushes the stream.
-    pub fn send_table(&mut self, to: BrickId, parts: &[Ordered]) {
-        self.has_table = true;
+    pub fn send_session_state(&mut self, to: BrickId, parts: &[Ordered]) {
+        self.has_session_state = true;
         for part in parts {
             self.write(to, part, &Bytes::new());
         }
@@ -275,17 +273,17 @@ impl Outgoing {
     /// Drops the broken connection of this stream. Unacknowledged changes are kept.
     pub fn detach(&mut self) {
         self.writer = None;
-        self.answers = None;
+        self.acks = None;
     }
 
     fn flush(&mut self, to: BrickId) {
         let flushed = self.writer.as_mut().map(Write::flush);
         if let Some(Err(error)) = flushed {
-            self.broke(to, &error);
+            self.handle_write_error(to, &error);
         }
     }
 
-    fn broke(&mut self, to: BrickId, error: &dyn std::fmt::Display) {
+    fn handle_write_error(&mut self, to: BrickId, error: &dyn std::fmt::Display) {
         debug!(brick = %to, %error, "write to a replication stream failed");
         if let Some(writer) = self.writer.take() {
             // The thread that reads acks then sees EOF and reports the failure.
@@ -298,22 +296,22 @@ impl Outgoing {
             return;
         };
         if let Err(error) = frame::send(writer, Kind::Ordered, ordered, &[payload]) {
-            self.broke(to, &error);
+            self.handle_write_error(to, &error);
         }
     }
 }
 
 /// Locks a stream's list of unacknowledged changes, ignoring poisoning.
-pub fn lock_unanswered(unanswered: &Unanswered) -> MutexGuard<'_, BTreeMap<u64, Arc<Numbered>>> {
-    unanswered.lock().unwrap_or_else(PoisonError::into_inner)
+pub fn lock_unacked(unacked: &UnackedChanges) -> MutexGuard<'_, BTreeMap<u64, Arc<OrderedChange>>> {
+    unacked.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const COPY: BrickId = BrickId(2);
-    const LIFE: Incarnation = Incarnation(7);
+    const BACKUP: BrickId = BrickId(2);
+    const INCARNATION: Incarnation = Incarnation(7);
 
     fn connection() -> (TcpStream, TcpStream) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -324,32 +322,38 @@ mod tests {
     /// If a stream is closed and reopened while its thread sleeps, exactly one thread must serve
     /// it. With two or none, the replica would stay out of sync forever.
     #[test]
-    fn a_stream_that_is_closed_and_begun_again_has_one_thread_of_its_own() {
+    fn reopened_stream_has_exactly_one_thread() {
         let streams = Streams::default();
         let first = streams
-            .begin(COPY, LIFE, true, || true)
+            .register(BACKUP, INCARNATION, true, || true)
             .expect("a new stream");
-        assert_eq!(streams.begin(COPY, LIFE, true, || true), None);
-        streams.close(COPY);
+        assert_eq!(streams.register(BACKUP, INCARNATION, true, || true), None);
+        streams.close(BACKUP);
         let second = streams
-            .begin(COPY, LIFE, false, || true)
+            .register(BACKUP, INCARNATION, false, || true)
             .expect("the reopened stream needs a new thread");
-        assert!(!streams.wants(COPY, first), "the first thread must exit");
-        assert!(streams.wants(COPY, second));
+        assert!(
+            !streams.is_current(BACKUP, first),
+            "the first thread must exit"
+        );
+        assert!(streams.is_current(BACKUP, second));
         let (near, far) = connection();
         let mut table = streams.lock();
-        let stream = table.get_mut(&COPY).unwrap();
-        assert!(!stream.joined, "no state is inherited from the first stream");
-        streams.attach(COPY, stream, near, Vec::new());
+        let stream = table.get_mut(&BACKUP).unwrap();
+        assert!(
+            !stream.joined,
+            "no state is inherited from the first stream"
+        );
+        streams.attach(BACKUP, stream, near, Vec::new());
         drop(table);
         // Late calls by the first thread affect only its own stream.
-        streams.shut_one(COPY, first);
-        streams.close_one(COPY, first);
-        assert!(streams.lock().get(&COPY).unwrap().writer.is_some());
+        streams.disconnect_if_current(BACKUP, first);
+        streams.close_if_current(BACKUP, first);
+        assert!(streams.lock().get(&BACKUP).unwrap().writer.is_some());
         far.set_nonblocking(true).unwrap();
         let open = far.peek(&mut [0]).unwrap_err();
         assert_eq!(open.kind(), std::io::ErrorKind::WouldBlock);
-        streams.close_one(COPY, second);
-        assert!(!streams.wants(COPY, second));
+        streams.close_if_current(BACKUP, second);
+        assert!(!streams.is_current(BACKUP, second));
     }
 }

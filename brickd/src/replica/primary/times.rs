@@ -9,11 +9,11 @@ const NS_PER_SEC: i128 = 1_000_000_000;
 ///
 /// The state is not persisted: if all replicas restart, only the wall clocks remain.
 #[derive(Debug, Default)]
-pub struct SetTime {
+pub struct ChangeClock {
     last_ns: i128,
 }
 
-impl SetTime {
+impl ChangeClock {
     /// Returns the timestamp for the next change: the wall clock `wall_ns` (ns since 1970), or 1 ns
     /// after the latest known timestamp if that is later.
     pub fn next(&mut self, wall_ns: i128) -> Time {
@@ -26,7 +26,7 @@ impl SetTime {
 
     /// Advances the clock to the timestamp of an observed change, so that later changes get later
     /// timestamps.
-    pub fn saw(&mut self, time: Time) {
+    pub fn observe(&mut self, time: Time) {
         let seen_ns = i128::from(time.secs) * NS_PER_SEC + i128::from(time.nanos);
         self.last_ns = seen_ns.max(self.last_ns);
     }
@@ -37,15 +37,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_change_is_older_than_one_before_it() {
-        let mut here = SetTime::default();
+    fn timestamps_never_go_backwards() {
+        let mut here = ChangeClock::default();
         let first = here.next(5 * NS_PER_SEC);
         assert_eq!((first.secs, first.nanos), (5, 0));
         let after_a_step_back = here.next(3 * NS_PER_SEC);
         assert_eq!((after_a_step_back.secs, after_a_step_back.nanos), (5, 1));
-        let mut next_primary = SetTime::default();
-        next_primary.saw(after_a_step_back);
-        next_primary.saw(first);
+        let mut next_primary = ChangeClock::default();
+        next_primary.observe(after_a_step_back);
+        next_primary.observe(first);
         let behind = next_primary.next(0);
         assert_eq!((behind.secs, behind.nanos), (5, 2));
         let ahead = next_primary.next(7 * NS_PER_SEC);

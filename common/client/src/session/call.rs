@@ -11,22 +11,22 @@ use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, Op, Reply, ReplyStatus, Request, Result as OpResult, SplitWork};
 
-use super::life::{Life, LifeNumber, SlotGuard};
-use super::route::Hunt;
-use super::{Idle, OPEN_TICK, Session, Waiting};
-use crate::connection::Lost;
+use super::incarnation::{IncarnationNumber, SessionIncarnation, SlotGuard};
+use super::route::BrickSearch;
+use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
+use crate::connection::ConnectionError;
 use crate::view::{BrickAddress, SetView, Volume};
 
 /// How long a client waits for a newer layout version that a reply has announced.
-const LAYOUT_WITHIN: Duration = Duration::from_secs(5);
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client retries after access is denied, before it returns EACCES.
-const REFUSED_FOR: Duration = Duration::from_secs(2);
+const ACCESS_DENIED_GRACE: Duration = Duration::from_secs(2);
 
 /// Whether a request can safely be retried in a new session, where the reply cache cannot detect
 /// the duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Effect {
+pub enum Idempotency {
     /// Read-only. Always safe to retry, and needs no slot.
     Read,
     /// Idempotent and invisible to other clients: it changes only the session's own state, or syncs
@@ -36,12 +36,12 @@ pub enum Effect {
     /// expired, since it could overwrite later changes of other clients.
     Overwrites,
     /// Not idempotent: it creates, removes, renames or appends. Never retried in a new session.
-    Once,
+    NonIdempotent,
 }
 
 /// The kind of sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Asker {
+pub enum Requester {
     /// An ordinary client.
     #[default]
     Client,
@@ -70,25 +70,25 @@ pub struct Call<'a> {
     /// The data of the writes, in the order of the operations.
     pub payload: &'a [u8],
     /// Whether the request can be retried in a new session.
-    pub effect: Effect,
+    pub idempotency: Idempotency,
     /// The request's role in split-brain recovery; none for a mount.
-    pub split: SplitWork,
+    pub split_work: SplitWork,
     /// Whether a client or another replica set sends the request.
-    pub asker: Asker,
+    pub requester: Requester,
     /// Fails the call when a lock that it depends on is lost, also while it is in flight.
     pub precondition: Option<&'a dyn Precondition>,
 }
 
 impl Call<'_> {
     /// Creates an ordinary client call without payload or precondition.
-    pub fn new(caller: Caller, ops: Vec<Op>, effect: Effect) -> Self {
+    pub fn new(caller: Caller, ops: Vec<Op>, idempotency: Idempotency) -> Self {
         Call {
             caller,
             ops,
             payload: &[],
-            effect,
-            split: SplitWork::SplitNone,
-            asker: Asker::Client,
+            idempotency,
+            split_work: SplitWork::SplitNone,
+            requester: Requester::Client,
             precondition: None,
         }
     }
@@ -96,7 +96,7 @@ impl Call<'_> {
 
 /// The primary's reply to a [`Call`].
 #[derive(Debug)]
-pub struct Answer {
+pub struct CallReply {
     /// One result per operation, up to and including the first that failed.
     pub results: Vec<OpResult>,
     /// The data of the reads, in the order of the results.
@@ -106,25 +106,25 @@ pub struct Answer {
     /// The replica set that replied.
     pub set: SetIndex,
     /// The session incarnation in which the reply was received.
-    pub life: LifeNumber,
+    pub incarnation: IncarnationNumber,
     /// Whether this was the only client with a session.
-    pub alone: bool,
+    pub sole_client: bool,
     /// The request's operations, returned to the caller.
-    pub asked: Vec<Op>,
+    pub ops: Vec<Op>,
 }
 
-impl Answer {
+impl CallReply {
     /// Builds a reply from `results` that come from the peers' caches instead of from the replica
     /// set's primary.
-    pub fn of_others(results: Vec<OpResult>) -> Answer {
-        Answer {
+    pub fn from_peer_cache(results: Vec<OpResult>) -> CallReply {
+        CallReply {
             results,
             payload: Bytes::new(),
             sent_at: Instant::now(),
             set: SetIndex::default(),
-            life: LifeNumber::default(),
-            alone: false,
-            asked: Vec::new(),
+            incarnation: IncarnationNumber::default(),
+            sole_client: false,
+            ops: Vec::new(),
         }
     }
 
@@ -147,30 +147,30 @@ impl Answer {
 
 impl Session {
     /// Sends `call` to the primary and blocks until it replies, retrying across failovers. Errors
-    /// of individual operations are returned in the [`Answer`].
+    /// of individual operations are returned in the [`Replied`].
     ///
     /// # Errors
     /// - [`FsError::Interrupted`] if the calling process is being killed.
     /// - [`FsError::TimedOut`] after `client.io-timeout`.
     /// - [`FsError::NotConnected`] if the volume is gone or the mount is ending.
-    /// - [`FsError::Io`] if the session was fenced and either the outcome of an [`Effect::Once`]
+    /// - [`FsError::Io`] if the session was fenced and either the outcome of an [`Idempotency::NonIdempotent`]
     ///   call is unknown or a lock that the call depends on was lost.
-    pub fn call(&self, call: Call<'_>) -> Result<Answer, FsError> {
-        let waiting = self.patience(&call.caller);
-        self.call_while(call, &waiting)
+    pub fn call(&self, call: Call<'_>) -> Result<CallReply, FsError> {
+        let waiting = self.wait_policy(&call.caller);
+        self.call_with_policy(call, &waiting)
     }
 
     /// Returns the wait policy for a request of `caller`: the mount's I/O timeout, or else the
     /// volume's.
-    pub fn patience(&self, caller: &Caller) -> Waiting {
+    pub fn wait_policy(&self, caller: &Caller) -> WaitPolicy {
         let io_timeout = self
-            .mounted
+            .mount
             .io_timeout
             .or_else(|| match self.view.current().0 {
                 Volume::Present(volume) => volume.io_timeout,
                 Volume::Absent => None,
             });
-        Waiting::of(caller, io_timeout)
+        WaitPolicy::of(caller, io_timeout)
     }
 
     /// Sends a read-only call like [`Session::call`], but returns `None` instead of blocking if the
@@ -178,9 +178,9 @@ impl Session {
     ///
     /// # Errors
     /// Same as [`Session::call`].
-    pub fn call_unless_down(&self, call: &Call<'_>) -> Result<Option<Answer>, FsError> {
-        let waiting = self.patience(&call.caller).while_it_is_up();
-        match self.call_while(call.clone(), &waiting) {
+    pub fn call_unless_down(&self, call: &Call<'_>) -> Result<Option<CallReply>, FsError> {
+        let waiting = self.wait_policy(&call.caller).unless_set_down();
+        match self.call_with_policy(call.clone(), &waiting) {
             Err(FsError::SetDown) => Ok(None),
             outcome => outcome.map(Some),
         }
@@ -191,61 +191,70 @@ impl Session {
     ///
     /// # Errors
     /// Same as [`Session::call`].
-    pub fn call_while(&self, call: Call<'_>, waiting: &Waiting) -> Result<Answer, FsError> {
+    pub fn call_with_policy(
+        &self,
+        call: Call<'_>,
+        waiting: &WaitPolicy,
+    ) -> Result<CallReply, FsError> {
         while !self.is_open() {
-            self.may_go_on(waiting)?;
-            self.route.sleep(OPEN_TICK);
+            self.check_wait(waiting)?;
+            self.route.sleep(OPEN_POLL_INTERVAL);
         }
         // An incarnation's locks are marked lost before the next one opens. A request in this
         // incarnation therefore either executes under its locks or is rejected with it.
-        let mut life = self.life();
+        let mut incarnation = self.incarnation();
         call.precondition.map_or(Ok(()), Precondition::check)?;
-        let mut slot = take_slot(&life, call.effect, waiting)?;
+        let mut slot = take_slot(&incarnation, call.idempotency, waiting)?;
         let mut request = Request {
             caller: Some(call.caller),
             ops: call.ops,
-            split_work: call.split.into(),
-            for_set: call.asker == Asker::ReplicaSet,
+            split_work: call.split_work.into(),
+            for_set: call.requester == Requester::ReplicaSet,
             ..Default::default()
         };
-        let mut tries = Tries::of(call.effect);
+        let mut attempts = Attempts::of(call.idempotency);
         loop {
-            address(&mut request, &life, slot.as_ref());
-            let mut hunt = Hunt::default();
-            let judged = self.until_judged(
-                &life,
+            assign_session_and_slot(&mut request, &incarnation, slot.as_ref());
+            let mut search = BrickSearch::default();
+            let outcome = self.send_until_processed(
+                &incarnation,
                 &mut request,
                 call.payload,
-                (&mut tries, &mut hunt),
+                (&mut attempts, &mut search),
                 waiting,
             );
-            match judged {
-                Ok(Judged::Answer(answer)) => {
+            match outcome {
+                Ok(SendOutcome::Replied(answer)) => {
                     if let Some(slot) = slot {
                         slot.answered();
                     }
-                    self.alone.store(answer.alone, Ordering::Relaxed);
+                    self.sole_client
+                        .store(answer.sole_client, Ordering::Relaxed);
                     return Ok(answer);
                 }
-                Ok(judged @ (Judged::Expired | Judged::Forgotten | Judged::NotOpened)) => {
+                Ok(
+                    outcome @ (SendOutcome::Expired
+                    | SendOutcome::UnknownSession
+                    | SendOutcome::NotOpened),
+                ) => {
                     drop(slot);
-                    self.renew(&life, End::of(&judged), waiting)?;
-                    let is_final = match call.effect {
-                        Effect::Read | Effect::Repeatable => false,
-                        Effect::Overwrites => matches!(judged, Judged::Expired),
-                        Effect::Once => true,
+                    self.renew(&incarnation, EndReason::of(&outcome), waiting)?;
+                    let is_final = match call.idempotency {
+                        Idempotency::Read | Idempotency::Repeatable => false,
+                        Idempotency::Overwrites => matches!(outcome, SendOutcome::Expired),
+                        Idempotency::NonIdempotent => true,
                     };
-                    if tries.unanswered && is_final {
+                    if attempts.outcome_unknown && is_final {
                         tracing::warn!(
                             "a modification was in flight when this client timed out and was \
                              evicted; its outcome is unknown, so the application gets EIO"
                         );
                         return Err(FsError::Io);
                     }
-                    life = self.life();
+                    incarnation = self.incarnation();
                     call.precondition.map_or(Ok(()), Precondition::check)?;
-                    slot = take_slot(&life, call.effect, waiting)?;
-                    tries = Tries::of(call.effect);
+                    slot = take_slot(&incarnation, call.idempotency, waiting)?;
+                    attempts = Attempts::of(call.idempotency);
                 }
                 Err(error) => return Err(error),
             }
@@ -254,53 +263,55 @@ impl Session {
 
     /// Sends `request` to the bricks of the replica set in turn, until one executes it or rejects
     /// the session.
-    pub(super) fn until_judged(
+    pub(super) fn send_until_processed(
         &self,
-        life: &Life,
+        incarnation: &SessionIncarnation,
         request: &mut Request,
         payload: &[u8],
-        (tries, hunt): (&mut Tries, &mut Hunt),
-        waiting: &Waiting,
-    ) -> Result<Judged, FsError> {
+        (attempts, search): (&mut Attempts, &mut BrickSearch),
+        waiting: &WaitPolicy,
+    ) -> Result<SendOutcome, FsError> {
         loop {
-            self.may_go_on(waiting)?;
-            let set = self.set_now()?;
+            self.check_wait(waiting)?;
+            let set = self.refresh_set_view()?;
             let version = self.route.version();
-            let Some(brick) = self.route.choose(&set, hunt) else {
-                self.route.pause(hunt);
+            let Some(brick) = self.route.choose(&set, search) else {
+                self.route.back_off(search);
                 continue;
             };
-            request.epoch = self.route.served();
+            request.epoch = self.route.served_epoch();
             let sent_at = Instant::now();
-            let stay = || {
-                !self.route.left(brick.brick, version, sent_at) && self.may_go_on(waiting).is_ok()
+            let keep_waiting = || {
+                !self.route.should_abandon(brick.brick, version, sent_at)
+                    && self.check_wait(waiting).is_ok()
             };
-            let asked = (&mut *request, payload);
-            match self.exchange(&set, &brick, life, asked, tries, &stay) {
+            let message = (&mut *request, payload);
+            match self.exchange(&set, &brick, incarnation, message, attempts, &keep_waiting) {
                 Ok((reply, payload)) => match reply.status() {
                     ReplyStatus::ReplyOk => {
-                        self.not_allowed.store(false, Ordering::Relaxed);
-                        self.route.confirm(brick.brick, reply.epoch.as_ref());
-                        self.route.was_served(reply.epoch);
+                        self.denial_logged.store(false, Ordering::Relaxed);
+                        self.route
+                            .confirm_primary(brick.brick, reply.epoch.as_ref());
+                        self.route.set_served_epoch(reply.epoch);
                         if reply.layout_version > set.layout_version {
                             // The reply may refer to objects that only the newer layout can locate.
                             self.view
-                                .wait_for_layout(reply.layout_version, LAYOUT_WITHIN);
+                                .wait_for_layout(reply.layout_version, LAYOUT_TIMEOUT);
                         }
                         let results = reply.results;
-                        return Ok(Judged::Answer(Answer {
+                        return Ok(SendOutcome::Replied(CallReply {
                             results,
                             payload,
                             sent_at,
                             set: self.set,
-                            life: life.number(),
-                            alone: reply.alone,
-                            asked: std::mem::take(&mut request.ops),
+                            incarnation: incarnation.number(),
+                            sole_client: reply.alone,
+                            ops: std::mem::take(&mut request.ops),
                         }));
                     }
                     ReplyStatus::ReplyNotPrimary | ReplyStatus::ReplyNotReady => {
-                        tries.unanswered |= !reply.untouched;
-                        if reply.merging && tries.may_be_merged() {
+                        attempts.outcome_unknown |= !reply.untouched;
+                        if reply.merging && attempts.may_be_merged() {
                             tracing::warn!(
                                 "a modification was in flight to a brick that failed and is now \
                                  being merged after a split-brain; its outcome is unknown, so the \
@@ -308,36 +319,42 @@ impl Session {
                             );
                             return Err(FsError::Io);
                         }
-                        self.greeted.store(true, Ordering::Release);
-                        self.not_here(&brick, &reply, hunt);
-                        waiting.note(hunt.problem());
+                        self.brick_reachable.store(true, Ordering::Release);
+                        self.record_redirect(&brick, &reply, search);
+                        waiting.set_last_error(search.problem());
                     }
-                    ReplyStatus::ReplyFenced => return Ok(Judged::Expired),
-                    ReplyStatus::ReplyUnknownSession => return Ok(Judged::Forgotten),
+                    ReplyStatus::ReplyFenced => return Ok(SendOutcome::Expired),
+                    ReplyStatus::ReplyUnknownSession => return Ok(SendOutcome::UnknownSession),
                     ReplyStatus::ReplyMalformed => {
-                        tracing::error!("{brick} rejected a request as malformed: {}", reply.reason);
+                        tracing::error!(
+                            "{brick} rejected a request as malformed: {}",
+                            reply.reason
+                        );
                         return Err(FsError::Io);
                     }
                 },
                 Err(lost) => {
-                    tries.unanswered |= matches!(lost, Lost::Broken { .. } | Lost::GivenUp { .. });
+                    attempts.outcome_unknown |= matches!(
+                        lost,
+                        ConnectionError::Broken { .. } | ConnectionError::Cancelled { .. }
+                    );
                     tracing::debug!("{lost}");
-                    if matches!(lost, Lost::GivenUp { .. }) {
-                        self.greeted.store(true, Ordering::Release);
+                    if matches!(lost, ConnectionError::Cancelled { .. }) {
+                        self.brick_reachable.store(true, Ordering::Release);
                     }
-                    hunt.failed(brick.brick, lost.to_string());
-                    waiting.note(hunt.problem());
-                    if matches!(lost, Lost::NotAllowed { .. }) {
-                        self.route.refuses();
-                        if tries.are_all_refused() {
-                            if !self.not_allowed.swap(true, Ordering::Relaxed) {
+                    search.failed(brick.brick, lost.to_string());
+                    waiting.set_last_error(search.problem());
+                    if matches!(lost, ConnectionError::NotAllowed { .. }) {
+                        self.route.record_denial();
+                        if attempts.is_denial_final() {
+                            if !self.denial_logged.swap(true, Ordering::Relaxed) {
                                 tracing::warn!("{lost}; applications get EACCES");
                             }
                             return Err(FsError::Access);
                         }
                     }
                     if request.again && opens_session(request) {
-                        return Ok(Judged::NotOpened);
+                        return Ok(SendOutcome::NotOpened);
                     }
                 }
             }
@@ -351,22 +368,24 @@ impl Session {
         &self,
         set: &SetView,
         brick: &BrickAddress,
-        life: &Life,
+        incarnation: &SessionIncarnation,
         (request, payload): (&mut Request, &[u8]),
-        tries: &mut Tries,
-        stay: &dyn Fn() -> bool,
-    ) -> Result<(Reply, Bytes), Lost> {
-        let give_up = || !stay();
+        attempts: &mut Attempts,
+        keep_waiting: &dyn Fn() -> bool,
+    ) -> Result<(Reply, Bytes), ConnectionError> {
+        let should_cancel = || !keep_waiting();
         request.layout_version = set.layout_version;
-        while let Some(mut idle) = self.take_idle(brick, life.id()) {
-            let outcome = idle.connection.exchange(request, &[payload], &give_up);
+        while let Some(mut idle) = self.take_idle(brick, incarnation.id()) {
+            let outcome = idle
+                .connection
+                .exchange(request, &[payload], &should_cancel);
             request.again = true;
             match outcome {
                 Ok(answer) => {
                     self.keep_idle(idle);
                     return Ok(answer);
                 }
-                Err(lost @ Lost::GivenUp { .. }) => {
+                Err(lost @ ConnectionError::Cancelled { .. }) => {
                     if idle.connection.is_relayed() {
                         // The other idle connections use the same relay.
                         self.drop_idle(brick);
@@ -381,109 +400,116 @@ impl Session {
                 // connections are dead too.
                 Err(lost) => {
                     tracing::debug!("{lost}");
-                    tries.unanswered = true;
+                    attempts.outcome_unknown = true;
                     self.drop_idle(brick);
                 }
             }
         }
-        let mut connection = self.connect(set, brick, life.id(), &give_up)?;
-        let outcome = connection.exchange(request, &[payload], &give_up);
+        let mut connection = self.connect(set, brick, incarnation.id(), &should_cancel)?;
+        let outcome = connection.exchange(request, &[payload], &should_cancel);
         request.again = true;
         let answer = outcome?;
         if answer.0.status() == ReplyStatus::ReplyOk {
-            self.caches.served(connection.page_caches());
+            self.caches.record_served(connection.page_caches());
         }
-        self.keep_idle(Idle {
+        self.keep_idle(IdleConnection {
             connection,
             brick: brick.clone(),
-            session: life.id(),
+            session: incarnation.id(),
         });
         Ok(answer)
     }
 
-    fn not_here(&self, brick: &BrickAddress, reply: &Reply, hunt: &mut Hunt) {
+    fn record_redirect(&self, brick: &BrickAddress, reply: &Reply, search: &mut BrickSearch) {
         tracing::debug!("{brick} is not serving as primary: {}", reply.reason);
-        self.route.hint(reply.primary, reply.epoch.as_ref());
-        hunt.failed(brick.brick, format!("{brick}: {}", reply.reason));
+        self.route
+            .record_redirect(reply.primary, reply.epoch.as_ref());
+        search.failed(brick.brick, format!("{brick}: {}", reply.reason));
     }
 }
 
-pub(super) enum Judged {
-    Answer(Answer),
+pub(super) enum SendOutcome {
+    Replied(CallReply),
     /// The session expired because the client timed out.
     Expired,
     /// No replica knows the session, because all of them restarted.
-    Forgotten,
+    UnknownSession,
     /// A `SessionOpen` was sent and its outcome is unknown.
     NotOpened,
 }
 
 /// The reason why an incarnation of the session ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum End {
+pub(super) enum EndReason {
     /// The client timed out, and a replica remembers the expiry.
     Expired,
     /// No replica knows the session.
-    Forgotten,
+    UnknownSession,
 }
 
-impl End {
-    pub(super) fn of(judged: &Judged) -> End {
-        match judged {
-            Judged::Expired => End::Expired,
-            Judged::Answer(_) | Judged::Forgotten | Judged::NotOpened => End::Forgotten,
+impl EndReason {
+    pub(super) fn of(outcome: &SendOutcome) -> EndReason {
+        match outcome {
+            SendOutcome::Expired => EndReason::Expired,
+            SendOutcome::Replied(_) | SendOutcome::UnknownSession | SendOutcome::NotOpened => {
+                EndReason::UnknownSession
+            }
         }
     }
 }
 
 /// The retry state of a request in the current incarnation of the session.
 #[derive(Default)]
-pub(super) struct Tries {
+pub(super) struct Attempts {
     /// Whether an attempt was sent whose outcome is unknown.
-    unanswered: bool,
+    outcome_unknown: bool,
     /// Whether the request is not idempotent.
-    is_once: bool,
+    is_non_idempotent: bool,
     /// When a brick first denied this client access.
-    refused_since: Option<Instant>,
+    denied_since: Option<Instant>,
 }
 
-impl Tries {
-    fn of(effect: Effect) -> Self {
-        Tries {
-            is_once: effect == Effect::Once,
-            ..Tries::default()
+impl Attempts {
+    fn of(idempotency: Idempotency) -> Self {
+        Attempts {
+            is_non_idempotent: idempotency == Idempotency::NonIdempotent,
+            ..Attempts::default()
         }
     }
 
     /// Returns whether a split-brain merge may already contain this non-idempotent request, so that
     /// a retry could apply it twice.
     fn may_be_merged(&self) -> bool {
-        self.unanswered && self.is_once
+        self.outcome_unknown && self.is_non_idempotent
     }
 
     /// Records that a brick denied access, and returns whether denials have lasted long enough to
     /// be final. A host that has just started may not yet know the source addresses of its peers.
-    fn are_all_refused(&mut self) -> bool {
-        let since = *self.refused_since.get_or_insert_with(Instant::now);
-        since.elapsed() >= REFUSED_FOR
+    fn is_denial_final(&mut self) -> bool {
+        let since = *self.denied_since.get_or_insert_with(Instant::now);
+        since.elapsed() >= ACCESS_DENIED_GRACE
     }
 }
 
 fn take_slot(
-    life: &Arc<Life>,
-    effect: Effect,
-    waiting: &Waiting,
+    incarnation: &Arc<SessionIncarnation>,
+    idempotency: Idempotency,
+    waiting: &WaitPolicy,
 ) -> Result<Option<SlotGuard>, FsError> {
-    match effect {
-        Effect::Read => Ok(None),
-        Effect::Repeatable | Effect::Overwrites | Effect::Once => {
-            life.take_slot(|| waiting.check()).map(Some)
+    match idempotency {
+        Idempotency::Read => Ok(None),
+        Idempotency::Repeatable | Idempotency::Overwrites | Idempotency::NonIdempotent => {
+            incarnation.take_slot(|| waiting.check()).map(Some)
         }
     }
 }
 
-pub(super) fn address(request: &mut Request, life: &Life, slot: Option<&SlotGuard>) {
-    request.session = life.id();
+pub(super) fn assign_session_and_slot(
+    request: &mut Request,
+    incarnation: &SessionIncarnation,
+    slot: Option<&SlotGuard>,
+) {
+    request.session = incarnation.id();
     request.again = false;
     (request.slot, request.seq) = slot.map_or((0, 0), SlotGuard::number);
 }

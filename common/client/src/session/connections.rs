@@ -2,8 +2,8 @@
 
 use std::sync::PoisonError;
 
-use super::{Idle, Session};
-use crate::connection::{Connection, Lost};
+use super::{IdleConnection, Session};
+use crate::connection::{Connection, ConnectionError};
 use crate::view::{BrickAddress, SetView};
 
 /// Maximum size of the idle connection pool: one per FUSE thread, plus some spare.
@@ -17,19 +17,19 @@ impl Session {
         set: &SetView,
         to: &BrickAddress,
         session: u64,
-        give_up: &dyn Fn() -> bool,
-    ) -> Result<Connection, Lost> {
+        should_cancel: &dyn Fn() -> bool,
+    ) -> Result<Connection, ConnectionError> {
         let mut problem = None;
-        if !self.route.is_detoured(to.brick) {
+        if !self.route.is_relayed(to.brick) {
             match Connection::open(to, &set.volume, session) {
-                Err(lost) if lost.is_unreachable() && !give_up() => problem = Some(lost),
+                Err(lost) if lost.is_unreachable() && !should_cancel() => problem = Some(lost),
                 outcome => return outcome,
             }
         }
         for through in set.bricks.iter().filter(|one| one.brick != to.brick) {
-            match Connection::open_through(through, to.brick, &set.volume, session, give_up) {
+            match Connection::open_via(through, to.brick, &set.volume, session, should_cancel) {
                 Ok(connection) => {
-                    if self.route.detour(to.brick) {
+                    if self.route.start_relaying(to.brick) {
                         tracing::info!("{to} is unreachable; relaying requests through {through}");
                         self.drop_idle(to);
                     }
@@ -38,8 +38,8 @@ impl Session {
                 Err(lost) => problem = problem.or(Some(lost)),
             }
         }
-        self.route.straight(to.brick);
-        Err(problem.unwrap_or_else(|| Lost::GivenUp {
+        self.route.stop_relaying(to.brick);
+        Err(problem.unwrap_or_else(|| ConnectionError::Cancelled {
             address: to.to_string(),
         }))
     }
@@ -47,18 +47,18 @@ impl Session {
     /// Tries a direct connection to a brick that is currently reached through a relay, and stops
     /// relaying on success. Returns `None` if the brick is not relayed, no retry is due yet, or the
     /// attempt fails.
-    pub(super) fn connect_straight(
+    pub(super) fn try_connect_direct(
         &self,
         volume: &[u8],
         to: &BrickAddress,
         session: u64,
     ) -> Option<Connection> {
-        if !self.route.may_try_straight(to.brick) {
+        if !self.route.is_direct_retry_due(to.brick) {
             return None;
         }
         let connection = Connection::open(to, volume, session).ok()?;
         tracing::info!("{to} is directly reachable again");
-        self.route.straight(to.brick);
+        self.route.stop_relaying(to.brick);
         self.drop_idle(to);
         Some(connection)
     }
@@ -66,7 +66,7 @@ impl Session {
     /// Takes an idle connection to `brick` for `session` from the pool. Connections that the brick
     /// has closed are discarded, because a request sent on one would wrongly count as possibly
     /// executed.
-    pub(super) fn take_idle(&self, brick: &BrickAddress, session: u64) -> Option<Idle> {
+    pub(super) fn take_idle(&self, brick: &BrickAddress, session: u64) -> Option<IdleConnection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let at = idle
@@ -79,7 +79,7 @@ impl Session {
         }
     }
 
-    pub(super) fn keep_idle(&self, one: Idle) {
+    pub(super) fn keep_idle(&self, one: IdleConnection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() >= IDLE_CONNECTIONS_MAX {
             idle.swap_remove(0);

@@ -19,21 +19,29 @@ fn table() -> Inodes {
 fn the_kernel_never_gets_older_attributes_than_it_has() {
     let inodes = table();
     let before = Instant::now();
-    inodes.look_up(&object(9, 5, 500), Instant::now()).unwrap();
+    inodes
+        .add_lookup(&object(9, 5, 500), Instant::now())
+        .unwrap();
     // Requested before the newer attributes arrived, so this reply was reordered.
-    assert_eq!(inodes.learn(&object(9, 4, 400), before).unwrap().size, 500);
-    assert_eq!(inodes.fresh(NodeId(9)).unwrap().0.size, 500);
+    assert_eq!(
+        inodes
+            .update_attrs(&object(9, 4, 400), before)
+            .unwrap()
+            .size,
+        500
+    );
+    assert_eq!(inodes.unexpired_attrs(NodeId(9)).unwrap().0.size, 500);
     // Requested afterwards: the server's history itself has changed.
     let afterwards = Instant::now() + Duration::from_millis(2);
-    let learned = inodes.learn(&object(9, 4, 400), afterwards).unwrap();
+    let learned = inodes.update_attrs(&object(9, 4, 400), afterwards).unwrap();
     assert_eq!(learned.size, 400);
 }
 
 #[test]
 fn lookups_are_counted_and_forgotten() {
     let inodes = table();
-    inodes.look_up(&object(9, 1, 0), Instant::now()).unwrap();
-    inodes.look_up(&object(9, 1, 0), Instant::now()).unwrap();
+    inodes.add_lookup(&object(9, 1, 0), Instant::now()).unwrap();
+    inodes.add_lookup(&object(9, 1, 0), Instant::now()).unwrap();
     inodes.forget(NodeId(9), 1);
     assert_eq!(inodes.gfid(NodeId(9)), Ok(Gfid { hi: 7, lo: 9 }));
     inodes.forget(NodeId(9), 1);
@@ -42,61 +50,67 @@ fn lookups_are_counted_and_forgotten() {
 }
 
 #[test]
-fn two_objects_with_one_number_are_told_apart() {
+fn inode_number_collision_is_detected() {
     let inodes = table();
-    inodes.look_up(&object(9, 1, 0), Instant::now()).unwrap();
+    inodes.add_lookup(&object(9, 1, 0), Instant::now()).unwrap();
     let twin = Object {
         gfid: Some(Gfid { hi: 8, lo: 9 }),
         ..object(9, 1, 0)
     };
-    assert_eq!(inodes.look_up(&twin, Instant::now()), Err(FsError::Io));
+    assert_eq!(inodes.add_lookup(&twin, Instant::now()), Err(FsError::Io));
     // A reply about the colliding object does not affect the first.
-    inodes.learn(&Object { size: 77, ..twin }, Instant::now());
-    assert_eq!(inodes.fresh(NodeId(9)).unwrap().0.size, 0);
+    inodes.update_attrs(&Object { size: 77, ..twin }, Instant::now());
+    assert_eq!(inodes.unexpired_attrs(NodeId(9)).unwrap().0.size, 0);
 }
 
 #[test]
-fn the_kernel_is_behind_until_it_is_told() {
+fn kernel_size_is_stale_until_new_attributes_are_reported() {
     let inodes = table();
-    let node = inodes.look_up(&object(9, 5, 0), Instant::now()).unwrap().0;
-    assert!(!inodes.kernel_is_behind(node, 6), "no size was reported yet");
-    inodes.tell(node, 5);
-    assert!(!inodes.kernel_is_behind(node, 5));
-    inodes.learn(&object(9, 6, 0), Instant::now());
-    assert!(inodes.kernel_is_behind(node, 6));
-    inodes.tell(node, 6);
-    assert!(!inodes.kernel_is_behind(node, 6));
+    let node = inodes
+        .add_lookup(&object(9, 5, 0), Instant::now())
+        .unwrap()
+        .0;
+    assert!(
+        !inodes.is_kernel_size_stale(node, 6),
+        "no size was reported yet"
+    );
+    inodes.record_reported(node, 5);
+    assert!(!inodes.is_kernel_size_stale(node, 5));
+    inodes.update_attrs(&object(9, 6, 0), Instant::now());
+    assert!(inodes.is_kernel_size_stale(node, 6));
+    inodes.record_reported(node, 6);
+    assert!(!inodes.is_kernel_size_stale(node, 6));
     // The TTL does not matter: it is unknown when the kernel received the reply.
     let inodes = Inodes::new(Gfid::ROOT, Duration::ZERO);
-    inodes.look_up(&object(9, 5, 0), Instant::now()).unwrap();
-    inodes.tell(node, 5);
-    inodes.learn(&object(9, 6, 0), Instant::now());
-    assert!(inodes.kernel_is_behind(node, 6));
+    inodes.add_lookup(&object(9, 5, 0), Instant::now()).unwrap();
+    inodes.record_reported(node, 5);
+    inodes.update_attrs(&object(9, 6, 0), Instant::now());
+    assert!(inodes.is_kernel_size_stale(node, 6));
     // The kernel keeps its cached size on writeback.
-    inodes.wrote(node, 7, Wrote::FromPageCache);
-    assert!(inodes.kernel_is_behind(node, 7));
-    inodes.wrote(node, 7, Wrote::ByCall);
-    assert!(!inodes.kernel_is_behind(node, 7));
+    inodes.record_write(node, 7, WriteOrigin::Writeback);
+    assert!(inodes.is_kernel_size_stale(node, 7));
+    inodes.record_write(node, 7, WriteOrigin::Syscall);
+    assert!(!inodes.is_kernel_size_stale(node, 7));
 }
 
 #[test]
-fn pages_are_kept_only_when_nobody_else_wrote() {
+fn pages_stay_valid_only_without_remote_writes() {
     let inodes = table();
-    inodes.look_up(&object(9, 5, 0), Instant::now()).unwrap();
+    inodes.add_lookup(&object(9, 5, 0), Instant::now()).unwrap();
     let node = NodeId(9);
-    assert_eq!(inodes.validate(node, 5), Cached::Nothing);
-    assert_eq!(inodes.validate(node, 5), Cached::Current);
-    inodes.wrote(node, 6, Wrote::ByCall);
-    assert_eq!(inodes.validate(node, 6), Cached::Current);
-    inodes.wrote(node, 8, Wrote::ByCall);
-    assert_eq!(inodes.validate(node, 8), Cached::Stale);
-    inodes.dropped(node, 8);
-    assert_eq!(inodes.validate(node, 8), Cached::Current);
-    assert_eq!(inodes.validate(node, 0), Cached::Stale);
-    inodes.dropped(node, 0);
+    assert_eq!(inodes.validate_pages(node, 5), PageCacheState::Empty);
+    assert_eq!(inodes.validate_pages(node, 5), PageCacheState::Current);
+    inodes.record_write(node, 6, WriteOrigin::Syscall);
+    assert_eq!(inodes.validate_pages(node, 6), PageCacheState::Current);
+    inodes.record_write(node, 8, WriteOrigin::Syscall);
+    assert_eq!(inodes.validate_pages(node, 8), PageCacheState::Stale);
+    inodes.record_pages_invalidated(node, 8);
+    assert_eq!(inodes.validate_pages(node, 8), PageCacheState::Current);
+    assert_eq!(inodes.validate_pages(node, 0), PageCacheState::Stale);
+    inodes.record_pages_invalidated(node, 0);
     assert_eq!(
-        inodes.validate(node, 8),
-        Cached::Stale,
+        inodes.validate_pages(node, 8),
+        PageCacheState::Stale,
         "the page content is unknown"
     );
 }
@@ -104,17 +118,29 @@ fn pages_are_kept_only_when_nobody_else_wrote() {
 /// Two processes on one mount are granted a shared lock at the same time. The second must not read
 /// the pages that the kernel has yet to invalidate for the first.
 #[test]
-fn pages_that_are_being_dropped_are_right_for_nobody() {
+fn pages_are_stale_for_all_callers_until_invalidated() {
     let inodes = table();
-    inodes.look_up(&object(9, 5, 0), Instant::now()).unwrap();
+    inodes.add_lookup(&object(9, 5, 0), Instant::now()).unwrap();
     let node = NodeId(9);
-    inodes.validate(node, 5);
-    assert_eq!(inodes.validate(node, 6), Cached::Stale, "first process");
-    assert_eq!(inodes.validate(node, 6), Cached::Stale, "second process");
-    inodes.wrote(node, 7, Wrote::ByCall);
+    inodes.validate_pages(node, 5);
+    assert_eq!(
+        inodes.validate_pages(node, 6),
+        PageCacheState::Stale,
+        "first process"
+    );
+    assert_eq!(
+        inodes.validate_pages(node, 6),
+        PageCacheState::Stale,
+        "second process"
+    );
+    inodes.record_write(node, 7, WriteOrigin::Syscall);
     assert!(!inodes.has_pages(node, 7));
-    inodes.dropped(node, 6);
-    assert_eq!(inodes.validate(node, 7), Cached::Stale, "version 7 was written meanwhile");
-    inodes.dropped(node, 7);
-    assert_eq!(inodes.validate(node, 7), Cached::Current);
+    inodes.record_pages_invalidated(node, 6);
+    assert_eq!(
+        inodes.validate_pages(node, 7),
+        PageCacheState::Stale,
+        "version 7 was written meanwhile"
+    );
+    inodes.record_pages_invalidated(node, 7);
+    assert_eq!(inodes.validate_pages(node, 7), PageCacheState::Current);
 }

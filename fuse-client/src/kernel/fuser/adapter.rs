@@ -15,14 +15,14 @@ use fuser::{
 };
 use mortar_proto::data::Caller;
 
-use super::answer::Form;
-use super::convert::{caller_of, lock_ask, maker, open_how, time_change};
+use super::convert::{caller_of, creator, lock_args, open_args, time_change};
+use super::responder::Form;
 use crate::cache::NodeId;
-use crate::fs::{AttrChange, Detail, KillSetId};
-use crate::kernel::convert::{device_from_kernel, write_how};
-use crate::kernel::handler::{Handler, Serve, serve_whatever_comes};
-use crate::kernel::page_writes::PageWrites;
-use crate::kernel::reply::{Answerer, Reply};
+use crate::fs::{AttrChange, KillSetId, ListingDetail};
+use crate::kernel::buffered_writes::BufferedWrites;
+use crate::kernel::convert::{decode_write, device_from_kernel};
+use crate::kernel::handler::{Handler, RequestHandler, serve_guarded};
+use crate::kernel::reply::{Reply, Responder};
 use crate::kernel::request::{Operation, Request};
 use crate::kernel::{MAX_BACKGROUND, MAX_WRITE_BYTES};
 use crate::options::ListingAttributes;
@@ -34,7 +34,7 @@ pub struct Adapter {
     /// Whether to enable READDIRPLUS.
     pub listing: ListingAttributes,
     /// In-flight buffered writes, which overlapping reads must wait for.
-    pub page_writes: PageWrites,
+    pub page_writes: BufferedWrites,
 }
 
 impl Adapter {
@@ -43,8 +43,8 @@ impl Adapter {
         let request = Request { caller, node, op };
         let _page_write = self.page_writes.begin(&request);
         match self.page_writes.wait(&request) {
-            Ok(()) => serve_whatever_comes(&self.handler, request, form),
-            Err(error) => form.answer(Reply::Error(error)),
+            Ok(()) => serve_guarded(&self.handler, request, form),
+            Err(error) => form.complete(Reply::Error(error)),
         }
     }
 }
@@ -69,7 +69,9 @@ impl Filesystem for Adapter {
             wanted |= InitFlags::FUSE_DO_READDIRPLUS;
         }
         if let Err(missing) = config.add_capabilities(wanted) {
-            tracing::info!("the kernel lacks the FUSE capabilities {missing:?}; continuing without them");
+            tracing::info!(
+                "the kernel lacks the FUSE capabilities {missing:?}; continuing without them"
+            );
             // Cannot fail: the kernel offers all remaining capabilities.
             let _ = config.add_capabilities(wanted & !missing);
         }
@@ -127,7 +129,7 @@ impl Filesystem for Adapter {
             size,
             atime: atime.map(time_change),
             mtime: mtime.map(time_change),
-            kill: KillSetId::NotTold,
+            kill: KillSetId::Unspecified,
         };
         let op = Operation::SetAttr(change);
         self.serve(caller_of(req), ino, op, Form::Attr(reply));
@@ -152,7 +154,7 @@ impl Filesystem for Adapter {
             mode,
             rdev: device_from_kernel(rdev),
         };
-        self.serve(maker(req, umask), parent, op, Form::Entry(reply));
+        self.serve(creator(req, umask), parent, op, Form::Entry(reply));
     }
 
     fn mkdir(
@@ -169,7 +171,7 @@ impl Filesystem for Adapter {
             mode: libc::S_IFDIR | mode & !libc::S_IFMT,
             rdev: 0,
         };
-        self.serve(maker(req, umask), parent, op, Form::Entry(reply));
+        self.serve(creator(req, umask), parent, op, Form::Entry(reply));
     }
 
     fn symlink(
@@ -234,7 +236,7 @@ impl Filesystem for Adapter {
     }
 
     fn open(&self, req: &fuser::Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let op = Operation::Open(open_how(flags.0));
+        let op = Operation::Open(open_args(flags.0));
         self.serve(caller_of(req), ino, op, Form::Open(reply));
     }
 
@@ -251,9 +253,9 @@ impl Filesystem for Adapter {
         let op = Operation::Create {
             name: name.as_bytes(),
             mode,
-            how: open_how(flags),
+            how: open_args(flags),
         };
-        self.serve(maker(req, umask), parent, op, Form::Create(reply));
+        self.serve(creator(req, umask), parent, op, Form::Create(reply));
     }
 
     fn read(
@@ -291,7 +293,7 @@ impl Filesystem for Adapter {
             handle: fh.0,
             offset,
             bytes: data,
-            how: write_how(write_flags.bits(), flags.0),
+            how: decode_write(write_flags.bits(), flags.0),
         };
         self.serve(caller_of(req), ino, op, Form::Write(reply));
     }
@@ -356,7 +358,7 @@ impl Filesystem for Adapter {
         let op = Operation::ReadDir {
             handle: fh.0,
             offset,
-            detail: Detail::Names,
+            detail: ListingDetail::Names,
         };
         self.serve(caller_of(req), ino, op, Form::Directory(reply));
     }
@@ -372,7 +374,7 @@ impl Filesystem for Adapter {
         let op = Operation::ReadDir {
             handle: fh.0,
             offset,
-            detail: Detail::Objects,
+            detail: ListingDetail::Attributes,
         };
         self.serve(caller_of(req), ino, op, Form::DirectoryPlus(reply));
     }
@@ -422,7 +424,7 @@ impl Filesystem for Adapter {
             name: name.as_bytes(),
             value,
             flags: flags as u32,
-            kill_sgid: KillSetId::NotTold,
+            kill_sgid: KillSetId::Unspecified,
         };
         self.serve(caller_of(req), ino, op, Form::Empty(reply));
     }
@@ -437,13 +439,13 @@ impl Filesystem for Adapter {
     ) {
         let op = Operation::GetXattr {
             name: name.as_bytes(),
-            room: size,
+            size,
         };
         self.serve(caller_of(req), ino, op, Form::Xattr(reply));
     }
 
     fn listxattr(&self, req: &fuser::Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let op = Operation::ListXattr { room: size };
+        let op = Operation::ListXattr { size };
         self.serve(caller_of(req), ino, op, Form::Xattr(reply));
     }
 
@@ -469,7 +471,7 @@ impl Filesystem for Adapter {
         pid: u32,
         reply: ReplyLock,
     ) {
-        match lock_ask(ino, fh, lock_owner, (start, end), typ, pid) {
+        match lock_args(ino, fh, lock_owner, (start, end), typ, pid) {
             Ok(ask) => {
                 let op = Operation::GetLock(ask);
                 self.serve(caller_of(req), ino, op, Form::Lock(reply));
@@ -491,7 +493,7 @@ impl Filesystem for Adapter {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        match lock_ask(ino, fh, lock_owner, (start, end), typ, pid) {
+        match lock_args(ino, fh, lock_owner, (start, end), typ, pid) {
             Ok(ask) => {
                 let may_wait = sleep;
                 let op = Operation::SetLock { ask, may_wait };
@@ -576,7 +578,7 @@ impl Filesystem for Adapter {
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
-        self.serve(caller_of(req), ino, Operation::Control, Form::Ioctl(reply));
+        self.serve(caller_of(req), ino, Operation::Ioctl, Form::Ioctl(reply));
     }
 
     fn poll(

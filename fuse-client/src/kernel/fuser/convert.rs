@@ -6,7 +6,7 @@ use fuser::{FileHandle, INodeNo, LockOwner, TimeOrNow};
 use mortar_proto::data::{Caller, LockKind};
 
 use crate::cache::{NodeId, Timestamp};
-use crate::fs::{FsResult, KillSetId, LockAsk, LockRange, OpenHow, TimeChange};
+use crate::fs::{FsResult, KillSetId, LockRange, LockRequest, OpenArgs, TimeChange};
 use crate::kernel::convert::lock_type_from_kernel;
 
 /// Returns the uid, gid and pid of the process that issued `req`, with a umask of 0.
@@ -21,7 +21,7 @@ pub fn caller_of(req: &fuser::Request) -> Caller {
 
 /// Returns the uid, gid and pid of the process that issued `req`, together with its `umask`, for
 /// requests that create an inode.
-pub fn maker(req: &fuser::Request, umask: u32) -> Caller {
+pub fn creator(req: &fuser::Request, umask: u32) -> Caller {
     Caller {
         umask,
         ..caller_of(req)
@@ -30,9 +30,9 @@ pub fn maker(req: &fuser::Request, umask: u32) -> Caller {
 
 /// Builds the open options from open(2) `flags`. Whether to clear setuid and setgid is left
 /// unspecified, because fuser does not report it.
-pub fn open_how(flags: i32) -> OpenHow {
-    let kill = KillSetId::NotTold;
-    OpenHow { flags, kill }
+pub fn open_args(flags: i32) -> OpenArgs {
+    let kill = KillSetId::Unspecified;
+    OpenArgs { flags, kill }
 }
 
 /// Builds a lock request from the arguments of fuser's getlk or setlk callback.
@@ -42,15 +42,15 @@ pub fn open_how(flags: i32) -> OpenHow {
 /// two kinds conflict. Guessing the kind would be worse: two mounts that guess differently would
 /// both hold the lock. A whole-file lock is flagged as a possible flock, so that it also conflicts
 /// with flocks taken through the built-in loop.
-pub fn lock_ask(
+pub fn lock_args(
     ino: INodeNo,
     fh: FileHandle,
     owner: LockOwner,
     range: (u64, u64),
     typ: i32,
     pid: u32,
-) -> FsResult<LockAsk> {
-    Ok(LockAsk {
+) -> FsResult<LockRequest> {
+    Ok(LockRequest {
         node: NodeId(ino.0),
         handle: fh.0,
         owner: owner.0,
@@ -61,7 +61,7 @@ pub fn lock_ask(
             start: range.0,
             end: range.1,
         },
-        how: lock_type_from_kernel(typ)?,
+        lock_type: lock_type_from_kernel(typ)?,
     })
 }
 
@@ -96,10 +96,10 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::kernel::fuser::answer::system_time;
+    use crate::kernel::fuser::responder::system_time;
 
     #[test]
-    fn times_before_1970_are_what_the_kernel_said() {
+    fn times_before_1970_keep_the_kernels_value() {
         // The value that fuser 0.18 produces for -2 s plus 800,000,000 ns.
         let from_fuser = UNIX_EPOCH - Duration::new(2, 800_000_000);
         let change = time_change(TimeOrNow::SpecificTime(from_fuser));

@@ -5,7 +5,7 @@
 //! panics on any input, and has no unsafe code.
 
 mod files;
-mod names;
+mod namespace;
 
 use mortar_proto::data::Caller;
 
@@ -34,20 +34,20 @@ pub enum Body<'a> {
     /// An ordinary request, which expects a reply.
     Request(Request<'a>),
     /// A READDIR or READDIRPLUS request, with the size of the kernel's reply buffer.
-    Listing(Request<'a>, Room),
+    ReadDir(Request<'a>, DirBuffer),
     /// FUSE_INTERRUPT: the caller of the request with this ID received a signal. No reply.
     Interrupt(u64),
     /// FUSE_FORGET: decrements an inode's lookup count by this amount. No reply.
     Forget(NodeId, u64),
     /// FUSE_BATCH_FORGET: decrements the lookup counts of several inodes. No reply.
-    ForgetMany(Forgets<'a>),
+    BatchForget(Forgets<'a>),
     /// FUSE_DESTROY, the last message: the file system is unmounted.
     Destroy,
 }
 
 /// Size and format of the kernel's reply buffer for a READDIR or READDIRPLUS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Room {
+pub struct DirBuffer {
     /// Buffer size in bytes.
     pub bytes: u32,
     /// Whether entries include attributes (READDIRPLUS).
@@ -125,7 +125,7 @@ pub fn opcode_of(bytes: &[u8]) -> Option<u32> {
 }
 
 /// Returns whether the kernel expects a reply to a request with this `opcode`.
-pub fn is_answered(opcode: u32) -> bool {
+pub fn expects_reply(opcode: u32) -> bool {
     !matches!(opcode, FORGET | BATCH_FORGET | INTERRUPT)
 }
 
@@ -157,42 +157,42 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
     fields.u16()?;
     let body_bytes = fields.0.len().checked_sub(extensions);
     let fields = Fields(&fields.0[..body_bytes.ok_or(DecodeError::Short)?]);
-    let body = body(opcode, Head { node, caller }, fields)?;
+    let body = body(opcode, Header { node, caller }, fields)?;
     Ok(Message { unique, body })
 }
 
 /// The header fields common to all requests: the target inode and the caller.
 #[derive(Clone, Copy)]
-struct Head {
+struct Header {
     node: NodeId,
     caller: Caller,
 }
 
-impl Head {
+impl Header {
     fn request<'a>(self, op: Operation<'a>) -> Request<'a> {
-        let Head { node, caller } = self;
+        let Header { node, caller } = self;
         Request { caller, node, op }
     }
 
     /// Returns the header with the caller's umask set, for requests that create an inode.
-    fn with_umask(self, umask: u32) -> Head {
+    fn with_umask(self, umask: u32) -> Header {
         let caller = Caller {
             umask,
             ..self.caller
         };
-        Head { caller, ..self }
+        Header { caller, ..self }
     }
 }
 
-fn body<'a>(opcode: u32, head: Head, mut fields: Fields<'a>) -> Result<Body<'a>, DecodeError> {
+fn body<'a>(opcode: u32, head: Header, mut fields: Fields<'a>) -> Result<Body<'a>, DecodeError> {
     Ok(match opcode {
         INIT => Body::Init(init(&mut fields)?),
         DESTROY => Body::Destroy,
         INTERRUPT => Body::Interrupt(fields.u64()?),
         FORGET => Body::Forget(head.node, fields.u64()?),
-        BATCH_FORGET => Body::ForgetMany(forgets(&mut fields)?),
+        BATCH_FORGET => Body::BatchForget(forgets(&mut fields)?),
         READDIR | READDIRPLUS => files::read_dir(opcode, head, &mut fields)?,
-        _ => Body::Request(match names::decode(opcode, head, &mut fields)? {
+        _ => Body::Request(match namespace::decode(opcode, head, &mut fields)? {
             Some(request) => request,
             None => files::decode(opcode, head, &mut fields)?,
         }),
@@ -229,15 +229,15 @@ struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
-        let (these, rest) = self.0.split_at_checked(len).ok_or(DecodeError::Short)?;
+        let (taken, rest) = self.0.split_at_checked(len).ok_or(DecodeError::Short)?;
         self.0 = rest;
-        Ok(these)
+        Ok(taken)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let (these, rest) = self.0.split_first_chunk().ok_or(DecodeError::Short)?;
+        let (taken, rest) = self.0.split_first_chunk().ok_or(DecodeError::Short)?;
         self.0 = rest;
-        Ok(*these)
+        Ok(*taken)
     }
 
     fn u16(&mut self) -> Result<u16, DecodeError> {

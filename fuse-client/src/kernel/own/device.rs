@@ -30,13 +30,13 @@ pub enum Received {
     /// A message of this length in bytes.
     Message(usize),
     /// A transient failure; retry the read.
-    Again,
+    Retry,
     /// The file system has been unmounted.
-    End,
+    Unmounted,
 }
 
 /// Allocates a receive buffer large enough for any FUSE message.
-pub fn buffer() -> Vec<u8> {
+pub fn receive_buffer() -> Vec<u8> {
     vec![0; MESSAGE_BYTES_MAX]
 }
 
@@ -51,7 +51,7 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if the open or the ioctl fails.
-    pub fn another(&self) -> io::Result<Channel> {
+    pub fn clone_device(&self) -> io::Result<Channel> {
         /// `_IOR(229, 0, uint32_t)`
         const FUSE_DEV_IOC_CLONE: u32 = 0x8004_e500;
         let device = std::fs::OpenOptions::new()
@@ -79,13 +79,13 @@ impl Channel {
     ///
     /// # Errors
     /// Any other read error.
-    pub fn receive(&self, into: &mut [u8]) -> io::Result<Received> {
-        match rustix::io::read(&self.device, into) {
+    pub fn receive(&self, buffer: &mut [u8]) -> io::Result<Received> {
+        match rustix::io::read(&self.device, buffer) {
             // Tests use a socket, which signals EOF with a zero-length read.
-            Ok(0) | Err(Errno::NODEV | Errno::CONNABORTED) => Ok(Received::End),
+            Ok(0) | Err(Errno::NODEV | Errno::CONNABORTED) => Ok(Received::Unmounted),
             Ok(len) => Ok(Received::Message(len)),
             // ENOENT: the request was cancelled before it was read.
-            Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => Ok(Received::Again),
+            Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => Ok(Received::Retry),
             Err(error) => Err(error.into()),
         }
     }

@@ -1,9 +1,6 @@
 //! Encodes replies and notifications in the format of `linux/fuse.h`.
 
-#![expect(
-    clippy::host_endian_bytes,
-    reason = "FUSE uses the host's byte order"
-)]
+#![expect(clippy::host_endian_bytes, reason = "FUSE uses the host's byte order")]
 
 use std::time::Duration;
 
@@ -11,10 +8,10 @@ use bytes::Bytes;
 use mortar_common::name::NAME_BYTES_MAX;
 use mortar_proto::data::{Lock, StatFs};
 
-use super::decode::Room as ListingRoom;
+use super::decode::DirBuffer as ListingRoom;
 use crate::cache::{Attrs, NodeId};
-use crate::fs::notes::PageRange;
-use crate::fs::{DirSink, Entry, Listed, PageUse, Room};
+use crate::fs::invalidations::PageRange;
+use crate::fs::{AddOutcome, DirSink, Entry, ListedEntry, PageCacheMode};
 use crate::kernel::convert::{device_to_kernel, lock_type_to_kernel};
 use crate::kernel::reply::{BLOCK_BYTES, GENERATION, Reply};
 
@@ -43,15 +40,15 @@ pub struct Outgoing {
 /// The directory entries encoded so far for a READDIR or READDIRPLUS reply.
 #[derive(Debug)]
 pub struct Listing {
-    room: ListingRoom,
+    buffer: ListingRoom,
     bytes: Vec<u8>,
 }
 
 impl Listing {
     /// Creates an empty readdir reply with the size limit and format that the kernel requested.
-    pub fn new(room: ListingRoom) -> Self {
-        let bytes = Vec::with_capacity((room.bytes as usize).min(LISTING_BYTES_MAX));
-        Listing { room, bytes }
+    pub fn new(buffer: ListingRoom) -> Self {
+        let bytes = Vec::with_capacity((buffer.bytes as usize).min(LISTING_BYTES_MAX));
+        Listing { buffer, bytes }
     }
 
     /// Returns a zero-capacity placeholder for requests other than readdir. It accepts no entries.
@@ -64,15 +61,15 @@ impl Listing {
 }
 
 impl DirSink for Listing {
-    fn add(&mut self, entry: Listed<'_>) -> Room {
-        let inode_bytes = if self.room.plus { ENTRY_BYTES } else { 0 };
+    fn add(&mut self, entry: ListedEntry<'_>) -> AddOutcome {
+        let inode_bytes = if self.buffer.plus { ENTRY_BYTES } else { 0 };
         let size = (inode_bytes + DIRENT_BYTES + entry.name.len()).next_multiple_of(ALIGN_BYTES);
         let end = self.bytes.len() + size;
-        if end > (self.room.bytes as usize).min(LISTING_BYTES_MAX) {
-            return Room::Full;
+        if end > (self.buffer.bytes as usize).min(LISTING_BYTES_MAX) {
+            return AddOutcome::Full;
         }
-        let mut out = Out(&mut self.bytes);
-        if self.room.plus {
+        let mut out = Encoder(&mut self.bytes);
+        if self.buffer.plus {
             // Node ID 0 marks an entry without attributes.
             let (node, attrs) = entry.plus.unwrap_or((NodeId(0), Attrs::default()));
             out.entry(&Entry {
@@ -88,26 +85,26 @@ impl DirSink for Listing {
         out.u32((entry.kind & libc::S_IFMT) >> 12);
         self.bytes.extend_from_slice(entry.name);
         self.bytes.resize(end, 0);
-        Room::Taken
+        AddOutcome::Added
     }
 }
 
 /// Encodes `reply` for the request with ID `unique`. The directory entries in `listing` are used
 /// only for [`Reply::Listing`].
-pub fn answer(unique: u64, reply: Reply, listing: Listing) -> Outgoing {
+pub fn reply_message(unique: u64, reply: Reply, listing: Listing) -> Outgoing {
     let errno = match &reply {
         Reply::Error(error) => error.errno(),
-        Reply::NoControl => libc::ENOTTY,
+        Reply::NoIoctl => libc::ENOTTY,
         _ => 0,
     };
     let mut head = Vec::with_capacity(FIXED_BYTES_MAX);
-    let mut out = Out(&mut head);
+    let mut out = Encoder(&mut head);
     out.header(-errno, unique);
     let mut data = Bytes::new();
     match reply {
-        Reply::Error(_) | Reply::NoControl | Reply::Done => {}
+        Reply::Error(_) | Reply::NoIoctl | Reply::Done => {}
         Reply::Entry(entry) => out.entry(&entry),
-        Reply::Absent(entry_timeout) => out.entry(&Entry {
+        Reply::NegativeEntry(entry_timeout) => out.entry(&Entry {
             node: NodeId(0),
             attrs: Attrs::default(),
             entry_timeout,
@@ -139,7 +136,7 @@ pub fn answer(unique: u64, reply: Reply, listing: Listing) -> Outgoing {
         Reply::Offset(offset) => out.u64(offset as u64),
         Reply::Listing => data = listing.bytes.into(),
     }
-    finished(head, data)
+    finish_message(head, data)
 }
 
 /// The reply to FUSE_INIT (`fuse_init_out`).
@@ -162,7 +159,7 @@ pub fn init(unique: u64, init: &InitOut) -> Outgoing {
     /// Trailing 32-bit words of `fuse_init_out` that this loop leaves zero.
     const UNUSED_WORDS: usize = 7;
     let mut head = Vec::with_capacity(FIXED_BYTES_MAX);
-    let mut out = Out(&mut head);
+    let mut out = Encoder(&mut head);
     out.header(0, unique);
     out.u32(init.major);
     out.u32(init.minor);
@@ -178,19 +175,19 @@ pub fn init(unique: u64, init: &InitOut) -> Outgoing {
     for _ in 0..UNUSED_WORDS {
         out.u32(0);
     }
-    finished(head, Bytes::new())
+    finish_message(head, Bytes::new())
 }
 
 /// An unsolicited cache invalidation for the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Notification<'a> {
     /// Invalidates an inode's attributes and, if `pages` is set, that range of its page cache.
-    InvalidInode {
+    InvalidateInode {
         node: NodeId,
         pages: Option<PageRange>,
     },
     /// Invalidates the dentry `name` in the directory `parent`.
-    InvalidName { parent: NodeId, name: &'a [u8] },
+    InvalidateEntry { parent: NodeId, name: &'a [u8] },
 }
 
 /// Encodes an inode or dentry invalidation as a FUSE notification.
@@ -198,9 +195,9 @@ pub fn notification(note: &Notification<'_>) -> Outgoing {
     const INVAL_INODE: i32 = 2;
     const INVAL_ENTRY: i32 = 3;
     let mut head = Vec::with_capacity(FIXED_BYTES_MAX);
-    let mut out = Out(&mut head);
+    let mut out = Encoder(&mut head);
     let data = match *note {
-        Notification::InvalidInode { node, pages } => {
+        Notification::InvalidateInode { node, pages } => {
             out.header(INVAL_INODE, 0);
             out.u64(node.0);
             // A negative offset invalidates only the attributes, not the pages.
@@ -208,7 +205,7 @@ pub fn notification(note: &Notification<'_>) -> Outgoing {
             out.u64(pages.map_or(0, |range| range.len));
             Bytes::new()
         }
-        Notification::InvalidName { parent, name } => {
+        Notification::InvalidateEntry { parent, name } => {
             out.header(INVAL_ENTRY, 0);
             out.u64(parent.0);
             out.u32(name.len() as u32);
@@ -216,30 +213,30 @@ pub fn notification(note: &Notification<'_>) -> Outgoing {
             Bytes::from([name, &[0]].concat())
         }
     };
-    finished(head, data)
+    finish_message(head, data)
 }
 
 /// Completes a message by writing its total length (`head` plus `data`) into the header.
-fn finished(mut head: Vec<u8>, data: Bytes) -> Outgoing {
+fn finish_message(mut head: Vec<u8>, data: Bytes) -> Outgoing {
     let len = (head.len() + data.len()) as u32;
     head[..4].copy_from_slice(&len.to_ne_bytes());
     Outgoing { head, data }
 }
 
-fn page_flags(pages: PageUse) -> u32 {
+fn page_flags(pages: PageCacheMode) -> u32 {
     match pages {
-        PageUse::Fresh => 0,
-        PageUse::Kept => KEEP_CACHE,
-        PageUse::Direct => DIRECT_IO,
+        PageCacheMode::Discard => 0,
+        PageCacheMode::Keep => KEEP_CACHE,
+        PageCacheMode::Direct => DIRECT_IO,
     }
 }
 
 const DIRECT_IO: u32 = 1 << 0;
 const KEEP_CACHE: u32 = 1 << 1;
 
-struct Out<'a>(&'a mut Vec<u8>);
+struct Encoder<'a>(&'a mut Vec<u8>);
 
-impl Out<'_> {
+impl Encoder<'_> {
     fn u16(&mut self, value: u16) {
         self.0.extend_from_slice(&value.to_ne_bytes());
     }
@@ -252,7 +249,7 @@ impl Out<'_> {
         self.0.extend_from_slice(&value.to_ne_bytes());
     }
 
-    /// Appends a `fuse_out_header` with a zero length, which [`finished`] fills in later. `error`
+    /// Appends a `fuse_out_header` with a zero length, which [`finish_message`] fills in later. `error`
     /// is a negated errno, 0 for success, or a notification code.
     fn header(&mut self, error: i32, unique: u64) {
         self.u32(0);

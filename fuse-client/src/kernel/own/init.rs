@@ -54,7 +54,7 @@ const WANTED: [(&str, u64); 15] = [
     ("DO_READDIRPLUS", DO_READDIRPLUS),
 ];
 /// Mandatory capabilities. Without them, requests have a different meaning or layout.
-const NEEDED: u64 = HANDLE_KILLPRIV_V2 | SETXATTR_EXT;
+const REQUIRED: u64 = HANDLE_KILLPRIV_V2 | SETXATTR_EXT;
 
 /// The kernel's FUSE protocol is too old for the built-in loop.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -78,10 +78,10 @@ pub fn negotiate(
     page_bytes: usize,
 ) -> Result<InitOut, TooOld> {
     let InitIn { major, minor, .. } = *offer;
-    if major != MAJOR || minor < MINOR_MIN || offer.flags & NEEDED != NEEDED {
+    if major != MAJOR || minor < MINOR_MIN || offer.flags & REQUIRED != REQUIRED {
         return Err(TooOld { major, minor });
     }
-    let mut flags = NEEDED;
+    let mut flags = REQUIRED;
     for (name, flag) in WANTED {
         if flag == DO_READDIRPLUS && listing == ListingAttributes::Never {
             continue;
@@ -100,13 +100,13 @@ pub fn negotiate(
         congestion_threshold: MAX_BACKGROUND / 4 * 3,
         max_write: MAX_WRITE_BYTES as u32,
         time_gran: 1,
-        max_pages: pages_of_a_request(page_bytes),
+        max_pages: max_pages_per_request(page_bytes),
     })
 }
 
 /// Returns the `max_pages` value that lets one request carry [`MAX_WRITE_BYTES`] from an unaligned
 /// application buffer. Linux caps it at 256 unless the administrator raises the limit.
-fn pages_of_a_request(page_bytes: usize) -> u16 {
+fn max_pages_per_request(page_bytes: usize) -> u16 {
     u16::try_from(MAX_WRITE_BYTES / page_bytes.max(1) + 1).unwrap_or(u16::MAX)
 }
 
@@ -126,25 +126,25 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_offered_is_taken_and_never_the_writeback_cache() {
+    fn enables_only_offered_capabilities_and_never_writeback_cache() {
         const WRITEBACK_CACHE: u64 = 1 << 16;
         let out = negotiate(&offer(60, u64::MAX), ListingAttributes::Auto, PAGE).unwrap();
         assert_eq!((out.major, out.minor), (7, MINOR_MAX));
         assert_eq!(out.flags & WRITEBACK_CACHE, 0);
         assert_ne!(out.flags & DO_READDIRPLUS, 0);
-        let few = NEEDED | POSIX_ACL | DO_READDIRPLUS;
+        let few = REQUIRED | POSIX_ACL | DO_READDIRPLUS;
         let out = negotiate(&offer(38, few), ListingAttributes::Never, PAGE).unwrap();
-        assert_eq!((out.minor, out.flags), (38, NEEDED | POSIX_ACL));
+        assert_eq!((out.minor, out.flags), (38, REQUIRED | POSIX_ACL));
     }
 
     #[test]
-    fn a_request_has_the_same_bytes_with_pages_of_any_size() {
-        assert_eq!(pages_of_a_request(4 << 10), 257);
-        assert_eq!(pages_of_a_request(64 << 10), 17);
+    fn max_request_size_is_independent_of_page_size() {
+        assert_eq!(max_pages_per_request(4 << 10), 257);
+        assert_eq!(max_pages_per_request(64 << 10), 17);
     }
 
     #[test]
-    fn a_kernel_that_does_not_tell_enough_is_refused_in_words() {
+    fn old_kernel_is_rejected_with_a_hint() {
         let refusal = negotiate(&offer(31, u64::MAX), ListingAttributes::Auto, PAGE).unwrap_err();
         assert!(refusal.to_string().contains("fuse-loop=fuser"), "{refusal}");
         assert!(negotiate(&offer(38, SETXATTR_EXT), ListingAttributes::Auto, PAGE).is_err());

@@ -27,7 +27,7 @@ struct State {
 impl Interrupts {
     /// Registers request `unique` as interruptible and returns its interrupt flag. The flag is
     /// already set if the FUSE_INTERRUPT arrived earlier.
-    pub fn wait(&self, unique: u64) -> Arc<Interrupt> {
+    pub fn register(&self, unique: u64) -> Arc<Interrupt> {
         let interrupt = Arc::new(Interrupt::default());
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(at) = state.early.iter().position(|early| *early == unique) {
@@ -39,7 +39,7 @@ impl Interrupts {
     }
 
     /// Removes request `unique` from the table of interruptible requests, when its reply is sent.
-    pub fn answered(&self, unique: u64) {
+    pub fn unregister(&self, unique: u64) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.waiting.remove(&unique);
     }
@@ -64,16 +64,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupt_finds_its_request_before_and_after_it_waits() {
+    fn interrupt_is_delivered_before_and_after_registration() {
         let interrupts = Interrupts::default();
-        let first = interrupts.wait(2);
+        let first = interrupts.register(2);
         assert!(!first.is_set());
         interrupts.interrupt(2);
         assert!(first.is_set());
         interrupts.interrupt(4);
-        assert!(interrupts.wait(4).is_set());
-        assert!(!interrupts.wait(6).is_set());
-        interrupts.answered(4);
+        assert!(interrupts.register(4).is_set());
+        assert!(!interrupts.register(6).is_set());
+        interrupts.unregister(4);
         for unique in 100..100 + 2 * EARLY_MAX as u64 {
             interrupts.interrupt(unique);
         }

@@ -20,18 +20,18 @@ use mortar_common::FsError;
 use crate::cache::NodeId;
 
 /// Increment between request IDs; ordinary requests have even IDs.
-const STEP: u64 = 2;
+const REQUEST_ID_STEP: u64 = 2;
 /// Maximum number of missing request IDs to track. Must exceed the number of threads.
 const MISSING_MAX: usize = 256;
 /// Time within which a message that another thread is reading is normally recorded.
-const ON_ITS_WAY: Duration = Duration::from_micros(200);
-const LOOK_EVERY: Duration = Duration::from_micros(50);
+const READ_GRACE: Duration = Duration::from_micros(200);
+const POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// Time within which the worker threads are assumed to drain the kernel's queue.
-const QUEUE_TAKEN_WITHIN: Duration = Duration::from_millis(100);
+const QUEUE_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One WRITE request of a direct append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Piece {
+pub struct AppendChunk {
     /// The file being appended to.
     pub node: NodeId,
     /// The file offset that the kernel assumes for this chunk.
@@ -44,11 +44,11 @@ pub struct Piece {
 pub type IsAsleep = fn(i32) -> bool;
 
 /// Tracks received request IDs and serializes append chunks. Shared by the loop's threads.
-pub struct Order {
+pub struct RequestOrder {
     readers: Vec<Reader>,
     is_asleep: IsAsleep,
     state: Mutex<State>,
-    moved: Condvar,
+    changed: Condvar,
 }
 
 /// The state of one thread that reads /dev/fuse.
@@ -56,7 +56,7 @@ pub struct Order {
 struct Reader {
     thread: AtomicI32,
     /// Sequence counter; odd while the thread may hold a message that is not recorded yet.
-    round: AtomicU64,
+    sequence: AtomicU64,
 }
 
 #[derive(Default)]
@@ -73,68 +73,68 @@ struct State {
 #[derive(Default)]
 struct Append {
     /// Its pending chunks, keyed by (offset, request ID).
-    pieces: BTreeMap<(u64, u64), Progress>,
+    chunks: BTreeMap<(u64, u64), Progress>,
     /// End offset and error of a failed chunk. The chunk at that offset fails with the same error.
     failed: Option<(u64, FsError)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Progress {
-    Waits,
-    Runs,
+    Waiting,
+    Running,
 }
 
 /// Guard that lets one append chunk run. Dropping it unblocks the file's next chunk.
-pub struct Turn {
-    order: Arc<Order>,
-    piece: Piece,
+pub struct AppendGuard {
+    order: Arc<RequestOrder>,
+    chunk: AppendChunk,
     unique: u64,
     outcome: Result<(), FsError>,
 }
 
-impl Order {
+impl RequestOrder {
     /// Creates a request order tracker for `threads` reader threads. `is_asleep` tests whether a
     /// thread is blocked reading /dev/fuse.
     pub fn new(threads: usize, is_asleep: IsAsleep) -> Self {
-        Order {
+        RequestOrder {
             readers: (0..threads).map(|_| Reader::default()).collect(),
             is_asleep,
             state: Mutex::default(),
-            moved: Condvar::new(),
+            changed: Condvar::new(),
         }
     }
 
     /// Records that the calling thread, with index `reader`, is about to read from /dev/fuse and
     /// may from now on hold an unrecorded message.
-    pub fn reads(&self, reader: usize) {
+    pub fn begin_read(&self, reader: usize) {
         let reader = &self.readers[reader];
         if reader.thread.load(Ordering::Relaxed) == 0 {
             let thread = rustix::thread::gettid().as_raw_nonzero().get();
             reader.thread.store(thread, Ordering::Relaxed);
         }
-        let round = reader.round.load(Ordering::Relaxed);
-        reader.round.store((round + 1) | 1, Ordering::SeqCst);
+        let round = reader.sequence.load(Ordering::Relaxed);
+        reader.sequence.store((round + 1) | 1, Ordering::SeqCst);
     }
 
     /// Records that thread `reader` has returned from reading /dev/fuse. `message` is the request
     /// ID with the append chunk, if the request is one; `None` means that no request was read.
-    pub fn came(&self, reader: usize, message: Option<(u64, Option<Piece>)>) {
-        if let Some((unique, piece)) = message {
+    pub fn end_read(&self, reader: usize, message: Option<(u64, Option<AppendChunk>)>) {
+        if let Some((unique, chunk)) = message {
             let mut state = self.lock();
-            state.count(unique);
-            if let Some(piece) = piece {
-                let append = state.appends.entry(piece.node).or_default();
+            state.record(unique);
+            if let Some(chunk) = chunk {
+                let append = state.appends.entry(chunk.node).or_default();
                 append
-                    .pieces
-                    .insert((piece.offset, unique), Progress::Waits);
+                    .chunks
+                    .insert((chunk.offset, unique), Progress::Waiting);
             }
             if state.waiting > 0 {
-                self.moved.notify_all();
+                self.changed.notify_all();
             }
         }
         let reader = &self.readers[reader];
-        let round = reader.round.load(Ordering::Relaxed);
-        reader.round.store((round | 1) + 1, Ordering::SeqCst);
+        let round = reader.sequence.load(Ordering::Relaxed);
+        reader.sequence.store((round | 1) + 1, Ordering::SeqCst);
     }
 
     /// Blocks until all earlier append chunks of the same file have completed, then returns the
@@ -142,22 +142,26 @@ impl Order {
     ///
     /// # Errors
     /// The error of the immediately preceding chunk, if that chunk failed.
-    pub fn turn(self: &Arc<Self>, unique: u64, piece: Piece) -> Result<Turn, FsError> {
-        let mut state = self.after_earlier(unique);
+    pub fn acquire(
+        self: &Arc<Self>,
+        unique: u64,
+        chunk: AppendChunk,
+    ) -> Result<AppendGuard, FsError> {
+        let mut state = self.lock_after_earlier(unique);
         loop {
-            match state.next_step(unique, piece) {
+            match state.next_step(unique, chunk) {
                 Step::Wait => state = self.wait(state, None),
                 Step::Run => {
-                    return Ok(Turn {
+                    return Ok(AppendGuard {
                         order: self.clone(),
-                        piece,
+                        chunk,
                         unique,
                         outcome: Err(FsError::Io),
                     });
                 }
                 Step::Fail(error) => {
                     drop(state);
-                    self.end(unique, piece, Err(error));
+                    self.finish_chunk(unique, chunk, Err(error));
                     return Err(error);
                 }
             }
@@ -167,14 +171,14 @@ impl Order {
     /// Blocks until every request that the kernel sent before request `unique` has been recorded by
     /// its reader thread, or is known to be cancelled.
     pub fn wait_for_earlier(&self, unique: u64) {
-        drop(self.after_earlier(unique));
+        drop(self.lock_after_earlier(unique));
     }
 
-    fn after_earlier(&self, unique: u64) -> MutexGuard<'_, State> {
-        let came_at = Instant::now();
+    fn lock_after_earlier(&self, unique: u64) -> MutexGuard<'_, State> {
+        let arrived_at = Instant::now();
         let mut state = self.lock();
-        while state.lacks_before(unique) {
-            if let Some(left) = ON_ITS_WAY.checked_sub(came_at.elapsed()) {
+        while state.has_gap_before(unique) {
+            if let Some(left) = READ_GRACE.checked_sub(arrived_at.elapsed()) {
                 state = self.wait(state, Some(left));
             } else {
                 drop(state);
@@ -187,17 +191,17 @@ impl Order {
         state
     }
 
-    fn end(&self, unique: u64, piece: Piece, outcome: Result<(), FsError>) {
+    fn finish_chunk(&self, unique: u64, chunk: AppendChunk, outcome: Result<(), FsError>) {
         let mut state = self.lock();
-        if let Some(append) = state.appends.get_mut(&piece.node) {
-            append.pieces.remove(&(piece.offset, unique));
-            append.failed = outcome.err().map(|error| (piece.offset + piece.len, error));
-            if append.pieces.is_empty() {
-                state.appends.remove(&piece.node);
+        if let Some(append) = state.appends.get_mut(&chunk.node) {
+            append.chunks.remove(&(chunk.offset, unique));
+            append.failed = outcome.err().map(|error| (chunk.offset + chunk.len, error));
+            if append.chunks.is_empty() {
+                state.appends.remove(&chunk.node);
             }
         }
         if state.waiting > 0 {
-            self.moved.notify_all();
+            self.changed.notify_all();
         }
     }
 
@@ -205,13 +209,13 @@ impl Order {
     /// /dev/fuse at the time of this call.
     pub fn wait_for_readers(&self) {
         for reader in &self.readers {
-            let round = reader.round.load(Ordering::SeqCst);
-            let is_away = || reader.round.load(Ordering::SeqCst) == round;
-            while round % 2 == 1 && is_away() {
+            let round = reader.sequence.load(Ordering::SeqCst);
+            let still_reading = || reader.sequence.load(Ordering::SeqCst) == round;
+            while round % 2 == 1 && still_reading() {
                 if (self.is_asleep)(reader.thread.load(Ordering::Relaxed)) {
                     break;
                 }
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
     }
@@ -226,9 +230,11 @@ impl Order {
         let began = Instant::now();
         let rounds = || -> Vec<u64> {
             let readers = self.readers.iter();
-            readers.map(|it| it.round.load(Ordering::SeqCst)).collect()
+            readers
+                .map(|it| it.sequence.load(Ordering::SeqCst))
+                .collect()
         };
-        while began.elapsed() < QUEUE_TAKEN_WITHIN {
+        while began.elapsed() < QUEUE_DRAIN_TIMEOUT {
             let before = rounds();
             let reads = |(reader, round): (&Reader, &u64)| {
                 let thread = reader.thread.load(Ordering::Relaxed);
@@ -244,7 +250,7 @@ impl Order {
             if asleep.peek().is_some() && asleep.all(|is_asleep| is_asleep) && rounds() == before {
                 return;
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         self.wait_for_readers();
     }
@@ -257,11 +263,11 @@ impl Order {
         state.waiting += 1;
         let mut state = match at_most {
             Some(at_most) => {
-                let waited = self.moved.wait_timeout(state, at_most);
+                let waited = self.changed.wait_timeout(state, at_most);
                 waited.unwrap_or_else(PoisonError::into_inner).0
             }
             None => {
-                let waited = self.moved.wait(state);
+                let waited = self.changed.wait(state);
                 waited.unwrap_or_else(PoisonError::into_inner)
             }
         };
@@ -281,8 +287,8 @@ enum Step {
 }
 
 impl State {
-    fn count(&mut self, unique: u64) {
-        if !unique.is_multiple_of(STEP) {
+    fn record(&mut self, unique: u64) {
+        if !unique.is_multiple_of(REQUEST_ID_STEP) {
             // An odd ID is an INTERRUPT, whose ID derives from the interrupted request.
             return;
         }
@@ -291,9 +297,10 @@ impl State {
             return;
         }
         if self.highest != 0 {
-            let nearest = unique.saturating_sub(MISSING_MAX as u64 * STEP);
-            let first = (self.highest + STEP).max(nearest);
-            self.missing.extend((first..unique).step_by(STEP as usize));
+            let nearest = unique.saturating_sub(MISSING_MAX as u64 * REQUEST_ID_STEP);
+            let first = (self.highest + REQUEST_ID_STEP).max(nearest);
+            self.missing
+                .extend((first..unique).step_by(REQUEST_ID_STEP as usize));
             while self.missing.len() > MISSING_MAX {
                 self.missing.pop_first();
             }
@@ -301,23 +308,23 @@ impl State {
         self.highest = unique;
     }
 
-    fn lacks_before(&self, unique: u64) -> bool {
+    fn has_gap_before(&self, unique: u64) -> bool {
         self.missing.range(..unique).next().is_some()
     }
 
-    fn next_step(&mut self, unique: u64, piece: Piece) -> Step {
-        let Some(append) = self.appends.get_mut(&piece.node) else {
+    fn next_step(&mut self, unique: u64, chunk: AppendChunk) -> Step {
+        let Some(append) = self.appends.get_mut(&chunk.node) else {
             return Step::Run;
         };
-        let runs = append.pieces.values().any(|one| *one == Progress::Runs);
-        match append.pieces.first_entry() {
-            Some(first) if !runs && *first.key() == (piece.offset, unique) => {
+        let runs = append.chunks.values().any(|one| *one == Progress::Running);
+        match append.chunks.first_entry() {
+            Some(first) if !runs && *first.key() == (chunk.offset, unique) => {
                 if let Some((from, error)) = append.failed
-                    && from == piece.offset
+                    && from == chunk.offset
                 {
                     return Step::Fail(error);
                 }
-                *first.into_mut() = Progress::Runs;
+                *first.into_mut() = Progress::Running;
                 Step::Run
             }
             _ => Step::Wait,
@@ -325,17 +332,18 @@ impl State {
     }
 }
 
-impl Turn {
+impl AppendGuard {
     /// Releases the guard with the append chunk's result, unblocking the file's next chunk. An
     /// error also fails the chunks that follow contiguously.
-    pub fn ends(mut self, outcome: Result<(), FsError>) {
+    pub fn finish(mut self, outcome: Result<(), FsError>) {
         self.outcome = outcome;
     }
 }
 
-impl Drop for Turn {
+impl Drop for AppendGuard {
     fn drop(&mut self) {
-        self.order.end(self.unique, self.piece, self.outcome);
+        self.order
+            .finish_chunk(self.unique, self.chunk, self.outcome);
     }
 }
 
@@ -364,11 +372,11 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
     const LEN: u64 = 100;
 
-    fn piece(offset: u64) -> Piece {
-        Piece {
+    fn piece(offset: u64) -> AppendChunk {
+        AppendChunk {
             node: NodeId(7),
             offset,
             len: LEN,
@@ -376,63 +384,70 @@ mod tests {
     }
 
     /// Acquires a chunk's guard on a new thread and returns a channel that receives the result.
-    fn asks(order: &Arc<Order>, unique: u64, offset: u64) -> Receiver<Result<Turn, FsError>> {
+    fn spawn_acquire(
+        order: &Arc<RequestOrder>,
+        unique: u64,
+        offset: u64,
+    ) -> Receiver<Result<AppendGuard, FsError>> {
         let (send, receive) = channel();
         let order = order.clone();
-        std::thread::spawn(move || send.send(order.turn(unique, piece(offset))));
+        std::thread::spawn(move || send.send(order.acquire(unique, piece(offset))));
         receive
     }
 
-    fn comes(order: &Order, reader: usize, unique: u64, piece: Option<Piece>) {
-        order.reads(reader);
-        order.came(reader, Some((unique, piece)));
+    fn deliver(order: &RequestOrder, reader: usize, unique: u64, chunk: Option<AppendChunk>) {
+        order.begin_read(reader);
+        order.end_read(reader, Some((unique, chunk)));
     }
 
     #[test]
-    fn a_piece_waits_for_one_that_another_thread_still_copies() {
-        let order = Arc::new(Order::new(3, |_| false));
-        comes(&order, 0, 2, None);
-        order.reads(0);
-        comes(&order, 1, 6, Some(piece(LEN)));
-        let later = asks(&order, 6, LEN);
-        std::thread::sleep(10 * ON_ITS_WAY);
+    fn chunk_waits_for_an_earlier_chunk_still_being_read() {
+        let order = Arc::new(RequestOrder::new(3, |_| false));
+        deliver(&order, 0, 2, None);
+        order.begin_read(0);
+        deliver(&order, 1, 6, Some(piece(LEN)));
+        let later = spawn_acquire(&order, 6, LEN);
+        std::thread::sleep(10 * READ_GRACE);
         assert!(
             later.try_recv().is_err(),
             "an earlier chunk may still be unrecorded"
         );
-        order.came(0, Some((4, Some(piece(0)))));
-        let first = asks(&order, 4, 0).recv_timeout(PATIENCE).unwrap();
+        order.end_read(0, Some((4, Some(piece(0)))));
+        let first = spawn_acquire(&order, 4, 0).recv_timeout(TIMEOUT).unwrap();
         assert!(later.try_recv().is_err(), "two chunks ran concurrently");
-        first.unwrap().ends(Ok(()));
-        later.recv_timeout(PATIENCE).unwrap().unwrap().ends(Ok(()));
+        first.unwrap().finish(Ok(()));
+        later.recv_timeout(TIMEOUT).unwrap().unwrap().finish(Ok(()));
         assert!(order.lock().appends.is_empty());
     }
 
     #[test]
-    fn a_request_that_was_taken_back_holds_nobody_up_for_long() {
+    fn cancelled_request_does_not_block_later_chunks() {
         static SLEEPS: AtomicBool = AtomicBool::new(false);
-        let order = Arc::new(Order::new(2, |_| SLEEPS.load(Ordering::SeqCst)));
-        comes(&order, 0, 2, None);
-        order.reads(0);
-        comes(&order, 1, 8, Some(piece(0)));
-        let asked = asks(&order, 8, 0);
-        std::thread::sleep(10 * ON_ITS_WAY);
-        assert!(asked.try_recv().is_err(), "the other thread may hold the missing request");
+        let order = Arc::new(RequestOrder::new(2, |_| SLEEPS.load(Ordering::SeqCst)));
+        deliver(&order, 0, 2, None);
+        order.begin_read(0);
+        deliver(&order, 1, 8, Some(piece(0)));
+        let asked = spawn_acquire(&order, 8, 0);
+        std::thread::sleep(10 * READ_GRACE);
+        assert!(
+            asked.try_recv().is_err(),
+            "the other thread may hold the missing request"
+        );
         SLEEPS.store(true, Ordering::SeqCst);
-        asked.recv_timeout(PATIENCE).unwrap().unwrap().ends(Ok(()));
+        asked.recv_timeout(TIMEOUT).unwrap().unwrap().finish(Ok(()));
         assert!(order.lock().missing.is_empty());
     }
 
     /// The kernel wakes one thread for a request, but another reader may take the request first.
     #[test]
-    fn what_another_thread_took_first_is_waited_for() {
+    fn wait_for_queued_covers_a_request_taken_by_another_reader() {
         static AWAKE: AtomicI32 = AtomicI32::new(0);
         let me = || rustix::thread::gettid().as_raw_nonzero().get();
-        let order = Arc::new(Order::new(2, |thread| {
+        let order = Arc::new(RequestOrder::new(2, |thread| {
             thread != AWAKE.load(Ordering::SeqCst)
         }));
         AWAKE.store(me(), Ordering::SeqCst);
-        order.reads(0);
+        order.begin_read(0);
         let waiter = {
             let order = order.clone();
             std::thread::spawn(move || order.wait_for_queued())
@@ -440,50 +455,50 @@ mod tests {
         let quicker = {
             let order = order.clone();
             std::thread::spawn(move || {
-                order.reads(1);
+                order.begin_read(1);
                 AWAKE.store(me(), Ordering::SeqCst);
-                std::thread::sleep(10 * ON_ITS_WAY);
+                std::thread::sleep(10 * READ_GRACE);
                 order
             })
         };
         let order = quicker.join().unwrap();
         assert!(!waiter.is_finished());
-        order.came(1, Some((2, None)));
+        order.end_read(1, Some((2, None)));
         waiter.join().unwrap();
     }
 
     #[test]
-    fn what_follows_a_failed_piece_fails_and_the_next_append_does_not() {
-        let order = Arc::new(Order::new(1, |_| true));
+    fn failed_chunk_fails_its_successors_but_not_the_next_append() {
+        let order = Arc::new(RequestOrder::new(1, |_| true));
         for number in 0..3 {
-            comes(&order, 0, 2 + 2 * number, Some(piece(number * LEN)));
+            deliver(&order, 0, 2 + 2 * number, Some(piece(number * LEN)));
         }
-        let turn = |number: u64| order.turn(2 + 2 * number, piece(number * LEN));
-        turn(0).unwrap().ends(Err(FsError::NoSpace));
+        let turn = |number: u64| order.acquire(2 + 2 * number, piece(number * LEN));
+        turn(0).unwrap().finish(Err(FsError::NoSpace));
         assert_eq!(turn(1).err(), Some(FsError::NoSpace));
         assert_eq!(turn(2).err(), Some(FsError::NoSpace));
-        comes(&order, 0, 8, Some(piece(LEN)));
-        let dropped = order.turn(8, piece(LEN)).unwrap();
-        comes(&order, 0, 10, Some(piece(2 * LEN)));
+        deliver(&order, 0, 8, Some(piece(LEN)));
+        let dropped = order.acquire(8, piece(LEN)).unwrap();
+        deliver(&order, 0, 10, Some(piece(2 * LEN)));
         drop(dropped);
-        assert_eq!(order.turn(10, piece(2 * LEN)).err(), Some(FsError::Io));
+        assert_eq!(order.acquire(10, piece(2 * LEN)).err(), Some(FsError::Io));
     }
 
     #[test]
-    fn numbers_that_leave_gaps_are_remembered_within_bounds() {
+    fn missing_request_ids_are_bounded() {
         let mut state = State::default();
         for unique in [100, 104, 103, 1_000_000] {
-            state.count(unique);
+            state.record(unique);
         }
         assert_eq!(state.missing.len(), MISSING_MAX);
-        assert!(state.lacks_before(1_000_000));
-        state.count(1_000_002);
+        assert!(state.has_gap_before(1_000_000));
+        state.record(1_000_002);
         state.missing = state.missing.split_off(&1_000_002);
-        assert!(!state.lacks_before(1_000_004));
+        assert!(!state.has_gap_before(1_000_004));
     }
 
     #[test]
-    fn a_thread_that_runs_is_not_asleep() {
+    fn is_asleep_distinguishes_running_and_blocked_threads() {
         assert!(!is_asleep(rustix::thread::gettid().as_raw_nonzero().get()));
         let (send, receive) = channel();
         let (stop, stopped) = channel::<()>();
@@ -495,7 +510,7 @@ mod tests {
         let thread = receive.recv().unwrap();
         let began = Instant::now();
         while !is_asleep(thread) {
-            assert!(began.elapsed() < PATIENCE);
+            assert!(began.elapsed() < TIMEOUT);
         }
         drop(stop);
         sleeper.join().unwrap();

@@ -16,56 +16,56 @@ const READERS_MAX: usize = 2;
 pub struct Readers {
     state: Mutex<State>,
     /// Signalled when a parked thread should start reading.
-    wanted: Signal,
+    wakeup: Signal,
 }
 
 #[derive(Default)]
 struct State {
     reading: usize,
-    resting: usize,
-    has_ended: bool,
+    parked: usize,
+    is_shut_down: bool,
 }
 
 /// The next action of a worker thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Turn {
-    /// Read one message, then call [`Readers::has_read`].
+pub enum WorkerAction {
+    /// Read one message, then call [`Readers::release_slot`].
     Read,
     /// Exit: the file system has been unmounted.
-    End,
+    Exit,
 }
 
 impl Readers {
     /// Parks an idle worker thread until it may read from /dev/fuse, and takes a reader slot for
-    /// it. Returns [`Turn::End`] instead after shutdown.
-    pub fn come(&self) -> Turn {
+    /// it. Returns [`WorkerAction::Exit`] instead after shutdown.
+    pub fn acquire_slot(&self) -> WorkerAction {
         let mut state = self.lock();
-        while state.reading >= READERS_MAX && !state.has_ended {
-            state.resting += 1;
-            state = self.wanted.wait(state);
-            state.resting -= 1;
+        while state.reading >= READERS_MAX && !state.is_shut_down {
+            state.parked += 1;
+            state = self.wakeup.wait(state);
+            state.parked -= 1;
         }
-        if state.has_ended {
-            return Turn::End;
+        if state.is_shut_down {
+            return WorkerAction::Exit;
         }
         state.reading += 1;
-        Turn::Read
+        WorkerAction::Read
     }
 
     /// Releases the calling thread's reader slot after a read from /dev/fuse. Wakes a parked thread
     /// if no reader is left.
-    pub fn has_read(&self) {
+    pub fn release_slot(&self) {
         let mut state = self.lock();
         state.reading -= 1;
-        if state.reading == 0 && state.resting > 0 {
-            self.wanted.notify_one();
+        if state.reading == 0 && state.parked > 0 {
+            self.wakeup.notify_one();
         }
     }
 
     /// Signals shutdown after an unmount and wakes all parked worker threads.
-    pub fn end(&self) {
-        self.lock().has_ended = true;
-        self.wanted.notify_all();
+    pub fn shut_down(&self) {
+        self.lock().is_shut_down = true;
+        self.wakeup.notify_all();
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -82,28 +82,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_rests_until_all_readers_are_at_work() {
+    fn thread_stays_parked_until_all_readers_are_busy() {
         let readers = Arc::new(Readers::default());
         for _ in 0..READERS_MAX {
-            assert_eq!(readers.come(), Turn::Read);
+            assert_eq!(readers.acquire_slot(), WorkerAction::Read);
         }
-        let (send, came) = channel();
+        let (send, actions) = channel();
         let threads = [(); 2].map(|()| {
             let (readers, send) = (readers.clone(), send.clone());
-            std::thread::spawn(move || send.send(readers.come()).unwrap())
+            std::thread::spawn(move || send.send(readers.acquire_slot()).unwrap())
         });
-        while readers.lock().resting < 2 {
+        while readers.lock().parked < 2 {
             std::thread::yield_now();
         }
         for _ in 1..READERS_MAX {
-            readers.has_read();
+            readers.release_slot();
         }
-        assert!(came.recv_timeout(Duration::from_millis(100)).is_err());
-        readers.has_read();
-        assert_eq!(came.recv(), Ok(Turn::Read));
-        readers.end();
-        assert_eq!(came.recv(), Ok(Turn::End));
+        assert!(actions.recv_timeout(Duration::from_millis(100)).is_err());
+        readers.release_slot();
+        assert_eq!(actions.recv(), Ok(WorkerAction::Read));
+        readers.shut_down();
+        assert_eq!(actions.recv(), Ok(WorkerAction::Exit));
         threads.into_iter().for_each(|it| it.join().unwrap());
-        assert_eq!(readers.come(), Turn::End);
+        assert_eq!(readers.acquire_slot(), WorkerAction::Exit);
     }
 }

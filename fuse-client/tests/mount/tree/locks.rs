@@ -6,15 +6,17 @@ use mortar_proto::data::{Lock, LockType, Result as OpResult, op, result};
 use super::{Fallible, Tree};
 
 impl Tree {
-    pub(super) fn judge_lock(&mut self, session: u64, op: op::Op) -> Fallible<OpResult> {
+    pub(super) fn execute_lock(&mut self, session: u64, op: op::Op) -> Fallible<OpResult> {
         let need = |gfid: Option<Gfid>| gfid.ok_or(FsError::Invalid);
         match op {
             op::Op::Getlock(o) => {
-                let ask = o.lock.ok_or(FsError::Invalid)?;
-                let found = self.conflict(session, need(o.gfid)?, &ask).unwrap_or(Lock {
-                    r#type: LockType::LockUnlock.into(),
-                    ..ask
-                });
+                let wanted = o.lock.ok_or(FsError::Invalid)?;
+                let found = self
+                    .conflict(session, need(o.gfid)?, &wanted)
+                    .unwrap_or(Lock {
+                        r#type: LockType::LockUnlock.into(),
+                        ..wanted
+                    });
                 Ok(OpResult {
                     ok: Some(result::Ok::Lock(found)),
                     ..Default::default()
@@ -36,7 +38,7 @@ impl Tree {
                         *of != gfid || held.owner != lock.owner || held.session != session
                     });
                 }
-                self.done(&[gfid])
+                self.result_with_attrs(&[gfid])
             }
             op::Op::ReleaseOwner(o) => {
                 let gfid = need(o.gfid)?;
@@ -49,21 +51,22 @@ impl Tree {
                             held.owner != o.owner
                         }
                 });
-                self.done(&[gfid])
+                self.result_with_attrs(&[gfid])
             }
             _ => Err(FsError::NotSupported),
         }
     }
 
-    fn conflict(&self, session: u64, gfid: Gfid, ask: &Lock) -> Option<Lock> {
+    fn conflict(&self, session: u64, gfid: Gfid, wanted: &Lock) -> Option<Lock> {
         self.locks
             .iter()
             .filter(|(of, held)| {
                 *of == gfid
-                    && (held.session, held.owner) != (session, ask.owner)
-                    && held.start <= ask.end
-                    && ask.start <= held.end
-                    && (held.r#type() == LockType::LockWrite || ask.r#type() == LockType::LockWrite)
+                    && (held.session, held.owner) != (session, wanted.owner)
+                    && held.start <= wanted.end
+                    && wanted.start <= held.end
+                    && (held.r#type() == LockType::LockWrite
+                        || wanted.r#type() == LockType::LockWrite)
             })
             .map(|(_, held)| *held)
             .next()

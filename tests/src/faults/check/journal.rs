@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use super::Violation;
-use crate::faults::history::{Answer, Entry, Op, Time, Token, next_sum};
+use crate::faults::history::{Entry, Op, OpResult, Time, Token, extend_checksum};
 
-const AROUND: Duration = Duration::from_millis(500);
+const CONTEXT_WINDOW: Duration = Duration::from_millis(500);
 
-pub(super) fn judge(entries: &[Entry]) -> Vec<Violation> {
-    let wholes = entries.iter().filter_map(|entry| match entry.answer() {
-        Some(Answer::Records(records)) => Some(records),
+pub(super) fn check_journal(entries: &[Entry]) -> Vec<Violation> {
+    let final_reads = entries.iter().filter_map(|entry| match entry.result() {
+        Some(OpResult::Records(records)) => Some(records),
         _ => None,
     });
-    let wholes: Vec<&Vec<Token>> = wholes.collect();
+    let final_reads: Vec<&Vec<Token>> = final_reads.collect();
     let appends: HashMap<Token, &Entry> = entries
         .iter()
         .filter_map(|entry| match entry.op {
@@ -23,61 +23,61 @@ pub(super) fn judge(entries: &[Entry]) -> Vec<Violation> {
         })
         .collect();
     let mut found = Vec::new();
-    let Some(whole) = wholes.first() else {
+    let Some(journal) = final_reads.first() else {
         return found;
     };
-    let mut say = |what: String, from: Time, to: Time| {
+    let mut report = |what: String, from: Time, to: Time| {
         let related = |entry: &Entry| matches!(entry.op, Op::Append(_) | Op::ReadJournal);
-        let near = (from.before(AROUND), to.after(AROUND));
+        let near = (from.before(CONTEXT_WINDOW), to.after(CONTEXT_WINDOW));
         found.push(Violation::new(what, entries, near, related));
     };
-    if wholes.iter().any(|other| other != whole) {
-        say(
+    if final_reads.iter().any(|other| other != journal) {
+        report(
             "two readers of the finished journal differ".to_owned(),
             Time::NEVER,
             Time::NEVER,
         );
     }
-    let mut places: BTreeMap<Token, usize> = BTreeMap::new();
-    for (place, record) in whole.iter().enumerate() {
-        match (appends.get(record), places.insert(*record, place)) {
+    let mut positions: BTreeMap<Token, usize> = BTreeMap::new();
+    for (position, record) in journal.iter().enumerate() {
+        match (appends.get(record), positions.insert(*record, position)) {
             (None, _) => {
-                say(
-                    format!("record {place} {record:?} was never appended"),
+                report(
+                    format!("record {position} {record:?} was never appended"),
                     Time(0),
                     Time(0),
                 );
             }
             (Some(entry), Some(first)) => {
-                let what = format!("{record:?} is in the journal twice, at {first} and {place}");
-                say(what, entry.start, entry.end.unwrap_or(entry.start));
+                let what = format!("{record:?} is in the journal twice, at {first} and {position}");
+                report(what, entry.start, entry.end.unwrap_or(entry.start));
             }
             (Some(_), None) => {}
         }
     }
     for (record, entry) in &appends {
-        if entry.answer().is_some() && !places.contains_key(record) {
-            say(
+        if entry.result().is_some() && !positions.contains_key(record) {
+            report(
                 format!("{record:?} was acknowledged and is lost"),
                 entry.start,
                 entry.effect_until(),
             );
         }
     }
-    if let Some((what, at)) = out_of_order(whole, &appends) {
-        say(what, at, at);
+    if let Some((what, at)) = out_of_order(journal, &appends) {
+        report(what, at, at);
     }
-    for (what, entry) in false_readings(entries, whole, &places) {
-        say(what, entry.start, entry.end.unwrap_or(entry.start));
+    for (what, entry) in invalid_reads(entries, journal, &positions) {
+        report(what, entry.start, entry.end.unwrap_or(entry.start));
     }
     found
 }
 
 /// Finds a record that follows another in the journal although it was acknowledged before the
 /// other's append began. Returns a description and the time, or `None` if the order is valid.
-fn out_of_order(whole: &[Token], appends: &HashMap<Token, &Entry>) -> Option<(String, Time)> {
+fn out_of_order(journal: &[Token], appends: &HashMap<Token, &Entry>) -> Option<(String, Time)> {
     let mut latest: Option<&Entry> = None;
-    for record in whole {
+    for record in journal {
         let entry = appends.get(record)?;
         if let Some(before) = latest.filter(|before| entry.effect_until() < before.start) {
             let what = format!(
@@ -95,22 +95,22 @@ fn out_of_order(whole: &[Token], appends: &HashMap<Token, &Entry>) -> Option<(St
     None
 }
 
-fn false_readings<'a>(
+fn invalid_reads<'a>(
     entries: &'a [Entry],
-    whole: &[Token],
-    places: &BTreeMap<Token, usize>,
+    journal: &[Token],
+    positions: &BTreeMap<Token, usize>,
 ) -> Vec<(String, &'a Entry)> {
     let mut sums = vec![0];
-    for record in whole {
-        sums.push(next_sum(sums[sums.len() - 1], *record));
+    for record in journal {
+        sums.push(extend_checksum(sums[sums.len() - 1], *record));
     }
     // The minimum journal length implied by each acknowledgement, in time order.
     let mut acknowledged: Vec<(Time, usize)> = Vec::new();
     for entry in entries {
-        if let (Op::Append(record), Some(_)) = (&entry.op, entry.answer())
-            && let Some(place) = places.get(record)
+        if let (Op::Append(record), Some(_)) = (&entry.op, entry.result())
+            && let Some(position) = positions.get(record)
         {
-            acknowledged.push((entry.effect_until(), place + 1));
+            acknowledged.push((entry.effect_until(), position + 1));
         }
     }
     acknowledged.sort();
@@ -121,8 +121,8 @@ fn false_readings<'a>(
     }
     let mut found = Vec::new();
     for entry in entries {
-        match entry.answer() {
-            Some(Answer::Prefix { records, sum }) => {
+        match entry.result() {
+            Some(OpResult::Prefix { records, sum }) => {
                 let known = acknowledged.partition_point(|(at, _)| *at < entry.start);
                 let least = known.checked_sub(1).map_or(0, |at| acknowledged[at].1);
                 if sums.get(*records) != Some(sum) {
@@ -136,7 +136,7 @@ fn false_readings<'a>(
                     found.push((what, entry));
                 }
             }
-            Some(Answer::Torn(what)) if entry.op == Op::ReadJournal => {
+            Some(OpResult::Torn(what)) if entry.op == Op::ReadJournal => {
                 found.push((format!("a torn record in the journal: {what}"), entry));
             }
             _ => {}

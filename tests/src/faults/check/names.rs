@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use super::{Rules, Verdict, Violation};
-use crate::faults::history::{Answer, Entry, Name, Op, Space, Time, Token};
+use crate::faults::history::{Entry, Name, Namespace, Op, OpResult, Time, Token};
 
 const BEFORE: Duration = Duration::from_secs(4);
 const AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of states explored for one return. Beyond it the namespace is left unchecked.
 const STATES_MAX: usize = 50_000;
 
-pub(super) fn judge(entries: &[Entry], rules: &Rules) -> Verdict {
+pub(super) fn check_names(entries: &[Entry], rules: &Rules) -> Verdict {
     let mut verdict = Verdict::default();
-    for space in [Space::Files, Space::Trees] {
+    for space in [Namespace::Files, Namespace::Trees] {
         match Search::new(entries, rules, space).run() {
             Ok(()) => {}
             Err(Failed::TooMany) => verdict.undecided += 1,
@@ -43,8 +43,10 @@ pub(super) fn judge(entries: &[Entry], rules: &Rules) -> Verdict {
 
 fn names_of(op: &Op) -> Vec<Name> {
     match op {
-        Op::Make(name, _) | Op::Put(name, _) | Op::Remove(name) | Op::Look(name) => vec![*name],
-        Op::Move(from, to) => vec![*from, *to],
+        Op::Create(name, _) | Op::Replace(name, _) | Op::Remove(name) | Op::Lookup(name) => {
+            vec![*name]
+        }
+        Op::Rename(from, to) => vec![*from, *to],
         _ => Vec::new(),
     }
 }
@@ -54,10 +56,10 @@ type State = BTreeMap<u8, Token>;
 
 /// A possible state, with the in-flight operations that are already applied to it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct Possible {
+struct Candidate {
     state: State,
     /// Sorted indexes into the list of steps.
-    contains: Vec<usize>,
+    applied: Vec<usize>,
 }
 
 /// An operation, prepared for the search.
@@ -70,7 +72,7 @@ struct Step<'a> {
     ret: Option<Time>,
     changes: Changes,
     /// Dentry cache TTL of the operation's client.
-    believes: Duration,
+    entry_ttl: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,11 +90,11 @@ struct Search<'a> {
     steps: Vec<Step<'a>>,
     /// The time by which each file's content had been written.
     filled: HashMap<Token, Time>,
-    space: Space,
+    space: Namespace,
 }
 
 impl<'a> Search<'a> {
-    fn new(entries: &'a [Entry], rules: &Rules, space: Space) -> Self {
+    fn new(entries: &'a [Entry], rules: &Rules, space: Namespace) -> Self {
         let mut filled = HashMap::new();
         let mut steps: Vec<Step> = Vec::new();
         for (index, entry) in entries.iter().enumerate() {
@@ -103,17 +105,17 @@ impl<'a> Search<'a> {
             if names.iter().all(|name| name.space != space) {
                 continue;
             }
-            if let Op::Make(_, token) = entry.op {
+            if let Op::Create(_, token) = entry.op {
                 filled.entry(token).or_insert(Time::NEVER);
             }
             let changes = changes(entry);
-            let ret = entry.answer().and(entry.end);
+            let ret = entry.result().and(entry.end);
             // Torn reads are checked separately, and a failed read carries no information.
-            let says_nothing = ret.is_none() && changes == Changes::No;
-            if says_nothing || matches!(entry.answer(), Some(Answer::Torn(_))) {
+            let is_uninformative = ret.is_none() && changes == Changes::No;
+            if is_uninformative || matches!(entry.result(), Some(OpResult::Torn(_))) {
                 continue;
             }
-            let call = called(entry, &names, rules, &steps);
+            let call = earliest_effect(entry, &names, rules, &steps);
             steps.push(Step {
                 index,
                 entry,
@@ -121,7 +123,7 @@ impl<'a> Search<'a> {
                 call,
                 ret,
                 changes,
-                believes: rules.believes(entry.client),
+                entry_ttl: rules.entry_ttl(entry.client),
             });
         }
         Search {
@@ -138,19 +140,19 @@ impl<'a> Search<'a> {
             events.extend(step.ret.map(|ret| (ret, 1, at)));
         }
         events.sort_unstable();
-        let nothing = Possible {
+        let nothing = Candidate {
             state: State::new(),
-            contains: Vec::new(),
+            applied: Vec::new(),
         };
         let mut possible = HashSet::from([nothing]);
-        let mut under_way: Vec<usize> = Vec::new();
+        let mut in_flight: Vec<usize> = Vec::new();
         for (_, kind, at) in events {
             if kind == 0 {
-                under_way.push(at);
+                in_flight.push(at);
                 continue;
             }
-            possible = self.after_return(possible, &under_way, at)?;
-            under_way.retain(|other| *other != at);
+            possible = self.after_return(possible, &in_flight, at)?;
+            in_flight.retain(|other| *other != at);
             if possible.is_empty() {
                 return Err(Failed::At(self.steps[at].index));
             }
@@ -161,23 +163,23 @@ impl<'a> Search<'a> {
     /// Returns all candidate states that remain possible once step `at` has returned.
     fn after_return(
         &self,
-        possible: HashSet<Possible>,
-        under_way: &[usize],
+        possible: HashSet<Candidate>,
+        in_flight: &[usize],
         at: usize,
-    ) -> Result<HashSet<Possible>, Failed> {
+    ) -> Result<HashSet<Candidate>, Failed> {
         let mut next = HashSet::new();
-        let mut seen: HashSet<Possible> = HashSet::new();
-        let mut open: Vec<Possible> = possible.into_iter().collect();
+        let mut seen: HashSet<Candidate> = HashSet::new();
+        let mut open: Vec<Candidate> = possible.into_iter().collect();
         while let Some(mut one) = open.pop() {
-            self.observe(&mut one, under_way);
-            if let Ok(place) = one.contains.binary_search(&at) {
-                one.contains.remove(place);
+            self.observe(&mut one, in_flight);
+            if let Ok(place) = one.applied.binary_search(&at) {
+                one.applied.remove(place);
                 next.insert(one);
             } else if seen.insert(one.clone()) {
-                for other in under_way {
+                for other in in_flight {
                     if self.steps[*other].changes == Changes::Yes {
-                        open.extend(self.with(&one, *other, under_way));
-                        open.extend(self.with_nothing_done(&one, *other, under_way));
+                        open.extend(self.linearize(&one, *other, in_flight));
+                        open.extend(self.linearize_as_noop(&one, *other, in_flight));
                     }
                 }
             }
@@ -189,26 +191,29 @@ impl<'a> Search<'a> {
     }
 
     /// Linearizes into `one` every in-flight read-only operation whose result matches its state.
-    fn observe(&self, one: &mut Possible, under_way: &[usize]) {
-        let mut goes_on = true;
+    fn observe(&self, one: &mut Candidate, in_flight: &[usize]) {
+        let mut progressed = true;
         // A client's operations on one name stay in order, so one step may unblock another.
-        while goes_on {
-            goes_on = false;
-            for at in under_way {
+        while progressed {
+            progressed = false;
+            for at in in_flight {
                 if self.steps[*at].changes == Changes::No
-                    && let Some(with) = self.with(one, *at, under_way)
+                    && let Some(with) = self.linearize(one, *at, in_flight)
                 {
                     *one = with;
-                    goes_on = true;
+                    progressed = true;
                 }
             }
         }
     }
 
-    fn with(&self, one: &Possible, at: usize, under_way: &[usize]) -> Option<Possible> {
-        let contains = self.containing(one, at, under_way)?;
+    fn linearize(&self, one: &Candidate, at: usize, in_flight: &[usize]) -> Option<Candidate> {
+        let contains = self.applied_with(one, at, in_flight)?;
         let state = self.apply(&one.state, &self.steps[at])?;
-        Some(Possible { state, contains })
+        Some(Candidate {
+            state,
+            applied: contains,
+        })
     }
 
     /// Linearizes step `at` as a no-op rename, or returns `None` if it cannot be one.
@@ -216,35 +221,38 @@ impl<'a> Search<'a> {
     /// A rename does nothing if both names refer to the same file. The kernel decides that locally
     /// when it has a stale dentry for the old name and another client has already moved the file to
     /// the new one.
-    fn with_nothing_done(
+    fn linearize_as_noop(
         &self,
-        one: &Possible,
+        one: &Candidate,
         at: usize,
-        under_way: &[usize],
-    ) -> Option<Possible> {
+        in_flight: &[usize],
+    ) -> Option<Candidate> {
         let step = &self.steps[at];
-        let Op::Move(_, to) = step.entry.op else {
+        let Op::Rename(_, to) = step.entry.op else {
             return None;
         };
-        let may_be = !step.believes.is_zero() && one.state.contains_key(&to.index);
-        let contains = self.containing(one, at, under_way).filter(|_| may_be)?;
+        let may_be = !step.entry_ttl.is_zero() && one.state.contains_key(&to.index);
+        let contains = self.applied_with(one, at, in_flight).filter(|_| may_be)?;
         let state = one.state.clone();
-        Some(Possible { state, contains })
+        Some(Candidate {
+            state,
+            applied: contains,
+        })
     }
 
     /// Returns the applied steps of `one` plus step `at`. Returns `None` if `at` is already applied
     /// or must wait for an earlier step of its client.
-    fn containing(&self, one: &Possible, at: usize, under_way: &[usize]) -> Option<Vec<usize>> {
-        let place = one.contains.binary_search(&at).err()?;
+    fn applied_with(&self, one: &Candidate, at: usize, in_flight: &[usize]) -> Option<Vec<usize>> {
+        let place = one.applied.binary_search(&at).err()?;
         let step = &self.steps[at];
-        let waits = under_way.iter().any(|other| {
+        let waits = in_flight.iter().any(|other| {
             let earlier = &self.steps[*other];
-            precedes(earlier, step.entry, &step.names) && one.contains.binary_search(other).is_err()
+            precedes(earlier, step.entry, &step.names) && one.applied.binary_search(other).is_err()
         });
         if waits {
             return None;
         }
-        let mut contains = one.contains.clone();
+        let mut contains = one.applied.clone();
         contains.insert(place, at);
         Some(contains)
     }
@@ -252,38 +260,40 @@ impl<'a> Search<'a> {
     /// Returns the state after applying `step`, or `None` if the step's result is impossible in
     /// `state`.
     fn apply(&self, state: &State, step: &Step<'_>) -> Option<State> {
-        let done = Answer::Done;
-        let answer = step.entry.answer().unwrap_or(&done);
+        let done = OpResult::Done;
+        let answer = step.entry.result().unwrap_or(&done);
         let mut after = state.clone();
         match (&step.entry.op, answer) {
-            (Op::Make(name, token), Answer::Done) => {
+            (Op::Create(name, token), OpResult::Done) => {
                 (after.insert(name.index, *token).is_none()).then_some(after)
             }
-            (Op::Make(name, _), Answer::Taken) => state.contains_key(&name.index).then_some(after),
-            (Op::Put(name, token), Answer::Done) => {
+            (Op::Create(name, _), OpResult::Exists) => {
+                state.contains_key(&name.index).then_some(after)
+            }
+            (Op::Replace(name, token), OpResult::Done) => {
                 after.insert(name.index, *token);
                 Some(after)
             }
-            (Op::Remove(name), Answer::Done) => after.remove(&name.index).map(|_| after),
-            (Op::Remove(name), Answer::Token(token)) => {
+            (Op::Remove(name), OpResult::Done) => after.remove(&name.index).map(|_| after),
+            (Op::Remove(name), OpResult::Token(token)) => {
                 (after.remove(&name.index) == Some(*token)).then_some(after)
             }
-            (Op::Move(from, to), Answer::Done) => {
+            (Op::Rename(from, to), OpResult::Done) => {
                 let moved = after.remove(&from.index)?;
                 let replaced = after.insert(to.index, moved);
-                (replaced.is_none() || self.space == Space::Files).then_some(after)
+                (replaced.is_none() || self.space == Namespace::Files).then_some(after)
             }
-            (Op::Move(from, to), Answer::Taken) => {
+            (Op::Rename(from, to), OpResult::Exists) => {
                 let both = state.contains_key(&from.index) && state.contains_key(&to.index);
-                (both && self.space == Space::Trees).then_some(after)
+                (both && self.space == Namespace::Trees).then_some(after)
             }
-            (Op::Remove(name) | Op::Move(name, _) | Op::Look(name), Answer::Absent) => {
+            (Op::Remove(name) | Op::Rename(name, _) | Op::Lookup(name), OpResult::NotFound) => {
                 (!state.contains_key(&name.index)).then_some(after)
             }
-            (Op::Look(name), Answer::Token(token)) => {
+            (Op::Lookup(name), OpResult::Token(token)) => {
                 (state.get(&name.index) == Some(token)).then_some(after)
             }
-            (Op::Look(name), Answer::Empty) => {
+            (Op::Lookup(name), OpResult::Empty) => {
                 let token = state.get(&name.index)?;
                 let filled = self.filled.get(token).copied().unwrap_or(Time(0));
                 (filled >= step.entry.start).then_some(after)
@@ -294,8 +304,8 @@ impl<'a> Search<'a> {
 }
 
 fn changes(entry: &Entry) -> Changes {
-    match (&entry.op, entry.answer()) {
-        (Op::Look(_), _) | (_, Some(Answer::Taken | Answer::Absent)) => Changes::No,
+    match (&entry.op, entry.result()) {
+        (Op::Lookup(_), _) | (_, Some(OpResult::Exists | OpResult::NotFound)) => Changes::No,
         _ => Changes::Yes,
     }
 }
@@ -303,7 +313,7 @@ fn changes(entry: &Entry) -> Changes {
 /// Returns the earliest time at which `entry` may be linearized. That is its call, except that a
 /// read may be stale by up to the dentry TTL, though never older than the client's own earlier
 /// operations on `names`.
-fn called(entry: &Entry, names: &[Name], rules: &Rules, earlier: &[Step<'_>]) -> Time {
+fn earliest_effect(entry: &Entry, names: &[Name], rules: &Rules, earlier: &[Step<'_>]) -> Time {
     if changes(entry) == Changes::Yes {
         return entry.start;
     }
@@ -322,19 +332,19 @@ fn called(entry: &Entry, names: &[Name], rules: &Rules, earlier: &[Step<'_>]) ->
 /// `entry` must therefore observe. A rename that the kernel may have treated as a no-op does not
 /// count.
 fn precedes(earlier: &Step<'_>, entry: &Entry, names: &[Name]) -> bool {
-    let may_be_nothing = matches!(earlier.entry.op, Op::Move(..)) && !earlier.believes.is_zero();
+    let may_be_noop = matches!(earlier.entry.op, Op::Rename(..)) && !earlier.entry_ttl.is_zero();
     earlier.entry.client == entry.client
-        && !may_be_nothing
+        && !may_be_noop
         && earlier.ret.is_some_and(|ret| ret < entry.start)
         && earlier.names.iter().any(|name| names.contains(name))
 }
 
 /// Reports torn reads in `space`, except file reads that overlap a write.
-fn torn(entries: &[Entry], space: Space) -> Vec<Violation> {
+fn torn(entries: &[Entry], space: Namespace) -> Vec<Violation> {
     let torn = entries
         .iter()
-        .filter_map(|entry| match (&entry.op, entry.answer()) {
-            (Op::Look(name), Some(Answer::Torn(what))) if name.space == space => {
+        .filter_map(|entry| match (&entry.op, entry.result()) {
+            (Op::Lookup(name), Some(OpResult::Torn(what))) if name.space == space => {
                 Some((entry, what))
             }
             _ => None,
@@ -345,7 +355,7 @@ fn torn(entries: &[Entry], space: Space) -> Vec<Violation> {
                 && Some(fill.start) <= look.end
                 && fill.effect_until() >= look.start
         };
-        space == Space::Trees || !entries.iter().any(filling)
+        space == Namespace::Trees || !entries.iter().any(filling)
     });
     torn.map(|(entry, what)| {
         let near = (entry.start.before(AFTER), entry.start.after(AFTER));
@@ -357,17 +367,17 @@ fn torn(entries: &[Entry], space: Space) -> Vec<Violation> {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Presence {
-    There,
+    Present,
     Absent,
 }
 
 fn agrees(listed: &BTreeSet<Name>, (name, presence): &(Name, Presence)) -> bool {
-    listed.contains(name) == (*presence == Presence::There)
+    listed.contains(name) == (*presence == Presence::Present)
 }
 
 /// Checks that no listing has duplicate names, and that listings after the last change agree with
 /// the final lookups.
-fn listings(entries: &[Entry], rules: &Rules, space: Space) -> Vec<Violation> {
+fn listings(entries: &[Entry], rules: &Rules, space: Namespace) -> Vec<Violation> {
     let of_space = |entry: &&Entry| names_of(&entry.op).iter().any(|name| name.space == space);
     let changed = entries
         .iter()
@@ -386,17 +396,17 @@ fn listings(entries: &[Entry], rules: &Rules, space: Space) -> Vec<Violation> {
         .iter()
         .filter(of_space)
         .filter(is_fresh)
-        .filter_map(|entry| match (&entry.op, entry.answer()) {
-            (Op::Look(name), Some(Answer::Token(_) | Answer::Empty)) => {
-                Some((*name, Presence::There))
+        .filter_map(|entry| match (&entry.op, entry.result()) {
+            (Op::Lookup(name), Some(OpResult::Token(_) | OpResult::Empty)) => {
+                Some((*name, Presence::Present))
             }
-            (Op::Look(name), Some(Answer::Absent)) => Some((*name, Presence::Absent)),
+            (Op::Lookup(name), Some(OpResult::NotFound)) => Some((*name, Presence::Absent)),
             _ => None,
         })
         .collect();
     let mut found = Vec::new();
     for entry in entries.iter().filter(|entry| entry.op == Op::List(space)) {
-        let Some(Answer::Names(names)) = entry.answer() else {
+        let Some(OpResult::Names(names)) = entry.result() else {
             continue;
         };
         let listed: BTreeSet<Name> = names.iter().copied().collect();

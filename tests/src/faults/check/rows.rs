@@ -5,16 +5,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::Violation;
-use crate::faults::history::{Answer, Entry, Op, Time, Token};
+use crate::faults::history::{Entry, Op, OpResult, Time, Token};
 
-const AROUND: Duration = Duration::from_secs(1);
+const CONTEXT_WINDOW: Duration = Duration::from_secs(1);
 
-pub(super) fn judge(entries: &[Entry]) -> Vec<Violation> {
+pub(super) fn check_rows(entries: &[Entry]) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut say = |what: String, at: &Entry| {
+    let mut report = |what: String, at: &Entry| {
         let near = (
-            at.start.before(AROUND),
-            at.end.unwrap_or(at.start).after(AROUND),
+            at.start.before(CONTEXT_WINDOW),
+            at.end.unwrap_or(at.start).after(CONTEXT_WINDOW),
         );
         let related = |entry: &Entry| matches!(entry.op, Op::Insert(_));
         found.push(Violation::new(what, entries, near, related));
@@ -24,7 +24,7 @@ pub(super) fn judge(entries: &[Entry]) -> Vec<Violation> {
     for entry in entries {
         if let Op::Insert(row) = entry.op {
             tried.insert(row, entry);
-            if let Some(Answer::Number(number)) = entry.answer() {
+            if let Some(OpResult::Number(number)) = entry.result() {
                 numbered.push((*number, entry));
             }
         }
@@ -37,40 +37,40 @@ pub(super) fn judge(entries: &[Entry]) -> Vec<Violation> {
         };
         begun = begun.max(one.start);
         if first == second {
-            say(format!("two transactions were number {first}"), other);
+            report(format!("two transactions were number {first}"), other);
         } else if other.end.unwrap_or(Time::NEVER) < begun {
-            say(
+            report(
                 format!("transaction {second} ended before one of a lower number began"),
                 other,
             );
         }
     }
     for entry in entries {
-        let (rows, count) = match entry.answer() {
-            Some(Answer::Rows(rows, count)) => (rows, count),
-            Some(Answer::Torn(what)) if entry.op == Op::ReadRows => {
-                say(format!("the database is damaged: {what}"), entry);
+        let (rows, count) = match entry.result() {
+            Some(OpResult::Rows(rows, count)) => (rows, count),
+            Some(OpResult::Torn(what)) if entry.op == Op::ReadRows => {
+                report(format!("the database is damaged: {what}"), entry);
                 continue;
             }
             _ => continue,
         };
-        let there: BTreeSet<Token> = rows.iter().copied().collect();
+        let present: BTreeSet<Token> = rows.iter().copied().collect();
         let lost = tried
             .iter()
-            .find(|(row, of)| of.answer().is_some() && !there.contains(row));
+            .find(|(row, of)| of.result().is_some() && !present.contains(row));
         if let Some((row, of)) = lost {
-            say(format!("{row:?} was committed and is lost"), of);
+            report(format!("{row:?} was committed and is lost"), of);
         }
-        if there.len() != rows.len() || rows.len() as u64 != *count {
+        if present.len() != rows.len() || rows.len() as u64 != *count {
             let what = format!(
                 "{} rows, {} distinct, but {count} were counted",
                 rows.len(),
-                there.len()
+                present.len()
             );
-            say(what, entry);
+            report(what, entry);
         }
-        if let Some(row) = there.iter().find(|row| !tried.contains_key(row)) {
-            say(format!("{row:?} was never inserted"), entry);
+        if let Some(row) = present.iter().find(|row| !tried.contains_key(row)) {
+            report(format!("{row:?} was never inserted"), entry);
         }
     }
     found

@@ -5,58 +5,61 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use super::{Rules, Violation};
-use crate::faults::history::{Answer, Entry, Held, Lock, Op, Time, Token};
+use crate::faults::history::{Entry, Lock, LockHold, Op, OpResult, Time, Token};
 
-const AROUND: Duration = Duration::from_secs(1);
+const CONTEXT_WINDOW: Duration = Duration::from_secs(1);
 
 struct Section<'a> {
-    held: Held,
+    held: LockHold,
     wrote: Token,
     entry: &'a Entry,
 }
 
-pub(super) fn judge(entries: &[Entry], rules: &Rules) -> Vec<Violation> {
+pub(super) fn check_locks(entries: &[Entry], rules: &Rules) -> Vec<Violation> {
     let locks = [Lock::Flock, Lock::Fcntl];
     locks
         .iter()
-        .flat_map(|lock| judge_lock(entries, rules, *lock))
+        .flat_map(|lock| check_lock(entries, rules, *lock))
         .collect()
 }
 
-fn judge_lock(entries: &[Entry], rules: &Rules, lock: Lock) -> Vec<Violation> {
+fn check_lock(entries: &[Entry], rules: &Rules, lock: Lock) -> Vec<Violation> {
     let mut sections: Vec<Section> = Vec::new();
     let mut unknown: HashMap<Token, &Entry> = HashMap::new();
     for entry in entries {
-        match (&entry.op, entry.answer()) {
-            (Op::Section(of, wrote), Some(Answer::Section(held))) if *of == lock => {
+        match (&entry.op, entry.result()) {
+            (Op::CriticalSection(of, wrote), Some(OpResult::Section(held))) if *of == lock => {
                 let until = rules.held_until(entry.client, *held);
                 sections.push(Section {
-                    held: Held { until, ..*held },
+                    held: LockHold { until, ..*held },
                     wrote: *wrote,
                     entry,
                 });
             }
-            (Op::Section(of, wrote), None) if *of == lock => {
+            (Op::CriticalSection(of, wrote), None) if *of == lock => {
                 unknown.insert(*wrote, entry);
             }
             _ => {}
         }
     }
     sections.sort_by_key(|section| section.held.since);
-    let related = |entry: &Entry| matches!(entry.op, Op::Section(of, _) if of == lock);
+    let related = |entry: &Entry| matches!(entry.op, Op::CriticalSection(of, _) if of == lock);
     let mut found = Vec::new();
     for entry in entries.iter().filter(|entry| related(entry)) {
-        if let Some(Answer::Torn(what)) = entry.answer() {
-            let near = (entry.start.before(AROUND), entry.start.after(AROUND));
+        if let Some(OpResult::Torn(what)) = entry.result() {
+            let near = (
+                entry.start.before(CONTEXT_WINDOW),
+                entry.start.after(CONTEXT_WINDOW),
+            );
             let what = format!("{lock:?}: a torn number was read under the lock ({what})");
             found.push(Violation::new(what, entries, near, related));
         }
     }
     for pair in sections.windows(2) {
         let [first, second] = pair else { continue };
-        if let Some(what) = problem(lock, first, second, &unknown) {
-            let from = first.entry.start.before(AROUND);
-            let to = second.held.until.after(AROUND);
+        if let Some(what) = find_violation(lock, first, second, &unknown) {
+            let from = first.entry.start.before(CONTEXT_WINDOW);
+            let to = second.held.until.after(CONTEXT_WINDOW);
             found.push(Violation::new(what, entries, (from, to), related));
         }
     }
@@ -65,7 +68,7 @@ fn judge_lock(entries: &[Entry], rules: &Rules, lock: Lock) -> Vec<Violation> {
 
 /// Describes the violation between two consecutive critical sections: an overlap or a lost write.
 /// Returns `None` if there is none. `unknown` holds the sections whose outcome is unknown.
-fn problem(
+fn find_violation(
     lock: Lock,
     first: &Section<'_>,
     second: &Section<'_>,

@@ -4,7 +4,7 @@ use mortar_proto::control::CopyRole;
 use mortar_proto::registry::Epoch;
 
 use crate::cluster::{Cluster, Host, VOLUME};
-use crate::faults::plan::Peer;
+use crate::faults::plan::PeerRole;
 
 const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
 
@@ -14,17 +14,17 @@ pub(in crate::faults) struct Roles {
     pub primary: String,
     pub backup: String,
     pub leader: String,
-    pub healed: String,
+    pub healing: String,
 }
 
 impl Roles {
     /// Queries the running peers for the current roles. An unknown backup or healing replica
     /// defaults to a peer other than the primary, and an unknown leader to the primary.
     pub fn find(cluster: &Cluster) -> Self {
-        let newest = peers(cluster)
+        let newest = running_peers(cluster)
             .filter_map(epoch_of)
             .max_by_key(|(epoch, _)| epoch.number);
-        let (primary, copies) = newest.map_or_else(
+        let (primary, replicas) = newest.map_or_else(
             || (PEERS[0].to_owned(), Vec::new()),
             |(_, (primary, in_sync))| (primary, in_sync),
         );
@@ -39,30 +39,30 @@ impl Roles {
                 .or_else(some_other)
                 .unwrap_or_else(|| PEERS[1].to_owned())
         };
-        let backup = other(copies.into_iter().find(|host| *host != primary));
-        let healed = other(unserving(cluster));
+        let backup = other(replicas.into_iter().find(|host| *host != primary));
+        let healed = other(out_of_sync_host(cluster));
         let leader = leader(cluster).unwrap_or_else(|| primary.clone());
         Roles {
             primary,
             backup,
             leader,
-            healed,
+            healing: healed,
         }
     }
 
     /// Returns the name of the host that holds the role `peer`.
-    pub fn host(&self, peer: Peer) -> &str {
+    pub fn host(&self, peer: PeerRole) -> &str {
         match peer {
-            Peer::Primary => &self.primary,
-            Peer::Backup => &self.backup,
-            Peer::Leader => &self.leader,
-            Peer::Healed => &self.healed,
-            Peer::Third => PEERS[2],
+            PeerRole::Primary => &self.primary,
+            PeerRole::Backup => &self.backup,
+            PeerRole::Leader => &self.leader,
+            PeerRole::Healing => &self.healing,
+            PeerRole::Third => PEERS[2],
         }
     }
 }
 
-pub(super) fn peers(cluster: &Cluster) -> impl Iterator<Item = &Host> {
+pub(super) fn running_peers(cluster: &Cluster) -> impl Iterator<Item = &Host> {
     PEERS
         .iter()
         .map(|name| cluster.host(name))
@@ -88,14 +88,14 @@ fn epoch_of(host: &Host) -> Option<(Epoch, (String, Vec<String>))> {
     let in_sync = epoch
         .in_sync
         .iter()
-        .filter_map(|copy| host_of(copy.brick))
+        .filter_map(|replica| host_of(replica.brick))
         .collect();
     let primary = host_of(epoch.primary)?;
     Some((epoch, (primary, in_sync)))
 }
 
 /// Returns the host of a replica that is neither primary nor backup, if there is one.
-fn unserving(cluster: &Cluster) -> Option<String> {
+fn out_of_sync_host(cluster: &Cluster) -> Option<String> {
     states(cluster).into_iter().find_map(|(host, role)| {
         let serves = matches!(role, CopyRole::CopyPrimary | CopyRole::CopyBackup);
         (!serves).then_some(host)
@@ -103,8 +103,8 @@ fn unserving(cluster: &Cluster) -> Option<String> {
 }
 
 fn states(cluster: &Cluster) -> Vec<(String, CopyRole)> {
-    let asked = peers(cluster).find_map(|host| host.brick_states(VOLUME).ok());
-    let states = asked.unwrap_or_default();
+    let reply = running_peers(cluster).find_map(|host| host.brick_states(VOLUME).ok());
+    let states = reply.unwrap_or_default();
     states
         .into_iter()
         .map(|state| (state.host.clone(), state.role()))
@@ -112,14 +112,14 @@ fn states(cluster: &Cluster) -> Vec<(String, CopyRole)> {
 }
 
 /// Returns whether any replica is being healed right now.
-pub(super) fn a_heal_runs(cluster: &Cluster) -> bool {
+pub(super) fn is_healing(cluster: &Cluster) -> bool {
     states(cluster)
         .iter()
         .any(|(_, role)| *role == CopyRole::CopySyncing)
 }
 
 fn leader(cluster: &Cluster) -> Option<String> {
-    peers(cluster)
+    running_peers(cluster)
         .filter_map(|host| host.registry_status().ok())
         .find_map(|status| {
             let member = status

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 
 use super::events::Pool;
 use super::ledger::Tree;
-use super::program::Program;
-use super::{Counts, PEERS, SETTLES_WITHIN, eventually, mount};
+use super::worker::Worker;
+use super::{Counts, PEERS, SETTLE_TIMEOUT, eventually, mount};
 use crate::cluster::{VOLUME, run};
 use crate::simulator::Random;
 
-pub fn strike(
+pub fn inject_and_verify(
     pool: &Pool<'_>,
-    programs: &[Program],
+    workers: &[Worker],
     random: &mut Random,
     counts: &mut Counts,
 ) -> Result<(), String> {
-    pool.cluster.lives_on();
+    pool.cluster.reset_watchdog();
     if pool.cluster.volume(VOLUME).rebalance.is_some() {
         // The rebalance may have completed already.
         pool.cluster
@@ -25,15 +25,15 @@ pub fn strike(
     // A file that is also in the victim set is being migrated.
     let in_victim = stored_in(pool, |set| set == pool.victim);
     let mut survivors = stored_in(pool, |set| set != pool.victim);
-    let promised = |id: &String| {
-        let mut all = programs.iter().filter_map(|it| it.ledger.0.get(id));
+    let must_exist = |id: &String| {
+        let mut all = workers.iter().filter_map(|it| it.ledger.0.get(id));
         id.starts_with('f') && all.any(|places| !places.contains(&None))
     };
-    survivors.retain(|id| promised(id) && !in_victim.contains(id));
+    survivors.retain(|id| must_exist(id) && !in_victim.contains(id));
     let what = if random.chance(50) {
         restore(pool)
     } else {
-        give_up(pool, random)?
+        abandon_set(pool, random)?
     };
     counts.add(what, 1);
     pool.cluster.wait_in_sync(VOLUME);
@@ -41,10 +41,12 @@ pub fn strike(
 
     let mount = mount(pool.cluster, 0);
     let tree = eventually(|| {
-        pool.cluster.lives_on();
+        pool.cluster.reset_watchdog();
         let tree = Tree::read(mount.path());
         match survivors.iter().find(|id| !tree.has(id)) {
-            Some(id) if !is_reported_unreachable(pool) => Err(format!("{id} is not visible in the mount")),
+            Some(id) if !is_reported_unreachable(pool) => {
+                Err(format!("{id} is not visible in the mount"))
+            }
             _ => Ok(tree),
         }
     });
@@ -71,7 +73,7 @@ pub fn strike(
         "set -e; for n in 1 2 3 4 5 6 7 8; do mkdir new$n; echo $n > new$n/f; done; cat new?/f";
     let worked = run(
         pool.hosts(0)[0].script(mount.path(), script),
-        SETTLES_WITHIN,
+        SETTLE_TIMEOUT,
     );
     mount.unmount();
     match worked.status.success() {
@@ -85,7 +87,7 @@ fn restore(pool: &Pool<'_>) -> &'static str {
     "restored sets"
 }
 
-fn give_up(pool: &Pool<'_>, random: &mut Random) -> Result<&'static str, String> {
+fn abandon_set(pool: &Pool<'_>, random: &mut Random) -> Result<&'static str, String> {
     pool.with_victim_down("rm -r $b");
     let bricks = pool.specs(pool.victim);
     // The registry may have to elect a leader first.
@@ -114,7 +116,7 @@ fn give_up(pool: &Pool<'_>, random: &mut Random) -> Result<&'static str, String>
 /// that `is_wanted` selects.
 fn stored_in(pool: &Pool<'_>, is_wanted: impl Fn(usize) -> bool) -> BTreeSet<String> {
     let sets = (0..pool.sets).filter(|set| is_wanted(*set));
-    let bricks = sets.map(|set| pool.hosts(set)[0].brick(&Pool::folder(set)));
+    let bricks = sets.map(|set| pool.hosts(set)[0].brick(&Pool::brick_dir(set)));
     bricks
         .flat_map(|brick| Tree::read(&brick).into_ids())
         .collect()
@@ -123,9 +125,10 @@ fn stored_in(pool: &Pool<'_>, is_wanted: impl Fn(usize) -> bool) -> BTreeSet<Str
 /// Returns whether `volume check` reports a directory cycle and no other unreachable object. A
 /// restore can create such a cycle, which the quarantine does not show.
 fn is_reported_unreachable(pool: &Pool<'_>) -> bool {
-    let said = pool
+    let output = pool
         .cluster
         .mortar(PEERS[0], &format!("volume check {VOLUME}"))
-        .said();
-    said.contains("its own ancestor") && !said.contains("no directory entry refers to this object")
+        .combined_output();
+    output.contains("its own ancestor")
+        && !output.contains("no directory entry refers to this object")
 }

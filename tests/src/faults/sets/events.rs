@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::PEERS;
-use crate::cluster::{CLI_WITHIN, Cluster, Host, VOLUME};
+use crate::cluster::{CLI_TIMEOUT, Cluster, Host, VOLUME};
 use crate::simulator::Random;
 
 /// The hosts of each replica set. The third set is added later.
@@ -16,10 +16,10 @@ const FAULT_MS: (u64, u64) = (1_000, 8_000);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
     /// Partitions the hosts of set 0 from those of set 1. Clients still reach all hosts.
-    CutBetweenSets,
+    PartitionSets,
     KillHost,
     KillSet,
-    Grow,
+    AddSet,
     Rebalance,
     /// Backs up the bricks of the set that the disaster will hit.
     BackUpSet,
@@ -30,12 +30,12 @@ pub enum Event {
 impl Event {
     /// Generates a random sequence of three faults, a set backup and some of the other events.
     pub fn plan(random: &mut Random) -> Vec<Event> {
-        use Event::{BackUpSet, CutBetweenSets, Grow, KillHost, KillSet, OldRegistry, Rebalance};
-        let mut fault = || [CutBetweenSets, KillHost, KillSet][random.below(3)];
-        let mut plan = vec![CutBetweenSets, fault(), fault()];
+        use Event::{AddSet, BackUpSet, KillHost, KillSet, OldRegistry, PartitionSets, Rebalance};
+        let mut fault = || [PartitionSets, KillHost, KillSet][random.below(3)];
+        let mut plan = vec![PartitionSets, fault(), fault()];
         for (event, percent) in [
             (BackUpSet, 100),
-            (Grow, 70),
+            (AddSet, 70),
             (Rebalance, 40),
             (OldRegistry, 60),
         ] {
@@ -48,10 +48,10 @@ impl Event {
 
     pub fn name(self) -> &'static str {
         match self {
-            Event::CutBetweenSets => "partitions between sets",
+            Event::PartitionSets => "partitions between sets",
             Event::KillHost => "killed hosts",
             Event::KillSet => "killed sets",
-            Event::Grow => "added sets",
+            Event::AddSet => "added sets",
             Event::Rebalance => "rebalances",
             Event::BackUpSet => "backups of a set",
             Event::OldRegistry => "restores of an old registry",
@@ -70,14 +70,14 @@ pub struct Pool<'a> {
 impl<'a> Pool<'a> {
     /// Creates a pool with a volume of two replica sets, picks the victim set, and backs up the
     /// registry.
-    pub fn found(cluster: &'a Cluster, random: &mut Random) -> Self {
+    pub fn create(cluster: &'a Cluster, random: &mut Random) -> Self {
         let pool = Pool {
             cluster,
             sets: 2,
             victim: random.below(2),
-            registry_backup: cluster.folder("backup").join("pool.json"),
+            registry_backup: cluster.scratch_dir("backup").join("pool.json"),
         };
-        cluster.found_with(&PEERS, &[pool.specs(0), pool.specs(1)].concat(), 2);
+        cluster.bootstrap_with_bricks(&PEERS, &[pool.specs(0), pool.specs(1)].concat(), 2);
         pool.mortar(&format!(
             "registry backup {}",
             pool.registry_backup.display()
@@ -89,13 +89,13 @@ impl<'a> Pool<'a> {
         SETS[set].map(|name| self.cluster.host(name))
     }
 
-    pub fn folder(set: usize) -> String {
+    pub fn brick_dir(set: usize) -> String {
         format!("set{set}")
     }
 
     pub fn specs(&self, set: usize) -> [String; 2] {
         self.hosts(set)
-            .map(|host| host.brick_spec(&Self::folder(set)))
+            .map(|host| host.brick_spec(&Self::brick_dir(set)))
     }
 
     pub fn mortar(&self, words: &str) -> String {
@@ -108,15 +108,15 @@ impl<'a> Pool<'a> {
         let hosts = self.hosts(self.victim);
         hosts.iter().for_each(|host| host.freeze_brickd());
         hosts.iter().for_each(|host| host.kill_brickd());
-        let script = format!("set -e; b={}; {script}", Self::folder(self.victim));
+        let script = format!("set -e; b={}; {script}", Self::brick_dir(self.victim));
         for host in hosts {
-            crate::cluster::run(host.script(&host.brick(""), &script), CLI_WITHIN).ok();
+            crate::cluster::run(host.script(&host.brick(""), &script), CLI_TIMEOUT).ok();
         }
         hosts.iter().for_each(|host| host.start_brickd());
     }
 
     /// Injects `event` while the workers run, then waits until all replicas are in sync.
-    pub fn during_work(&mut self, event: Event, random: &mut Random) {
+    pub fn inject_online(&mut self, event: Event, random: &mut Random) {
         let lasts = Duration::from_millis(random.between(FAULT_MS.0, FAULT_MS.1));
         let kill = |hosts: &[&Host]| {
             hosts.iter().for_each(|host| host.kill_brickd());
@@ -124,18 +124,20 @@ impl<'a> Pool<'a> {
             hosts.iter().for_each(|host| host.start_brickd());
         };
         match event {
-            Event::CutBetweenSets => {
+            Event::PartitionSets => {
                 for one in self.hosts(0) {
                     self.hosts(1)
                         .iter()
                         .for_each(|other| one.drop_between(other));
                 }
                 std::thread::sleep(lasts);
-                self.hosts(0).iter().for_each(|host| host.drop_nothing());
+                self.hosts(0)
+                    .iter()
+                    .for_each(|host| host.clear_packet_filters());
             }
             Event::KillHost => kill(&[self.cluster.host(PEERS[random.below(PEERS.len())])]),
             Event::KillSet => kill(&self.hosts(random.below(self.sets))),
-            Event::Grow => {
+            Event::AddSet => {
                 let bricks = self.specs(self.sets).join(" ");
                 self.mortar(&format!("volume add-brick {VOLUME} {bricks} force"));
                 self.sets += 1;
@@ -155,7 +157,7 @@ impl<'a> Pool<'a> {
     }
 
     /// Injects `event` if it needs the volume unmounted, as restoring an old registry does.
-    pub fn after_work(&self, event: Event) {
+    pub fn inject_offline(&self, event: Event) {
         if event != Event::OldRegistry {
             return;
         }

@@ -17,18 +17,18 @@ const DEPTH_MAX: usize = 40;
 
 /// A directory entry: the parent directory's id and the name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct Location {
     pub directory: String,
     pub name: String,
 }
 
 /// The possible locations of a file or directory; `None` means that it does not exist. There are
 /// several after a call with an unknown outcome, and the worker then stops using the object.
-pub type Places = Vec<Option<Place>>;
+pub type Locations = Vec<Option<Location>>;
 
 /// The possible locations by object id. File ids start with `f`; a directory's id is its name.
 #[derive(Default)]
-pub struct Ledger(pub BTreeMap<String, Places>);
+pub struct Ledger(pub BTreeMap<String, Locations>);
 
 /// Returns the content of the file `id`. One file in eight is large enough to need several
 /// requests.
@@ -42,9 +42,9 @@ pub fn content(id: &str) -> Vec<u8> {
 #[derive(Default)]
 pub struct Tree {
     /// Locations of the directories and complete files outside the quarantine.
-    pub named: BTreeMap<String, Vec<Place>>,
+    pub named: BTreeMap<String, Vec<Location>>,
     /// Locations of the directories and complete files inside the quarantine.
-    pub quarantined: BTreeMap<String, Vec<Place>>,
+    pub quarantined: BTreeMap<String, Vec<Location>>,
     /// Path of each directory, relative to the root of the walk.
     pub paths: BTreeMap<String, PathBuf>,
     pub errors: Vec<String>,
@@ -53,10 +53,10 @@ pub struct Tree {
 }
 
 impl Tree {
-    pub fn read(top: &Path) -> Self {
+    pub fn read(root: &Path) -> Self {
         let mut tree = Tree::default();
         tree.paths.insert(ROOT.to_owned(), PathBuf::new());
-        tree.walk(top, Path::new(""), ROOT);
+        tree.walk(root, Path::new(""), ROOT);
         tree
     }
 
@@ -70,8 +70,9 @@ impl Tree {
         self.named.into_keys().chain(self.quarantined.into_keys())
     }
 
-    fn walk(&mut self, top: &Path, below: &Path, directory: &str) {
-        let listed = fs::read_dir(top.join(below)).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    fn walk(&mut self, root: &Path, below: &Path, directory: &str) {
+        let listed =
+            fs::read_dir(root.join(below)).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let entries = listed.unwrap_or_else(|error| {
             self.errors.push(format!("{}: {error}", below.display()));
             Vec::new()
@@ -83,11 +84,11 @@ impl Tree {
                 let is_new = !self.paths.contains_key(&name);
                 if is_new && name != PRIVATE_DIR && path.iter().count() < DEPTH_MAX {
                     self.paths.insert(name.clone(), path.clone());
-                    self.walk(top, &path, &name);
+                    self.walk(root, &path, &name);
                 }
                 Some(name.clone())
             } else if kind.is_some_and(|kind| kind.is_file()) {
-                self.identify(top, &path)
+                self.identify(root, &path)
             } else {
                 None
             };
@@ -97,15 +98,18 @@ impl Tree {
             };
             if let Some(id) = id {
                 let directory = directory.to_owned();
-                found.entry(id).or_default().push(Place { directory, name });
+                found
+                    .entry(id)
+                    .or_default()
+                    .push(Location { directory, name });
             }
         }
     }
 
     /// Reads the file at `path` and returns its id, or `None` if it is unreadable or incomplete.
     /// Records read errors and corrupt content.
-    fn identify(&mut self, top: &Path, path: &Path) -> Option<String> {
-        let bytes = fs::read(top.join(path));
+    fn identify(&mut self, root: &Path, path: &Path) -> Option<String> {
+        let bytes = fs::read(root.join(path));
         let bytes = bytes.map_err(|error| self.errors.push(format!("{}: {error}", path.display())));
         let bytes = bytes.ok()?;
         let id = String::from_utf8_lossy(bytes.split(|byte| *byte == b'\n').next()?).into_owned();
@@ -122,7 +126,10 @@ impl Ledger {
     /// possible locations.
     pub fn verify(&self, tree: &Tree) -> Result<(), String> {
         if let Some(path) = tree.corrupt.first() {
-            return Err(format!("{} contains data that was never written", path.display()));
+            return Err(format!(
+                "{} contains data that was never written",
+                path.display()
+            ));
         }
         for (id, places) in &self.0 {
             let found = tree.named.get(id).map_or(&[][..], Vec::as_slice);
@@ -138,7 +145,7 @@ impl Ledger {
     }
 
     /// Returns the id and location of each object whose location is known for certain.
-    pub fn certain(&self) -> impl Iterator<Item = (&String, &Place)> {
+    pub fn certain(&self) -> impl Iterator<Item = (&String, &Location)> {
         self.0.iter().filter_map(|(id, places)| match &places[..] {
             [Some(place)] => Some((id, place)),
             _ => None,
@@ -151,20 +158,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_lost_doubled_cut_moved_or_back_is_found() {
+    fn lost_duplicated_truncated_moved_or_resurrected_file_is_detected() {
         let at = |name: &str| {
-            Some(Place {
+            Some(Location {
                 directory: ROOT.to_owned(),
                 name: name.to_owned(),
             })
         };
-        let holds = |places: Places, files: &[(&str, &[u8])]| {
-            let top = tempfile::tempdir().unwrap();
+        let holds = |places: Locations, files: &[(&str, &[u8])]| {
+            let root = tempfile::tempdir().unwrap();
             for (name, bytes) in files {
-                fs::write(top.path().join(name), bytes).unwrap();
+                fs::write(root.path().join(name), bytes).unwrap();
             }
             let ledger = Ledger(BTreeMap::from([("f1".to_owned(), places)]));
-            ledger.verify(&Tree::read(top.path())).is_ok()
+            ledger.verify(&Tree::read(root.path())).is_ok()
         };
         let whole = &content("f1")[..];
         assert!(holds(vec![at("a")], &[("a", whole)]));

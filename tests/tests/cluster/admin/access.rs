@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Command, SetAdminAllow};
-use tests::cluster::{Allowed, Cluster, PORT, VOLUME, wait_until};
-use tests::frames;
+use tests::cluster::{AllowedLogLine, Cluster, PORT, VOLUME, wait_until};
+use tests::raw_client;
 
 const SOON: Duration = Duration::from_secs(30);
 /// Maximum time that an application may block before it gets EACCES.
@@ -54,18 +54,21 @@ const COMMANDS: [&str; 34] = [
 ];
 
 #[test]
-fn a_volume_is_mounted_by_allowed_hosts_alone() {
+fn only_allowed_hosts_can_mount_a_volume() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client", "other"]);
-    cluster.found(&["gfs01", "gfs02"], 2);
+    cluster.bootstrap(&["gfs01", "gfs02"], 2);
     let source = "gfs01,gfs02:/v01";
     let [client, other, own] =
         ["client", "other", "gfs02"].map(|host| cluster.mount(host, source, ""));
     let mut open = File::create(other.join("open")).unwrap();
     open.lock().unwrap();
-    let set = |words: &str| cluster.mortar("gfs02", &format!("volume set {VOLUME} {words}"));
+    let set = |args: &str| cluster.mortar("gfs02", &format!("volume set {VOLUME} {args}"));
 
     let refused = set("auth.allow 10.0.0").refused();
-    assert!(refused.contains("'10.0.0' is not a valid host"), "{refused}");
+    assert!(
+        refused.contains("'10.0.0' is not a valid host"),
+        "{refused}"
+    );
     set(&format!(
         "auth.allow {},gfs77",
         cluster.host("client").address
@@ -92,7 +95,9 @@ fn a_volume_is_mounted_by_allowed_hosts_alone() {
         fs::write(mount.join("new"), "new").unwrap();
     }
     let same = File::open(client.join("open")).unwrap();
-    wait_until(SOON, "the rejected client's lock is released", || same.try_lock().is_ok());
+    wait_until(SOON, "the rejected client's lock is released", || {
+        same.try_lock().is_ok()
+    });
     drop(same);
 
     // Use a host name instead of an address, and auth.reject instead of auth.allow.
@@ -112,19 +117,20 @@ fn a_volume_is_mounted_by_allowed_hosts_alone() {
     [client, other, own]
         .into_iter()
         .for_each(|mount| mount.unmount());
-    let wanted = ["is not allowed to mount volume v01", "1 locks are lost"].map(|text| Allowed {
-        text,
-        why: "the test rejects clients on purpose",
-    });
+    let wanted =
+        ["is not allowed to mount volume v01", "1 locks are lost"].map(|text| AllowedLogLine {
+            text,
+            why: "the test rejects clients on purpose",
+        });
     cluster.assert_logs_clean(&wanted);
 }
 
 /// A replica set that rejects a client must not be treated as offline: applications do not block on
 /// it, and the peers do not serve their cached root directory listing in its place.
 #[test]
-fn a_volume_of_several_sets_refuses_a_client_for_as_long_as_it_is_rejected() {
+fn distributed_volume_returns_eacces_while_the_client_is_rejected() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
-    cluster.found_sets(&["gfs01", "gfs02"], 2, 2);
+    cluster.bootstrap_sets(&["gfs01", "gfs02"], 2, 2);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let names: Vec<String> = (0..8).map(|number| format!("file {number}")).collect();
     for name in &names {
@@ -132,9 +138,9 @@ fn a_volume_of_several_sets_refuses_a_client_for_as_long_as_it_is_rejected() {
     }
     let (client, host) = (cluster.host("client"), cluster.host("gfs01"));
     let volume = cluster.volume(VOLUME);
-    let told = || client.root_names_from(host, &volume).entries.len();
+    let cached_entries = || client.root_names_from(host, &volume).entries.len();
     wait_until(SOON, "gfs01 has cached the root directory listing", || {
-        told() == names.len()
+        cached_entries() == names.len()
     });
 
     let reject = format!("volume set {VOLUME} auth.reject client");
@@ -149,7 +155,7 @@ fn a_volume_of_several_sets_refuses_a_client_for_as_long_as_it_is_rejected() {
     for name in &names {
         assert!(is_refused(name), "{name}");
     }
-    assert_eq!(told(), 0);
+    assert_eq!(cached_entries(), 0);
 
     cluster
         .mortar("gfs01", &format!("volume reset {VOLUME} auth.reject"))
@@ -158,19 +164,19 @@ fn a_volume_of_several_sets_refuses_a_client_for_as_long_as_it_is_rejected() {
         fs::read(mount.join(&names[0])).is_ok_and(|text| text == names[0].as_bytes())
     });
     mount.unmount();
-    cluster.assert_logs_clean(&[Allowed {
+    cluster.assert_logs_clean(&[AllowedLogLine {
         text: "is not allowed to mount volume v01",
         why: "the test rejects the client on purpose",
     }]);
 }
 
 #[test]
-fn commands_over_the_network_are_taken_from_allowed_hosts_alone() {
+fn remote_commands_are_accepted_only_from_allowed_hosts() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
-    cluster.found(&["gfs01", "gfs02"], 2);
-    let over_network = |from: &str, words: &str| {
-        let words = format!("--host gfs01 {words}");
-        cluster.host(from).mortar(&words)
+    cluster.bootstrap(&["gfs01", "gfs02"], 2);
+    let over_network = |from: &str, args: &str| {
+        let args = format!("--host gfs01 {args}");
+        cluster.host(from).mortar(&args)
     };
     let shown = || cluster.mortar("gfs01", "pool admin-allow").ok();
     over_network("client", "volume info").ok();
@@ -179,13 +185,15 @@ fn commands_over_the_network_are_taken_from_allowed_hosts_alone() {
     // A setting made on one peer applies to all peers.
     cluster.mortar("gfs02", "pool admin-allow peers").ok();
     let address = cluster.host("client").address;
-    wait_until(SOON, "the setting reaches the other peer", || shown() == "peers\n");
-    for words in COMMANDS {
-        let refused = over_network("client", words).refused();
+    wait_until(SOON, "the setting reaches the other peer", || {
+        shown() == "peers\n"
+    });
+    for args in COMMANDS {
+        let refused = over_network("client", args).refused();
         let expected = format!("{address} may not administer this pool");
-        assert!(refused.starts_with(&expected), "{words}: {refused}");
+        assert!(refused.starts_with(&expected), "{args}: {refused}");
     }
-    let saved = cluster.folder("backup").join("pool.json");
+    let saved = cluster.scratch_dir("backup").join("pool.json");
     cluster
         .mortar("gfs01", &format!("registry backup {}", saved.display()))
         .ok();
@@ -201,7 +209,10 @@ fn commands_over_the_network_are_taken_from_allowed_hosts_alone() {
     cluster.mount("client", "gfs01:/v01", "").unmount();
 
     let refused = cluster.mortar("gfs01", "pool admin-allow 10.0.0").refused();
-    assert!(refused.contains("'10.0.0' is not a valid host"), "{refused}");
+    assert!(
+        refused.contains("'10.0.0' is not a valid host"),
+        "{refused}"
+    );
     cluster
         .mortar("gfs01", &format!("pool admin-allow gfs77 {address}"))
         .ok();
@@ -225,7 +236,7 @@ const AS_ROOT: &str = r#"
 "#;
 
 #[test]
-fn root_of_other_hosts_is_nobody_where_the_volume_says_so() {
+fn root_squash_maps_root_on_clients_to_nobody() {
     let cluster = Cluster::two_hosts();
     let source = "gfs01,gfs02:/v01";
     let [client, own] = ["client", "gfs02"].map(|host| cluster.mount(host, source, ""));
@@ -272,7 +283,7 @@ fn root_of_other_hosts_is_nobody_where_the_volume_says_so() {
 /// A host outside the pool poses as a peer with a made-up id and requests each data connection
 /// role.
 #[test]
-fn a_stranger_gets_no_connection_that_is_for_peers() {
+fn non_member_cannot_open_peer_connections() {
     let cluster = Cluster::two_hosts();
     let view = cluster.host("gfs01").view().unwrap();
     let volume = &view.volumes[VOLUME];
@@ -295,22 +306,25 @@ fn a_stranger_gets_no_connection_that_is_for_peers() {
             pool: view.pool,
             from_peer: 7,
             from_brick: brick,
-            ..frames::client_hello(volume, brick, 0)
+            ..raw_client::client_hello(volume, brick, 0)
         };
-        let answer = cluster.host("client").in_network(|| {
+        let reply = cluster.host("client").in_network(|| {
             let stream = TcpStream::connect(address).unwrap();
-            frames::hello(&stream, &hello).unwrap()
+            raw_client::hello(&stream, &hello).unwrap()
         });
-        assert_ne!(answer.refusal, "", "a connection with role {role:?} was accepted");
+        assert_ne!(
+            reply.refusal, "",
+            "a connection with role {role:?} was accepted"
+        );
     }
 }
 
 #[test]
 fn only_administrators_and_peers_change_the_registry() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "gfs05", "client"]);
-    cluster.found(&["gfs01", "gfs02", "gfs03"], 2);
+    cluster.bootstrap(&["gfs01", "gfs02", "gfs03"], 2);
     cluster.mortar("gfs01", "pool admin-allow peers").ok();
-    let [first, away, client] = ["gfs01", "gfs03", "client"].map(|it| cluster.host(it));
+    let [first, lagging, client] = ["gfs01", "gfs03", "client"].map(|it| cluster.host(it));
     let allow_all = Command {
         what: Some(What::SetAdminAllow(SetAdminAllow::default())),
     };
@@ -319,23 +333,29 @@ fn only_administrators_and_peers_change_the_registry() {
 
     // A peer must admit a new member even if its own Raft log does not contain that member yet.
     wait_until(SOON, "gfs03 has applied admin-allow", || {
-        away.view().is_ok_and(|view| !view.admin_allow.is_empty())
+        lagging
+            .view()
+            .is_ok_and(|view| !view.admin_allow.is_empty())
     });
-    away.stop_brickd();
+    lagging.stop_brickd();
     for new in ["gfs04", "gfs05"] {
         cluster.host(new).start_brickd();
         first.mortar(&format!("peer probe {new}")).ok();
     }
     let leader = cluster.leader();
-    away.drop_between(leader);
-    away.start_brickd();
+    lagging.drop_between(leader);
+    lagging.start_brickd();
     let empty = Command::default();
     wait_until(SOON, "the new member is admitted", || {
-        let answer = cluster.host("gfs05").propose_at(away, empty.clone());
-        !answer.is_err_and(|why| why.contains("may not administer"))
+        let reply = cluster.host("gfs05").propose_at(lagging, empty.clone());
+        !reply.is_err_and(|why| why.contains("may not administer"))
     });
-    assert_eq!(away.view().unwrap().peers.len(), 3, "the Raft log of gfs03 should lag");
-    let refused = client.propose_at(away, allow_all).unwrap_err();
+    assert_eq!(
+        lagging.view().unwrap().peers.len(),
+        3,
+        "the Raft log of gfs03 should lag"
+    );
+    let refused = client.propose_at(lagging, allow_all).unwrap_err();
     assert!(refused.contains("may not administer"), "{refused}");
 }
 

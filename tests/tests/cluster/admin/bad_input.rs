@@ -9,7 +9,7 @@ mod volumes;
 use tests::cluster::Cluster;
 
 /// Returns a cluster with a single running brickd and no volume.
-fn alone() -> Cluster {
+fn single_peer_cluster() -> Cluster {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
     cluster.host("gfs01").start_brickd();
     cluster
@@ -17,12 +17,12 @@ fn alone() -> Cluster {
 
 /// Asserts that `volume create v02` with the given arguments fails, that its lowercased output
 /// contains the expected reason, and that no volume is created.
-fn create_is_refused(cluster: &Cluster, words: &str, because: &str) {
+fn assert_create_fails(cluster: &Cluster, args: &str, reason: &str) {
     let host = cluster.host("gfs01");
-    let said = host.mortar(&format!("volume create v02 {words}")).refused();
-    let lower = said.to_lowercase();
-    assert!(lower.contains(because), "expected '{because}' in: {said}");
-    let volumes = host.mortar("volume list").said();
+    let output = host.mortar(&format!("volume create v02 {args}")).refused();
+    let lower = output.to_lowercase();
+    assert!(lower.contains(reason), "expected '{reason}' in: {output}");
+    let volumes = host.mortar("volume list").combined_output();
     assert!(
         !volumes.contains("v02"),
         "the volume is listed although its creation failed: {volumes}"

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::cluster::{Allowed, Cluster, VOLUME, run, wait_until};
+use tests::cluster::{AllowedLogLine, Cluster, VOLUME, run, wait_until};
 use tests::{report, scale};
 
 const SOON: Duration = Duration::from_secs(20);
@@ -23,22 +23,23 @@ fn resident_bytes(pid: u32) -> u64 {
 }
 
 #[test]
-fn one_line_says_what_it_is_and_where_it_listens() {
+fn startup_log_line_has_peer_name_and_listen_address() {
     let cluster = Cluster::one_host();
     let host = cluster.host("gfs01");
     host.stop_brickd();
     fs::remove_file(host.log()).unwrap();
     host.start_brickd();
     let log = fs::read_to_string(host.log()).unwrap();
-    let says = |line: &str| line.contains("gfs01:24017") && line.contains("0.0.0.0:24017");
+    let is_startup_line =
+        |line: &str| line.contains("gfs01:24017") && line.contains("0.0.0.0:24017");
     assert!(
-        log.lines().any(says),
+        log.lines().any(is_startup_line),
         "no log line has both the peer name and the listen address:\n{log}"
     );
 }
 
 #[test]
-fn sigterm_ends_it_cleanly_and_everything_is_there_after_a_start() {
+fn sigterm_exits_cleanly_and_data_survives_a_restart() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "");
     fs::write(mount.join("kept"), "kept").unwrap();
@@ -52,15 +53,15 @@ fn sigterm_ends_it_cleanly_and_everything_is_there_after_a_start() {
 }
 
 #[test]
-fn a_second_one_on_the_same_data_directory_is_refused() {
+fn second_brickd_on_the_same_data_directory_is_refused() {
     let cluster = Cluster::new(&["gfs01"]);
     let host = cluster.host("gfs01");
     host.start_brickd();
-    let said = run(host.brickd_command(), SOON).refused();
+    let output = run(host.brickd_command(), SOON).refused();
     let data = host.data_dir();
     assert!(
-        said.contains(data.to_str().unwrap()),
-        "the error does not name the data directory: {said}"
+        output.contains(data.to_str().unwrap()),
+        "the error does not name the data directory: {output}"
     );
     assert!(
         host.mortar("pool list").status.success(),
@@ -69,7 +70,7 @@ fn a_second_one_on_the_same_data_directory_is_refused() {
 }
 
 #[test]
-fn a_folder_that_is_not_this_volumes_brick_is_not_served() {
+fn directory_that_is_not_the_expected_brick_is_not_served() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     fs::write(mount.join("a"), "a").unwrap();
@@ -105,14 +106,14 @@ fn a_folder_that_is_not_this_volumes_brick_is_not_served() {
     fs::rename(&aside, &brick).unwrap();
     host.start_brickd();
     cluster.assert_healed_and_equal();
-    cluster.assert_logs_clean(&[Allowed {
+    cluster.assert_logs_clean(&[AllowedLogLine {
         text: "glusterfs/distributed",
         why: "an unexpected brick directory needs an administrator's attention",
     }]);
 }
 
 #[test]
-fn bricks_are_stopped_and_started_while_their_host_lives() {
+fn brick_can_be_stopped_and_started_while_brickd_runs() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let spec = cluster.host("gfs02").brick_spec("glusterfs/distributed");
@@ -128,16 +129,16 @@ fn bricks_are_stopped_and_started_while_their_host_lives() {
 /// Creates `files` files in subdirectories of `at` from several threads, then stats them all.
 fn touch_files(at: &Path, files: usize) {
     const THREADS: usize = 4;
-    const PER_FOLDER: usize = 1_000;
+    const FILES_PER_DIR: usize = 1_000;
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
             scope.spawn(move || {
                 for number in 0..files / THREADS {
-                    let folder = at.join(format!("{thread}-{}", number / PER_FOLDER));
-                    if number % PER_FOLDER == 0 {
-                        fs::create_dir_all(&folder).unwrap();
+                    let dir = at.join(format!("{thread}-{}", number / FILES_PER_DIR));
+                    if number % FILES_PER_DIR == 0 {
+                        fs::create_dir_all(&dir).unwrap();
                     }
-                    fs::write(folder.join(number.to_string()), "x").unwrap();
+                    fs::write(dir.join(number.to_string()), "x").unwrap();
                 }
             });
         }
@@ -171,7 +172,7 @@ fn memory_is_bounded_however_many_files_are_touched() {
         })
         .collect();
     let mib = |bytes: [u64; 3]| bytes.map(|bytes| bytes / MIB);
-    report::say(&format!(
+    report::measurement(&format!(
         "resident MiB of both brickds and the client: idle {:?}, after each {files} files {:?}",
         mib(idle),
         after.iter().copied().map(mib).collect::<Vec<_>>()
@@ -189,7 +190,7 @@ fn memory_is_bounded_however_many_files_are_touched() {
 }
 
 #[test]
-fn a_mount_ends_by_umount_and_by_sigterm_and_leaves_nothing() {
+fn client_exits_cleanly_on_umount_and_on_sigterm() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let line = mount.line().unwrap();
@@ -203,7 +204,9 @@ fn a_mount_ends_by_umount_and_by_sigterm_and_leaves_nothing() {
         Signal::TERM,
     )
     .unwrap();
-    wait_until(SOON, "SIGTERM has unmounted the volume", || mount.line().is_none());
+    wait_until(SOON, "SIGTERM has unmounted the volume", || {
+        mount.line().is_none()
+    });
     wait_until(SOON, "the client exits", || mount.find_pid().is_none());
     assert_eq!(cluster.host("client").processes(), Vec::<u32>::new());
     cluster.assert_logs_clean(&[]);
@@ -212,7 +215,7 @@ fn a_mount_ends_by_umount_and_by_sigterm_and_leaves_nothing() {
 #[test]
 fn only_the_owner_can_write_the_data_directory_and_the_log() {
     let cluster = Cluster::new(&["gfs01"]);
-    cluster.found_sets(&["gfs01"], 1, 2);
+    cluster.bootstrap_sets(&["gfs01"], 1, 2);
     let host = cluster.host("gfs01");
     let shell = |script: &str| run(host.script(&host.data_dir(), script), SOON).ok();
     let writable = "find . ! -type s -perm /022";
@@ -226,7 +229,7 @@ fn only_the_owner_can_write_the_data_directory_and_the_log() {
     let log = host.data_dir().join("brickd.log");
     let mut brickd = host.brickd_command();
     brickd.arg("--log-file").arg(&log);
-    let brickd = tests::cluster::Running::start(brickd);
+    let brickd = tests::cluster::RunningCommand::start(brickd);
     wait_until(SOON, "brickd responds", || host.view().is_ok());
     fs::remove_file(&log).unwrap();
     tests::cluster::signal_process(brickd.pid(), Signal::HUP);

@@ -10,19 +10,23 @@ use tests::cluster::{Cluster, Host, wait_until};
 const WITHIN: Duration = Duration::from_secs(60);
 
 #[track_caller]
-fn wait_for_report(host: &Host, command: &str, words: &str) {
-    wait_until(WITHIN, &format!("'{command}' fails with '{words}'"), || {
-        let ran = host.mortar(command);
-        !ran.status.success() && ran.said().contains(words)
-    });
+fn wait_for_report(host: &Host, command: &str, expected: &str) {
+    wait_until(
+        WITHIN,
+        &format!("'{command}' fails with '{expected}'"),
+        || {
+            let ran = host.mortar(command);
+            !ran.status.success() && ran.combined_output().contains(expected)
+        },
+    );
 }
 
 #[track_caller]
 fn wait_for_metric(host: &Host, line: &str) {
     wait_until(WITHIN, &format!("the metrics contain '{line}'"), || {
         let (mut page, mut text) = (host.connect(WITHIN).unwrap(), String::new());
-        let asked = page.write_all(b"GET /metrics HTTP/1.0\r\n\r\n");
-        asked.and_then(|()| page.read_to_string(&mut text)).is_ok() && text.contains(line)
+        let sent = page.write_all(b"GET /metrics HTTP/1.0\r\n\r\n");
+        sent.and_then(|()| page.read_to_string(&mut text)).is_ok() && text.contains(line)
     });
 }
 
@@ -30,7 +34,7 @@ fn wait_for_metric(host: &Host, line: &str) {
 fn a_dead_witness_a_lost_quorum_and_an_unserved_set_are_reported() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03"]);
     let bricks = ["gfs01", "gfs02"].map(|host| cluster.host(host).brick_spec("brick"));
-    cluster.found_with(&["gfs01", "gfs02", "gfs03"], &bricks, 1);
+    cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &bricks, 1);
     let host = cluster.host("gfs01");
     wait_for_metric(host, "mortar_peers_up 3\n");
     wait_for_metric(host, "mortar_registry_quorum 1\n");

@@ -17,9 +17,9 @@ fn get(host: &Host, page: &str) -> (String, String) {
         "GET {page} HTTP/1.1\r\nHost: brickd\r\nConnection: close\r\n\r\n"
     )
     .unwrap();
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).unwrap();
-    let (head, text) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    connection.read_to_string(&mut response).unwrap();
+    let (head, text) = response.split_once("\r\n\r\n").unwrap();
     (head.to_owned(), text.to_owned())
 }
 
@@ -35,15 +35,15 @@ fn post_after_get(host: &Host) -> String {
          POST {command} HTTP/1.1\r\nHost: brickd\r\nConnection: close\r\nContent-Length: 5\r\n\r\n\0\0\0\0\0"
     )
     .unwrap();
-    let mut answers = Vec::new();
-    connection.read_to_end(&mut answers).unwrap();
-    let answers = String::from_utf8_lossy(&answers).into_owned();
-    let (_, second) = answers.rsplit_once("HTTP/1.1 ").unwrap();
+    let mut responses = Vec::new();
+    connection.read_to_end(&mut responses).unwrap();
+    let responses = String::from_utf8_lossy(&responses).into_owned();
+    let (_, second) = responses.rsplit_once("HTTP/1.1 ").unwrap();
     second.to_owned()
 }
 
 /// Returns the value of the host's first series of metric `name`. The host has only one brick.
-fn figure(host: &Host, name: &str) -> Option<u64> {
+fn metric_value(host: &Host, name: &str) -> Option<u64> {
     let (_, text) = get(host, "/metrics");
     let line = text.lines().find(|line| {
         line.strip_prefix(name)
@@ -53,7 +53,7 @@ fn figure(host: &Host, name: &str) -> Option<u64> {
 }
 
 #[test]
-fn figures_tell_of_work_and_of_a_host_that_is_away() {
+fn metrics_reflect_io_and_an_offline_host() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let (one, two) = (cluster.host("gfs01"), cluster.host("gfs02"));
@@ -67,16 +67,16 @@ fn figures_tell_of_work_and_of_a_host_that_is_away() {
         "{text}"
     );
     assert!(get(one, "/nothing").0.starts_with("HTTP/1.1 404"));
-    let answer = post_after_get(one);
-    assert!(answer.starts_with("404"), "{answer}");
+    let response = post_after_get(one);
+    assert!(response.starts_with("404"), "{response}");
 
-    let before = figure(two, "mortar_brick_written_bytes_total").unwrap();
+    let before = metric_value(two, "mortar_brick_written_bytes_total").unwrap();
     fs::write(mount.join("file"), [7; 1 << 20]).unwrap();
     wait_until(WITHIN, "the written bytes counter grows", || {
-        figure(two, "mortar_brick_written_bytes_total").unwrap() >= before + (1 << 20)
+        metric_value(two, "mortar_brick_written_bytes_total").unwrap() >= before + (1 << 20)
     });
-    assert_eq!(figure(one, "mortar_brick_in_sync"), Some(1));
-    assert_eq!(figure(one, "mortar_peers"), Some(2));
+    assert_eq!(metric_value(one, "mortar_brick_in_sync"), Some(1));
+    assert_eq!(metric_value(one, "mortar_peers"), Some(2));
 
     // The mount reports application latencies every 5 seconds.
     let has = |host: &Host, series: &str| get(host, "/metrics").1.contains(series);
@@ -92,10 +92,10 @@ fn figures_tell_of_work_and_of_a_host_that_is_away() {
         profile.contains("WRITE") && profile.contains("Cumulative Stats:"),
         "{profile}"
     );
-    let keeps_on = std::sync::atomic::AtomicBool::new(true);
+    let running = std::sync::atomic::AtomicBool::new(true);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            while keeps_on.load(std::sync::atomic::Ordering::Relaxed) {
+            while running.load(std::sync::atomic::Ordering::Relaxed) {
                 fs::write(mount.join("busy"), [1; 100_000]).unwrap();
             }
         });
@@ -108,7 +108,7 @@ fn figures_tell_of_work_and_of_a_host_that_is_away() {
             busy(&top)
         });
         let recent = one.mortar("volume profile v01 info incremental").ok();
-        keeps_on.store(false, std::sync::atomic::Ordering::Relaxed);
+        running.store(false, std::sync::atomic::Ordering::Relaxed);
         assert!(
             recent.contains("Stats of 5 seconds:") && recent.contains("WRITE"),
             "{recent}"
@@ -118,21 +118,25 @@ fn figures_tell_of_work_and_of_a_host_that_is_away() {
     let trouble = |what: &str| {
         let check = one.mortar("volume status v01 --check");
         // The check may also fail because the test machine's disk is nearly full.
-        let is_said = check.stdout.contains(what);
-        assert!(!is_said || !check.status.success(), "{}", check.said());
-        is_said
+        let is_reported = check.stdout.contains(what);
+        assert!(
+            !is_reported || !check.status.success(),
+            "{}",
+            check.combined_output()
+        );
+        is_reported
     };
     assert!(!trouble("is down"));
     two.kill_brickd();
     fs::write(mount.join("missed"), "by gfs02").unwrap();
     wait_until(WITHIN, "the pending heal entries are counted", || {
-        figure(one, "mortar_brick_heal_entries").is_some_and(|lacks| lacks > 0)
+        metric_value(one, "mortar_brick_heal_entries").is_some_and(|pending| pending > 0)
     });
     assert!(trouble("is down"));
     two.start_brickd();
     wait_until(WITHIN, "gfs02 is healed", || {
-        let lacks = figure(one, "mortar_brick_heal_entries");
-        figure(two, "mortar_brick_in_sync") == Some(1) && lacks == Some(0)
+        let pending = metric_value(one, "mortar_brick_heal_entries");
+        metric_value(two, "mortar_brick_in_sync") == Some(1) && pending == Some(0)
     });
     cluster.assert_healed_and_equal();
     assert!(!trouble("is down"));

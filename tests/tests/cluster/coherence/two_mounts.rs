@@ -1,16 +1,16 @@
 //! Two mounts of one volume: each sees the other's changes, and locks are enforced between them.
 //! The rules are in docs/two-mounts.md.
 
-mod any_mix;
-mod at_once;
-mod closes;
-mod counters;
-mod gone;
-mod kinds;
+mod cache_timeouts;
+mod immediate_visibility;
 mod listings;
-mod moved;
+mod lock_release;
+mod locked_counter;
 mod races;
-mod within_a_second;
+mod random_operations;
+mod removed_directories;
+mod renames;
+mod visibility_cases;
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -50,7 +50,7 @@ impl Pair {
     }
 
     #[track_caller]
-    fn end(self) {
+    fn verify_and_unmount(self) {
         self.cluster.assert_healed_and_equal();
         self.one.unmount();
         self.two.unmount();
@@ -58,7 +58,7 @@ impl Pair {
     }
 }
 
-fn ignore_absence(outcome: std::io::Result<()>) -> std::io::Result<()> {
+fn ignore_enoent(outcome: std::io::Result<()>) -> std::io::Result<()> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         outcome => outcome,
@@ -67,7 +67,7 @@ fn ignore_absence(outcome: std::io::Result<()>) -> std::io::Result<()> {
 
 /// Joins the threads with a timeout, because they would block forever if the volume hung.
 #[track_caller]
-fn all_end(threads: Vec<JoinHandle<()>>) {
+fn join_all(threads: Vec<JoinHandle<()>>) {
     wait_until(END_WITHIN, "all threads finish", || {
         threads.iter().all(JoinHandle::is_finished)
     });
@@ -77,10 +77,10 @@ fn all_end(threads: Vec<JoinHandle<()>>) {
 }
 
 /// A function that locks or unlocks a whole file.
-type LockWay = fn(&File, FlockOperation) -> rustix::io::Result<()>;
+type LockFn = fn(&File, FlockOperation) -> rustix::io::Result<()>;
 
-const BY_FLOCK: LockWay = |file, how| flock(file, how);
-const BY_FCNTL: LockWay = |file, how| fcntl_lock(file, how);
+const BY_FLOCK: LockFn = |file, how| flock(file, how);
+const BY_FCNTL: LockFn = |file, how| fcntl_lock(file, how);
 
 #[test]
 fn two_mounts_see_each_others_changes() {
@@ -182,7 +182,7 @@ fn a_name_that_the_other_mount_removed_is_not_opened() {
 }
 
 #[test]
-fn locks_hold_between_mounts() {
+fn locks_are_enforced_between_mounts() {
     let cluster = Cluster::two_hosts();
     let mounts = [
         cluster.mount("client", "gfs01:/v01", ""),

@@ -9,26 +9,26 @@ use std::time::Duration;
 use rustix::fs::{SeekFrom, copy_file_range, seek};
 use tests::cluster::{Cluster, FileSystem, Host, Mount, VOLUME, wait_until};
 
-const WITHIN: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const BLOCK: usize = 4096;
 const BLOCKS: usize = 200;
 /// Index of the block that is made unreadable.
 const BAD: usize = 70;
 
-fn mark(file: &str, block: usize) -> String {
+fn block_marker(file: &str, block: usize) -> String {
     format!("{file} block {block};")
 }
 
 /// Returns the test content of `file`: full blocks and a partial last one, each starting with a
 /// unique marker.
 fn content(file: &str) -> Vec<u8> {
-    let blocks = (0..=BLOCKS).map(|block| format!("{:BLOCK$}", mark(file, block)));
+    let blocks = (0..=BLOCKS).map(|block| format!("{:BLOCK$}", block_marker(file, block)));
     let mut content = blocks.collect::<String>().into_bytes();
     content.truncate(BLOCKS * BLOCK + 100);
     content
 }
 
-fn mount_of(cluster: &Cluster) -> Mount {
+fn mount_direct_io(cluster: &Cluster) -> Mount {
     cluster.mount(
         "client",
         "gfs01,gfs02:/v01",
@@ -36,17 +36,20 @@ fn mount_of(cluster: &Cluster) -> Mount {
     )
 }
 
-fn stored(host: &Host, file: &str) -> PathBuf {
+fn backend_path(host: &Host, file: &str) -> PathBuf {
     host.brick("disk/brick").join(file)
 }
 
-fn spoil(host: &Host, file: &str, block: usize) {
-    host.spoil_block(&stored(host, file), mark(file, block).as_bytes());
+fn make_unreadable(host: &Host, file: &str, block: usize) {
+    host.make_block_unreadable(
+        &backend_path(host, file),
+        block_marker(file, block).as_bytes(),
+    );
 }
 
-fn is_whole_on(host: &Host, file: &str) -> bool {
-    host.drop_caches_of(&stored(host, file));
-    fs::read(stored(host, file)).is_ok_and(|bytes| bytes == content(file))
+fn is_intact_on(host: &Host, file: &str) -> bool {
+    host.drop_caches_of(&backend_path(host, file));
+    fs::read(backend_path(host, file)).is_ok_and(|bytes| bytes == content(file))
 }
 
 fn open(mount: &Mount, file: &str) -> File {
@@ -79,7 +82,7 @@ fn heal_info(cluster: &Cluster) -> String {
 #[test]
 fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
     let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
-    let mount = mount_of(&cluster);
+    let mount = mount_direct_io(&cluster);
     for file in ["read", "scrubbed", "tail", "lost"] {
         fs::write(mount.join(file), content(file)).unwrap();
     }
@@ -92,11 +95,11 @@ fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
             .unwrap()
     };
     let written = modified();
-    spoil(primary, "read", BAD);
-    spoil(backup, "scrubbed", BAD);
-    spoil(primary, "tail", BLOCKS);
-    spoil(primary, "lost", BAD);
-    spoil(backup, "lost", BAD);
+    make_unreadable(primary, "read", BAD);
+    make_unreadable(backup, "scrubbed", BAD);
+    make_unreadable(primary, "tail", BLOCKS);
+    make_unreadable(primary, "lost", BAD);
+    make_unreadable(backup, "lost", BAD);
 
     for file in ["read", "tail"] {
         assert!(
@@ -104,7 +107,7 @@ fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
             "{file}"
         );
     }
-    assert!(is_whole_on(primary, "read") && is_whole_on(primary, "tail"));
+    assert!(is_intact_on(primary, "read") && is_intact_on(primary, "tail"));
     assert_eq!(modified(), written);
     let (lost, mut block) = (File::open(mount.join("lost")).unwrap(), [0; BLOCK]);
     let failed = lost.read_at(&mut block, (BAD * BLOCK) as u64).unwrap_err();
@@ -112,7 +115,7 @@ fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
     for neighbour in [BAD - 1, BAD + 1] {
         lost.read_exact_at(&mut block, (neighbour * BLOCK) as u64)
             .unwrap();
-        assert!(block.starts_with(mark("lost", neighbour).as_bytes()));
+        assert!(block.starts_with(block_marker("lost", neighbour).as_bytes()));
     }
     drop(lost);
     let check = cluster.mortar("gfs03", "volume status --check").refused();
@@ -123,29 +126,29 @@ fn reads_and_scrubs_repair_bad_blocks_from_the_other_replica() {
     fs::write(mount.join("copy"), content("lost")).unwrap();
     fs::rename(mount.join("copy"), mount.join("lost")).unwrap();
     cluster.mortar("gfs03", "volume heal v01 full").ok();
-    wait_until(WITHIN, "the scrub repairs the backup", || {
-        is_whole_on(backup, "scrubbed")
+    wait_until(TIMEOUT, "the scrub repairs the backup", || {
+        is_intact_on(backup, "scrubbed")
     });
     cluster.wait_healed(VOLUME);
     assert_eq!(cluster.volume(VOLUME).sets[0].epoch, epoch);
 }
 
 #[test]
-fn a_heal_goes_on_past_a_bad_block_of_its_only_source() {
+fn heal_continues_past_a_bad_block_on_its_only_source() {
     let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
-    let mount = mount_of(&cluster);
+    let mount = mount_direct_io(&cluster);
     let (source, target) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     target.stop_brickd();
     for file in ["first", "bad", "last"] {
         fs::write(mount.join(file), content(file)).unwrap();
     }
-    spoil(source, "bad", BAD);
+    make_unreadable(source, "bad", BAD);
     target.start_brickd();
     for file in ["first", "last"] {
-        let is_healed = || fs::read(stored(target, file)).is_ok_and(|it| it == content(file));
-        wait_until(WITHIN, &format!("{file} is healed"), is_healed);
+        let is_healed = || fs::read(backend_path(target, file)).is_ok_and(|it| it == content(file));
+        wait_until(TIMEOUT, &format!("{file} is healed"), is_healed);
     }
-    wait_until(WITHIN, "heal info lists the damaged file", || {
+    wait_until(TIMEOUT, "heal info lists the damaged file", || {
         heal_info(&cluster).contains("unreadable block")
     });
     cluster.wait_in_sync(VOLUME);
@@ -164,20 +167,20 @@ fn a_heal_goes_on_past_a_bad_block_of_its_only_source() {
     for neighbour in [BAD - 1, BAD + 1] {
         bad.read_exact_at(&mut block, (neighbour * BLOCK) as u64)
             .unwrap();
-        assert!(block.starts_with(mark("bad", neighbour).as_bytes()));
+        assert!(block.starts_with(block_marker("bad", neighbour).as_bytes()));
     }
     bad.write_all_at(&content("bad")[BAD * BLOCK..][..BLOCK], at)
         .unwrap();
     assert!(fs::read(mount.join("bad")).unwrap() == content("bad"));
     source.start_brickd();
     cluster.wait_healed(VOLUME);
-    assert!(is_whole_on(source, "bad") && is_whole_on(target, "bad"));
+    assert!(is_intact_on(source, "bad") && is_intact_on(target, "bad"));
 }
 
 #[test]
-fn changes_that_need_a_bad_block_take_no_brick_out() {
+fn changes_that_touch_a_bad_block_evict_no_brick() {
     let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
-    let mount = mount_of(&cluster);
+    let mount = mount_direct_io(&cluster);
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     let epoch = cluster.volume(VOLUME).sets[0].epoch.clone();
     let at = BAD * BLOCK + 10;
@@ -187,7 +190,7 @@ fn changes_that_need_a_bad_block_take_no_brick_out() {
             ["written", "cut", "source", "copy"].map(|file| format!("{file}-{}", host.name));
         for file in [&written, &cut, &source] {
             fs::write(mount.join(file), content(file)).unwrap();
-            spoil(host, file, BAD);
+            make_unreadable(host, file, BAD);
         }
         open(&mount, &written)
             .write_all_at(b"part", at as u64)
@@ -207,10 +210,14 @@ fn changes_that_need_a_bad_block_take_no_brick_out() {
     for (file, bytes) in expected {
         assert!(fs::read(mount.join(&file)).unwrap() == bytes, "{file}");
         for host in [primary, backup] {
-            wait_until(WITHIN, &format!("{file} is intact on {}", host.name), || {
-                host.drop_caches_of(&stored(host, &file));
-                fs::read(stored(host, &file)).is_ok_and(|stored| stored == bytes)
-            });
+            wait_until(
+                TIMEOUT,
+                &format!("{file} is intact on {}", host.name),
+                || {
+                    host.drop_caches_of(&backend_path(host, &file));
+                    fs::read(backend_path(host, &file)).is_ok_and(|stored| stored == bytes)
+                },
+            );
         }
     }
     cluster.wait_healed(VOLUME);

@@ -2,8 +2,8 @@
 //! stay in sync, and deleting files soon frees space. The same holds for a replica that is being
 //! healed.
 
+mod external_causes;
 mod merge;
-mod others;
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
@@ -14,7 +14,7 @@ use rustix::fs::statvfs;
 use tests::cluster::{Cluster, Host, Mount, VOLUME, assert_bricks_equal, wait_until};
 
 const DISK_MIB: u32 = 512;
-const ROOM_WITHIN: Duration = Duration::from_secs(10);
+const SPACE_FREED_TIMEOUT: Duration = Duration::from_secs(10);
 static BLOCK: [u8; 1 << 20] = [b'x'; 1 << 20];
 
 /// Writes 1 MiB files until a write fails with ENOSPC. Returns the number of files written.
@@ -31,7 +31,7 @@ fn fill(mount: &Mount) -> usize {
 }
 
 #[track_caller]
-fn assert_whole_then_remove_and_write_again(mount: &Mount, written: usize) {
+fn assert_intact_then_delete_and_write_again(mount: &Mount, written: usize) {
     for number in 0..written {
         let path = mount.join(format!("f{number}"));
         assert!(
@@ -43,13 +43,13 @@ fn assert_whole_then_remove_and_write_again(mount: &Mount, written: usize) {
     // The file whose write failed may exist, empty.
     (0..=written).for_each(|number| drop(fs::remove_file(mount.join(format!("f{number}")))));
     // In about one run in thirty the space is freed with a short delay (docs/limits.md).
-    wait_until(ROOM_WITHIN, "space is available again", || {
+    wait_until(SPACE_FREED_TIMEOUT, "space is available again", || {
         fs::write(mount.join("again"), "there is room again").is_ok()
     });
 }
 
 #[test]
-fn a_volume_that_fills_its_disk_says_enospc_and_stays_whole() {
+fn full_volume_returns_enospc_and_stays_intact() {
     let cluster = Cluster::new(&["gfs01", "client"]);
     let host = cluster.host("gfs01");
     host.start_brickd();
@@ -59,15 +59,15 @@ fn a_volume_that_fills_its_disk_says_enospc_and_stays_whole() {
     host.mortar("volume start v02").ok();
     let mount = cluster.mount("client", "gfs01:/v02", "");
     let written = fill(&mount);
-    assert_whole_then_remove_and_write_again(&mount, written);
-    cluster.assert_check_finds_nothing("v02");
+    assert_intact_then_delete_and_write_again(&mount, written);
+    cluster.assert_volume_check_clean("v02");
     cluster.assert_logs_clean(&[]);
 }
 
 /// The fuller disk sets the limit, whether it is the primary's or the backup's, so a user cannot
 /// get a replica evicted by writing.
 #[test(busy)]
-fn a_copy_whose_disk_is_full_stays_in_sync() {
+fn replica_with_a_full_disk_stays_in_sync() {
     for small in ["gfs01", "gfs02"] {
         let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
         let bricks = ["gfs01", "gfs02"].map(|name| {
@@ -91,7 +91,7 @@ fn a_copy_whose_disk_is_full_stays_in_sync() {
         let mount = cluster.mount("client", "gfs01:/v02", "");
         let epoch = cluster.volume("v02").sets[0].epoch.clone();
         let written = fill(&mount);
-        assert_whole_then_remove_and_write_again(&mount, written);
+        assert_intact_then_delete_and_write_again(&mount, written);
         assert_eq!(
             cluster.volume("v02").sets[0].epoch,
             epoch,
@@ -99,37 +99,37 @@ fn a_copy_whose_disk_is_full_stays_in_sync() {
         );
         let [one, other] = ["gfs01", "gfs02"].map(|name| cluster.host(name).brick("disk/brick"));
         assert_bricks_equal(&one, &other);
-        cluster.assert_check_finds_nothing("v02");
+        cluster.assert_volume_check_clean("v02");
         mount.unmount();
         cluster.assert_logs_clean(&[]);
     }
 }
 
-const FEW_INODES: &str = "mkfs.ext4 -q -F -N 2048";
+const MKFS_FEW_INODES: &str = "mkfs.ext4 -q -F -N 2048";
 /// Number of inodes that are freed again for files with content.
-const FREED: usize = 300;
-const HEALED_WITHIN: Duration = Duration::from_secs(60);
+const FREED_INODES: usize = 300;
+const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Creates and mounts a volume with replicas on gfs01 and gfs02. `make` holds each disk's mkfs
+/// Creates and mounts a volume with replicas on gfs01 and gfs02. `mkfs` holds each disk's mkfs
 /// command and `mib` its size.
-fn volume_on(make: [&str; 2], mib: [u32; 2]) -> (Cluster, Mount) {
+fn volume_on_small_disks(mkfs: [&str; 2], mib: [u32; 2]) -> (Cluster, Mount) {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
     let names = ["gfs01", "gfs02"];
     let bricks = [0, 1].map(|at| {
         let host = cluster.host(names[at]);
-        host.small_disk_made_by(make[at], mib[at], "rw")
+        host.small_disk_with_mkfs(mkfs[at], mib[at], "rw")
     });
-    cluster.found_on(&names, &bricks);
+    cluster.bootstrap_single_set(&names, &bricks);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     (cluster, mount)
 }
 
 #[track_caller]
-fn assert_equal(cluster: &Cluster) {
+fn assert_replicas_equal(cluster: &Cluster) {
     cluster.wait_healed(VOLUME);
     let [one, other] = ["gfs01", "gfs02"].map(|name| cluster.host(name).brick("disk/brick"));
     assert_bricks_equal(&one, &other);
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }
 
 /// Writes `count` files of 1 MiB.
@@ -142,25 +142,26 @@ fn write_files(mount: &Mount, count: usize) {
 
 /// Creates empty files until the inodes are exhausted. Returns the number of files created.
 #[track_caller]
-fn use_up_inodes(mount: &Mount) -> usize {
+fn exhaust_inodes(mount: &Mount) -> usize {
     fs::create_dir(mount.join("many")).unwrap();
     let refused = (0..10_000).find_map(|number| {
-        let made = File::create(mount.join(format!("many/{number}")));
-        made.err().map(|error| (number, error))
+        let created = File::create(mount.join(format!("many/{number}")));
+        created.err().map(|error| (number, error))
     });
-    let (made, error) = refused.expect("the disk runs out of inodes");
+    let (created, error) = refused.expect("the disk runs out of inodes");
     assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
-    assert!(made > 1_000, "only {made} files were created");
-    made
+    assert!(created > 1_000, "only {created} files were created");
+    created
 }
 
 /// With no inodes left for users, creates fail while all other operations keep working on both
 /// replicas.
 #[test]
-fn a_volume_that_uses_up_the_inodes_of_one_disk_says_enospc_and_goes_on() {
-    let (cluster, mount) = volume_on(["mkfs.ext4 -q -F", FEW_INODES], [DISK_MIB; 2]);
+fn inode_exhaustion_on_one_disk_fails_only_creates() {
+    let (cluster, mount) =
+        volume_on_small_disks(["mkfs.ext4 -q -F", MKFS_FEW_INODES], [DISK_MIB; 2]);
     let epoch = cluster.volume(VOLUME).sets[0].epoch.clone();
-    let made = use_up_inodes(&mount);
+    let created = exhaust_inodes(&mount);
     let sizes = statvfs(mount.path()).unwrap();
     assert_eq!(sizes.f_files, 2048, "df -i shows the smaller disk");
     assert!(sizes.f_ffree < 2, "{} inodes are free", sizes.f_ffree);
@@ -179,10 +180,10 @@ fn a_volume_that_uses_up_the_inodes_of_one_disk_says_enospc_and_goes_on() {
         })
         .collect();
     drop(held);
-    for number in 600..made {
+    for number in 600..created {
         fs::remove_file(mount.join(format!("many/{number}"))).unwrap();
     }
-    wait_until(ROOM_WITHIN, "inodes are available again", || {
+    wait_until(SPACE_FREED_TIMEOUT, "inodes are available again", || {
         fs::write(mount.join("again"), "there is an inode again").is_ok()
     });
     assert_eq!(
@@ -190,7 +191,7 @@ fn a_volume_that_uses_up_the_inodes_of_one_disk_says_enospc_and_goes_on() {
         epoch,
         "a full disk changed the epoch"
     );
-    assert_equal(&cluster);
+    assert_replicas_equal(&cluster);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
@@ -198,10 +199,10 @@ fn a_volume_that_uses_up_the_inodes_of_one_disk_says_enospc_and_goes_on() {
 /// All files of a full volume are replaced while a replica is offline, so the heal must delete the
 /// old files before it copies the new ones.
 #[test(busy, long)]
-fn a_full_copy_that_comes_back_is_healed_in_the_room_it_has() {
-    let (cluster, mount) = volume_on([FEW_INODES; 2], [DISK_MIB; 2]);
-    let made = use_up_inodes(&mount);
-    for number in 0..FREED {
+fn full_replica_is_healed_without_extra_space() {
+    let (cluster, mount) = volume_on_small_disks([MKFS_FEW_INODES; 2], [DISK_MIB; 2]);
+    let created = exhaust_inodes(&mount);
+    for number in 0..FREED_INODES {
         fs::remove_file(mount.join(format!("many/{number}"))).unwrap();
     }
     let written = fill(&mount);
@@ -210,18 +211,20 @@ fn a_full_copy_that_comes_back_is_healed_in_the_room_it_has() {
         fs::remove_file(mount.join(format!("f{number}"))).unwrap();
         // Leave some free space for the small files.
         if number % 10 > 0 {
-            wait_until(ROOM_WITHIN, "the deleted file's space is freed", || {
-                fs::write(mount.join(format!("new-{number}")), BLOCK).is_ok()
-            });
+            wait_until(
+                SPACE_FREED_TIMEOUT,
+                "the deleted file's space is freed",
+                || fs::write(mount.join(format!("new-{number}")), BLOCK).is_ok(),
+            );
         }
     }
-    for number in FREED..made {
+    for number in FREED_INODES..created {
         let (old, new) = (format!("many/{number}"), format!("many/new-{number}"));
         fs::remove_file(mount.join(old)).unwrap();
         fs::write(mount.join(new), number.to_string()).unwrap();
     }
     cluster.host("gfs02").start_brickd();
-    assert_equal(&cluster);
+    assert_replicas_equal(&cluster);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
@@ -229,72 +232,78 @@ fn a_full_copy_that_comes_back_is_healed_in_the_room_it_has() {
 /// Another application uses all but one inode on an offline replica's disk. The heal pauses, and
 /// resumes when files are deleted from the volume.
 #[test]
-fn a_heal_waits_for_inodes_and_goes_on_by_itself() {
-    let (cluster, mount) = volume_on(["mkfs.ext4 -q -F", FEW_INODES], [DISK_MIB; 2]);
+fn heal_waits_for_inodes_and_resumes_automatically() {
+    let (cluster, mount) =
+        volume_on_small_disks(["mkfs.ext4 -q -F", MKFS_FEW_INODES], [DISK_MIB; 2]);
     let old = |number: usize| mount.join(format!("old-{number}"));
-    for number in 0..=FREED {
+    for number in 0..=FREED_INODES {
         fs::write(old(number), "old").unwrap();
     }
-    let (here, there) = (cluster.host("gfs01"), cluster.host("gfs02"));
-    there.kill_brickd();
+    let (online, offline) = (cluster.host("gfs01"), cluster.host("gfs02"));
+    offline.kill_brickd();
     fs::write(mount.join("new"), "new").unwrap();
-    fs::set_permissions(old(FREED), Permissions::from_mode(0o600)).unwrap();
-    let others = there.brick("disk").join("of-another-program");
+    fs::set_permissions(old(FREED_INODES), Permissions::from_mode(0o600)).unwrap();
+    let others = offline.brick("disk").join("of-another-program");
     fs::create_dir(&others).unwrap();
     let other = |number: usize| others.join(number.to_string());
-    let made = (0..10_000).take_while(|number| File::create(other(*number)).is_ok());
-    fs::remove_file(other(made.count() - 1)).unwrap();
-    there.start_brickd();
-    wait_until(HEALED_WITHIN, "the heal pauses for lack of inodes", || {
-        note_of(&cluster, here).contains("heal is waiting for inodes")
+    let created = (0..10_000).take_while(|number| File::create(other(*number)).is_ok());
+    fs::remove_file(other(created.count() - 1)).unwrap();
+    offline.start_brickd();
+    wait_until(HEAL_TIMEOUT, "the heal pauses for lack of inodes", || {
+        gfs02_status_note(&cluster, online).contains("heal is waiting for inodes")
     });
-    for number in 0..FREED {
+    for number in 0..FREED_INODES {
         fs::remove_file(old(number)).unwrap();
     }
-    assert_equal(&cluster);
+    assert_replicas_equal(&cluster);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
-fn note_of(cluster: &Cluster, host: &Host) -> String {
-    let said = host.mortar(&format!("volume status {VOLUME}")).ok();
+fn gfs02_status_note(cluster: &Cluster, host: &Host) -> String {
+    let output = host.mortar(&format!("volume status {VOLUME}")).ok();
     let of_gfs02 = |line: &&str| line.starts_with("Note: gfs02:");
-    let note = said.lines().find(of_gfs02).unwrap_or_default();
-    assert!(cluster.volume(VOLUME).bricks.len() == 2, "{said}");
+    let note = output.lines().find(of_gfs02).unwrap_or_default();
+    assert!(cluster.volume(VOLUME).bricks.len() == 2, "{output}");
     note.to_owned()
 }
 
 /// More data is written than fits on the offline replica's disk.
 #[test]
-fn a_heal_waits_for_room_says_so_and_goes_on_by_itself() {
-    let (cluster, mount) = volume_on(["mkfs.ext4 -q -F -m 0"; 2], [2 * DISK_MIB, DISK_MIB]);
-    let (here, there) = (cluster.host("gfs01"), cluster.host("gfs02"));
-    there.kill_brickd();
+fn heal_reports_lack_of_space_and_resumes_automatically() {
+    let (cluster, mount) =
+        volume_on_small_disks(["mkfs.ext4 -q -F -m 0"; 2], [2 * DISK_MIB, DISK_MIB]);
+    let (online, offline) = (cluster.host("gfs01"), cluster.host("gfs02"));
+    offline.kill_brickd();
     write_files(&mount, 400);
-    there.start_brickd();
-    wait_until(HEALED_WITHIN, "the heal pauses for lack of space", || {
-        note_of(&cluster, here).contains("heal is waiting for free space")
+    offline.start_brickd();
+    wait_until(HEAL_TIMEOUT, "the heal pauses for lack of space", || {
+        gfs02_status_note(&cluster, online).contains("heal is waiting for free space")
     });
     let free = || {
-        let disk = statvfs(there.brick("disk")).unwrap();
+        let disk = statvfs(offline.brick("disk")).unwrap();
         (disk.f_bavail * disk.f_frsize) >> 20
     };
-    assert!(free() > 150, "only {} MiB are free: the heal used the reserved space", free());
+    assert!(
+        free() > 150,
+        "only {} MiB are free: the heal used the reserved space",
+        free()
+    );
     fs::write(mount.join("meanwhile"), "work goes on").unwrap();
 
     for number in 0..250 {
         fs::remove_file(mount.join(format!("f{number}"))).unwrap();
     }
-    assert_equal(&cluster);
-    assert_eq!(note_of(&cluster, here), "");
+    assert_replicas_equal(&cluster);
+    assert_eq!(gfs02_status_note(&cluster, online), "");
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
 /// `replace-brick` keeps the old replica if the new disk cannot hold the volume.
 #[test]
-fn a_disk_that_is_too_small_does_not_take_a_bricks_place() {
-    let (cluster, mount) = volume_on(["mkfs.ext4 -q -F"; 2], [2 * DISK_MIB; 2]);
+fn replace_brick_rejects_a_disk_that_is_too_small() {
+    let (cluster, mount) = volume_on_small_disks(["mkfs.ext4 -q -F"; 2], [2 * DISK_MIB; 2]);
     write_files(&mount, 250);
     let third = cluster.host("client");
     let old = format!(
@@ -307,10 +316,10 @@ fn a_disk_that_is_too_small_does_not_take_a_bricks_place() {
     first.mortar("peer probe client").ok();
     let before = cluster.volume(VOLUME);
     let replace = format!("volume replace-brick {VOLUME} {old} {small} commit force");
-    let said = first.mortar(&replace).refused();
+    let output = first.mortar(&replace).refused();
     assert!(
-        said.contains("volume v01 holds ") && said.contains("MiB, but the new disk has only "),
-        "{said}"
+        output.contains("volume v01 holds ") && output.contains("MiB, but the new disk has only "),
+        "{output}"
     );
     assert!(
         !third.brick("disk/brick").exists(),
@@ -319,7 +328,7 @@ fn a_disk_that_is_too_small_does_not_take_a_bricks_place() {
     let now = cluster.volume(VOLUME);
     assert_eq!((now.bricks, now.sets), (before.bricks, before.sets));
     fs::remove_file(mount.join("f0")).unwrap();
-    assert_equal(&cluster);
+    assert_replicas_equal(&cluster);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }

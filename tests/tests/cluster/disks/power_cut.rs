@@ -11,27 +11,27 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tests::cluster::{
-    Allowed, Cluster, FileSystem, Host, Mount, Signs, VOLUME, assert_bricks_equal, cut_power,
-    wait_until,
+    AllowedLogLine, Cluster, FileSystem, Host, Mount, PowerCutSymptom, VOLUME, assert_bricks_equal,
+    cut_power, wait_until,
 };
-use tests::power::{Expect, Works, files_left};
+use tests::power::{Expect, Workloads, surviving_unsynced_files};
 use tests::runner::Variant;
 use tests::scale;
 use tests::simulator::Random;
 
 /// Number of power cuts after which the cluster is recreated.
-const CUTS_A_CLUSTER: usize = 10;
+const CUTS_PER_CLUSTER: usize = 10;
 const SOURCE: &str = "gfs01,gfs02:/v01";
 
 #[test(also(Sqlite, Xfs), busy, long)]
 fn one_host_loses_power() {
     let mut random = Random::of_this_run();
-    let cuts = cuts(3, 100);
+    let cuts = power_cut_count(3, 100);
     let mut lost = 0;
-    for first in (0..cuts).step_by(CUTS_A_CLUSTER) {
+    for first in (0..cuts).step_by(CUTS_PER_CLUSTER) {
         let pool = Pool::new(&mut random);
         let mount = pool.cluster.mount("client", SOURCE, "");
-        for number in first..cuts.min(first + CUTS_A_CLUSTER) {
+        for number in first..cuts.min(first + CUTS_PER_CLUSTER) {
             lost += pool.cut_one(&mount, number, &mut random);
         }
         mount.unmount();
@@ -43,11 +43,11 @@ fn one_host_loses_power() {
 #[test(also(Sqlite, Xfs), busy, long)]
 fn all_hosts_lose_power() {
     let mut random = Random::of_this_run();
-    let cuts = cuts(4, 50);
+    let cuts = power_cut_count(4, 50);
     let mut lost = 0;
-    for first in (0..cuts).step_by(CUTS_A_CLUSTER) {
+    for first in (0..cuts).step_by(CUTS_PER_CLUSTER) {
         let pool = Pool::new(&mut random);
-        for number in first..cuts.min(first + CUTS_A_CLUSTER) {
+        for number in first..cuts.min(first + CUTS_PER_CLUSTER) {
             lost += pool.cut_all(number, &mut random);
         }
         pool.cluster.assert_logs_clean(&[]);
@@ -58,26 +58,26 @@ fn all_hosts_lose_power() {
 /// The client host keeps its power while all servers lose theirs, so the application's writes since
 /// its last fsync are no longer in any page cache.
 #[test]
-fn a_program_that_lives_on_is_not_told_that_what_is_gone_is_durable() {
+fn fsync_returns_eio_after_all_servers_lose_unsynced_writes() {
     let mut random = Random::of_this_run();
     let pool = Pool::new(&mut random);
     let mount = pool.cluster.mount("client", SOURCE, "");
     let mut lost = 0;
-    for number in 0..cuts(2, 10) {
+    for number in 0..power_cut_count(2, 10) {
         lost += pool.cut_all_under_an_open_file(&mount, number, &mut random);
     }
     mount.unmount();
-    pool.cluster.assert_logs_clean(&[Allowed {
+    pool.cluster.assert_logs_clean(&[AllowedLogLine {
         text: "unsynced writes may be lost",
         why: "all servers lost power",
     }]);
     assert!(lost > 0, "no power cut lost any unsynced data");
 }
 
-fn cuts(ci: usize, full: usize) -> usize {
-    let asked = std::env::var("MORTAR_POWER_CUTS").ok();
-    let asked = asked.and_then(|asked| asked.parse().ok());
-    asked.unwrap_or_else(|| scale::pick(ci, full))
+fn power_cut_count(ci: usize, full: usize) -> usize {
+    let requested = std::env::var("MORTAR_POWER_CUTS").ok();
+    let requested = requested.and_then(|requested| requested.parse().ok());
+    requested.unwrap_or_else(|| scale::pick(ci, full))
 }
 
 /// A two-replica volume on disks that simulate power loss.
@@ -108,20 +108,20 @@ impl Pool {
     }
 
     /// Starts the workloads for power cut `number` and lets them run for a random time.
-    fn start_work(&self, mount: &Mount, number: usize, random: &mut Random) -> Works {
-        let works = Works::start(&mount.join(folder(number)), random);
+    fn start_work(&self, mount: &Mount, number: usize, random: &mut Random) -> Workloads {
+        let works = Workloads::start(&mount.join(work_dir_name(number)), random);
         works.wait_for_steps(3);
         std::thread::sleep(Duration::from_millis(random.between(0, 2_500)));
         works
     }
 
-    /// Returns how many of the `made` unsynced files of power cut `number` are missing, summed over
+    /// Returns how many of the `created` unsynced files of power cut `number` are missing, summed over
     /// `bricks`.
-    fn lost_on(&self, bricks: &[PathBuf], number: usize, made: u64) -> u64 {
+    fn count_lost_files(&self, bricks: &[PathBuf], number: usize, created: u64) -> u64 {
         let left = bricks
             .iter()
-            .map(|brick| files_left(&brick.join(folder(number))));
-        left.map(|left| made.saturating_sub(left)).sum()
+            .map(|brick| surviving_unsynced_files(&brick.join(work_dir_name(number))));
+        left.map(|left| created.saturating_sub(left)).sum()
     }
 
     /// Cuts power to one replica's host under load. Returns the number of unsynced files that its
@@ -135,16 +135,16 @@ impl Pool {
             .get(random.below(2))
             .expect("the volume has two replicas");
         let signs = if random.chance(30) {
-            Signs::Silence
+            PowerCutSymptom::Silence
         } else {
-            Signs::ClosedConnections
+            PowerCutSymptom::ClosedConnections
         };
         let flushes = host.disk_flushes();
         assert!(flushes > 0, "nothing was fsynced before the power cut");
-        let made = files_left(&mount.join(folder(number)));
+        let created = surviving_unsynced_files(&mount.join(work_dir_name(number)));
         cut_power(&[host], signs, random);
         let brick = host.brick("disk/brick");
-        let lost = self.lost_on(&[brick], number, made);
+        let lost = self.count_lost_files(&[brick], number, created);
         works.wait_for_steps(3);
         works.slow_down();
         host.power_on();
@@ -152,7 +152,7 @@ impl Pool {
         works.wait_for_steps(1);
         let mut done = works.stop();
         let mut wrong = std::mem::take(&mut done.errors);
-        wrong.extend(done.check(&mount.join(folder(number)), Expect::Everything));
+        wrong.extend(done.check(&mount.join(work_dir_name(number)), Expect::Everything));
         println!(
             "cut {number} of {} ({signs:?}), {flushes} flushes: {lost} unsynced files lost on \
              that host, {:?}, {:.1?}",
@@ -161,8 +161,8 @@ impl Pool {
             start.elapsed()
         );
         assert!(wrong.is_empty(), "cut {number}: {}", wrong.join("\n"));
-        self.assert_equal();
-        remove(mount, number);
+        self.assert_replicas_equal();
+        remove_work_dir(mount, number);
         lost
     }
 
@@ -170,39 +170,39 @@ impl Pool {
     /// the disks lost.
     fn cut_all(&self, number: usize, random: &mut Random) -> u64 {
         let start = Instant::now();
-        let how = How::any(number, random);
+        let pattern = OutagePattern::pick(number, random);
         let mount = self.cluster.mount("client", SOURCE, "");
         let works = self.start_work(&mount, number, random);
         let mut left = self.hosts();
-        if how == How::OneAfterTheOther {
+        if pattern == OutagePattern::Staggered {
             // From here on, fsynced data is on one replica only.
             let first = left.remove(random.below(2));
-            cut_power(&[first], Signs::ClosedConnections, random);
+            cut_power(&[first], PowerCutSymptom::ClosedConnections, random);
             works.wait_for_steps(5);
         }
-        let made = files_left(&mount.join(folder(number)));
-        cut_power(&left, Signs::ClosedConnections, random);
+        let created = surviving_unsynced_files(&mount.join(work_dir_name(number)));
+        cut_power(&left, PowerCutSymptom::ClosedConnections, random);
         mount.kill();
         let mut done = works.stop();
-        let lost = self.lost_on(&self.bricks(), number, made);
+        let lost = self.count_lost_files(&self.bricks(), number, created);
         self.power_on_in_any_order(random);
-        if how == How::AgainWhileRecovering {
+        if pattern == OutagePattern::RepeatedDuringRecovery {
             std::thread::sleep(Duration::from_millis(random.between(0, 2_000)));
-            cut_power(&self.hosts(), Signs::ClosedConnections, random);
+            cut_power(&self.hosts(), PowerCutSymptom::ClosedConnections, random);
             self.power_on_in_any_order(random);
         }
         self.cluster.wait_healed(VOLUME);
-        self.assert_only_touched_was_compared();
+        self.assert_no_full_comparison();
         let mount = self.cluster.mount("client", SOURCE, "");
-        let wrong = done.check(&mount.join(folder(number)), Expect::Fsynced);
+        let wrong = done.check(&mount.join(work_dir_name(number)), Expect::Fsynced);
         println!(
-            "cut {number} ({how:?}): {lost} unsynced files lost, {:?}, {:.1?}",
+            "cut {number} ({pattern:?}): {lost} unsynced files lost, {:?}, {:.1?}",
             done.steps,
             start.elapsed()
         );
         assert!(wrong.is_empty(), "cut {number}: {}", wrong.join("\n"));
-        self.assert_equal();
-        remove(&mount, number);
+        self.assert_replicas_equal();
+        remove_work_dir(&mount, number);
         mount.unmount();
         lost
     }
@@ -216,39 +216,47 @@ impl Pool {
         random: &mut Random,
     ) -> usize {
         let name = format!("open-{number}");
-        let (synced, loose) = (vec![b's'; 10_000], vec![b'l'; 100_000]);
+        let (synced, unsynced) = (vec![b's'; 10_000], vec![b'l'; 100_000]);
         let path = mount.join(&name);
         let mut file = File::create(&path).expect("create the file");
-        file.write_all(&synced).expect("write the data to be synced");
+        file.write_all(&synced)
+            .expect("write the data to be synced");
         file.sync_all().expect("fsync before the power cut");
-        file.write_all(&loose).expect("write the unsynced data");
-        cut_power(&self.hosts(), Signs::ClosedConnections, random);
+        file.write_all(&unsynced).expect("write the unsynced data");
+        cut_power(&self.hosts(), PowerCutSymptom::ClosedConnections, random);
         self.power_on_in_any_order(random);
 
-        let told = file.sync_all();
+        let fsync_result = file.sync_all();
         self.cluster.wait_healed(VOLUME);
         let [one, _] = self.bricks();
         let held = fs::read(one.join(&name)).expect("read the fsynced file from the brick");
         assert_eq!(held[..synced.len()], synced, "cut {number}");
-        assert_eq!(fs::read(&path).expect("read the file"), held, "cut {number}");
-        let is_lost = held.len() < synced.len() + loose.len();
+        assert_eq!(
+            fs::read(&path).expect("read the file"),
+            held,
+            "cut {number}"
+        );
+        let is_lost = held.len() < synced.len() + unsynced.len();
         println!(
-            "cut {number}: {} bytes left, then fsync: {told:?}",
+            "cut {number}: {} bytes left, then fsync: {fsync_result:?}",
             held.len()
         );
-        let errno = told.as_ref().err().and_then(io::Error::raw_os_error);
-        assert_eq!(errno, Some(libc::EIO), "cut {number}: {told:?}");
+        let errno = fsync_result
+            .as_ref()
+            .err()
+            .and_then(io::Error::raw_os_error);
+        assert_eq!(errno, Some(libc::EIO), "cut {number}: {fsync_result:?}");
 
         // The error is reported only once: rewritten data is durable when the next fsync succeeds.
         file.seek(SeekFrom::Start(synced.len() as u64))
-            .and_then(|_| file.write_all(&loose))
+            .and_then(|_| file.write_all(&unsynced))
             .and_then(|()| file.sync_all())
             .expect("rewrite and fsync the lost data");
         drop(file);
-        self.assert_equal();
+        self.assert_replicas_equal();
         assert_eq!(
             fs::read(&path).expect("read the file"),
-            [synced, loose].concat()
+            [synced, unsynced].concat()
         );
         fs::remove_file(&path).expect("remove the file");
         usize::from(is_lost)
@@ -263,7 +271,7 @@ impl Pool {
 
     /// Asserts that heals compared only the dirty time spans and never the whole brick, although no
     /// replica survived with a detailed heal log.
-    fn assert_only_touched_was_compared(&self) {
+    fn assert_no_full_comparison(&self) {
         let logs = self.cluster.hosts().iter().flat_map(Host::logs);
         let logs: String = logs
             .map(|log| std::fs::read_to_string(log).unwrap())
@@ -272,42 +280,44 @@ impl Pool {
         assert!(!logs.contains("comparing everything"));
     }
 
-    fn assert_equal(&self) {
+    fn assert_replicas_equal(&self) {
         let [one, other] = self.bricks();
         assert_bricks_equal(&one, &other);
-        self.cluster.assert_check_finds_nothing(VOLUME);
+        self.cluster.assert_volume_check_clean(VOLUME);
     }
 }
 
 /// The order in which all hosts lose power.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum How {
-    AtOnce,
+enum OutagePattern {
+    Simultaneous,
     /// One replica loses power first; the workload continues until the other hosts follow.
-    OneAfterTheOther,
+    Staggered,
     /// All hosts lose power at once, and again during recovery.
-    AgainWhileRecovering,
+    RepeatedDuringRecovery,
 }
 
-impl How {
+impl OutagePattern {
     /// Picks the pattern for power cut `number`: each pattern once for the first three, then at
     /// random.
-    fn any(number: usize, random: &mut Random) -> Self {
+    fn pick(number: usize, random: &mut Random) -> Self {
         let kind = if number < 3 { number } else { random.below(3) };
         [
-            How::OneAfterTheOther,
-            How::AtOnce,
-            How::AgainWhileRecovering,
+            OutagePattern::Staggered,
+            OutagePattern::Simultaneous,
+            OutagePattern::RepeatedDuringRecovery,
         ][kind]
     }
 }
 
-fn folder(number: usize) -> String {
+fn work_dir_name(number: usize) -> String {
     format!("cut-{number}")
 }
 
-fn remove(mount: &Mount, number: usize) {
-    let folder = mount.join(folder(number));
-    std::fs::remove_dir_all(&folder).expect("remove the verified directory");
-    wait_until(Duration::from_secs(30), "the directory is removed", || !folder.exists());
+fn remove_work_dir(mount: &Mount, number: usize) {
+    let dir = mount.join(work_dir_name(number));
+    std::fs::remove_dir_all(&dir).expect("remove the verified directory");
+    wait_until(Duration::from_secs(30), "the directory is removed", || {
+        !dir.exists()
+    });
 }

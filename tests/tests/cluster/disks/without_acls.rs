@@ -2,17 +2,17 @@
 
 use std::fs;
 
-use tests::cluster::{CLI_WITHIN, Cluster, VOLUME, run};
+use tests::cluster::{CLI_TIMEOUT, Cluster, VOLUME, run};
 
 #[test(requires("mkfs.btrfs", "setfacl"))]
 fn a_disk_without_acls_is_refused_and_an_existing_brick_on_it_keeps_serving() {
     let cluster = Cluster::new(&["gfs01", "client"]);
     let host = cluster.host("gfs01");
-    let brick = host.small_disk_made_by("mkfs.btrfs -q", 1024, "acl");
-    cluster.found_on(&["gfs01"], std::slice::from_ref(&brick));
+    let brick = host.small_disk_with_mkfs("mkfs.btrfs -q", 1024, "acl");
+    cluster.bootstrap_single_set(&["gfs01"], std::slice::from_ref(&brick));
     host.stop_brickd();
     let remount = "umount disk; mount -o loop,noacl disk.img disk";
-    run(host.script(&host.brick(""), remount), CLI_WITHIN).ok();
+    run(host.script(&host.brick(""), remount), CLI_TIMEOUT).ok();
     host.start_brickd();
     cluster.wait_in_sync(VOLUME);
 
@@ -21,7 +21,7 @@ fn a_disk_without_acls_is_refused_and_an_existing_brick_on_it_keeps_serving() {
         .refused();
     assert!(refused.contains("POSIX ACLs"), "{refused}");
     let mount = cluster.mount("client", "gfs01:/v01", "io-timeout=10");
-    let shell = |script| run(host.script(mount.path(), script), CLI_WITHIN);
+    let shell = |script| run(host.script(mount.path(), script), CLI_TIMEOUT);
     shell("echo data >file; cp -p file copy").ok();
     let refused = shell("setfacl -m u:9:rw file").refused();
     assert!(refused.contains("not supported"), "{refused}");

@@ -1,14 +1,14 @@
 //! Online brick changes under load: replacing, adding and removing bricks, and rebalancing.
 
-mod big_folder;
-mod copies;
+mod add_sets;
+mod concurrent_commands;
 mod grow_and_shrink;
-mod names;
+mod large_directory;
+mod namespace;
 mod open_files;
 mod rebalance;
 mod replace;
-mod sets;
+mod replica_count;
+mod round_trip;
 mod shrink;
-mod to_and_fro;
-mod two_commands;
 mod writer;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tests::cluster::{Cluster, VOLUME};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The host of each set.
 const HOSTS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
 const FILES: usize = 4;
@@ -16,7 +16,7 @@ fn volume_check_follows_the_forwarding_record_of_a_migrated_file() {
     let cluster = Cluster::new(&[&HOSTS[..], &["client"]].concat());
     let [root, source, target] = HOSTS.map(|host| cluster.host(host));
     let bricks = [root.disk_of_set(0, 700), source.disk_of_set(1, 700)];
-    cluster.found_with(&HOSTS, &bricks, 1);
+    cluster.bootstrap_with_bricks(&HOSTS, &bricks, 1);
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let is_remote = |name: &String| {
         fs::write(mount.join(name), "").unwrap();
@@ -40,12 +40,12 @@ fn volume_check_follows_the_forwarding_record_of_a_migrated_file() {
     let began = Instant::now();
     // Poll without sleeping: the pointer is updated a fraction of a second after the migration.
     while fs::read_dir(&remote).unwrap().count() == FILES {
-        assert!(began.elapsed() < WITHIN, "no file migrates");
+        assert!(began.elapsed() < TIMEOUT, "no file migrates");
         std::thread::yield_now();
     }
     // A new primary does not update the pointer until its reclaim period has ended.
     source.kill_brickd();
     source.start_brickd();
     cluster.wait_in_sync(VOLUME);
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }

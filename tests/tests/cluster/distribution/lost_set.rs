@@ -6,20 +6,20 @@ use std::time::Duration;
 use mortar_proto::control::{PrepareBrickRequest, PrepareStep};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, BrickStatus, Command, ReplaceBrick};
-use tests::cluster::{CLI_WITHIN, Cluster, VOLUME, run, wait_until};
+use tests::cluster::{CLI_TIMEOUT, Cluster, VOLUME, run, wait_until};
 
-use super::two_sets::{SOURCE, cluster, contents, directory_in, write_synced};
+use super::fixture::{SOURCE, cluster, contents, create_dir_in_set, write_synced};
 
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const SOURCE_BRICK: &str = "volume heal v01 split-brain source-brick";
 
 #[test]
-fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
+fn entries_pointing_to_a_lost_set_return_eio_and_can_be_removed() {
     let cluster = cluster();
     let mount = cluster.mount("client", SOURCE, "");
     let (kept, lost) = (
-        directory_in(&cluster, &mount, 0, "kept"),
-        directory_in(&cluster, &mount, 1, "lost"),
+        create_dir_in_set(&cluster, &mount, 0, "kept"),
+        create_dir_in_set(&cluster, &mount, 1, "lost"),
     );
     write_synced(&kept.join("file"), "kept");
     write_synced(&lost.join("file"), "lost");
@@ -30,7 +30,7 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
 
     // A brick that is merely stopped cannot be abandoned.
     host.mortar(&format!("brick stop {brick}")).ok();
-    wait_until(WITHIN, "the brick has stopped", || {
+    wait_until(TIMEOUT, "the brick has stopped", || {
         host.brick_states(VOLUME)
             .unwrap()
             .iter()
@@ -49,7 +49,7 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
     host.kill_brickd();
     let new = cluster.host("gfs03").brick_spec("brick");
     let replace = format!("volume replace-brick {VOLUME} {brick} {new} commit force");
-    wait_until(WITHIN, "the error suggests reset-brick", || {
+    wait_until(TIMEOUT, "the error suggests reset-brick", || {
         let refused = cluster.mortar("gfs03", &replace).refused();
         refused.contains("reset-brick v01 BRICK start")
     });
@@ -57,8 +57,11 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
     fs::remove_dir_all(host.brick("brick")).unwrap();
     host.start_brickd();
     reset("start").ok();
-    let said = reset(&format!("{brick} commit force")).ok();
-    assert!(said.contains("replica set 1 has been recreated empty"), "{said}");
+    let output = reset(&format!("{brick} commit force")).ok();
+    assert!(
+        output.contains("replica set 1 has been recreated empty"),
+        "{output}"
+    );
     let listed = host.mortar(&format!("volume check {VOLUME}")).refused();
     assert!(
         listed.contains("/lost") && listed.contains("/kept/remote"),
@@ -68,29 +71,29 @@ fn the_names_of_a_lost_set_return_eio_and_can_be_removed() {
     let error = fs::read(other.join("kept/remote")).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
     let script = "ls -l . kept; rm -rf lost; rm kept/remote; find .; touch $(seq 20)";
-    run(host.script(other.path(), script), CLI_WITHIN).ok();
+    run(host.script(other.path(), script), CLI_TIMEOUT).ok();
     assert_eq!(contents(&kept), ["kept"]);
     write_synced(
-        &directory_in(&cluster, &mount, 1, "new").join("file"),
+        &create_dir_in_set(&cluster, &mount, 1, "new").join("file"),
         "new",
     );
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }
 
 #[test]
-fn remove_brick_force_gives_up_a_lost_set_and_no_other() {
+fn remove_brick_force_abandons_only_a_lost_set() {
     let peers = ["gfs01", "gfs02", "gfs03", "gfs04", "gfs05"];
     let cluster = Cluster::new(&[&peers[..], &["client"]].concat());
     let bricks =
         ["gfs01", "gfs02", "gfs03", "gfs05"].map(|it| cluster.host(it).brick_spec("brick"));
-    cluster.found_with(&peers, &bricks, 2);
+    cluster.bootstrap_with_bricks(&peers, &bricks, 2);
     let mount = cluster.mount("client", SOURCE, "");
     write_synced(
-        &directory_in(&cluster, &mount, 0, "kept").join("file"),
+        &create_dir_in_set(&cluster, &mount, 0, "kept").join("file"),
         "kept",
     );
     write_synced(
-        &directory_in(&cluster, &mount, 1, "lost").join("file"),
+        &create_dir_in_set(&cluster, &mount, 1, "lost").join("file"),
         "lost",
     );
     let remove = |bricks: &[String]| {
@@ -108,32 +111,35 @@ fn remove_brick_force_gives_up_a_lost_set_and_no_other() {
     }
     let refused = remove(&bricks[2..3]).refused();
     assert!(refused.contains("consists of: "), "{refused}");
-    let said = remove(&bricks[2..]).ok();
-    assert!(said.contains("replica set 1 has been recreated empty"), "{said}");
+    let output = remove(&bricks[2..]).ok();
+    assert!(
+        output.contains("replica set 1 has been recreated empty"),
+        "{output}"
+    );
     cluster.wait_healed(VOLUME);
     let mount = cluster.mount("client", SOURCE, "");
     fs::remove_dir(mount.join("lost")).unwrap();
     write_synced(
-        &directory_in(&cluster, &mount, 1, "new").join("file"),
+        &create_dir_in_set(&cluster, &mount, 1, "new").join("file"),
         "new",
     );
     assert_eq!(contents(mount.path()), ["kept", "new"]);
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }
 
 #[test]
-fn an_interrupted_give_up_is_completed_as_its_error_says() {
-    complete_an_interrupted_give_up("volume start v01 force");
+fn interrupted_abandon_is_completed_by_the_command_in_its_error() {
+    complete_interrupted_abandon("volume start v01 force");
 }
 
 #[test]
-fn an_interrupted_give_up_is_completed_as_the_status_says() {
-    complete_an_interrupted_give_up(SOURCE_BRICK);
+fn interrupted_abandon_is_completed_by_the_command_in_volume_status() {
+    complete_interrupted_abandon(SOURCE_BRICK);
 }
 
 /// Performs the steps of `replace-brick` manually, except the last one, which starts the empty set.
 /// Then asserts that the command `cure` completes the replacement.
-fn complete_an_interrupted_give_up(cure: &str) {
+fn complete_interrupted_abandon(cure: &str) {
     let cluster = cluster();
     let [admin, lost] = ["gfs01", "gfs02"].map(|name| cluster.host(name));
     let [old, new] = ["brick", "new"].map(|path| lost.brick_spec(path));
@@ -145,7 +151,7 @@ fn complete_an_interrupted_give_up(cure: &str) {
         status: BrickStatus::BrickUp.into(),
         ..volume.bricks[1].clone()
     };
-    let make = PrepareBrickRequest {
+    let prepare = PrepareBrickRequest {
         volume: volume.name.clone(),
         volume_id: volume.id.clone(),
         brick: with.id,
@@ -155,7 +161,7 @@ fn complete_an_interrupted_give_up(cure: &str) {
         set: 1,
         ..PrepareBrickRequest::default()
     };
-    assert_eq!(admin.prepare_at(lost, make).refusal, "");
+    assert_eq!(admin.prepare_at(lost, prepare).refusal, "");
     let what = Some(What::GiveUpSet(ReplaceBrick {
         volume: volume.name,
         brick: volume.bricks[1].id,
@@ -165,19 +171,19 @@ fn complete_an_interrupted_give_up(cure: &str) {
     let outcome = lost.propose_at(cluster.leader(), Command { what });
     assert_eq!(outcome.unwrap().refusal, "");
 
-    wait_until(WITHIN, "volume status suggests source-brick", || {
-        let said = admin.mortar("volume status v01").said();
-        said.contains(&format!("{SOURCE_BRICK} {new}"))
+    wait_until(TIMEOUT, "volume status suggests source-brick", || {
+        let output = admin.mortar("volume status v01").combined_output();
+        output.contains(&format!("{SOURCE_BRICK} {new}"))
     });
     admin.mortar(&format!("{cure} {new}")).ok();
     let mount = cluster.mount("client", SOURCE, "");
-    let file = directory_in(&cluster, &mount, 1, "new").join("file");
+    let file = create_dir_in_set(&cluster, &mount, 1, "new").join("file");
     write_synced(&file, "new");
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }
 
 #[test(long)]
-fn the_files_of_other_sets_are_found_after_the_set_of_the_root_is_lost() {
+fn files_of_other_sets_are_recovered_after_the_root_set_is_lost() {
     let peers = ["gfs01", "gfs02", "gfs03"];
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     let spec = |host: &str, path: &str| cluster.host(host).brick_spec(path);
@@ -187,10 +193,10 @@ fn the_files_of_other_sets_are_found_after_the_set_of_the_root_is_lost() {
         spec("gfs02", "b1"),
         spec("gfs03", "b1"),
     ];
-    cluster.found_with(&peers, &bricks, 2);
+    cluster.bootstrap_with_bricks(&peers, &bricks, 2);
     let mount = cluster.mount("client", SOURCE, "");
     write_synced(
-        &directory_in(&cluster, &mount, 1, "tree").join("file"),
+        &create_dir_in_set(&cluster, &mount, 1, "tree").join("file"),
         "survivor",
     );
     mount.unmount();
@@ -200,9 +206,9 @@ fn the_files_of_other_sets_are_found_after_the_set_of_the_root_is_lost() {
     cluster.host("gfs02").stop_brickd();
     fs::remove_dir_all(cluster.host("gfs02").brick("brick")).unwrap();
     cluster.host("gfs02").start_brickd();
-    wait_until(WITHIN, "the volume is started", || {
+    wait_until(TIMEOUT, "the volume is started", || {
         mortar(format!("volume start {VOLUME}"))
-            .said()
+            .combined_output()
             .contains("already started")
     });
 
@@ -224,7 +230,7 @@ fn the_files_of_other_sets_are_found_after_the_set_of_the_root_is_lost() {
     replace(0).ok();
     replace(1).ok();
     let mount = cluster.mount("client", SOURCE, "");
-    wait_until(WITHIN, "root can read the surviving file", || {
+    wait_until(TIMEOUT, "root can read the surviving file", || {
         contents(mount.path()) == ["survivor"]
     });
     cluster.wait_healed(VOLUME);

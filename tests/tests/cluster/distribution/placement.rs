@@ -10,18 +10,18 @@ use rustix::io::Errno;
 use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 
 const SETS: usize = 3;
-const WISH: &str = "user.mortar.placement";
+const POLICY_XATTR: &str = "user.mortar.placement";
 /// Number of objects per batch. If they are spread, two thirds are expected in a different set than
 /// their directory.
-const MANY: usize = 24;
-const APART_MIN: usize = 4;
+const BATCH: usize = 24;
+const REMOTE_MIN: usize = 4;
 /// Time until another mount's cached policy expires (the TTL is one second).
-const TOLD_WITHIN: Duration = Duration::from_millis(1_300);
+const POLICY_TTL: Duration = Duration::from_millis(1_300);
 /// Timeout until both peers know that the other one supports inheriting the placement policy.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(30);
+const INHERIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a slot's usage to be counted, which happens once its files have been idle for about
 /// a second.
-const COUNTED_WITHIN: Duration = Duration::from_secs(30);
+const ACCOUNTING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Disk size for the test that fills a brick, and the size of the files that fill it.
 const SMALL_DISK_MIB: u32 = 700;
@@ -29,36 +29,36 @@ const FILE_BYTES: usize = 1 << 20;
 
 fn cluster() -> (Cluster, Mount) {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client", "other"]);
-    cluster.found_sets(&["gfs01", "gfs02"], 2, SETS);
+    cluster.bootstrap_sets(&["gfs01", "gfs02"], 2, SETS);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     (cluster, mount)
 }
 
-fn say(path: &Path, word: &str) -> Result<(), Errno> {
-    setxattr(path, WISH, word.as_bytes(), XattrFlags::empty())
+fn set_policy(path: &Path, policy: &str) -> Result<(), Errno> {
+    setxattr(path, POLICY_XATTR, policy.as_bytes(), XattrFlags::empty())
 }
 
-fn said(path: &Path) -> Option<String> {
-    let mut word = [0; 64];
-    let len = getxattr(path, WISH, &mut word).ok()?;
-    Some(String::from_utf8(word[..len].to_vec()).unwrap())
+fn get_policy(path: &Path) -> Option<String> {
+    let mut policy = [0; 64];
+    let len = getxattr(path, POLICY_XATTR, &mut policy).ok()?;
+    Some(String::from_utf8(policy[..len].to_vec()).unwrap())
 }
 
-fn make_files(folder: &Path, name: &str) {
-    for number in 0..MANY {
-        File::create(folder.join(format!("{name}{number}"))).unwrap();
+fn create_files(dir: &Path, name: &str) {
+    for number in 0..BATCH {
+        File::create(dir.join(format!("{name}{number}"))).unwrap();
     }
 }
 
-fn make_folders(folder: &Path, name: &str) {
-    for number in 0..MANY {
-        fs::create_dir(folder.join(format!("{name}{number}"))).unwrap();
+fn create_dirs(dir: &Path, name: &str) {
+    for number in 0..BATCH {
+        fs::create_dir(dir.join(format!("{name}{number}"))).unwrap();
     }
 }
 
 /// Counts the objects named `name` plus a number that are stored in a different set than their
 /// directory.
-fn apart(cluster: &Cluster, name: &str) -> usize {
+fn count_remote(cluster: &Cluster, name: &str) -> usize {
     let entries = (0..SETS).flat_map(|set| {
         let brick = cluster.brick("gfs01").display().to_string();
         let brick = if set == 0 {
@@ -81,38 +81,41 @@ fn apart(cluster: &Cluster, name: &str) -> usize {
 
 #[track_caller]
 fn assert_spread(cluster: &Cluster, name: &str) {
-    let apart = apart(cluster, name);
-    assert!((APART_MIN..MANY).contains(&apart), "{apart} of the objects '{name}' are remote");
+    let remote = count_remote(cluster, name);
+    assert!(
+        (REMOTE_MIN..BATCH).contains(&remote),
+        "{remote} of the objects '{name}' are remote"
+    );
 }
 
 #[track_caller]
 fn assert_together(cluster: &Cluster, name: &str) {
-    assert_eq!(apart(cluster, name), 0, "'{name}'");
+    assert_eq!(count_remote(cluster, name), 0, "'{name}'");
 }
 
 #[test]
-fn people_say_where_things_begin() {
+fn placement_policy_controls_where_new_objects_are_stored() {
     let (cluster, mount) = cluster();
     let root = mount.path();
-    make_files(root, "anywhere");
+    create_files(root, "anywhere");
     assert_spread(&cluster, "anywhere");
 
     // Trees that share files through hard links, as backup snapshots do.
-    say(root, "together").unwrap();
+    set_policy(root, "together").unwrap();
     wait_until(
-        TAKEN_OVER_WITHIN,
+        INHERIT_TIMEOUT,
         "a new directory inherits the policy",
         || {
             let probe = root.join("probe");
             fs::create_dir(&probe).unwrap();
-            let taken_over = said(&probe).is_some();
+            let inherited = get_policy(&probe).is_some();
             fs::remove_dir(&probe).unwrap();
-            taken_over
+            inherited
         },
     );
-    make_files(root, "beside");
-    make_folders(root, "day");
-    for number in 1..MANY {
+    create_files(root, "beside");
+    create_dirs(root, "day");
+    for number in 1..BATCH {
         let [last, next] = [number - 1, number].map(|day| root.join(format!("day{day}/mail")));
         match number {
             1 => fs::write(&last, "mail").unwrap(),
@@ -122,142 +125,148 @@ fn people_say_where_things_begin() {
     }
     assert_together(&cluster, "beside");
     assert_together(&cluster, "day");
-    assert_eq!(said(&root.join("day5")).as_deref(), Some("together"));
-    removexattr(root, WISH).unwrap();
-    make_files(root, "again");
+    assert_eq!(get_policy(&root.join("day5")).as_deref(), Some("together"));
+    removexattr(root, POLICY_XATTR).unwrap();
+    create_files(root, "again");
     assert_spread(&cluster, "again");
 
     let images = root.join("images");
     fs::create_dir_all(images.join("old")).unwrap();
-    assert_eq!(said(&images), None);
-    make_files(&images, "plain");
+    assert_eq!(get_policy(&images), None);
+    create_files(&images, "plain");
     assert_together(&cluster, "plain");
-    say(&images, "spread").unwrap();
-    make_files(&images, "image");
+    set_policy(&images, "spread").unwrap();
+    create_files(&images, "image");
     assert_spread(&cluster, "image");
     fs::create_dir_all(images.join("new/below")).unwrap();
-    make_files(&images.join("new/below"), "deep");
+    create_files(&images.join("new/below"), "deep");
     assert_spread(&cluster, "deep");
-    assert_eq!(said(&images.join("old")), None);
+    assert_eq!(get_policy(&images.join("old")), None);
 
     // The policy survives the restart of each host, and other mounts see it.
     let other = cluster.mount("other", "gfs01,gfs02:/v01", "");
-    make_files(&other.join("images"), "elsewhere");
+    create_files(&other.join("images"), "elsewhere");
     assert_spread(&cluster, "elsewhere");
     for host in ["gfs01", "gfs02"] {
         cluster.host(host).kill_brickd();
-        assert_eq!(said(&images.join("new/below")).as_deref(), Some("spread"));
+        assert_eq!(
+            get_policy(&images.join("new/below")).as_deref(),
+            Some("spread")
+        );
         cluster.host(host).start_brickd();
         cluster.wait_healed(VOLUME);
     }
-    say(&images, "together").unwrap();
-    std::thread::sleep(TOLD_WITHIN);
-    make_files(&other.join("images"), "late");
+    set_policy(&images, "together").unwrap();
+    std::thread::sleep(POLICY_TTL);
+    create_files(&other.join("images"), "late");
     assert_together(&cluster, "late");
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }
 
 #[test]
-fn a_wrong_word_is_refused() {
+fn invalid_placement_policy_is_rejected() {
     let (cluster, mount) = cluster();
-    let folder = mount.join("folder");
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join("file"), "").unwrap();
-    for word in ["", "Spread", "spread everything"] {
-        assert_eq!(say(&folder, word), Err(Errno::INVAL), "'{word}'");
+    let dir = mount.join("folder");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("file"), "").unwrap();
+    for policy in ["", "Spread", "spread everything"] {
+        assert_eq!(set_policy(&dir, policy), Err(Errno::INVAL), "'{policy}'");
     }
-    assert_eq!(say(&folder.join("file"), "spread"), Err(Errno::INVAL));
-    assert_eq!((said(&folder), said(&folder.join("file"))), (None, None));
+    assert_eq!(set_policy(&dir.join("file"), "spread"), Err(Errno::INVAL));
+    assert_eq!(
+        (get_policy(&dir), get_policy(&dir.join("file"))),
+        (None, None)
+    );
     let logs = cluster.host("client").logs();
     let logs: String = logs
         .iter()
         .map(|log| fs::read_to_string(log).unwrap())
         .collect();
-    let told = logs.lines().filter(|line| line.contains(WISH));
-    assert_eq!(told.count(), 4, "{logs}");
+    let logged = logs.lines().filter(|line| line.contains(POLICY_XATTR));
+    assert_eq!(logged.count(), 4, "{logs}");
 }
 
 #[test]
-fn one_set_takes_the_words_and_does_as_before() {
+fn single_set_volume_accepts_policies_without_effect() {
     let cluster = Cluster::new(&["gfs01", "client"]);
-    cluster.found_sets(&["gfs01"], 1, 1);
+    cluster.bootstrap_sets(&["gfs01"], 1, 1);
     let mount = cluster.mount("client", "gfs01:/v01", "");
-    for word in ["spread", "together"] {
-        let folder = mount.join(word);
-        fs::create_dir(&folder).unwrap();
-        say(&folder, word).unwrap();
-        make_files(&folder, "file");
-        fs::create_dir(folder.join("below")).unwrap();
-        fs::write(folder.join("below/file"), word).unwrap();
-        assert_eq!(said(&folder).as_deref(), Some(word));
-        removexattr(&folder, WISH).unwrap();
-        fs::remove_dir_all(&folder).unwrap();
+    for policy in ["spread", "together"] {
+        let dir = mount.join(policy);
+        fs::create_dir(&dir).unwrap();
+        set_policy(&dir, policy).unwrap();
+        create_files(&dir, "file");
+        fs::create_dir(dir.join("below")).unwrap();
+        fs::write(dir.join("below/file"), policy).unwrap();
+        assert_eq!(get_policy(&dir).as_deref(), Some(policy));
+        removexattr(&dir, POLICY_XATTR).unwrap();
+        fs::remove_dir_all(&dir).unwrap();
     }
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }
 
 /// Holes count towards the size, because a sparse image eventually fills its apparent size.
 #[test]
-fn where_files_are_big_new_ones_are_spread() {
+fn directory_of_large_files_spreads_new_files() {
     let (cluster, mount) = cluster();
-    let folder = |name: &str| {
-        let folder = mount.join("tree").join(name);
-        fs::create_dir_all(&folder).unwrap();
-        folder
+    let dir = |name: &str| {
+        let dir = mount.join("tree").join(name);
+        fs::create_dir_all(&dir).unwrap();
+        dir
     };
-    let (big, small, kept) = (folder("big"), folder("small"), folder("kept"));
-    say(&kept, "together").unwrap();
+    let (big, small, kept) = (dir("big"), dir("small"), dir("kept"));
+    set_policy(&kept, "together").unwrap();
     let mut numbers = 0..;
-    let mut make = || {
+    let mut create_round = || {
         let number: usize = numbers.next().unwrap();
-        for (folder, name, bytes) in [
+        for (dir, name, bytes) in [
             (&big, "image", 64 << 20),
             (&small, "letter", 1 << 20),
             (&kept, "table", 64 << 20),
         ] {
-            let file = File::create(folder.join(format!("{name}{number}"))).unwrap();
+            let file = File::create(dir.join(format!("{name}{number}"))).unwrap();
             file.set_len(bytes).unwrap();
         }
     };
     // The mount starts spreading shortly after enough large files exist.
-    wait_until(COUNTED_WITHIN, "new images are spread", || {
-        make();
-        apart(&cluster, "image") >= APART_MIN
+    wait_until(ACCOUNTING_TIMEOUT, "new images are spread", || {
+        create_round();
+        count_remote(&cluster, "image") >= REMOTE_MIN
     });
-    (0..MANY).for_each(|_| make());
+    (0..BATCH).for_each(|_| create_round());
     assert_together(&cluster, "letter");
     assert_together(&cluster, "table");
 }
 
 #[test]
-fn a_large_folder_of_the_root_spreads_its_folders() {
+fn large_top_level_directory_spreads_new_subdirectories() {
     let (cluster, mount) = cluster();
     let home = mount.join("home");
     fs::create_dir(&home).unwrap();
-    make_folders(&home, "early");
+    create_dirs(&home, "early");
     assert_together(&cluster, "early");
     let file = File::create(home.join("early0/large")).unwrap();
     fallocate(&file, FallocateFlags::empty(), 0, 1100 << 20).unwrap();
     drop(file);
     let mut rounds = 0..;
-    let mut apart_now = || {
+    let mut remote_in_next_batch = || {
         let name = format!("user{}-", rounds.next().unwrap());
-        make_folders(&home, &name);
-        apart(&cluster, &name)
+        create_dirs(&home, &name);
+        count_remote(&cluster, &name)
     };
-    wait_until(COUNTED_WITHIN, "new directories are spread", || {
-        apart_now() >= APART_MIN
+    wait_until(ACCOUNTING_TIMEOUT, "new directories are spread", || {
+        remote_in_next_batch() >= REMOTE_MIN
     });
-    make_files(&home, "file");
+    create_files(&home, "file");
     assert_together(&cluster, "file");
-    make_folders(&home.join("early0"), "below");
+    create_dirs(&home.join("early0"), "below");
     assert_together(&cluster, "below");
 
     // The same applies when that directory is the root of a subdirectory mount.
     let other = cluster.mount("other", "gfs01,gfs02:/v01/home", "");
-    make_folders(other.path(), "guest");
+    create_dirs(other.path(), "guest");
     assert_spread(&cluster, "guest");
-    make_folders(&other.join("early1"), "deeper");
+    create_dirs(&other.join("early1"), "deeper");
     assert_together(&cluster, "deeper");
 
     // The directory's home set still knows its size after a restart.
@@ -266,27 +275,31 @@ fn a_large_folder_of_the_root_spreads_its_folders() {
         cluster.host(host).start_brickd();
         cluster.wait_healed(VOLUME);
     }
-    std::thread::sleep(TOLD_WITHIN);
-    make_folders(&home, "late");
+    std::thread::sleep(POLICY_TTL);
+    create_dirs(&home, "late");
     assert_spread(&cluster, "late");
     fs::remove_file(home.join("early0/large")).unwrap();
-    wait_until(COUNTED_WITHIN, "new directories stay with their parent", || apart_now() == 0);
+    wait_until(
+        ACCOUNTING_TIMEOUT,
+        "new directories stay with their parent",
+        || remote_in_next_batch() == 0,
+    );
 }
 
 /// Creating files in a directory does not fail while another replica set has free space.
 #[test(busy, long)]
-fn a_folder_whose_set_is_full_goes_on_in_another_one() {
+fn directory_in_a_full_set_spills_over_to_another_set() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
     let hosts = ["gfs01", "gfs02"];
     let bricks = hosts.map(|host| cluster.host(host).small_disk(SMALL_DISK_MIB, "noatime"));
-    cluster.found_with(&hosts, &bricks, 1);
+    cluster.bootstrap_with_bricks(&hosts, &bricks, 1);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    let room = statvfs(mount.path()).unwrap();
+    let stats = statvfs(mount.path()).unwrap();
     // More data than fits in one set, but less than fits in both.
-    let files = room.f_bavail * room.f_frsize / FILE_BYTES as u64 * 4 / 5;
-    let folder = mount.join("letters");
-    fs::create_dir(&folder).unwrap();
-    let path = |number: u64| folder.join(format!("letter{number}"));
+    let files = stats.f_bavail * stats.f_frsize / FILE_BYTES as u64 * 4 / 5;
+    let dir = mount.join("letters");
+    fs::create_dir(&dir).unwrap();
+    let path = |number: u64| dir.join(format!("letter{number}"));
     for number in 0..files {
         let written = fs::write(path(number), vec![number as u8; FILE_BYTES]);
         written.unwrap_or_else(|error| panic!("file {number} of {files}: {error}"));
@@ -297,5 +310,5 @@ fn a_folder_whose_set_is_full_goes_on_in_another_one() {
             vec![number as u8; FILE_BYTES]
         );
     }
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }

@@ -14,17 +14,17 @@ use tests::cluster::{Cluster, Mount, VOLUME, run, wait_until};
 use tests::report;
 
 /// Deadline for releasing the locks of a killed client.
-const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(10);
+const LOCKS_RELEASED_WITHIN: Duration = Duration::from_secs(10);
 const WITHIN: Duration = Duration::from_secs(60);
 const RECORD: &[u8; 16] = b"a whole record.\n";
 
 /// The files that the victim mount has open. The descriptors stay open in this process after the
 /// client has died.
-struct Held(Vec<File>);
+struct OpenFiles(Vec<File>);
 
 /// Opens files on `mount` and returns them: one with a flock, one with an fcntl lock, a partly
 /// written one, an unlinked one, an `O_TMPFILE`, and one that a rename has replaced.
-fn hold(mount: &Mount) -> Held {
+fn open_and_lock_files(mount: &Mount) -> OpenFiles {
     let open = |name: &str| {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(true);
@@ -45,14 +45,14 @@ fn hold(mount: &Mount) -> Held {
     let replaced = open("replaced");
     fs::write(mount.join("new"), "new").unwrap();
     fs::rename(mount.join("new"), mount.join("replaced")).unwrap();
-    Held(vec![flocked, locked, half, orphan, unnamed, replaced])
+    OpenFiles(vec![flocked, locked, half, orphan, unnamed, replaced])
 }
 
 /// Returns the paths of the unlinked objects that `brick` still stores: its orphans, and handles
 /// without a directory entry.
-fn nameless(brick: &Path) -> Vec<PathBuf> {
-    let below = |folder: PathBuf| {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn unlinked_objects(brick: &Path) -> Vec<PathBuf> {
+    let below = |dir: PathBuf| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).collect::<Vec<_>>()
     };
     let own = brick.join(".mortar");
@@ -94,7 +94,7 @@ fn wait_for_locks(other: &Mount, since: Instant) -> [Duration; 2] {
     })
 }
 
-fn assert_refused(other: &Mount) {
+fn assert_locks_conflict(other: &Mount) {
     let file = File::options()
         .read(true)
         .write(true)
@@ -112,15 +112,15 @@ fn assert_refused(other: &Mount) {
 }
 
 #[test]
-fn the_locks_of_a_killed_client_go_and_nothing_of_it_stays() {
+fn killed_clients_locks_are_released_and_its_orphans_freed() {
     let cluster = Cluster::two_hosts();
     let victim = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let other = cluster.mount("client", "gfs02,gfs01:/v01", "");
-    let held = hold(&victim);
-    assert_refused(&other);
+    let held = open_and_lock_files(&victim);
+    assert_locks_conflict(&other);
     for brick in ["gfs01", "gfs02"] {
         assert!(
-            !nameless(&cluster.brick(brick)).is_empty(),
+            !unlinked_objects(&cluster.brick(brick)).is_empty(),
             "no orphan on {brick}"
         );
     }
@@ -128,9 +128,11 @@ fn the_locks_of_a_killed_client_go_and_nothing_of_it_stays() {
     let victim_pid = victim.pid();
     victim.kill_client();
     let took = wait_for_locks(&other, Instant::now());
-    report::say(&format!("locks of a killed client were released after {took:?}"));
+    report::measurement(&format!(
+        "locks of a killed client were released after {took:?}"
+    ));
     assert!(
-        took.iter().all(|took| *took < LOCKS_GONE_WITHIN),
+        took.iter().all(|took| *took < LOCKS_RELEASED_WITHIN),
         "{took:?}"
     );
     let dead = held.0[0].write_all_at(b"x", 0).unwrap_err();
@@ -140,7 +142,7 @@ fn the_locks_of_a_killed_client_go_and_nothing_of_it_stays() {
     for brick in ["gfs01", "gfs02"] {
         let brick = cluster.brick(brick);
         wait_until(WITHIN, "the dead client's orphans are freed", || {
-            nameless(&brick).is_empty()
+            unlinked_objects(&brick).is_empty()
         });
     }
     let clients = cluster.mortar("gfs01", "volume status v01 clients").ok();
@@ -156,40 +158,44 @@ fn the_locks_of_a_killed_client_go_and_nothing_of_it_stays() {
 /// The primary is killed together with the client. The new primary takes the session, its open
 /// files and its locks from the replicated session state, and releases them.
 #[test]
-fn a_client_and_the_primary_die_together() {
+fn new_primary_releases_the_state_of_a_client_killed_with_the_old_one() {
     let cluster = Cluster::two_hosts();
     let victim = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let other = cluster.mount("client", "gfs02,gfs01:/v01", "");
-    let held = hold(&victim);
-    assert_refused(&other);
+    let held = open_and_lock_files(&victim);
+    assert_locks_conflict(&other);
     let lost = cluster.primary(VOLUME).name.clone();
     let survivor = cluster.backup(VOLUME).name.clone();
     cluster.host(&lost).kill_brickd();
     victim.kill_client();
     let took = wait_for_locks(&other, Instant::now());
-    report::say(&format!("locks of a client killed together with the primary were released after {took:?}"));
+    report::measurement(&format!(
+        "locks of a client killed together with the primary were released after {took:?}"
+    ));
     assert!(
-        took.iter().all(|took| *took < LOCKS_GONE_WITHIN),
+        took.iter().all(|took| *took < LOCKS_RELEASED_WITHIN),
         "{took:?}"
     );
     let brick = cluster.brick(&survivor);
     wait_until(WITHIN, "the dead client's orphans are freed", || {
-        nameless(&brick).is_empty()
+        unlinked_objects(&brick).is_empty()
     });
     drop(held);
     victim.kill();
     cluster.host(&lost).start_brickd();
     cluster.assert_healed_and_equal();
     let brick = cluster.brick(&lost);
-    wait_until(WITHIN, "the orphans are freed on the healed replica", || {
-        nameless(&brick).is_empty()
-    });
+    wait_until(
+        WITHIN,
+        "the orphans are freed on the healed replica",
+        || unlinked_objects(&brick).is_empty(),
+    );
     other.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
 #[test]
-fn a_volume_is_mounted_over_a_dead_mount_of_it() {
+fn mounting_again_replaces_a_dead_mount() {
     let cluster = Cluster::two_hosts();
     let host = cluster.host("client");
     let dead = cluster.mount("client", "gfs01:/v01", "");
@@ -210,7 +216,9 @@ fn a_volume_is_mounted_over_a_dead_mount_of_it() {
         writes += 1;
     }
     kill.join().unwrap();
-    wait_until(WITHIN, "the client has exited", || dead.find_pid().is_none());
+    wait_until(WITHIN, "the client has exited", || {
+        dead.find_pid().is_none()
+    });
     assert!(writes > 0);
     // A request that is in flight while the client exits gets ECONNABORTED instead.
     wait_until(WITHIN, "the mount returns ENOTCONN", || {
@@ -238,7 +246,7 @@ fn a_volume_is_mounted_over_a_dead_mount_of_it() {
     drop(log);
 
     // Mounting over a live mount must not affect the live mount.
-    let lives = dead.pid();
+    let live_pid = dead.pid();
     let mut mount = host.command(tests::cluster::program("mount-mortar"));
     mount.arg("gfs01:/v01").arg(dead.path());
     mount.args(["-o", &format!("log-file={}", log_file.display())]);
@@ -246,7 +254,7 @@ fn a_volume_is_mounted_over_a_dead_mount_of_it() {
     let mut umount = Command::new("umount");
     umount.arg(dead.path());
     run(umount, WITHIN).ok();
-    assert!(host.processes().contains(&lives));
+    assert!(host.processes().contains(&live_pid));
     dead.unmount();
     cluster.assert_healed_and_equal();
     cluster.assert_logs_clean(&[]);

@@ -16,7 +16,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 use rustix::process::Signal;
-use tests::cluster::{Allowed, Cluster, Mount, signal_process, wait_until};
+use tests::cluster::{AllowedLogLine, Cluster, Mount, signal_process, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -122,7 +122,7 @@ fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
     victim.unmount();
     other.unmount();
     cluster.assert_healed_and_equal();
-    cluster.assert_logs_clean(&[Allowed {
+    cluster.assert_logs_clean(&[AllowedLogLine {
         text: "locks are lost",
         why: "the evicted client held a lock",
     }]);
@@ -243,11 +243,11 @@ fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
     other.unmount();
     cluster.assert_healed_and_equal();
     cluster.assert_logs_clean(&[
-        Allowed {
+        AllowedLogLine {
             text: "locks are lost",
             why: "the evicted client held a lock",
         },
-        Allowed {
+        AllowedLogLine {
             text: "its outcome is unknown",
             why: "the queued unlink may use a connection that the eviction closed",
         },

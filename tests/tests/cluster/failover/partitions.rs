@@ -22,16 +22,16 @@ const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
 const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
 const ALL_CUT: u32 = (1 << LINKS.len()) - 1;
 /// Number of shapes that an ordinary run tries, in addition to the one that cuts every link.
-const DRAWN: usize = 16;
+const SAMPLED_SHAPES: usize = 16;
 /// Number of clusters that run in parallel. Each spends most of its time waiting for timeouts.
 const CLUSTERS: usize = 2;
 /// `network.ping-timeout` in seconds.
 const PING_TIMEOUT: u64 = 2;
 /// Duration of a partition: long enough for any failover to complete, with a margin.
-const HELD: Duration = Duration::from_millis(4_500);
-const HELD_FULL: Duration = Duration::from_secs(12);
+const PARTITION_DURATION: Duration = Duration::from_millis(4_500);
+const PARTITION_DURATION_FULL: Duration = Duration::from_secs(12);
 /// Every earlier lease has expired after this time, so an isolated peer no longer serves.
-const LEASE_OVER: Duration = Duration::from_millis(2_500);
+const LEASE_EXPIRED_AFTER: Duration = Duration::from_millis(2_500);
 const TOOK_EFFECT_WITHIN: Duration = Duration::from_secs(10);
 
 struct Rig {
@@ -60,7 +60,7 @@ impl Rig {
     }
 
     /// Returns the peers by their current role: primary, backup, witness.
-    fn by_part(&self) -> [&Host; 3] {
+    fn hosts_by_role(&self) -> [&Host; 3] {
         [
             self.cluster.primary(VOLUME),
             self.cluster.backup(VOLUME),
@@ -73,14 +73,14 @@ impl Rig {
     fn try_shape(&self, shape: u32) -> u64 {
         let name = format!("shape-{shape:02}");
         fs::create_dir(self.mounts[0].join(&name)).unwrap();
-        let parts = self.by_part();
+        let parts = self.hosts_by_role();
         let tickets = Tickets::new(&name, PEERS.len());
         let late = std::thread::scope(|scope| {
             for (client, mount) in self.mounts.iter().enumerate() {
                 let tickets = &tickets;
-                scope.spawn(move || tickets.work(client, mount.path()));
+                scope.spawn(move || tickets.run_client(client, mount.path()));
             }
-            let late = self.through_the_cut(shape, parts, &tickets);
+            let late = self.hold_partition(shape, parts, &tickets);
             tickets.stop();
             late
         });
@@ -98,20 +98,20 @@ impl Rig {
         }
         self.cluster.wait_healed(VOLUME);
         assert_bricks_equal(&self.cluster.brick("gfs01"), &self.cluster.brick("gfs02"));
-        self.cluster.assert_check_finds_nothing(VOLUME);
+        self.cluster.assert_volume_check_clean(VOLUME);
         late
     }
 
-    fn through_the_cut(&self, shape: u32, parts: [&Host; 3], tickets: &Tickets) -> u64 {
+    fn hold_partition(&self, shape: u32, parts: [&Host; 3], tickets: &Tickets) -> u64 {
         tickets.wait_for_all();
         for (_, (from, to)) in cut_links(shape) {
             parts[to].drop_from(parts[from]);
         }
         // The partition must end on time: a client that is unreachable for 8 s is evicted and may
         // get EIO.
-        let end = Instant::now() + scale::pick(HELD, HELD_FULL);
-        std::thread::sleep(LEASE_OVER);
-        let before = tickets.given();
+        let end = Instant::now() + scale::pick(PARTITION_DURATION, PARTITION_DURATION_FULL);
+        std::thread::sleep(LEASE_EXPIRED_AFTER);
+        let before = tickets.issued();
         for (_, (from, to)) in cut_links(shape) {
             let what = format!(
                 "{}: peer {to} has dropped packets from peer {from}",
@@ -122,8 +122,8 @@ impl Rig {
             });
         }
         std::thread::sleep(end.saturating_duration_since(Instant::now()));
-        let late = tickets.given() - before;
-        parts.iter().for_each(|host| host.drop_nothing());
+        let late = tickets.issued() - before;
+        parts.iter().for_each(|host| host.clear_packet_filters());
         tickets.wait_for_all();
         late
     }
@@ -143,16 +143,16 @@ fn describe(shape: u32) -> String {
 }
 
 #[test(busy, long)]
-fn no_partition_of_three_peers_makes_two_histories() {
+fn no_partition_of_three_peers_causes_a_split_brain() {
     let mut random = Random::of_this_run();
     let mut shapes: Vec<u32> = (1..ALL_CUT).collect();
-    while shapes.len() > scale::pick(DRAWN, ALL_CUT as usize) {
+    while shapes.len() > scale::pick(SAMPLED_SHAPES, ALL_CUT as usize) {
         shapes.swap_remove(random.below(shapes.len()));
     }
     shapes.push(ALL_CUT);
     let tried = shapes.len();
     let shapes = Mutex::new(shapes);
-    let went_on = Mutex::new(Vec::new());
+    let kept_serving = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..CLUSTERS {
             scope.spawn(|| {
@@ -162,16 +162,19 @@ fn no_partition_of_three_peers_makes_two_histories() {
                         return;
                     };
                     if rig.try_shape(shape) > 0 {
-                        went_on.lock().unwrap().push(shape);
+                        kept_serving.lock().unwrap().push(shape);
                     }
                 }
             });
         }
     });
-    let went_on = went_on.into_inner().unwrap().len();
-    report::say(&format!(
-        "{tried} partitions of three peers: one side kept serving in {went_on} of them, two \
+    let kept_serving = kept_serving.into_inner().unwrap().len();
+    report::measurement(&format!(
+        "{tried} partitions of three peers: one side kept serving in {kept_serving} of them, two \
          sides in none"
     ));
-    assert!(went_on > 0, "no side ever kept serving: nothing was tested");
+    assert!(
+        kept_serving > 0,
+        "no side ever kept serving: nothing was tested"
+    );
 }

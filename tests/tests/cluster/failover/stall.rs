@@ -6,9 +6,9 @@ use std::time::Duration;
 use tests::cluster::{Cluster, Host, VOLUME};
 use tests::stall::StallMeter;
 
-const KILLED: Duration = Duration::from_secs(1);
-const KILLED_LEADER: Duration = Duration::from_secs(2);
-const SILENT: Duration = Duration::from_secs(10);
+const KILL_LIMIT: Duration = Duration::from_secs(1);
+const LEADER_KILL_LIMIT: Duration = Duration::from_secs(2);
+const UNRESPONSIVE_LIMIT: Duration = Duration::from_secs(10);
 /// Maximum number of leader restarts to move the registry leader to where the test needs it.
 const TRIES: usize = 8;
 
@@ -59,25 +59,25 @@ fn measure(cluster: &Cluster, victim: &Host, fault: Fault, limit: Duration, what
 }
 
 /// Returns the stall limit for killing `victim`, which is longer if it is the registry leader.
-fn killed(cluster: &Cluster, victim: &Host) -> Duration {
+fn kill_limit(cluster: &Cluster, victim: &Host) -> Duration {
     if victim.name == cluster.leader().name {
-        KILLED_LEADER
+        LEADER_KILL_LIMIT
     } else {
-        KILLED
+        KILL_LIMIT
     }
 }
 
-fn limit_of(fault: Fault, cluster: &Cluster, victim: &Host) -> Duration {
+fn stall_limit(fault: Fault, cluster: &Cluster, victim: &Host) -> Duration {
     match fault {
-        Fault::Kill => killed(cluster, victim),
-        Fault::Freeze | Fault::Cut => SILENT,
+        Fault::Kill => kill_limit(cluster, victim),
+        Fault::Freeze | Fault::Cut => UNRESPONSIVE_LIMIT,
     }
 }
 
 fn on_two_hosts(victim: Victim, fault: Fault, what: &str) {
     let cluster = Cluster::two_hosts();
     let victim = victim.find(&cluster);
-    let limit = limit_of(fault, &cluster, victim);
+    let limit = stall_limit(fault, &cluster, victim);
     measure(
         &cluster,
         victim,
@@ -89,7 +89,7 @@ fn on_two_hosts(victim: Victim, fault: Fault, what: &str) {
 
 /// Restarts the registry leader until it is on the primary's host, or on another host if
 /// `primary_leads` is false.
-fn lead_from(cluster: &Cluster, primary_leads: bool) {
+fn move_registry_leader(cluster: &Cluster, primary_leads: bool) {
     for _ in 0..TRIES {
         let leader = cluster.leader();
         if (leader.name == cluster.primary(VOLUME).name) == primary_leads {
@@ -104,9 +104,9 @@ fn lead_from(cluster: &Cluster, primary_leads: bool) {
 
 fn on_three_peers(victim: Victim, fault: Fault, what: &str) {
     let cluster = Cluster::three_peers();
-    lead_from(&cluster, false);
+    move_registry_leader(&cluster, false);
     let victim = victim.find(&cluster);
-    let limit = limit_of(fault, &cluster, victim);
+    let limit = stall_limit(fault, &cluster, victim);
     measure(
         &cluster,
         victim,
@@ -159,13 +159,13 @@ fn three_peers_the_backup_is_killed() {
 #[test(timed)]
 fn three_peers_the_primary_that_leads_the_registry_is_killed() {
     let cluster = Cluster::three_peers();
-    lead_from(&cluster, true);
+    move_registry_leader(&cluster, true);
     let victim = cluster.primary(VOLUME);
     measure(
         &cluster,
         victim,
         Fault::Kill,
-        KILLED_LEADER,
+        LEADER_KILL_LIMIT,
         "three peers, primary and registry leader killed",
     );
 }
@@ -193,7 +193,7 @@ fn three_peers_the_witness_is_killed() {
         &cluster,
         witness,
         Fault::Kill,
-        KILLED,
+        KILL_LIMIT,
         "three peers, witness killed",
     );
 }

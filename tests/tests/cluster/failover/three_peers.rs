@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tests::cluster::{Allowed, Cluster, VOLUME, wait_until};
+use tests::cluster::{AllowedLogLine, Cluster, VOLUME, wait_until};
 
 /// Deadline for management commands to work again, which needs a new registry leader.
 const MANAGED_WITHIN: Duration = Duration::from_secs(10);
@@ -30,12 +30,12 @@ fn any_one_host_may_be_down() {
             down
         );
 
-        let asked = if down == "gfs01" { "gfs02" } else { "gfs01" };
+        let live_peer = if down == "gfs01" { "gfs02" } else { "gfs01" };
         let set = format!("volume set {VOLUME} network.ping-timeout {}", 5 + round % 2);
         wait_until(MANAGED_WITHIN, "a volume option can be set", || {
-            cluster.mortar(asked, &set).status.success()
+            cluster.mortar(live_peer, &set).status.success()
         });
-        let status = cluster.mortar(asked, "peer status").ok();
+        let status = cluster.mortar(live_peer, "peer status").ok();
         assert!(status.contains("(Disconnected)"), "{status}");
 
         cluster.host(down).start_brickd();
@@ -104,7 +104,7 @@ fn with_two_hosts_down_changes_are_refused_and_nothing_is_lost() {
     );
     drop((locked, other));
     cluster.assert_healed_and_equal();
-    cluster.assert_logs_clean(&[Allowed {
+    cluster.assert_logs_clean(&[AllowedLogLine {
         text: "no brick of the replica set is serving yet",
         why: "the volume is mounted while two of three hosts are down",
     }]);
@@ -127,7 +127,9 @@ fn all_hosts_restart_at_once_and_nothing_is_lost() {
     for host in ["gfs03", "gfs02", "gfs01"] {
         cluster.host(host).start_brickd();
     }
-    wait_until(BACK_WITHIN, "the blocked read completes", || reader.is_finished());
+    wait_until(BACK_WITHIN, "the blocked read completes", || {
+        reader.is_finished()
+    });
     assert_eq!(reader.join().unwrap().unwrap(), "7");
     for number in 0..50 {
         assert_eq!(

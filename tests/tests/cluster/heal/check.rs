@@ -45,7 +45,7 @@ fn mounted() -> (Cluster, Mount) {
 }
 
 /// Populates `root` with directories, files, a hard link, a symlink and an xattr.
-fn fill(root: &Path) {
+fn populate(root: &Path) {
     fs::create_dir_all(root.join("dir/below")).unwrap();
     for number in 0..60 {
         let file = root.join(format!("dir/file-{number}"));
@@ -62,9 +62,9 @@ fn settle(cluster: &Cluster) {
 }
 
 #[test]
-fn what_was_done_to_a_brick_is_told_in_words_and_what_is_right_is_not() {
+fn check_reports_all_brick_damage_and_nothing_else() {
     let (cluster, mount) = mounted();
-    fill(mount.path());
+    populate(mount.path());
     // An unlinked file that is still open.
     let unlinked = File::create(mount.join("unlinked")).unwrap();
     fs::remove_file(mount.join("unlinked")).unwrap();
@@ -86,14 +86,14 @@ fn what_was_done_to_a_brick_is_told_in_words_and_what_is_right_is_not() {
     );
 
     let brick = cluster.brick(&cluster.backup(VOLUME).name);
-    let expected = harm(&brick);
+    let expected = damage_brick(&brick);
     let (report, is_clean) = check(&cluster);
     let found = findings(&report);
     assert!(!is_clean && report["ok"] == false, "{report:#}");
     for (path, what) in &expected {
-        let is_it = |line: &&String| line.starts_with(path) && line.contains(what);
+        let is_match = |line: &&String| line.starts_with(path) && line.contains(what);
         assert!(
-            found.iter().any(|line| is_it(&line)),
+            found.iter().any(|line| is_match(&line)),
             "{path} {what}:\n{}",
             found.join("\n")
         );
@@ -106,7 +106,7 @@ fn what_was_done_to_a_brick_is_told_in_words_and_what_is_right_is_not() {
 }
 
 /// Damages `brick` in many ways. Returns the expected findings as (path prefix, message fragment).
-fn harm(brick: &Path) -> Vec<(&'static str, &'static str)> {
+fn damage_brick(brick: &Path) -> Vec<(&'static str, &'static str)> {
     let file = |number: usize| brick.join(format!("dir/file-{number}"));
     let keeping_mtime = |path: &Path, change: &dyn Fn()| {
         let mtime = fs::metadata(path).unwrap().modified().unwrap();
@@ -164,7 +164,10 @@ fn harm(brick: &Path) -> Vec<(&'static str, &'static str)> {
             "/dir/file-9 ",
             "orphan handle: has no directory entry and is not marked as an orphan",
         ),
-        ("/dir/file-9 ", "wrong link count: 1 directory entries refer to a missing object"),
+        (
+            "/dir/file-9 ",
+            "wrong link count: 1 directory entries refer to a missing object",
+        ),
         ("/ ", "stray directory entry 'stray' (not an object"),
         (
             "/dir/file-10 ",
@@ -181,10 +184,10 @@ fn harm(brick: &Path) -> Vec<(&'static str, &'static str)> {
 /// The directory entry is in one replica set and the file in another. The replicas within each set
 /// are identical, so only a check across sets finds the damage.
 #[test]
-fn what_a_replica_set_has_lost_of_another_is_told() {
+fn check_reports_inconsistencies_between_replica_sets() {
     let hosts = ["gfs01", "gfs02"];
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
-    cluster.found_sets(&hosts, 2, 2);
+    cluster.bootstrap_sets(&hosts, 2, 2);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     for number in 0..30 {
         fs::write(mount.join(format!("file{number}")), "some text").unwrap();
@@ -194,18 +197,22 @@ fn what_a_replica_set_has_lost_of_another_is_told() {
     mount.unmount();
     cluster.mortar("gfs01", "volume stop v01").ok();
     let bricks = hosts.map(|host| PathBuf::from(format!("{}-1", cluster.brick(host).display())));
-    let away = bricks[0].join(".mortar-set-1");
-    let names = fs::read_dir(&away).unwrap();
+    let remote_dir = bricks[0].join(".mortar-set-1");
+    let names = fs::read_dir(&remote_dir).unwrap();
     let mut names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let [lost, stray] = [(); 2].map(|()| names.next().expect("the second replica set holds at least two files"));
+    let [lost, stray] = [(); 2].map(|()| {
+        names
+            .next()
+            .expect("the second replica set holds at least two files")
+    });
     for brick in &bricks {
         let at = |name: &str| brick.join(".mortar-set-1").join(name);
         fs::remove_file(handle_of(brick, &at(&lost))).unwrap();
         fs::remove_file(at(&lost)).unwrap();
         fs::rename(at(&stray), brick.join("stray")).unwrap();
-        for folder in [brick.clone(), at("")] {
-            let folder = File::open(folder).unwrap();
-            folder.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        for dir in [brick.clone(), at("")] {
+            let dir = File::open(dir).unwrap();
+            dir.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         }
     }
     cluster.mortar("gfs01", "volume start v01").ok();
@@ -219,12 +226,13 @@ fn what_a_replica_set_has_lost_of_another_is_told() {
     assert!(!is_clean);
     let found = findings(&report);
     let called = |name: &str| format!("/{} ", name.split_once('~').unwrap().0);
-    let no_object = "dangling directory entry: it points to replica set 1, which does not have the object";
+    let no_object =
+        "dangling directory entry: it points to replica set 1, which does not have the object";
     let unseen = "this entry is not visible on any mount: ";
     let expected = [(called(&lost), no_object), ("/stray ".to_owned(), unseen)];
     for (path, what) in &expected {
-        let is_it = |line: &&String| line.starts_with(path) && line.contains(what);
-        let times = found.iter().filter(is_it).count();
+        let is_match = |line: &&String| line.starts_with(path) && line.contains(what);
+        let times = found.iter().filter(is_match).count();
         assert_eq!(times, 1, "{path} {what}:\n{}", found.join("\n"));
     }
     assert_eq!(found.len(), expected.len(), "{}", found.join("\n"));
@@ -248,8 +256,8 @@ fn handle_of(brick: &Path, path: &Path) -> PathBuf {
         &hex[20..],
     ];
     let gfid = parts.join("-");
-    let folders = fs::read_dir(brick.join(".mortar/handle")).unwrap();
-    let handles = folders.map(|folder| folder.unwrap().path().join(&gfid));
+    let dirs = fs::read_dir(brick.join(".mortar/handle")).unwrap();
+    let handles = dirs.map(|dir| dir.unwrap().path().join(&gfid));
     handles
         .into_iter()
         .find(|handle| handle.symlink_metadata().is_ok())
@@ -258,9 +266,9 @@ fn handle_of(brick: &Path, path: &Path) -> PathBuf {
 
 /// Files are continuously written, linked, renamed and removed while the replicas are healthy.
 #[test]
-fn a_volume_that_is_written_to_is_checked_without_a_false_word() {
+fn check_has_no_false_positives_under_concurrent_writes() {
     let (cluster, mount) = mounted();
-    fill(mount.path());
+    populate(mount.path());
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for writer in 0..2 {
@@ -309,7 +317,7 @@ fn a_volume_that_is_written_to_is_checked_without_a_false_word() {
 /// After a kill, a brick knows only an upper bound on the change numbers that it has used. Changes
 /// that the primary sends afterwards must still count as newer.
 #[test]
-fn a_brick_that_is_killed_again_and_again_takes_what_comes_later() {
+fn repeatedly_killed_brick_applies_later_changes() {
     const FILES: u64 = 20;
     const KILLS: usize = 3;
     let (cluster, mount) = mounted();
@@ -345,9 +353,9 @@ fn a_brick_that_is_killed_again_and_again_takes_what_comes_later() {
 }
 
 #[test]
-fn a_brick_that_is_away_is_not_passed_over() {
+fn check_reports_an_offline_brick() {
     let (cluster, mount) = mounted();
-    fill(mount.path());
+    populate(mount.path());
     cluster.host("gfs01").kill_brickd();
     // Make sure that the failover has completed before the check.
     fs::write(mount.join("later"), "x").unwrap();

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tests::cluster::{CLI_WITHIN, Cluster, Host, Mount, VOLUME, run, wait_until};
+use tests::cluster::{CLI_TIMEOUT, Cluster, Host, Mount, VOLUME, run, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const SOURCE: &str = "gfs01,gfs02:/v01";
@@ -42,7 +42,7 @@ fn scrub(primary: &Host) {
     wait_until(WITHIN, "the scrub finishes", || ends() > before);
 }
 
-fn is_right(path: &Path) -> bool {
+fn has_expected_content(path: &Path) -> bool {
     fs::read(path).is_ok_and(|read| read == content())
 }
 
@@ -74,7 +74,7 @@ fn with_two_files() -> (Cluster, Mount) {
 }
 
 #[test]
-fn a_third_replica_does_not_outvote_the_sound_one() {
+fn a_third_replica_does_not_outvote_the_intact_one() {
     let (cluster, mount) = with_two_files();
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     for name in ["summed", "new"] {
@@ -95,7 +95,11 @@ fn a_third_replica_does_not_outvote_the_sound_one() {
         &third.brick("third"),
         &cluster.brick(&backup.name),
     ] {
-        assert!(is_right(&root.join("summed")), "{}", root.display());
+        assert!(
+            has_expected_content(&root.join("summed")),
+            "{}",
+            root.display()
+        );
     }
     assert_only_the_corrupt_ranges_fail(&reader.join("new"));
     let listed = primary.mortar("volume heal v01 info").ok();
@@ -106,7 +110,7 @@ fn a_third_replica_does_not_outvote_the_sound_one() {
     let saved = fs::read(cluster.brick(&backup.name).join("new")).unwrap();
     fs::write(mount.join("new"), saved).unwrap();
     cluster.wait_healed(VOLUME);
-    assert!(is_right(&third.brick("third").join("new")));
+    assert!(has_expected_content(&third.brick("third").join("new")));
 }
 
 #[test]
@@ -124,7 +128,7 @@ fn the_target_of_a_full_heal_repairs_its_source() {
     primary.mortar("volume heal v01 full").ok();
     backup.start_brickd();
     cluster.assert_healed_and_equal();
-    assert!(is_right(&reader(&cluster).join("summed")));
+    assert!(has_expected_content(&reader(&cluster).join("summed")));
 }
 
 /// A kill loses the change counter of the write. The checksum from before the write must not become
@@ -155,7 +159,7 @@ fn the_target_of_a_heal_does_not_revert_a_write() {
     let copy = |host: &Host| {
         let brick = cluster.brick(&host.name);
         let script = format!("b={}; mv $b $b.old; cp -a $b.old $b", brick.display());
-        run(host.script(&host.dir, &script), CLI_WITHIN).ok();
+        run(host.script(&host.dir, &script), CLI_TIMEOUT).ok();
     };
     primary.start_brickd();
     fs::write(mount.join("later"), "").unwrap();
@@ -195,10 +199,14 @@ fn a_corrupt_only_source_is_reported_until_the_file_is_replaced() {
         scrub(primary);
     }
     // After a failover, the new brick must list the damaged file too.
-    wait_until(WITHIN, "the new brick has the list of damaged files", || {
-        let list = cluster.host("gfs03").brick("new/.mortar/sums/fffffffe");
-        list.exists()
-    });
+    wait_until(
+        WITHIN,
+        "the new brick has the list of damaged files",
+        || {
+            let list = cluster.host("gfs03").brick("new/.mortar/sums/fffffffe");
+            list.exists()
+        },
+    );
     primary.kill_brickd();
     fs::write(mount.join("later"), "").unwrap();
     primary.start_brickd();
@@ -210,17 +218,17 @@ fn a_corrupt_only_source_is_reported_until_the_file_is_replaced() {
     );
     fs::copy(old.join("summed"), mount.join("summed")).unwrap();
     cluster.wait_healed(VOLUME);
-    assert!(is_right(&reader(&cluster).join("summed")));
+    assert!(has_expected_content(&reader(&cluster).join("summed")));
 }
 
 #[test]
-fn a_rebalance_repairs_a_corrupt_file_or_leaves_it() {
+fn a_rebalance_repairs_or_skips_a_corrupt_file() {
     const FILES: usize = 24;
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
     let disks = |set| hosts.map(|host| host.disk_of_set(set, 600));
     let bricks = disks(0);
-    cluster.found_with(&["gfs01", "gfs02", "gfs03"], &bricks, 2);
+    cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &bricks, 2);
     let mount = cluster.mount("client", SOURCE, "");
     let primary = cluster.primary(VOLUME);
     let stored = |host: &Host, name: &str| {
@@ -252,25 +260,22 @@ fn a_rebalance_repairs_a_corrupt_file_or_leaves_it() {
     });
     let reader = reader(&cluster);
     for name in names.iter().filter(has_moved) {
-        assert!(is_right(&reader.join(name)), "{name}");
+        assert!(has_expected_content(&reader.join(name)), "{name}");
     }
     assert_only_the_corrupt_ranges_fail(&reader.join("new"));
     assert!(fs::read(stored(backup, "new")).unwrap() == content().repeat(2));
 }
 
 #[test]
-fn old_bricks_are_not_freed_while_only_they_hold_a_file() {
+fn old_bricks_are_not_removed_while_they_hold_the_only_intact_version() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
-    let set = |folder: &str| hosts.map(|host| host.brick_spec(folder));
-    cluster.found_with(&["gfs01", "gfs02", "gfs03"], &set("a"), 2);
+    let set = |dir: &str| hosts.map(|host| host.brick_spec(dir));
+    cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &set("a"), 2);
     let mount = cluster.mount("client", SOURCE, "");
     fs::write(mount.join("file"), content()).unwrap();
-    let mortar = |words: &str, folder: &str, step: &str| {
-        hosts[0].mortar(&format!(
-            "volume {words} v01 {} {step}",
-            set(folder).join(" ")
-        ))
+    let mortar = |words: &str, dir: &str, step: &str| {
+        hosts[0].mortar(&format!("volume {words} v01 {} {step}", set(dir).join(" ")))
     };
     mortar("add-brick", "b", "force").ok();
     cluster.wait_in_sync(VOLUME);
@@ -283,5 +288,5 @@ fn old_bricks_are_not_freed_while_only_they_hold_a_file() {
     let saved = fs::read(hosts[1].brick("a/file")).unwrap();
     fs::write(mount.join("file"), saved).unwrap();
     mortar("remove-brick", "a", "commit").ok();
-    assert!(is_right(&reader(&cluster).join("file")));
+    assert!(has_expected_content(&reader(&cluster).join("file")));
 }

@@ -11,16 +11,16 @@ use tests::cluster::{Cluster, VOLUME, wait_until};
 use tests::{report, scale};
 
 const MIB: u64 = 1 << 20;
-const PLACES: u64 = 5;
+const RANGES: u64 = 5;
 const PIECE: usize = 4096;
 /// Byte budget per changed file: its data twice (read-ahead, retransmission), plus entries,
 /// attributes and framing.
 const PER_FILE: u64 = 4 * 4096;
 /// Byte budget per changed range of a large file: the block that one dirty record covers, plus a
 /// margin.
-const PER_PLACE: u64 = MIB + MIB / 2;
+const PER_RANGE: u64 = MIB + MIB / 2;
 /// Fixed byte budget for heartbeats, registry traffic and the comparison of epoch histories.
-const STANDING: u64 = 4 * MIB;
+const FIXED_OVERHEAD: u64 = 4 * MIB;
 
 fn write_big(path: &Path, bytes: u64) {
     let mut file = File::create(path).unwrap();
@@ -44,14 +44,14 @@ fn wait_durable(cluster: &Cluster) {
 }
 
 #[test]
-fn a_heal_moves_what_changed_and_not_the_tree() {
+fn heal_transfers_only_what_changed() {
     let (files, changed, big) = scale::pick((2_000, 50, 256 * MIB), (10_000, 100, 1024 * MIB));
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01:/v01", "");
     for number in 0..files {
-        let folder = mount.join(format!("d{}", number % 20));
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(folder.join(format!("f{number}")), [b'x'; PIECE]).unwrap();
+        let dir = mount.join(format!("d{}", number % 20));
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join(format!("f{number}")), [b'x'; PIECE]).unwrap();
     }
     write_big(&mount.join("big"), big);
     cluster.wait_in_sync(VOLUME);
@@ -64,8 +64,8 @@ fn a_heal_moves_what_changed_and_not_the_tree() {
         fs::write(file, format!("{number:>4096}")).unwrap();
     }
     let file = File::options().write(true).open(mount.join("big")).unwrap();
-    for place in 0..PLACES {
-        file.write_all_at(&[b'!'; PIECE], place * (big / PLACES) + 12_345)
+    for place in 0..RANGES {
+        file.write_all_at(&[b'!'; PIECE], place * (big / RANGES) + 12_345)
             .unwrap();
     }
     file.sync_all().unwrap();
@@ -78,15 +78,18 @@ fn a_heal_moves_what_changed_and_not_the_tree() {
     let took = start.elapsed();
     let (after, _) = cluster.host("gfs02").network_bytes();
     let moved = after - before;
-    let limit = changed * PER_FILE + PLACES * PER_PLACE + STANDING;
-    report::say(&format!(
-        "heal of {changed} of {files} files and {PLACES} ranges in {} MiB: {moved} bytes \
+    let limit = changed * PER_FILE + RANGES * PER_RANGE + FIXED_OVERHEAD;
+    report::measurement(&format!(
+        "heal of {changed} of {files} files and {RANGES} ranges in {} MiB: {moved} bytes \
          received by the returning host in {} ms (limit {limit})",
         big / MIB,
         took.as_millis()
     ));
     cluster.assert_healed_and_equal();
-    assert!(moved < limit, "{moved} bytes transferred, more than {limit}");
+    assert!(
+        moved < limit,
+        "{moved} bytes transferred, more than {limit}"
+    );
 }
 
 #[test]
@@ -103,17 +106,17 @@ fn new_files_heal_in_less_than_ten_seconds() {
     cluster.host("gfs02").start_brickd();
     cluster.wait_healed(VOLUME);
     let took = start.elapsed();
-    report::say(&format!(
+    report::measurement(&format!(
         "heal of {FILES} new files and 200 MiB: {} ms",
         took.as_millis()
     ));
-    let limit = scale::build_time(Duration::from_secs(10));
+    let limit = scale::adjust_for_debug_build(Duration::from_secs(10));
     assert!(took < limit, "the heal took {took:?}, more than {limit:?}");
     cluster.assert_healed_and_equal();
 }
 
 #[test]
-fn a_heal_that_is_interrupted_goes_on_under_live_writes() {
+fn interrupted_heal_resumes_under_live_writes() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01:/v01", "");
     write_big(&mount.join("live"), 8 * MIB);

@@ -4,14 +4,14 @@
 use std::fs;
 use std::time::Duration;
 
-use tests::cluster::{Allowed, Cluster, VOLUME, wait_until};
+use tests::cluster::{AllowedLogLine, Cluster, VOLUME, wait_until};
 use tests::stall::StallMeter;
 
 const NOTICED_WITHIN: Duration = Duration::from_secs(30);
 const FILES: usize = 200;
 
 #[test]
-fn a_brick_that_is_moved_away_under_brickd_is_out() {
+fn brick_moved_away_under_brickd_is_evicted() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let meter = StallMeter::start(mount.path());
@@ -27,8 +27,11 @@ fn a_brick_that_is_moved_away_under_brickd_is_out() {
             cluster.primary(VOLUME).name != host.name
         });
         meter.wait_for_progress();
-        let said = host.mortar(&format!("volume status {VOLUME}")).ok();
-        assert!(said.contains("was deleted, moved or unmounted"), "{said}");
+        let status = host.mortar(&format!("volume status {VOLUME}")).ok();
+        assert!(
+            status.contains("was deleted, moved or unmounted"),
+            "{status}"
+        );
         host.kill_brickd();
         if empty_one_instead {
             fs::remove_dir(&brick).expect("the replacement directory is still empty");
@@ -42,15 +45,15 @@ fn a_brick_that_is_moved_away_under_brickd_is_out() {
     cluster.assert_healed_and_equal();
     mount.unmount();
     cluster.assert_logs_clean(&[
-        Allowed {
+        AllowedLogLine {
             text: "the brick directory is missing or was replaced",
             why: "the brick directory was moved away",
         },
-        Allowed {
+        AllowedLogLine {
             text: "was deleted, moved or unmounted",
             why: "the brick directory was moved away",
         },
-        Allowed {
+        AllowedLogLine {
             text: "replica is fenced and does not serve clients",
             why: "the brick directory was moved away",
         },
@@ -62,8 +65,8 @@ fn a_brick_that_is_moved_away_under_brickd_is_out() {
 fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
     let cluster = Cluster::three_peers();
     // Makes the test fail instead of hanging if no replica is left to serve.
-    let patience = format!("volume set {VOLUME} client.io-timeout 20");
-    cluster.host("gfs01").mortar(&patience).ok();
+    let set_timeout = format!("volume set {VOLUME} client.io-timeout 20");
+    cluster.host("gfs01").mortar(&set_timeout).ok();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let path = |at: usize| mount.path().join(format!("d{}/f{at}", at % 5));
     (0..5).for_each(|at| fs::create_dir(mount.path().join(format!("d{at}"))).unwrap());
@@ -106,29 +109,29 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
         });
         meter.wait_for_progress();
         cluster.wait_healed(VOLUME);
-        cluster.assert_check_finds_nothing(VOLUME);
+        cluster.assert_volume_check_clean(VOLUME);
         meter.stop();
     }
     cluster.assert_healed_and_equal();
     mount.unmount();
     cluster.assert_logs_clean(&[
-        Allowed {
+        AllowedLogLine {
             text: "files were deleted from",
             why: "the brick was emptied",
         },
-        Allowed {
+        AllowedLogLine {
             text: "replica is fenced and does not serve clients",
             why: "the brick was emptied",
         },
-        Allowed {
+        AllowedLogLine {
             text: "cannot apply an ordered change",
             why: "the change's directory was removed from the brick",
         },
-        Allowed {
+        AllowedLogLine {
             text: "a replica failed to apply a change",
             why: "the change's directory was removed from the brick",
         },
-        Allowed {
+        AllowedLogLine {
             text: "replica was rolled back",
             why: "an emptied brick is treated as rolled back, which forces a full heal",
         },

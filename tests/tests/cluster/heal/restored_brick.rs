@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use tests::cluster::{
-    Allowed, CLI_WITHIN, Cluster, Host, Mount, VOLUME, assert_bricks_equal, run, wait_until,
+    AllowedLogLine, CLI_TIMEOUT, Cluster, Host, Mount, VOLUME, assert_bricks_equal, run, wait_until,
 };
 
 const NAME: &str = "v05";
 const DISK_MIB: u32 = 512;
 /// An idle volume syncs after three seconds, and each replica reports its sync to the other.
 const SYNCED_WITHIN: Duration = Duration::from_secs(60);
-const FOUND_OUT: &str = "replica was rolled back";
+const ROLLBACK_DETECTED: &str = "replica was rolled back";
 
 #[test]
-fn a_brick_restored_beside_its_living_partner_is_compared_whole() {
+fn brick_restored_while_the_other_replica_runs_is_fully_compared() {
     let pool = Pool::new();
     let mount = pool.mount();
     write(&mount, "changed", "old");
@@ -26,7 +26,7 @@ fn a_brick_restored_beside_its_living_partner_is_compared_whole() {
     pool.save(restored);
     restored.start_brickd();
     pool.cluster.wait_in_sync(NAME);
-    pool.work_on(&mount);
+    pool.make_durable_changes(&mount);
     restored.stop_brickd();
     pool.restore(restored);
     restored.start_brickd();
@@ -49,7 +49,7 @@ fn a_brick_restored_while_all_were_down_does_not_take_over() {
     }
     pool.cluster.wait_in_sync(NAME);
     let mount = pool.mount();
-    pool.work_on(&mount);
+    pool.make_durable_changes(&mount);
     mount.unmount();
     // Neither replica sees the other die, so both stay in the epoch and the old primary is the
     // first candidate to take over.
@@ -70,22 +70,22 @@ fn a_brick_restored_while_all_were_down_does_not_take_over() {
 }
 
 #[test]
-fn a_primary_restored_to_a_state_of_seconds_ago_does_not_take_over() {
+fn primary_rolled_back_by_seconds_does_not_take_over() {
     let pool = Pool::new();
     let mount = pool.mount();
     write(&mount, "changed", "old");
     let restored = pool.cluster.primary(NAME);
     // A snapshot of a running brick. No replica records a sync between it and the kills.
     restored.freeze_brickd();
-    on_disk(restored, "cp -a DIR/disk/brick DIR/snapshot");
+    run_on_host(restored, "cp -a DIR/disk/brick DIR/snapshot");
     restored.thaw_brickd();
     write(&mount, "changed", "new");
     write(&mount, "added", "new");
     mount.unmount();
     pool.hosts().iter().for_each(|host| host.freeze_brickd());
     pool.hosts().iter().for_each(|host| host.kill_brickd());
-    on_disk(restored, "rm -r DIR/disk/brick");
-    on_disk(restored, "cp -a DIR/snapshot DIR/disk/brick");
+    run_on_host(restored, "rm -r DIR/disk/brick");
+    run_on_host(restored, "cp -a DIR/snapshot DIR/disk/brick");
     pool.hosts().iter().for_each(|host| host.start_brickd());
     pool.cluster.wait_healed(NAME);
     let mount = pool.mount();
@@ -98,7 +98,7 @@ fn a_primary_restored_to_a_state_of_seconds_ago_does_not_take_over() {
 
 /// Simulates a non-atomic backup that read a file before it was changed, and `.mortar` afterwards.
 #[test]
-fn a_backup_that_is_not_of_one_moment_is_compared_and_does_not_take_over() {
+fn brick_restored_from_a_non_atomic_backup_does_not_take_over() {
     let pool = Pool::new();
     for all_stop in [true, false] {
         let (mount, restored) = (pool.mount(), pool.cluster.primary(NAME));
@@ -123,7 +123,7 @@ fn a_backup_that_is_not_of_one_moment_is_compared_and_does_not_take_over() {
         let script = "cd disk; cp -a brick backup; printf old | dd of=backup/changed conv=notrunc; \
                       touch -r brick/changed backup/changed; \
                       find brick -mindepth 1 -delete; cp -a backup/. brick; rm -r backup";
-        run(restored.script(&restored.dir, script), CLI_WITHIN).ok();
+        run(restored.script(&restored.dir, script), CLI_TIMEOUT).ok();
         stopped.iter().for_each(|host| host.start_brickd());
         pool.cluster.wait_healed(NAME);
         for brick in pool.bricks() {
@@ -137,19 +137,19 @@ fn a_set_is_restored_from_the_backup_of_one_brick() {
     let pool = Pool::new();
     let (mount, [empty, restored]) = (pool.mount(), pool.hosts());
     write(&mount, "file", "saved");
-    on_disk(restored, "cp -a DIR/disk/brick DIR/snapshot");
+    run_on_host(restored, "cp -a DIR/disk/brick DIR/snapshot");
     write(&mount, "file", "later");
     mount.unmount();
     pool.hosts().iter().for_each(|host| host.freeze_brickd());
     for host in pool.hosts() {
         host.kill_brickd();
-        on_disk(host, "rm -r DIR/disk/brick");
+        run_on_host(host, "rm -r DIR/disk/brick");
     }
-    on_disk(restored, "cp -a DIR/snapshot DIR/disk/brick");
+    run_on_host(restored, "cp -a DIR/snapshot DIR/disk/brick");
     pool.hosts().iter().for_each(|host| host.start_brickd());
 
     let [new, good] = [empty, restored].map(|host| host.brick_spec("disk/brick"));
-    let mortar = |words: String| restored.mortar(&format!("volume {words}"));
+    let mortar = |command: String| restored.mortar(&format!("volume {command}"));
     wait_until(SYNCED_WITHIN, "the registry has a leader", || {
         mortar(format!("set {NAME} network.ping-timeout 5"))
             .status
@@ -165,14 +165,14 @@ fn a_set_is_restored_from_the_backup_of_one_brick() {
 }
 
 #[test]
-fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
+fn rolled_back_sole_in_sync_brick_waits_for_the_newer_data() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let (sole, partner) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     let brick = cluster.brick(&sole.name);
     let with_brick = |script: &str| {
         let script = format!("b={}; {script}", brick.display());
-        run(sole.script(&sole.dir, &script), CLI_WITHIN).ok();
+        run(sole.script(&sole.dir, &script), CLI_TIMEOUT).ok();
     };
     let recorded = || {
         cluster.volume(VOLUME).sets[0]
@@ -194,9 +194,11 @@ fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
         .unwrap()
         .number
         << 40;
-    wait_until(SYNCED_WITHIN, "the registry has recorded a sync in the new epoch", || {
-        recorded() > Some(takeover)
-    });
+    wait_until(
+        SYNCED_WITHIN,
+        "the registry has recorded a sync in the new epoch",
+        || recorded() > Some(takeover),
+    );
     mount.unmount();
 
     sole.kill_brickd();
@@ -204,10 +206,16 @@ fn an_old_copy_of_the_only_brick_in_sync_waits_for_the_newer_one() {
     partner.start_brickd();
     sole.start_brickd();
     let cure = format!("volume start v01 force {}:{}", sole.name, brick.display());
-    wait_until(SYNCED_WITHIN, "the rolled-back brick refuses to serve", || {
-        let said = cluster.mortar("gfs03", "volume status v01").said();
-        said.contains("disk was rolled back to an older state") && said.contains(&cure)
-    });
+    wait_until(
+        SYNCED_WITHIN,
+        "the rolled-back brick refuses to serve",
+        || {
+            let status = cluster
+                .mortar("gfs03", "volume status v01")
+                .combined_output();
+            status.contains("disk was rolled back to an older state") && status.contains(&cure)
+        },
+    );
     sole.stop_brickd();
     with_brick("mv $b $b.old; mv $b.new $b");
     sole.start_brickd();
@@ -258,21 +266,21 @@ impl Pool {
 
     /// Saves a copy of the disk image of `host`. Its brickd must be stopped.
     fn save(&self, host: &Host) {
-        on_disk(host, "umount DIR/disk");
-        on_disk(host, "cp --sparse=always DIR/disk.img DIR/backup.img");
-        on_disk(host, "mount -o loop DIR/disk.img DIR/disk");
+        run_on_host(host, "umount DIR/disk");
+        run_on_host(host, "cp --sparse=always DIR/disk.img DIR/backup.img");
+        run_on_host(host, "mount -o loop DIR/disk.img DIR/disk");
     }
 
     /// Restores the saved disk image of `host`.
     fn restore(&self, host: &Host) {
-        on_disk(host, "umount DIR/disk");
-        on_disk(host, "cp --sparse=always DIR/backup.img DIR/disk.img");
-        on_disk(host, "mount -o loop DIR/disk.img DIR/disk");
+        run_on_host(host, "umount DIR/disk");
+        run_on_host(host, "cp --sparse=always DIR/backup.img DIR/disk.img");
+        run_on_host(host, "mount -o loop DIR/disk.img DIR/disk");
     }
 
     /// Makes changes and waits until each replica has recorded on disk that both hold them durably.
     /// This takes several rounds, because each sync reports the earlier ones.
-    fn work_on(&self, mount: &Mount) {
+    fn make_durable_changes(&self, mount: &Mount) {
         write(mount, "changed", "new");
         fs::remove_file(mount.join("removed")).unwrap();
         for round in 0..3 {
@@ -297,22 +305,23 @@ impl Pool {
         }
         let [one, other] = self.bricks();
         assert_bricks_equal(&one, &other);
-        self.cluster.assert_check_finds_nothing(NAME);
+        self.cluster.assert_volume_check_clean(NAME);
         let logs = self.hosts().map(|host| fs::read_to_string(host.log()));
         assert!(
-            logs.into_iter().any(|log| log.unwrap().contains(FOUND_OUT)),
+            logs.into_iter()
+                .any(|log| log.unwrap().contains(ROLLBACK_DETECTED)),
             "no replica detected the rollback"
         );
-        self.cluster.assert_logs_clean(&[Allowed {
-            text: FOUND_OUT,
+        self.cluster.assert_logs_clean(&[AllowedLogLine {
+            text: ROLLBACK_DETECTED,
             why: "a brick was restored",
         }]);
     }
 }
 
-fn on_disk(host: &Host, words: &str) {
+fn run_on_host(host: &Host, command: &str) {
     let dir = host.dir.display().to_string();
-    host.run(&words.replace("DIR", &dir), CLI_WITHIN).ok();
+    host.run(&command.replace("DIR", &dir), CLI_TIMEOUT).ok();
 }
 
 fn write(mount: &Mount, name: &str, text: &str) {

@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tests::cluster::{Cluster, Host, Ran, program, run, wait_until};
+use tests::cluster::{Cluster, CommandOutput, Host, program, run, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 /// Exit status of mount(8): incorrect invocation.
@@ -19,22 +19,22 @@ const FAILED: Option<i32> = Some(32);
 const SOME_SUCCEEDED: Option<i32> = Some(64);
 
 /// A host on which Mortar's client is installed.
-struct Installed<'a> {
+struct InstalledClient<'a> {
     host: &'a Host,
     sbin: PathBuf,
     fstab: PathBuf,
     log: PathBuf,
 }
 
-impl<'a> Installed<'a> {
+impl<'a> InstalledClient<'a> {
     fn on(cluster: &'a Cluster, host: &str) -> Self {
-        let (sbin, log) = (cluster.folder("sbin"), cluster.folder("log"));
+        let (sbin, log) = (cluster.scratch_dir("sbin"), cluster.scratch_dir("log"));
         let installed = fs::copy(program("mount-mortar"), sbin.join("mount.mortar"));
         installed.expect("install the client as /sbin/mount.mortar");
         symlink("mount.mortar", sbin.join("mount.fuse.mortar")).unwrap();
-        let fstab = cluster.folder("etc").join("fstab");
+        let fstab = cluster.scratch_dir("etc").join("fstab");
         fs::write(&fstab, "").unwrap();
-        Installed {
+        InstalledClient {
             host: cluster.host(host),
             sbin,
             fstab,
@@ -51,7 +51,7 @@ impl<'a> Installed<'a> {
     }
 
     /// Creates a mount point directory on the host and returns its path.
-    fn point(&self, name: &str) -> PathBuf {
+    fn create_mount_point(&self, name: &str) -> PathBuf {
         let point = self.host.dir.join(name);
         fs::create_dir_all(&point).unwrap();
         point
@@ -59,7 +59,7 @@ impl<'a> Installed<'a> {
 
     /// Runs a command line, split at whitespace, with the private /sbin, /etc/fstab and /var/log.
     #[track_caller]
-    fn run(&self, words: &str) -> Ran {
+    fn run(&self, command_line: &str) -> CommandOutput {
         let places = [
             ("/sbin", &self.sbin),
             ("/etc/fstab", &self.fstab),
@@ -79,7 +79,7 @@ impl<'a> Installed<'a> {
         let script = format!("{}exec \"$@\"", binds.concat());
         let mut command = self.host.command("/bin/sh");
         command.args(["-c", &script, "installed"]);
-        command.args(words.split_whitespace());
+        command.args(command_line.split_whitespace());
         run(command, WITHIN)
     }
 
@@ -109,10 +109,10 @@ fn assert_mounted(point: &Path, source: &str) {
 }
 
 #[test]
-fn a_line_of_fstab_is_mounted_and_unmounted() {
+fn fstab_entry_is_mounted_and_unmounted() {
     let cluster = Cluster::two_hosts();
-    let client = Installed::on(&cluster, "client");
-    let point = client.point("v01");
+    let client = InstalledClient::on(&cluster, "client");
+    let point = client.create_mount_point("v01");
     client.fstab(&[("gfs01,gfs02:/v01", &point, "defaults,_netdev")]);
 
     client.run(&format!("mount {}", point.display())).ok();
@@ -133,7 +133,10 @@ fn a_line_of_fstab_is_mounted_and_unmounted() {
     client.run(&format!("mount {}", point.display())).ok();
     let open = fs::File::open(point.join("file")).unwrap();
     client.host.shut_down();
-    assert!(fs::metadata(&point).is_err(), "the mount still works after the client was killed");
+    assert!(
+        fs::metadata(&point).is_err(),
+        "the mount still works after the client was killed"
+    );
     client.run(&format!("mount {}", point.display())).ok();
     assert_eq!(fs::read_to_string(point.join("file")).unwrap(), "x");
     drop(open);
@@ -157,16 +160,19 @@ fn a_line_of_fstab_is_mounted_and_unmounted() {
 }
 
 #[test]
-fn what_cannot_be_mounted_ends_with_the_status_of_mount_and_a_reason() {
+fn failed_mount_returns_the_mount_exit_status_and_a_reason() {
     let cluster = Cluster::two_hosts();
-    let client = Installed::on(&cluster, "client");
-    let (good, bad) = (client.point("good"), client.point("bad"));
-    let refused = |words: &str, status: Option<i32>, reason: &str| {
-        let ran = client.run(words);
+    let client = InstalledClient::on(&cluster, "client");
+    let (good, bad) = (
+        client.create_mount_point("good"),
+        client.create_mount_point("bad"),
+    );
+    let refused = |command_line: &str, status: Option<i32>, reason: &str| {
+        let ran = client.run(command_line);
         assert_eq!(ran.status.code(), status, "{ran}");
-        let said = ran.refused();
-        assert!(said.contains(reason), "{reason} not in: {said}");
-        assert_eq!(mount_line(&bad), None, "{words}");
+        let output = ran.refused();
+        assert!(output.contains(reason), "{reason} not in: {output}");
+        assert_eq!(mount_line(&bad), None, "{command_line}");
     };
     let at = bad.display();
     let mount = "mount -t mortar";
@@ -216,14 +222,14 @@ fn what_cannot_be_mounted_ends_with_the_status_of_mount_and_a_reason() {
 }
 
 #[test]
-fn the_options_of_a_line_do_what_they_say() {
+fn fstab_options_take_effect() {
     let cluster = Cluster::two_hosts();
-    let client = Installed::on(&cluster, "client");
+    let client = InstalledClient::on(&cluster, "client");
     let (plain, slow, quick, ro) = (
-        client.point("plain"),
-        client.point("slow"),
-        client.point("quick"),
-        client.point("ro"),
+        client.create_mount_point("plain"),
+        client.create_mount_point("slow"),
+        client.create_mount_point("quick"),
+        client.create_mount_point("ro"),
     );
     let log = |name: &str| client.host.dir.join("log").join(name);
     let option = |name: &str, level: &str| {
@@ -307,10 +313,13 @@ fn the_options_of_a_line_do_what_they_say() {
 }
 
 #[test]
-fn a_mount_is_made_read_only_and_writable_again_in_its_place() {
+fn remount_switches_between_read_only_and_read_write() {
     let cluster = Cluster::two_hosts();
-    let client = Installed::on(&cluster, "client");
-    let (point, empty) = (client.point("v01"), client.point("empty"));
+    let client = InstalledClient::on(&cluster, "client");
+    let (point, empty) = (
+        client.create_mount_point("v01"),
+        client.create_mount_point("empty"),
+    );
     let options = "defaults,_netdev,nosuid,attribute-timeout=0.5";
     client.fstab(&[("gfs01,gfs02:/v01", &point, options)]);
     client.run(&format!("mount {}", point.display())).ok();
@@ -325,8 +334,8 @@ fn a_mount_is_made_read_only_and_writable_again_in_its_place() {
     // Remount by mount point only, then with the file system type from fstab.
     for kind in ["", "-t mortar "] {
         let to = |options: &str| {
-            let words = format!("mount {kind}-o remount,{options} {}", point.display());
-            client.run(&words).ok();
+            let command_line = format!("mount {kind}-o remount,{options} {}", point.display());
+            client.run(&command_line).ok();
         };
         to("ro");
         assert!(has("ro"), "{kind}");
@@ -342,8 +351,8 @@ fn a_mount_is_made_read_only_and_writable_again_in_its_place() {
     let at = empty.display();
     let nothing = client.run(&format!("mount.mortar gfs01:/v01 {at} -o remount,ro"));
     assert_eq!(nothing.status.code(), FAILED);
-    let said = nothing.refused();
-    assert!(said.contains("no Mortar volume is mounted"), "{said}");
+    let output = nothing.refused();
+    assert!(output.contains("no Mortar volume is mounted"), "{output}");
     client.run(&format!("umount {}", point.display())).ok();
     client.wait_unmounted(&point);
     cluster.assert_healed_and_equal();

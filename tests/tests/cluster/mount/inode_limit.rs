@@ -5,7 +5,7 @@ use std::time::Duration;
 use tests::cluster::{Cluster, run};
 
 #[test(also(Fuser))]
-fn mounted_and_running_files_keep_their_names() {
+fn bind_mounted_and_executing_files_keep_their_dentries() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "inode-limit=50");
     let script = format!(
@@ -19,6 +19,6 @@ fn mounted_and_running_files_keep_their_names() {
     );
     let script = cluster
         .host("client")
-        .script(&cluster.folder("local"), &script);
+        .script(&cluster.scratch_dir("local"), &script);
     assert_eq!(run(script, Duration::from_secs(120)).ok(), "above\n");
 }

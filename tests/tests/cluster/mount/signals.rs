@@ -7,18 +7,18 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::cluster::{Cluster, Running, run, signal_process, wait_until};
+use tests::cluster::{Cluster, RunningCommand, run, signal_process, wait_until};
 
 const SOON: Duration = Duration::from_secs(20);
 /// Time within which a killed process must exit, whatever it is blocked on.
 const KILLED_WITHIN: Duration = Duration::from_secs(5);
 
-fn says(log: &Path, words: &str) -> bool {
+fn log_contains(log: &Path, words: &str) -> bool {
     fs::read_to_string(log).is_ok_and(|text| text.contains(words))
 }
 
 #[test]
-fn sighup_opens_the_log_anew_and_ends_nobody() {
+fn sighup_reopens_the_log_and_terminates_no_process() {
     let cluster = Cluster::two_hosts();
     let client = cluster.host("client");
     let mount = client.mount("gfs01,gfs02:/v01", "");
@@ -27,15 +27,15 @@ fn sighup_opens_the_log_anew_and_ends_nobody() {
     fs::rename(&log, &moved).unwrap();
     signal_process(mount.pid(), Signal::HUP);
     wait_until(SOON, "the client reopens its log", || {
-        says(&log, "reopened the log file")
+        log_contains(&log, "reopened the log file")
     });
-    assert!(!says(&moved, "reopen"));
+    assert!(!log_contains(&moved, "reopen"));
 
     let brickd = cluster.host("gfs01");
     let pid = brickd.brickd_pid();
     brickd.signal_brickd(Signal::HUP);
     wait_until(SOON, "brickd logs the SIGHUP", || {
-        says(&brickd.log(), "SIGHUP")
+        log_contains(&brickd.log(), "SIGHUP")
     });
     fs::write(mount.join("after"), "SIGHUP").unwrap();
     assert_eq!(brickd.brickd_pid(), pid, "brickd was restarted");
@@ -44,10 +44,10 @@ fn sighup_opens_the_log_anew_and_ends_nobody() {
 }
 
 /// Runs `script`, asserts that it blocks on the mount, and asserts that SIGKILL terminates it.
-fn kill_waiting(cluster: &Cluster, script: &str) {
+fn assert_blocked_command_is_killable(cluster: &Cluster, script: &str) {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("exec {script}")]);
-    let mut waiting = Running::start(command);
+    let mut waiting = RunningCommand::start(command);
     // Long enough for the request to be sent and retried.
     std::thread::sleep(Duration::from_secs(2));
     assert!(waiting.is_running(), "`{script}` did not block");
@@ -55,11 +55,11 @@ fn kill_waiting(cluster: &Cluster, script: &str) {
     wait_until(KILLED_WITHIN, "the killed process exits", || {
         !waiting.is_running()
     });
-    cluster.lives_on();
+    cluster.reset_watchdog();
 }
 
 #[test]
-fn who_waits_for_a_frozen_brickd_can_be_killed() {
+fn process_blocked_on_a_frozen_brickd_can_be_killed() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     fs::write(mount.join("file"), "x").unwrap();
@@ -68,8 +68,8 @@ fn who_waits_for_a_frozen_brickd_can_be_killed() {
     fs::write(mount.join("alone"), "x").unwrap();
     frozen.freeze_brickd();
     let file = mount.join("file");
-    kill_waiting(&cluster, &format!("cat {}", file.display()));
-    kill_waiting(&cluster, &format!("touch {}", mount.join("new").display()));
+    assert_blocked_command_is_killable(&cluster, &format!("cat {}", file.display()));
+    assert_blocked_command_is_killable(&cluster, &format!("touch {}", mount.join("new").display()));
     frozen.thaw_brickd();
     assert_eq!(fs::read_to_string(file).unwrap(), "x");
     mount.unmount();
@@ -85,8 +85,8 @@ fn a_volume_whose_hosts_are_all_gone_can_be_unmounted() {
     }
     // The kernel caches the root directory's attributes for one second.
     std::thread::sleep(Duration::from_secs(2));
-    kill_waiting(&cluster, &format!("ls -l {}", mount.path().display()));
-    kill_waiting(&cluster, &format!("df {}", mount.path().display()));
+    assert_blocked_command_is_killable(&cluster, &format!("ls -l {}", mount.path().display()));
+    assert_blocked_command_is_killable(&cluster, &format!("df {}", mount.path().display()));
     let point = mount.path().to_owned();
     mount.unmount();
     let mut stat = Command::new("stat");

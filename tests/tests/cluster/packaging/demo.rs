@@ -22,8 +22,8 @@ const FILES: usize = 200;
 struct Demo {
     child: Child,
     stdout: BufReader<ChildStdout>,
-    told: String,
-    folder: PathBuf,
+    output: String,
+    dir: PathBuf,
     _base: tempfile::TempDir,
 }
 
@@ -33,11 +33,11 @@ impl Demo {
         let source = base.path().join("source");
         trees::copy_sources(&source, FILES);
         fs::write(source.join("Cargo.toml"), "").unwrap();
-        let folder = base.path().join("demo");
+        let dir = base.path().join("demo");
         let mut child = Command::new(program("mortar"))
             .arg("demo")
             .arg("--dir")
-            .arg(&folder)
+            .arg(&dir)
             .args(options)
             .current_dir(&source)
             .stdin(Stdio::null())
@@ -49,8 +49,8 @@ impl Demo {
         Demo {
             child,
             stdout,
-            told: String::new(),
-            folder,
+            output: String::new(),
+            dir,
             _base: base,
         }
     }
@@ -60,8 +60,12 @@ impl Demo {
         loop {
             let mut line = String::new();
             let read = self.stdout.read_line(&mut line).unwrap();
-            assert!(read > 0, "the demo exited before printing {text:?}: {}", self.everything());
-            self.told.push_str(&line);
+            assert!(
+                read > 0,
+                "the demo exited before printing {text:?}: {}",
+                self.read_all_output()
+            );
+            self.output.push_str(&line);
             if line.contains(text) {
                 return;
             }
@@ -73,27 +77,27 @@ impl Demo {
     }
 
     /// Waits for the demo to exit, and returns its exit status and complete output.
-    fn end(&mut self, within: Duration) -> (ExitStatus, String) {
+    fn wait_for_exit(&mut self, within: Duration) -> (ExitStatus, String) {
         wait_until(within, "the demo exits", || {
             self.child.try_wait().unwrap().is_some()
         });
         let status = self.child.wait().unwrap();
-        (status, self.everything())
+        (status, self.read_all_output())
     }
 
-    fn everything(&mut self) -> String {
-        self.stdout.read_to_string(&mut self.told).unwrap();
+    fn read_all_output(&mut self) -> String {
+        self.stdout.read_to_string(&mut self.output).unwrap();
         let mut errors = String::new();
         if let Some(mut stderr) = self.child.stderr.take() {
             stderr.read_to_string(&mut errors).unwrap();
         }
-        format!("{}{errors}", self.told)
+        format!("{}{errors}", self.output)
     }
 
     /// Returns the pids of the processes that the demo started.
     fn processes(&self) -> Vec<u32> {
         let own = self.child.id();
-        processes_naming(&self.folder)
+        processes_naming(&self.dir)
             .into_iter()
             .filter(|pid| *pid != own)
             .collect()
@@ -101,11 +105,11 @@ impl Demo {
 
     fn is_mounted(&self) -> bool {
         let mounts = fs::read_to_string("/proc/mounts").unwrap();
-        mounts.contains(&*self.folder.to_string_lossy())
+        mounts.contains(&*self.dir.to_string_lossy())
     }
 
     fn assert_nothing_is_left(&self) {
-        assert!(!self.folder.exists(), "the demo directory still exists");
+        assert!(!self.dir.exists(), "the demo directory still exists");
         assert!(!self.is_mounted(), "the demo volume is still mounted");
         assert_eq!(
             self.processes(),
@@ -123,7 +127,7 @@ impl Drop for Demo {
         }
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let mount = self.folder.join("mnt");
+        let mount = self.dir.join("mnt");
         let _ = rustix::mount::unmount(&mount, rustix::mount::UnmountFlags::DETACH);
     }
 }
@@ -134,30 +138,30 @@ fn send(pid: u32, signal: Signal) {
 }
 
 /// Returns the pids of the processes whose command line contains the given directory's path.
-fn processes_naming(folder: &Path) -> Vec<u32> {
+fn processes_naming(dir: &Path) -> Vec<u32> {
     let entries = fs::read_dir("/proc").unwrap().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     pids.filter(|pid: &u32| {
-        let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        String::from_utf8_lossy(&words).contains(&*folder.to_string_lossy())
+        let args = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        String::from_utf8_lossy(&args).contains(&*dir.to_string_lossy())
     })
     .collect()
 }
 
 /// Runs a demo to completion, and asserts that it prints all `steps` and cleans up.
 #[track_caller]
-fn tells(options: &[&str], steps: &[&str]) {
+fn assert_demo_prints(options: &[&str], steps: &[&str]) {
     let mut demo = Demo::start(options);
-    let (status, told) = demo.end(WITHIN);
-    assert!(status.success(), "{told}");
+    let (status, output) = demo.wait_for_exit(WITHIN);
+    assert!(status.success(), "{output}");
     for step in steps {
-        assert!(told.contains(step), "{step:?} is missing: {told}");
+        assert!(output.contains(step), "{step:?} is missing: {output}");
     }
     demo.assert_nothing_is_left();
 }
 
 #[test]
-fn the_demo_tells_its_story_and_leaves_nothing() {
+fn demo_prints_its_steps_and_cleans_up() {
     let steps = [
         "three brickd started",
         "killed brickd on",
@@ -166,18 +170,18 @@ fn the_demo_tells_its_story_and_leaves_nothing() {
         "both bricks are equal, byte for byte",
         "stopped all processes and removed all files",
     ];
-    tells(&[], &steps);
+    assert_demo_prints(&[], &steps);
 }
 
 #[test]
-fn with_two_sets_it_shows_files_on_four_bricks() {
+fn demo_with_two_sets_distributes_files_over_four_bricks() {
     let steps = [
         "4 bricks and a witness",
         "directories in the root are distributed",
         "0 errors in",
         "both bricks of each set are equal, byte for byte",
     ];
-    tells(&["--sets", "2"], &steps);
+    assert_demo_prints(&["--sets", "2"], &steps);
 }
 
 #[test(busy)]
@@ -192,9 +196,9 @@ fn ctrl_c_at_any_step_leaves_nothing() {
         let mut demo = Demo::start(&[]);
         demo.wait_for(step);
         demo.signal(Signal::INT);
-        let (status, told) = demo.end(CLEAN_WITHIN);
-        assert!(!status.success(), "after {step:?}: {told}");
-        assert!(told.contains("interrupted"), "after {step:?}: {told}");
+        let (status, output) = demo.wait_for_exit(CLEAN_WITHIN);
+        assert!(!status.success(), "after {step:?}: {output}");
+        assert!(output.contains("interrupted"), "after {step:?}: {output}");
         demo.assert_nothing_is_left();
     }
 }
@@ -205,20 +209,20 @@ fn ctrl_c_ends_a_demo_that_hangs() {
     demo.wait_for("mounted on");
     // With no quorum and no brick, the demo's own reads and writes block.
     for pid in demo.processes() {
-        let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        if words.split(|byte| *byte == 0).any(|word| word == b"daemon") {
+        let args = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        if args.split(|byte| *byte == 0).any(|word| word == b"daemon") {
             send(pid, Signal::KILL);
         }
     }
     let start = Instant::now();
     demo.signal(Signal::INT);
-    let (status, told) = demo.end(CLEAN_WITHIN);
-    assert!(!status.success(), "{:?}: {told}", start.elapsed());
+    let (status, output) = demo.wait_for_exit(CLEAN_WITHIN);
+    assert!(!status.success(), "{:?}: {output}", start.elapsed());
     demo.assert_nothing_is_left();
 }
 
 #[test]
-fn a_folder_that_is_there_is_refused_and_left_alone() {
+fn existing_directory_is_rejected_and_left_untouched() {
     let base = tempfile::tempdir().unwrap();
     fs::write(base.path().join("mine"), "kept").unwrap();
     let mut demo = Command::new(program("mortar"));
@@ -229,7 +233,7 @@ fn a_folder_that_is_there_is_refused_and_left_alone() {
 }
 
 #[test]
-fn an_ordinary_user_is_given_the_command_line_to_type() {
+fn unprivileged_user_is_shown_the_sudo_command() {
     const NOBODY: u32 = 65534;
     let base = tempfile::tempdir().unwrap();
     fs::set_permissions(base.path(), fs::Permissions::from_mode(0o755)).unwrap();
@@ -248,30 +252,30 @@ fn an_ordinary_user_is_given_the_command_line_to_type() {
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", &format!("printf '%s\\n' {line}")]);
     let (mortar, base) = (mortar.display(), base.path().display());
-    let words = format!("{mortar}\ndemo\n--sets\n2\n--dir\n{base}\n");
-    assert_eq!(run(shell, WITHIN).ok(), words);
+    let args = format!("{mortar}\ndemo\n--sets\n2\n--dir\n{base}\n");
+    assert_eq!(run(shell, WITHIN).ok(), args);
 }
 
 #[test]
-fn with_keep_it_goes_on_until_it_is_ended_as_it_says() {
+fn demo_with_keep_runs_until_stopped_by_the_printed_commands() {
     let mut demo = Demo::start(&["--keep"]);
-    let (status, told) = demo.end(WITHIN);
-    assert!(status.success(), "{told}");
-    let mount = demo.folder.join("mnt");
-    assert!(demo.is_mounted(), "{told}");
+    let (status, output) = demo.wait_for_exit(WITHIN);
+    assert!(status.success(), "{output}");
+    let mount = demo.dir.join("mnt");
+    assert!(demo.is_mounted(), "{output}");
     fs::write(mount.join("mine"), "kept").unwrap();
     assert_eq!(
-        fs::read(demo.folder.join("peer1/brick/mine")).unwrap(),
+        fs::read(demo.dir.join("peer1/brick/mine")).unwrap(),
         b"kept"
     );
-    let commands: Vec<&str> = told
+    let commands: Vec<&str> = output
         .lines()
         .filter_map(|line| line.strip_prefix("  "))
         .filter(|line| {
             line.starts_with('/') || line.starts_with("umount ") || line.starts_with("kill ")
         })
         .collect();
-    assert_eq!(commands.len(), 6, "{told}");
+    assert_eq!(commands.len(), 6, "{output}");
     for command in &commands {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", command]);

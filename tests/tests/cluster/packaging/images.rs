@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::cluster::{Cluster, Process, Ran, Running, program, run, wait_until};
+use tests::cluster::{Cluster, CommandOutput, Process, RunningCommand, program, run, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(120);
 /// Debian's busybox-static.
@@ -37,35 +37,35 @@ const WRITE: &str = "
 /// containers.
 struct Engine<'a> {
     cluster: &'a Cluster,
-    folder: PathBuf,
+    dir: PathBuf,
     daemon: Process,
 }
 
 impl<'a> Engine<'a> {
     fn start(cluster: &'a Cluster) -> Self {
-        let folder = cluster.folder("engine");
+        let dir = cluster.scratch_dir("engine");
         let mut command = cluster.host("engine").command("dockerd");
         for (flag, name) in [
             ("--data-root", "data"),
             ("--exec-root", "exec"),
             ("--pidfile", "pid"),
         ] {
-            command.arg(flag).arg(folder.join(name));
+            command.arg(flag).arg(dir.join(name));
         }
-        let name = folder.to_string_lossy().trim_matches('/').replace('/', "-");
+        let name = dir.to_string_lossy().trim_matches('/').replace('/', "-");
         command.args(["--containerd-namespace", &name]);
         command.args(["--containerd-plugins-namespace", &format!("{name}-plugins")]);
-        command.args(["--host", &socket_of(&folder)]);
+        command.args(["--host", &socket_of(&dir)]);
         let mut engine = Engine {
             cluster,
-            daemon: Process::start(command, &folder.join("log")),
-            folder,
+            daemon: Process::start(command, &dir.join("log")),
+            dir,
         };
         wait_until(WITHIN, "dockerd responds", || {
-            let says = engine.daemon.log_tail();
+            let log = engine.daemon.log_tail();
             assert!(
                 engine.daemon.is_running(),
-                "dockerd cannot run here:\n{says}"
+                "dockerd cannot run here:\n{log}"
             );
             run(engine.command("docker", "version"), WITHIN)
                 .status
@@ -74,23 +74,23 @@ impl<'a> Engine<'a> {
         engine
     }
 
-    fn command(&self, program: &str, words: &str) -> Command {
+    fn command(&self, program: &str, args: &str) -> Command {
         let mut command = Command::new(program);
-        command.args(words.split_whitespace());
-        command.env("DOCKER_HOST", socket_of(&self.folder));
+        command.args(args.split_whitespace());
+        command.env("DOCKER_HOST", socket_of(&self.dir));
         command
     }
 
     /// Builds a `docker-compose` command that uses the shipped compose.yml.
-    fn compose(&self, words: &str) -> Command {
+    fn compose(&self, args: &str) -> Command {
         let mut command = self.command("docker-compose", "--file compose.yml");
-        command.args(words.split_whitespace());
+        command.args(args.split_whitespace());
         command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging"));
         command
     }
 
-    fn run(&self, words: &str) -> Ran {
-        run(self.compose(words), WITHIN)
+    fn run(&self, args: &str) -> CommandOutput {
+        run(self.compose(args), WITHIN)
     }
 
     /// Builds a command that runs `script` in the container of `service`.
@@ -103,7 +103,7 @@ impl<'a> Engine<'a> {
     /// Creates and imports the base image for both the build and the runtime stage of the
     /// Dockerfile.
     fn import_base(&self) {
-        let root = self.cluster.folder("root");
+        let root = self.cluster.scratch_dir("root");
         let place = |from: &Path, to: &str| {
             let to = root.join(to.trim_start_matches('/'));
             fs::create_dir_all(to.parent().unwrap()).unwrap();
@@ -144,7 +144,7 @@ impl<'a> Engine<'a> {
             .iter()
             .for_each(|library| place(Path::new(library), library));
 
-        let archive = self.cluster.folder("archive").join("base.tar");
+        let archive = self.cluster.scratch_dir("archive").join("base.tar");
         let mut tar = Command::new("tar");
         tar.arg("-C").arg(&root).arg("-cf").arg(&archive).arg(".");
         run(tar, WITHIN).ok();
@@ -169,12 +169,12 @@ impl Drop for Engine<'_> {
     }
 }
 
-fn socket_of(folder: &Path) -> String {
-    format!("unix://{}", folder.join("sock").display())
+fn socket_of(dir: &Path) -> String {
+    format!("unix://{}", dir.join("sock").display())
 }
 
 #[test(requires("dockerd", "docker-compose", "busybox"))]
-fn composed_hosts_lose_nothing_with_a_container_and_keep_it_when_all_go() {
+fn compose_pool_keeps_its_data_across_a_container_kill_and_a_restart() {
     let cluster = Cluster::new(&["engine"]);
     let engine = Engine::start(&cluster);
     engine.import_base();
@@ -182,26 +182,34 @@ fn composed_hosts_lose_nothing_with_a_container_and_keep_it_when_all_go() {
     engine.run(&format!("build {bases}")).ok();
     engine.run("up --detach").ok();
 
-    let writer = Running::start(engine.sh("client", WRITE));
-    let ask = |script: &str| run(engine.sh("client", script), WITHIN).ok();
-    let count = || ask("cat /data/lines | wc -l").trim().parse().unwrap_or(0);
-    let goes_on = |from: usize| {
+    let writer = RunningCommand::start(engine.sh("client", WRITE));
+    let in_client = |script: &str| run(engine.sh("client", script), WITHIN).ok();
+    let count = || {
+        in_client("cat /data/lines | wc -l")
+            .trim()
+            .parse()
+            .unwrap_or(0)
+    };
+    let wait_for_progress = |from: usize| {
         wait_until(WITHIN, "lines are written", || count() > from + 20);
     };
-    goes_on(0);
+    wait_for_progress(0);
     engine.run("kill gfs01").ok();
-    goes_on(count());
+    wait_for_progress(count());
     // The same command as at the start: it finds the existing pool and leaves it unchanged.
     engine.run("up --detach").ok();
-    goes_on(count());
-    ask("touch /tmp/enough");
-    let said = writer.finish(WITHIN).ok();
-    let written: usize = said.trim().parse().expect("the writer prints only a line count and no errors");
+    wait_for_progress(count());
+    in_client("touch /tmp/enough");
+    let output = writer.finish(WITHIN).ok();
+    let written: usize = output
+        .trim()
+        .parse()
+        .expect("the writer prints only a line count and no errors");
 
     engine.run("down").ok();
     engine.run("up --detach").ok();
     let expected: String = (0..written).map(|line| format!("{line}\n")).collect();
-    assert_eq!(ask("cat /data/lines"), expected);
+    assert_eq!(in_client("cat /data/lines"), expected);
     let check = run(engine.sh("gfs01", "mortar volume check v01"), WITHIN).ok();
     assert!(check.contains("nothing is wrong"), "{check}");
 }

@@ -13,7 +13,7 @@ const DEBIAN_WITHIN: Duration = Duration::from_secs(600);
 
 /// Script that installs and exercises the package. It runs in its own namespaces, so its changes
 /// are private and vanish when it exits.
-const ON_A_HOST: &str = r#"
+const INSTALL_AND_MOUNT: &str = r#"
 set -eu
 hostname gfs01
 ip link set lo up
@@ -59,8 +59,8 @@ fn install_debian(to: &Path) {
 
 #[test(requires("debootstrap", "dpkg-deb"), downloads, long)]
 fn a_clean_debian_with_the_package_gets_a_mounted_volume() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path().join("root");
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("root");
     install_debian(&root);
     assert!(
         !root.join("usr/bin/fusermount3").exists(),
@@ -71,7 +71,7 @@ fn a_clean_debian_with_the_package_gets_a_mounted_volume() {
         "/../packaging/build-deb.sh"
     ));
     build.env("BUILD", program("mortar").parent().unwrap());
-    build.arg(folder.path());
+    build.arg(dir.path());
     // Skip compression, which only matters for downloads.
     build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
     let package = run(build, WITHIN).ok();
@@ -86,9 +86,9 @@ fn a_clean_debian_with_the_package_gets_a_mounted_volume() {
         "--fork",
         "--kill-child",
     ]);
-    host.args(["sh", "-c", ON_A_HOST])
-        .current_dir(folder.path());
-    let said = run(host, WITHIN).ok();
-    assert!(said.contains("it is there\nit is there\n"), "{said}");
+    host.args(["sh", "-c", INSTALL_AND_MOUNT])
+        .current_dir(dir.path());
+    let output = run(host, WITHIN).ok();
+    assert!(output.contains("it is there\nit is there\n"), "{output}");
     fs::remove_dir_all(&root).unwrap();
 }

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use mortar_proto::data::{Hello, Role};
 use tests::cluster::{Cluster, Host, VOLUME, assert_bricks_equal, wait_until};
-use tests::frames::{backup_of, client_hello, hello, primary_of};
-use tests::stored::{self, Opened, PEERS, STORED_BYTES_MAX, manifest_of};
+use tests::raw_client::{backup_of, client_hello, hello, primary_of};
+use tests::stored::{self, PEERS, RestoredCluster, STORED_BYTES_MAX, manifest_of};
 
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn what_every_release_stored_opens_whole() {
+fn volumes_stored_by_every_release_open_intact() {
     let volumes = stored::all();
     assert!(!volumes.is_empty(), "no release has stored a volume");
     for stored in volumes {
-        let opened = Opened::with(&stored);
+        let opened = RestoredCluster::from_archive(&stored);
         let cluster = &opened.cluster;
         for peer in PEERS {
             cluster.host(peer).start_brickd();
@@ -40,7 +40,7 @@ fn what_every_release_stored_opens_whole() {
         );
         cluster.wait_healed(VOLUME);
         assert_bricks_equal(&opened.brick(PEERS[0]), &opened.brick(PEERS[1]));
-        cluster.assert_check_finds_nothing(VOLUME);
+        cluster.assert_volume_check_clean(VOLUME);
         mount.unmount();
         cluster.assert_logs_clean(&[]);
     }
@@ -56,7 +56,7 @@ fn stored_volumes_stay_small() {
 }
 
 /// Converts a `Hello` to the form that 0.1.0 sends: wire version 1 and no program information.
-fn old(greeting: Hello) -> Hello {
+fn as_release_0_1_0(greeting: Hello) -> Hello {
     Hello {
         wire_version: 1,
         program: None,
@@ -64,12 +64,12 @@ fn old(greeting: Hello) -> Hello {
     }
 }
 
-fn answer_of(host: &Host, greeting: &Hello) -> Hello {
+fn handshake(host: &Host, greeting: &Hello) -> Hello {
     hello(&host.connect(SOON).unwrap(), greeting).unwrap()
 }
 
 #[test]
-fn hosts_and_clients_of_0_1_0_are_understood_and_strangers_are_not() {
+fn peers_and_clients_of_0_1_0_are_accepted_and_non_members_are_not() {
     let cluster = Cluster::two_hosts();
     let volume = cluster.volume(VOLUME);
     let (primary, backup) = (primary_of(&volume), backup_of(&volume));
@@ -79,9 +79,9 @@ fn hosts_and_clients_of_0_1_0_are_understood_and_strangers_are_not() {
     };
     let host = cluster.backup(VOLUME);
 
-    let client = old(client_hello(&volume, backup, 4711));
-    let answer = answer_of(host, &client);
-    assert_eq!((answer.refusal.as_str(), answer.wire_version), ("", 1));
+    let client = as_release_0_1_0(client_hello(&volume, backup, 4711));
+    let reply = handshake(host, &client);
+    assert_eq!((reply.refusal.as_str(), reply.wire_version), ("", 1));
 
     let from = |role: Role, peer: u64, brick: u64| Hello {
         role: role.into(),
@@ -92,16 +92,16 @@ fn hosts_and_clients_of_0_1_0_are_understood_and_strangers_are_not() {
     };
     let partner = peer_of(primary);
     for role in [Role::Link, Role::Watch, Role::Peer] {
-        let answer = answer_of(host, &from(role, partner, primary));
-        assert_eq!((answer.refusal.as_str(), answer.wire_version), ("", 1));
+        let reply = handshake(host, &from(role, partner, primary));
+        assert_eq!((reply.refusal.as_str(), reply.wire_version), ("", 1));
     }
     // These roles pass access control, and the replica core then rejects them for their epoch.
     for role in [Role::Stream, Role::Tail] {
-        let answer = answer_of(host, &from(role, partner, primary));
-        assert!(answer.refusal.contains("epoch"), "{role:?}: {answer:?}");
+        let reply = handshake(host, &from(role, partner, primary));
+        assert!(reply.refusal.contains("epoch"), "{role:?}: {reply:?}");
     }
 
-    let stranger = 0x5157_a46e;
+    let non_member = 0x5157_a46e;
     for role in [
         Role::Link,
         Role::Watch,
@@ -110,21 +110,27 @@ fn hosts_and_clients_of_0_1_0_are_understood_and_strangers_are_not() {
         Role::Tail,
     ] {
         for _ in 0..3 {
-            let answer = answer_of(host, &from(role, stranger, primary));
-            assert_eq!(answer.refusal, "the connecting peer is not a member of this pool", "{role:?}");
+            let reply = handshake(host, &from(role, non_member, primary));
+            assert_eq!(
+                reply.refusal, "the connecting peer is not a member of this pool",
+                "{role:?}"
+            );
         }
     }
     for role in [Role::Peer, Role::Stream, Role::Tail] {
-        let answer = answer_of(host, &from(role, partner, backup));
+        let reply = handshake(host, &from(role, partner, backup));
         assert!(
-            answer.refusal.ends_with("does not belong to the connecting peer"),
-            "{answer:?}"
+            reply
+                .refusal
+                .ends_with("does not belong to the connecting peer"),
+            "{reply:?}"
         );
     }
     let refused = || {
         let log = fs::read_to_string(host.log()).unwrap();
         let lines = log.lines().filter(|line| {
-            line.contains("connection refused by access control") && line.contains(&format!("{stranger:016x}"))
+            line.contains("connection refused by access control")
+                && line.contains(&format!("{non_member:016x}"))
         });
         lines.count()
     };

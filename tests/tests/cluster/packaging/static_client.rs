@@ -15,7 +15,7 @@ const BUSYBOX: &str = "/bin/busybox";
 
 /// Script that mounts the volume from a chroot. It runs in the chroot's directory, in its own mount
 /// namespace.
-const IN_THE_ROOT: &str = r#"
+const MOUNT_IN_CHROOT: &str = r#"
     mount --rbind /dev dev
     mount -t proc proc proc
     exec chroot . /bin/busybox sh -euc '
@@ -39,9 +39,9 @@ const IN_THE_ROOT: &str = r#"
 #[test(requires(BUSYBOX))]
 fn a_host_without_a_c_library_mounts_by_name() {
     let cluster = Cluster::two_hosts();
-    let root = cluster.folder("root");
-    for folder in ["bin", "dev", "etc", "mnt", "proc"] {
-        fs::create_dir(root.join(folder)).unwrap();
+    let root = cluster.scratch_dir("root");
+    for dir in ["bin", "dev", "etc", "mnt", "proc"] {
+        fs::create_dir(root.join(dir)).unwrap();
     }
     fs::copy(BUSYBOX, root.join("bin/busybox")).unwrap();
     let names = cluster.hosts().iter();
@@ -52,12 +52,12 @@ fn a_host_without_a_c_library_mounts_by_name() {
     build_into(&root.join("bin"));
 
     let mut inside = cluster.host("client").command("unshare");
-    inside.args(["--mount", "sh", "-euc", IN_THE_ROOT]);
+    inside.args(["--mount", "sh", "-euc", MOUNT_IN_CHROOT]);
     inside.current_dir(&root);
-    let said = run(inside, WITHIN).ok();
-    assert!(said.starts_with("it is there\n"), "{said}");
-    assert!(said.ends_with("it is there\n"), "{said}");
-    assert!(said.contains("Status: Started"), "{said}");
+    let output = run(inside, WITHIN).ok();
+    assert!(output.starts_with("it is there\n"), "{output}");
+    assert!(output.ends_with("it is there\n"), "{output}");
+    assert!(output.contains("Status: Started"), "{output}");
     let copy = fs::read_to_string(cluster.brick("gfs02").join("file"));
     assert_eq!(copy.unwrap(), "it is there\n");
     cluster.assert_healed_and_equal();
@@ -66,7 +66,7 @@ fn a_host_without_a_c_library_mounts_by_name() {
 
 /// Builds the static binaries into the given directory. Reuses this test's target directory and
 /// profile, where everything is already compiled.
-fn build_into(folder: &Path) {
+fn build_into(dir: &Path) {
     let mut build = Command::new(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../packaging/build-static.sh"
@@ -75,6 +75,6 @@ fn build_into(folder: &Path) {
     build.env("PROFILE", if is_debug { "dev" } else { "release" });
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
     build.env("CARGO_TARGET_DIR", target.unwrap());
-    build.arg(folder);
+    build.arg(dir);
     run(build, BUILT_WITHIN).ok();
 }

@@ -1,19 +1,19 @@
 //! Edge cases and limits: huge directories, deep trees, large files, extreme timestamps, unusual
 //! names and full disks. Results are compared with the local file system wherever possible.
 
-mod clears;
 mod deviations;
-mod frozen;
-mod full;
+mod frozen_reader;
+mod full_disk;
 mod groups;
-mod labels;
-mod links;
-mod many;
-mod mapped;
+mod large_directory;
+mod link_limit;
+mod mmap_races;
 mod names;
+mod privilege_clearing;
+mod security_labels;
 mod sparse;
-mod times;
-mod unnamed;
+mod timestamps;
+mod tmpfile;
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -31,7 +31,7 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, Result, pread, write};
 use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
-use tests::compare::Both;
+use tests::compare::DiskComparison;
 use tests::mapping::{Access, Mapping};
 use tests::users::User;
 use tests::{report, scale};

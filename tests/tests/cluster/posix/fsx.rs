@@ -13,23 +13,23 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, Mount, Running, VOLUME};
-use tests::report::say;
+use tests::cluster::{Cluster, Mount, RunningCommand, VOLUME};
+use tests::report::measurement;
 use tests::scale;
 use tests::tools::assert_version;
 
 const VERSION: &str = "0.3.2";
 /// How long a test keeps starting new runs in CI, and the number of operations per run.
-const GOES_ON: Duration = Duration::from_secs(12);
+const TEST_DURATION: Duration = Duration::from_secs(12);
 const OPERATIONS: u64 = 500;
 /// Number of concurrent runs, each on its own file.
-const SIDE_BY_SIDE: usize = 4;
+const CONCURRENT_RUNS: usize = 4;
 /// Minimum number of heals that must finish while fsx runs, and how long a killed brick stays
 /// offline before each.
 const HEALS: usize = 4;
-const AWAY: Duration = Duration::from_millis(300);
+const OFFLINE_DURATION: Duration = Duration::from_millis(300);
 /// Pause between a heal and the next kill at full scale, so that fsx makes progress.
-const CALM_FULL: Duration = Duration::from_secs(5);
+const PAUSE_FULL: Duration = Duration::from_secs(5);
 const RUNS_FULL: u64 = 10;
 const OPERATIONS_FULL: u64 = 1_000_000;
 const WITHIN: Duration = Duration::from_secs(240);
@@ -39,7 +39,7 @@ const POLL: Duration = Duration::from_millis(5);
 
 /// How often fsx closes and reopens its file.
 #[derive(Clone, Copy)]
-enum Closes {
+enum ReopenRate {
     Sometimes,
     Often,
 }
@@ -50,10 +50,10 @@ enum Closes {
 /// cache until writeback. Two of every four seeds use small operations that span few pages. No
 /// operation has length 0: an empty posix_fallocate is EINVAL on any file system, which fsx
 /// mistakes for a missing feature.
-fn configuration(seed: u64, closes: Closes) -> String {
-    let close_open = match closes {
-        Closes::Sometimes => 2,
-        Closes::Often => 15,
+fn configuration(seed: u64, reopen_rate: ReopenRate) -> String {
+    let close_open = match reopen_rate {
+        ReopenRate::Sometimes => 2,
+        ReopenRate::Often => 15,
     };
     // fsx never unmaps the mappings of its mmap reads. A process may have only 65,530, and each one
     // slows down later truncations on any file system.
@@ -86,26 +86,26 @@ write = 10
 
 /// The settings for running fsx on a volume.
 struct Fsx {
-    folder: PathBuf,
-    closes: Closes,
+    dir: PathBuf,
+    reopen_rate: ReopenRate,
     operations: u64,
     heading: &'static str,
 }
 
 impl Fsx {
-    fn new(cluster: &Cluster, heading: &'static str, closes: Closes) -> Self {
+    fn new(cluster: &Cluster, heading: &'static str, reopen_rate: ReopenRate) -> Self {
         assert_version("fsx", VERSION);
         Fsx {
-            folder: cluster.folder("fsx"),
-            closes,
+            dir: cluster.scratch_dir("fsx"),
+            reopen_rate,
             operations: scale::pick(OPERATIONS, OPERATIONS_FULL),
             heading,
         }
     }
 
     fn start(&self, seed: u64, file: &Path) -> Run {
-        let configuration_file = self.folder.join(format!("fsx-{seed}.toml"));
-        fs::write(&configuration_file, configuration(seed, self.closes)).unwrap();
+        let configuration_file = self.dir.join(format!("fsx-{seed}.toml"));
+        fs::write(&configuration_file, configuration(seed, self.reopen_rate)).unwrap();
         let mut command = Command::new("fsx");
         command
             .args(["-N", &self.operations.to_string()])
@@ -113,11 +113,11 @@ impl Fsx {
             .arg("-f")
             .arg(configuration_file)
             .arg("-P")
-            .arg(&self.folder)
+            .arg(&self.dir)
             .arg(file);
         Run {
             seed,
-            process: Running::start(command),
+            process: RunningCommand::start(command),
             since: Instant::now(),
         }
     }
@@ -133,14 +133,14 @@ impl Fsx {
         enough: impl Fn() -> bool,
     ) {
         let start = Instant::now();
-        let goes_on = |runs| match scale::is_full() {
+        let should_start = |runs| match scale::is_full() {
             true => runs < RUNS_FULL,
-            false => start.elapsed() < GOES_ON || runs < 2 || !enough(),
+            false => start.elapsed() < TEST_DURATION || runs < 2 || !enough(),
         };
         let mut runs = 0;
         let mut running: Vec<Run> = Vec::new();
         loop {
-            while running.len() < SIDE_BY_SIDE && goes_on(runs) {
+            while running.len() < CONCURRENT_RUNS && should_start(runs) {
                 runs += 1;
                 running.push(self.start(runs, &file(runs)));
             }
@@ -150,10 +150,10 @@ impl Fsx {
             meanwhile();
             std::thread::sleep(POLL);
             for ended in running.extract_if(.., Run::is_over) {
-                self.assert_right(ended);
+                self.assert_passed(ended);
             }
         }
-        say(&format!(
+        measurement(&format!(
             "fsx {VERSION} {}: {runs} runs of {} operations in {:.0} s",
             self.heading,
             self.operations,
@@ -162,13 +162,13 @@ impl Fsx {
     }
 
     #[track_caller]
-    fn assert_right(&self, run: Run) {
+    fn assert_passed(&self, run: Run) {
         let ran = run.process.finish(Duration::ZERO);
-        let is_right = ran.status.success();
-        assert!(is_right, "{}, seed {}: {ran}", self.heading, run.seed);
+        let passed = ran.status.success();
+        assert!(passed, "{}, seed {}: {ran}", self.heading, run.seed);
         if scale::is_full() {
-            let took_s = ran.took.as_secs_f64();
-            say(&format!(
+            let took_s = ran.elapsed.as_secs_f64();
+            measurement(&format!(
                 "fsx {}, seed {}: passed, {took_s:.0} s",
                 self.heading, run.seed
             ));
@@ -179,7 +179,7 @@ impl Fsx {
 /// A running fsx process.
 struct Run {
     seed: u64,
-    process: Running,
+    process: RunningCommand,
     since: Instant,
 }
 
@@ -198,10 +198,10 @@ fn end(cluster: &Cluster, mounts: impl IntoIterator<Item = Mount>) {
 }
 
 #[test(requires("fsx"), also(Rebalance))]
-fn every_byte_is_right_on_one_mount() {
+fn fsx_passes_on_one_mount() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    let fsx = Fsx::new(&cluster, "on one mount", Closes::Sometimes);
+    let fsx = Fsx::new(&cluster, "on one mount", ReopenRate::Sometimes);
     fsx.run(|run| mount.join(format!("file-{run}")), || {}, || true);
     end(&cluster, [mount]);
 }
@@ -209,14 +209,18 @@ fn every_byte_is_right_on_one_mount() {
 /// fsx opens its file through a symlink that alternates between two mounts, so each open-to-close
 /// interval uses one of them.
 #[test(requires("fsx"), also(Rebalance))]
-fn every_byte_is_right_through_two_mounts_in_turns() {
+fn fsx_passes_alternating_between_two_mounts() {
     let cluster = Cluster::two_hosts();
     let mounts = [
         cluster.mount("client", "gfs01,gfs02:/v01", ""),
         cluster.mount("client", "gfs02,gfs01:/v01", ""),
     ];
-    let fsx = Fsx::new(&cluster, "alternating between two mounts", Closes::Often);
-    let (link, next) = (fsx.folder.join("volume"), fsx.folder.join("next"));
+    let fsx = Fsx::new(
+        &cluster,
+        "alternating between two mounts",
+        ReopenRate::Often,
+    );
+    let (link, next) = (fsx.dir.join("volume"), fsx.dir.join("next"));
     let mut turns = mounts.iter().cycle();
     let mut turn = || {
         let mount = turns.next().expect("a cycle never ends");
@@ -238,10 +242,10 @@ fn every_byte_is_right_through_two_mounts_in_turns() {
 }
 
 #[test(requires("fsx"), also(Rebalance))]
-fn every_byte_is_right_while_bricks_are_killed_and_healed() {
+fn fsx_passes_while_bricks_are_killed_and_healed() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    let fsx = Fsx::new(&cluster, "while bricks are killed", Closes::Sometimes);
+    let fsx = Fsx::new(&cluster, "while bricks are killed", ReopenRate::Sometimes);
     let healed = AtomicUsize::new(0);
     let enough = || healed.load(Ordering::Relaxed) >= HEALS;
     std::thread::scope(|scope| {
@@ -249,17 +253,17 @@ fn every_byte_is_right_while_bricks_are_killed_and_healed() {
         for victim in ["gfs01", "gfs02"].into_iter().cycle() {
             let victim = cluster.host(victim);
             victim.kill_brickd();
-            std::thread::sleep(AWAY);
+            std::thread::sleep(OFFLINE_DURATION);
             victim.start_brickd();
             cluster.wait_in_sync(VOLUME);
             if runs.is_finished() {
                 break;
             }
             healed.fetch_add(1, Ordering::Relaxed);
-            std::thread::sleep(scale::pick(Duration::ZERO, CALM_FULL));
+            std::thread::sleep(scale::pick(Duration::ZERO, PAUSE_FULL));
         }
     });
-    say(&format!(
+    measurement(&format!(
         "fsx: {} heals finished during the runs",
         healed.into_inner()
     ));

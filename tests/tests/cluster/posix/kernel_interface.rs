@@ -13,10 +13,10 @@ use tests::cluster::{Cluster, wait_until};
 use tests::locks;
 use tests::users::User;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Deadline for an interrupted waiter to exit. It normally takes 0.1 s; the rest is a margin for a
 /// loaded machine.
-const AT_ONCE: Duration = Duration::from_secs(5);
+const INTERRUPTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Runs the fcntl lock `command` on the first `len` bytes of `file` (0 means the whole file).
 fn lock(file: &File, command: i32, kind: i32, len: i64) -> Result<libc::flock, Errno> {
@@ -29,7 +29,7 @@ fn open(path: impl AsRef<Path>) -> File {
 
 /// Spawns a process that blocks on a lock of `path`; `wait` is "flock" or "fcntl". It exits with 0
 /// when granted the lock and with 42 on SIGUSR1.
-fn waiter(path: &Path, wait: &str) -> Child {
+fn spawn_lock_waiter(path: &Path, wait: &str) -> Child {
     let script = "\
 import fcntl, os, signal, sys
 class Signalled(Exception): pass
@@ -57,7 +57,7 @@ fn is_waiting(child: &Child) -> bool {
 }
 
 #[test(requires("python3"))]
-fn locks_are_of_two_kinds_and_waiters_end_when_they_are_told_to() {
+fn flock_and_fcntl_locks_are_independent_and_waits_are_interruptible() {
     let cluster = Cluster::two_hosts();
     let mounts = [
         cluster.mount("client", "gfs01:/v01", ""),
@@ -110,13 +110,15 @@ fn locks_are_of_two_kinds_and_waiters_end_when_they_are_told_to() {
     drop(holder);
     assert!(lock(&far, libc::F_OFD_SETLK, libc::F_WRLCK, 10).is_err());
     drop(duplicate);
-    wait_until(PATIENCE, "the OFD lock is released with its open file description", || {
-        lock(&far, libc::F_OFD_SETLK, libc::F_WRLCK, 10).is_ok()
-    });
+    wait_until(
+        TIMEOUT,
+        "the OFD lock is released with its open file description",
+        || lock(&far, libc::F_OFD_SETLK, libc::F_WRLCK, 10).is_ok(),
+    );
     drop(far);
 
-    waiters_end(&mounts[0].join("f"), &mounts[1].join("f"));
-    circles_are_refused(&mounts[0].join(""), &mounts[1].join(""));
+    assert_waiters_are_interruptible(&mounts[0].join("f"), &mounts[1].join("f"));
+    assert_deadlock_is_detected(&mounts[0].join(""), &mounts[1].join(""));
     cluster.assert_healed_and_equal();
     let [one, two] = mounts;
     one.unmount();
@@ -126,7 +128,7 @@ fn locks_are_of_two_kinds_and_waiters_end_when_they_are_told_to() {
 
 /// Asserts that lock waiters that are killed, signalled or time out exit promptly and are not
 /// granted the lock later. `near` and `far` are the same file on two mounts.
-fn waiters_end(near: &Path, far: &Path) {
+fn assert_waiters_are_interruptible(near: &Path, far: &Path) {
     let holder = open(near);
     for how in ["flock", "fcntl"] {
         let take = |file: &File, operation: FlockOperation, kind: i32| match how {
@@ -140,14 +142,17 @@ fn waiters_end(near: &Path, far: &Path) {
         )
         .unwrap();
         for signal in [libc::SIGUSR1, libc::SIGKILL] {
-            let mut child = waiter(far, how);
-            wait_until(PATIENCE, "the waiter blocks", || is_waiting(&child));
+            let mut child = spawn_lock_waiter(far, how);
+            wait_until(TIMEOUT, "the waiter blocks", || is_waiting(&child));
             let began = Instant::now();
             // SAFETY: kill(2) of a child that has not been waited for.
             assert_eq!(unsafe { libc::kill(child.id() as i32, signal) }, 0);
             let status = child.wait().unwrap();
             let took = began.elapsed();
-            assert!(took < AT_ONCE, "{how}, signal {signal}: {took:?}");
+            assert!(
+                took < INTERRUPTED_WITHIN,
+                "{how}, signal {signal}: {took:?}"
+            );
             match signal {
                 libc::SIGKILL => assert_eq!(status.code(), None),
                 _ => assert_eq!(status.code(), Some(42), "{how} was not interrupted"),
@@ -171,13 +176,13 @@ fn waiters_end(near: &Path, far: &Path) {
         .arg("true")
         .status();
     assert_eq!(status.unwrap().code(), Some(1));
-    assert!(began.elapsed() < Duration::from_secs(1) + AT_ONCE);
+    assert!(began.elapsed() < Duration::from_secs(1) + INTERRUPTED_WITHIN);
     drop(holder);
 }
 
 /// Asserts that of two lock owners that wait for each other, the one that closes the cycle gets
 /// EDEADLK and the other gets the lock. `near` and `far` are two mount points.
-fn circles_are_refused(near: &Path, far: &Path) {
+fn assert_deadlock_is_detected(near: &Path, far: &Path) {
     fs::write(near.join("first"), "").unwrap();
     fs::write(near.join("second"), "").unwrap();
     let wait = |file: &File| lock(file, libc::F_SETLKW, libc::F_WRLCK, 0).map(|_| ());
@@ -204,15 +209,15 @@ fn circles_are_refused(near: &Path, far: &Path) {
 }
 
 #[test]
-fn no_time_that_a_user_sets_ends_the_mount() {
+fn extreme_timestamps_do_not_crash_the_mount() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01:/v01", "");
-    let disk = cluster.folder("disk");
+    let disk = cluster.scratch_dir("disk");
     let user = User::ordinary(65534, 65534);
-    let seen = |folder: &Path| {
-        let file = folder.join("file");
-        fs::set_permissions(folder, fs::Permissions::from_mode(0o777)).unwrap();
-        user.does(|| fs::write(&file, "x")).unwrap();
+    let seen = |dir: &Path| {
+        let file = dir.join("file");
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o777)).unwrap();
+        user.run(|| fs::write(&file, "x")).unwrap();
         let mut seen = Vec::new();
         for secs in [
             i64::MIN,
@@ -234,7 +239,7 @@ fn no_time_that_a_user_sets_ends_the_mount() {
             };
             // More calls than the FUSE loop has threads.
             for _ in 0..20 {
-                user.does(|| utimensat(CWD, &file, &times, AtFlags::empty()))
+                user.run(|| utimensat(CWD, &file, &times, AtFlags::empty()))
                     .unwrap();
             }
             let stat = fs::metadata(&file).unwrap();

@@ -3,10 +3,10 @@
 //! To run more sequences or to repeat one, use `cargo run -p tests --bin model -- --cases N --seed
 //! SEED`, or set `MORTAR_MODEL_CASES` and `MORTAR_MODEL_SEED` in the environment.
 
-use tests::model::{Bricks, Run, run};
+use tests::model::{BrickOutages, Run, run};
 use tests::scale;
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(
         text.parse()
@@ -14,27 +14,27 @@ fn number(name: &str) -> Option<u64> {
     )
 }
 
-fn sequences(bricks: Bricks, cases: u32) {
-    let cases = number("MORTAR_MODEL_CASES").map_or(cases, |cases| cases as u32);
+fn run_sequences(bricks: BrickOutages, cases: u32) {
+    let cases = env_number("MORTAR_MODEL_CASES").map_or(cases, |cases| cases as u32);
     let seed = scale::seed("MORTAR_MODEL_SEED");
     println!("MORTAR_MODEL_SEED={seed} MORTAR_MODEL_CASES={cases}");
-    let asked = Run {
+    let settings = Run {
         cases,
         seed,
         bricks,
     };
-    match run(asked) {
+    match run(settings) {
         Ok(summary) => println!("{summary}"),
         Err(failure) => panic!("{failure}"),
     }
 }
 
 #[test]
-fn random_operations_do_what_they_do_on_the_disk() {
-    sequences(Bricks::Stay, scale::pick(16, 2_000));
+fn random_operations_match_the_local_file_system() {
+    run_sequences(BrickOutages::Disabled, scale::pick(16, 2_000));
 }
 
 #[test]
-fn random_operations_do_the_same_while_bricks_are_killed_and_return() {
-    sequences(Bricks::AreLost, scale::pick(4, 300));
+fn random_operations_match_while_bricks_are_killed_and_restarted() {
+    run_sequences(BrickOutages::Enabled, scale::pick(4, 300));
 }

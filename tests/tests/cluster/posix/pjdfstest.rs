@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, Mount, Ran, Running, VOLUME, program, wait_until};
-use tests::report::say;
+use tests::cluster::{Cluster, CommandOutput, Mount, RunningCommand, VOLUME, program, wait_until};
+use tests::report::measurement;
 use tests::tools::assert_version;
 
 const VERSION: &str = "0.2.2";
@@ -19,7 +19,7 @@ const WITHIN: Duration = Duration::from_secs(240);
 const POLL: Duration = Duration::from_millis(20);
 /// The case that the suite skips on every FUSE mount, where the C library's pathconf(2) knows no
 /// link limit.
-const PASSED_OVER: &str = "link::link_count_max";
+const SKIPPED_CASE: &str = "link::link_count_max";
 /// Number of cases in this version that run on Linux with the features of [`configuration`].
 const CASES: usize = 397;
 /// Cases whose name contains this string remount the file system read-only. They run in a separate
@@ -27,7 +27,7 @@ const CASES: usize = 397;
 /// any file system.
 const REMOUNTING: &str = "::erofs_";
 /// Number of files created during each brick outage, so that there is something to heal.
-const FILES_AWAY: usize = 150;
+const FILES_PER_OUTAGE: usize = 150;
 /// Number of files for a rebalance to migrate. The suite's own files live for milliseconds.
 const FILES_TO_MIGRATE: usize = 60;
 
@@ -64,7 +64,7 @@ entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 struct Suite {
     cluster: Cluster,
     mount: Mount,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Suite {
@@ -72,33 +72,33 @@ impl Suite {
         assert_version("pjdfstest", VERSION);
         let cluster = Cluster::two_hosts();
         let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-        if cluster.files_move() {
+        if cluster.has_continuous_rebalance() {
             for number in 0..FILES_TO_MIGRATE {
                 fs::write(mount.join(format!("migrant-{number}")), vec![1; 1 << 16]).unwrap();
             }
             wait_until(WITHIN, "files migrate", || cluster.files_migrated() > 0);
         }
-        let folder = cluster.folder("suite");
+        let dir = cluster.scratch_dir("suite");
         // The suite remounts with mount(8), which needs Mortar's mount helper.
-        let sbin = folder.join("sbin");
+        let sbin = dir.join("sbin");
         fs::create_dir_all(&sbin).unwrap();
         fs::copy(program("mount-mortar"), sbin.join("mount.mortar")).unwrap();
         symlink("mount.mortar", sbin.join("mount.fuse.mortar")).unwrap();
         Suite {
             cluster,
             mount,
-            folder,
+            dir,
         }
     }
 
-    fn start(&self, part: Part) -> Running {
-        let file = self.folder.join("pjdfstest.toml");
+    fn start(&self, part: Part) -> RunningCommand {
+        let file = self.dir.join("pjdfstest.toml");
         fs::write(&file, configuration(part)).unwrap();
         let script = format!(
             "at=$(readlink -f /sbin) && \
              mount --make-private \"$(findmnt -no TARGET --target $at)\" && \
              mount --bind '{}' $at && exec \"$@\"",
-            self.folder.join("sbin").display()
+            self.dir.join("sbin").display()
         );
         let mut command = Command::new("unshare");
         command
@@ -110,18 +110,18 @@ impl Suite {
             .arg("--path")
             .arg(self.mount.path())
             .arg("--secondary-fs")
-            .arg(self.cluster.folder("another-file-system"))
+            .arg(self.cluster.scratch_dir("another-file-system"))
             .env("NO_COLOR", "1");
         if let Part::Remounting = part {
             command.arg(REMOUNTING);
         }
-        Running::start(command)
+        RunningCommand::start(command)
     }
 
     /// Runs both parts of the suite and asserts that every case passed. `meanwhile` is called
     /// repeatedly with the running process, and `when` labels the output.
     #[track_caller]
-    fn run(&self, when: &str, mut meanwhile: impl FnMut(&mut Running)) {
+    fn run(&self, when: &str, mut meanwhile: impl FnMut(&mut RunningCommand)) {
         let mut outcomes = Outcomes::default();
         for part in [Part::Remounting, Part::Rest] {
             let (mut running, start) = (self.start(part), Instant::now());
@@ -132,13 +132,13 @@ impl Suite {
             outcomes.read(&running.finish(WITHIN), when);
         }
         let left: Vec<_> = outcomes.skipped.difference(&outcomes.passed).collect();
-        say(&format!(
+        measurement(&format!(
             "pjdfstest {VERSION} {when}: {} passed, 0 failed, {} skipped, in {:.1} s",
             outcomes.passed.len(),
             left.len(),
             outcomes.took.as_secs_f64()
         ));
-        assert_eq!(left, [PASSED_OVER], "{when}");
+        assert_eq!(left, [SKIPPED_CASE], "{when}");
         assert_eq!(outcomes.passed.len(), CASES, "{when}");
     }
 
@@ -162,7 +162,7 @@ struct Outcomes {
 impl Outcomes {
     /// Parses the output of one run of the suite, and asserts that no case failed.
     #[track_caller]
-    fn read(&mut self, ran: &Ran, when: &str) {
+    fn read(&mut self, ran: &CommandOutput, when: &str) {
         let of = |outcome: &str| -> BTreeSet<String> {
             let lines = ran.stdout.lines().filter(|line| line.ends_with(outcome));
             let names = lines.filter_map(|line| line.split_whitespace().next());
@@ -173,7 +173,7 @@ impl Outcomes {
         assert!(ran.status.success(), "{when}: {ran}");
         self.passed.extend(of(" ok"));
         self.skipped.extend(of(" skipped"));
-        self.took += ran.took;
+        self.took += ran.elapsed;
     }
 }
 
@@ -181,11 +181,17 @@ impl Outcomes {
 fn every_case_passes_with_all_bricks_up() {
     let suite = Suite::new();
     let cluster = &suite.cluster;
-    let before = cluster.files_move().then(|| cluster.files_migrated());
-    wait_until(WITHIN, "a run overlaps a migration, if a rebalance is active", || {
-        suite.run("with all bricks up", |_| {});
-        before.is_none_or(|before| cluster.files_migrated() > before)
-    });
+    let before = cluster
+        .has_continuous_rebalance()
+        .then(|| cluster.files_migrated());
+    wait_until(
+        WITHIN,
+        "a run overlaps a migration, if a rebalance is active",
+        || {
+            suite.run("with all bricks up", |_| {});
+            before.is_none_or(|before| cluster.files_migrated() > before)
+        },
+    );
     suite.end();
 }
 
@@ -212,18 +218,23 @@ fn every_case_passes_while_bricks_are_healed() {
     suite.run("while bricks are killed and healed", |running| {
         let victim = cluster.host(victims.next().expect("a cycle never ends"));
         victim.kill_brickd();
-        let folder = other.join(format!("missed-{begun}"));
+        let dir = other.join(format!("missed-{begun}"));
         begun += 1;
-        fs::create_dir(&folder).unwrap();
-        for number in 0..FILES_AWAY {
-            fs::write(folder.join(number.to_string()), vec![1; 1 << 14]).unwrap();
+        fs::create_dir(&dir).unwrap();
+        for number in 0..FILES_PER_OUTAGE {
+            fs::write(dir.join(number.to_string()), vec![1; 1 << 14]).unwrap();
         }
         victim.start_brickd();
         cluster.wait_in_sync(VOLUME);
         healed += usize::from(running.is_running());
     });
-    assert!(healed >= 2, "only {healed} of {begun} heals finished while the suite ran");
-    say(&format!("pjdfstest: {healed} heals finished while the suite ran"));
+    assert!(
+        healed >= 2,
+        "only {healed} of {begun} heals finished while the suite ran"
+    );
+    measurement(&format!(
+        "pjdfstest: {healed} heals finished while the suite ran"
+    ));
     other.unmount();
     suite.end();
 }

@@ -14,7 +14,7 @@ use rustix::fs::{
     statvfs, utimensat,
 };
 use rustix::io::Errno;
-use tests::acl::{NOBODY, acl};
+use tests::acl::{ACL_UNDEFINED_ID, acl};
 use tests::cluster::{Cluster, Mount, VOLUME, run};
 use tests::mapping::{Access, Mapping};
 
@@ -34,8 +34,8 @@ fn end(cluster: &Cluster, mount: Mount) {
     cluster.assert_logs_clean(&[]);
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).unwrap();
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).unwrap();
     let mut names: Vec<_> = entries
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
@@ -44,7 +44,7 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn files_are_made_written_read_truncated_and_removed() {
+fn files_are_created_written_read_truncated_and_removed() {
     let (cluster, mount) = mounted();
     let path = mount.join("file");
     let mut file = File::create_new(&path).unwrap();
@@ -106,7 +106,7 @@ fn an_unlinked_open_file_lives_until_it_is_closed() {
 }
 
 #[test]
-fn directories_are_made_listed_and_removed() {
+fn directories_are_created_listed_and_removed() {
     const FILES: usize = 1500;
     let (cluster, mount) = mounted();
     fs::create_dir_all(mount.join("a/b/c")).unwrap();
@@ -118,12 +118,12 @@ fn directories_are_made_listed_and_removed() {
     let not_empty = fs::remove_dir(mount.join("a")).unwrap_err();
     assert_eq!(not_empty.kind(), ErrorKind::DirectoryNotEmpty);
     fs::remove_dir(mount.join("a/b/c")).unwrap();
-    let folder = mount.join("many");
-    fs::create_dir(&folder).unwrap();
+    let dir = mount.join("many");
+    fs::create_dir(&dir).unwrap();
     for number in 0..FILES {
-        File::create(folder.join(format!("{number:05}"))).unwrap();
+        File::create(dir.join(format!("{number:05}"))).unwrap();
     }
-    let listed = names(&folder);
+    let listed = names(&dir);
     assert_eq!(listed.len(), FILES);
     assert!(
         listed
@@ -216,7 +216,7 @@ fn links_symlinks_and_special_files() {
 }
 
 #[test]
-fn attributes_are_set_and_kept_over_a_remount() {
+fn attributes_are_set_and_survive_a_remount() {
     let (cluster, mount) = mounted();
     let path = mount.join("file");
     fs::write(&path, "x").unwrap();
@@ -355,11 +355,11 @@ fn xattrs_and_acls() {
     // user::OWNER, user:ID:PERMISSIONS, group::r-x, mask::MASK, other::OTHER
     let with_user = |id, permissions, owner, mask, other| {
         acl(&[
-            (0x01, owner, NOBODY),
+            (0x01, owner, ACL_UNDEFINED_ID),
             (0x02, permissions, id),
-            (0x04, 5, NOBODY),
-            (0x10, mask, NOBODY),
-            (0x20, other, NOBODY),
+            (0x04, 5, ACL_UNDEFINED_ID),
+            (0x10, mask, ACL_UNDEFINED_ID),
+            (0x20, other, ACL_UNDEFINED_ID),
         ])
     };
     for (path, name, value) in [
@@ -424,7 +424,7 @@ fn ordinary_users_get_what_permissions_allow_and_setuid_is_cleared() {
 }
 
 #[test]
-fn holes_are_made_found_and_copied() {
+fn holes_are_punched_found_and_copied() {
     const MIB: u64 = 1 << 20;
     let (cluster, mount) = mounted();
     let mut file = File::options()
@@ -467,7 +467,7 @@ fn holes_are_made_found_and_copied() {
 }
 
 #[test]
-fn names_may_be_anything_a_disk_takes() {
+fn any_name_valid_on_a_local_file_system_is_accepted() {
     let (cluster, mount) = mounted();
     let longest = [b'n'; 255];
     let odd: [&[u8]; 6] = [
@@ -533,13 +533,13 @@ fn read_only_and_subdirectory_mounts() {
 }
 
 #[test]
-fn a_short_seek_of_a_listing_continues_where_it_was() {
+fn directory_listing_continues_across_a_failover() {
     let (cluster, mount) = mounted();
     for number in 0..300 {
         File::create(mount.join(format!("f{number}"))).unwrap();
     }
-    let folder = File::open(mount.path()).unwrap();
-    let mut listing = rustix::fs::Dir::read_from(&folder).unwrap();
+    let dir = File::open(mount.path()).unwrap();
+    let mut listing = rustix::fs::Dir::read_from(&dir).unwrap();
     let mut seen: Vec<Vec<u8>> = Vec::new();
     let note = |name: &CStr| name.to_bytes().to_vec();
     for _ in 0..100 {

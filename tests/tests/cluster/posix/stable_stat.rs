@@ -35,15 +35,15 @@ fn stat(path: &Path) -> Stat {
     ]
 }
 
-/// Returns the stat(2) fields of every object below `folder`.
-fn stats(folder: &Path) -> BTreeMap<PathBuf, Stat> {
+/// Returns the stat(2) fields of every object below `dir`.
+fn stats(dir: &Path) -> BTreeMap<PathBuf, Stat> {
     let mut stats = BTreeMap::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).unwrap() {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).unwrap() {
             let entry = entry.unwrap();
             if entry.file_type().unwrap().is_dir() {
-                folders.push(entry.path());
+                dirs.push(entry.path());
             }
             stats.insert(entry.path(), stat(&entry.path()));
         }
@@ -68,12 +68,12 @@ fn assert_same(now: &BTreeMap<PathBuf, Stat>, before: &BTreeMap<PathBuf, Stat>, 
 struct Repository(PathBuf);
 
 impl Repository {
-    /// Runs git in the repository with the whitespace-separated arguments `words`, and returns its
+    /// Runs git in the repository with the whitespace-separated arguments `args`, and returns its
     /// output.
     #[track_caller]
-    fn git(&self, words: &str) -> String {
+    fn git(&self, args: &str) -> String {
         let mut git = Command::new("git");
-        git.args(words.split_whitespace()).current_dir(&self.0);
+        git.args(args.split_whitespace()).current_dir(&self.0);
         for (number, (key, value)) in [
             ("safe.directory", "*"),
             ("user.name", "test"),
@@ -92,7 +92,7 @@ impl Repository {
 
     /// Returns the files whose stat(2) differs from the index, which git would reread. Unlike `git
     /// status`, this compares no contents and does not rewrite the index.
-    fn to_be_read(&self) -> Vec<String> {
+    fn stat_dirty_files(&self) -> Vec<String> {
         let lines = self.git("diff-files --name-only");
         lines.lines().map(str::to_owned).collect()
     }
@@ -107,7 +107,7 @@ impl Repository {
         }
         self.git("add --all");
         self.git("commit --quiet --allow-empty --message=all");
-        assert_eq!(self.to_be_read(), Vec::<String>::new());
+        assert_eq!(self.stat_dirty_files(), Vec::<String>::new());
     }
 
     fn files(&self) -> Vec<String> {
@@ -117,7 +117,7 @@ impl Repository {
 }
 
 #[test(requires("git"))]
-fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
+fn git_rereads_nothing_after_remounts_failovers_and_heals() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", OPTIONS);
     let point = mount.path().to_owned();
@@ -136,7 +136,11 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
         .unwrap()
         .set_modified(SystemTime::now())
         .unwrap();
-    assert_eq!(tree.to_be_read(), [files[5].clone()], "git must detect a changed mtime");
+    assert_eq!(
+        tree.stat_dirty_files(),
+        [files[5].clone()],
+        "git must detect a changed mtime"
+    );
     tree.commit(&files[5..6]);
     let before = stats(&tree.0);
 
@@ -148,12 +152,20 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
         .iter()
         .map(|(path, stat)| (moved(path), *stat))
         .collect();
-    assert_eq!(tree.to_be_read(), Vec::<String>::new(), "after a remount");
+    assert_eq!(
+        tree.stat_dirty_files(),
+        Vec::<String>::new(),
+        "after a remount"
+    );
     assert_same(&stats(&tree.0), &before, "after a remount");
 
     let first = cluster.primary(VOLUME).name.clone();
     cluster.host(&first).kill_brickd();
-    assert_eq!(tree.to_be_read(), Vec::<String>::new(), "after a failover");
+    assert_eq!(
+        tree.stat_dirty_files(),
+        Vec::<String>::new(),
+        "after a failover"
+    );
     assert_same(&stats(&tree.0), &before, "after a failover");
 
     // Files written while a replica is offline are healed with their timestamps.
@@ -174,7 +186,7 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
     assert_ne!(first, second);
     cluster.host(&second).kill_brickd();
     assert_eq!(
-        tree.to_be_read(),
+        tree.stat_dirty_files(),
         Vec::<String>::new(),
         "on the healed replica"
     );
@@ -206,7 +218,7 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
         .collect();
     let tree = Repository(moved(&tree.0));
     assert_eq!(
-        tree.to_be_read(),
+        tree.stat_dirty_files(),
         Vec::<String>::new(),
         "after all bricks restarted"
     );
@@ -216,9 +228,12 @@ fn git_reads_nothing_again_after_remounts_failovers_and_heals() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Returns the relative path of the first regular file below `folder`.
-fn first_file(folder: &Path) -> PathBuf {
-    let all = stats(folder);
-    let file = all.keys().find(|path| path.is_file()).expect("the tree contains a file");
-    file.strip_prefix(folder).unwrap().to_owned()
+/// Returns the relative path of the first regular file below `dir`.
+fn first_file(dir: &Path) -> PathBuf {
+    let all = stats(dir);
+    let file = all
+        .keys()
+        .find(|path| path.is_file())
+        .expect("the tree contains a file");
+    file.strip_prefix(dir).unwrap().to_owned()
 }

@@ -8,7 +8,7 @@ use mortar_proto::registry::{AddSets, Rebalance, RebalanceStatus, SetRebalance};
 use super::*;
 
 /// Builds the command that adds one replica set of `bricks` to a volume that has `sets` sets.
-fn one_more(sets: u32, bricks: &[Brick]) -> AddSets {
+fn add_one_set(sets: u32, bricks: &[Brick]) -> AddSets {
     AddSets {
         volume: "v01".to_owned(),
         expect_layout_version: u64::from(sets) - 1,
@@ -29,11 +29,11 @@ fn add(command: AddSets) -> Command {
 }
 
 #[test]
-fn a_volume_gets_another_set_once() {
+fn adding_a_replica_set_is_idempotent() {
     let mut view = started_with_a_spare();
     let new = [new_brick(77, 3, "/b"), new_brick(78, 1, "/more")];
-    let grow = add(one_more(1, &new));
-    done(&mut view, &grow);
+    let grow = add(add_one_set(1, &new));
+    assert_applied(&mut view, &grow);
     let volume = view.volumes["v01"].clone();
     assert_eq!((volume.sets.len(), volume.bricks.len()), (2, 4));
     let layout = volume.layout().unwrap();
@@ -42,35 +42,35 @@ fn a_volume_gets_another_set_once() {
     assert_eq!([99, 100].map(|it| layout.home_of(born(it)).0), [0, 1]);
     assert_eq!(volume.layout_version, 1);
     // A retry succeeds and changes nothing.
-    done(&mut view, &grow);
+    assert_applied(&mut view, &grow);
     assert_eq!(view.volumes["v01"], volume);
     let other = [new_brick(79, 3, "/c"), new_brick(80, 1, "/c")];
-    let late = one_more(1, &other);
-    refused(&mut view, &add(late), "was changed concurrently");
-    done(&mut view, &add(one_more(2, &other)));
+    let late = add_one_set(1, &other);
+    assert_rejected(&mut view, &add(late), "was changed concurrently");
+    assert_applied(&mut view, &add(add_one_set(2, &other)));
 }
 
 #[test]
-fn a_set_that_makes_no_sense_changes_nothing() {
+fn an_invalid_replica_set_is_rejected() {
     let mut view = started_with_a_spare();
     let new = || [new_brick(77, 3, "/b"), new_brick(78, 1, "/more")];
-    refused(
+    assert_rejected(
         &mut view,
-        &add(one_more(1, &new()[..1])),
+        &add(add_one_set(1, &new()[..1])),
         "would have 1 bricks instead of 2",
     );
-    let mut gap = one_more(1, &new());
+    let mut gap = add_one_set(1, &new());
     gap.sets[0].index = 2;
-    refused(&mut view, &add(gap), "the next replica set");
-    let mut nowhere = one_more(1, &new());
+    assert_rejected(&mut view, &add(gap), "the next replica set");
+    let mut nowhere = add_one_set(1, &new());
     nowhere.layout[1].set = 5;
-    refused(&mut view, &add(nowhere), "names a replica set");
+    assert_rejected(&mut view, &add(nowhere), "names a replica set");
     let twice = [new_brick(77, 3, "/b"), new_brick(78, 3, "/b")];
-    refused(&mut view, &add(one_more(1, &twice)), "already part");
+    assert_rejected(&mut view, &add(add_one_set(1, &twice)), "already part");
 }
 
 #[test]
-fn a_volume_of_several_sets_is_evened_out() {
+fn rebalance_requires_several_replica_sets() {
     let mut view = started_with_a_spare();
     let rebalance = |status: RebalanceStatus| {
         let rebalance = Rebalance {
@@ -84,14 +84,14 @@ fn a_volume_of_several_sets_is_evened_out() {
         }))
     };
     let start = rebalance(RebalanceStatus::RebalanceRuns);
-    refused(&mut view, &start, "nothing to rebalance");
+    assert_rejected(&mut view, &start, "nothing to rebalance");
     let new = [new_brick(77, 3, "/b"), new_brick(78, 1, "/more")];
-    done(&mut view, &add(one_more(1, &new)));
-    assert!(!view.volumes["v01"].layout().unwrap().has_relocated());
-    done(&mut view, &start);
-    done(&mut view, &rebalance(RebalanceStatus::RebalanceStopped));
+    assert_applied(&mut view, &add(add_one_set(1, &new)));
+    assert!(!view.volumes["v01"].layout().unwrap().has_migrated());
+    assert_applied(&mut view, &start);
+    assert_applied(&mut view, &rebalance(RebalanceStatus::RebalanceStopped));
     let volume = &view.volumes["v01"];
     // Files that have already migrated stay where they are.
-    assert!(volume.layout().unwrap().has_relocated());
+    assert!(volume.layout().unwrap().has_migrated());
     assert_eq!(volume.layout_version, 2);
 }

@@ -38,11 +38,11 @@ pub(super) struct Acl {
 
 /// Whether an ACL carries more information than the nine permission bits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Says {
+pub(super) enum AclKind {
     /// Equivalent to the mode bits, so the ACL is not stored.
-    NoMore,
+    Minimal,
     /// Has named users, named groups or a mask.
-    More,
+    Extended,
 }
 
 /// The mode and ACLs that a new object inherits from its parent's default ACL.
@@ -110,9 +110,9 @@ impl Acl {
 
     /// Returns `mode` with the permission bits that this access ACL implies, and whether the ACL is
     /// minimal or extended.
-    pub(super) fn mode_of(&self, mode: u32) -> (u32, Says) {
+    pub(super) fn mode_of(&self, mode: u32) -> (u32, AclKind) {
         let mut bits = 0;
-        let mut says = Says::NoMore;
+        let mut acl_kind = AclKind::Minimal;
         for entry in &self.entries {
             let perm = u32::from(entry.perm);
             match entry.tag {
@@ -121,12 +121,12 @@ impl Acl {
                 OTHER => bits |= perm,
                 MASK => {
                     bits = bits & !0o070 | perm << 3;
-                    says = Says::More;
+                    acl_kind = AclKind::Extended;
                 }
-                _ => says = Says::More,
+                _ => acl_kind = AclKind::Extended,
             }
         }
-        (mode & !MODE_BITS | bits, says)
+        (mode & !MODE_BITS | bits, acl_kind)
     }
 
     /// Computes the mode and ACLs that a new object inherits from this default ACL. `mode` is the
@@ -135,7 +135,7 @@ impl Acl {
         let mut access = self.clone();
         let has_mask = access.entries.iter().any(|entry| entry.tag == MASK);
         let mut bits = mode & MODE_BITS;
-        let mut says = Says::NoMore;
+        let mut acl_kind = AclKind::Minimal;
         for entry in &mut access.entries {
             let shift = match entry.tag {
                 USER_OBJ => 6,
@@ -144,20 +144,20 @@ impl Acl {
                 OTHER => 0,
                 _ => {
                     if matches!(entry.tag, USER | GROUP) {
-                        says = Says::More;
+                        acl_kind = AclKind::Extended;
                     }
                     continue;
                 }
             };
             if entry.tag == MASK {
-                says = Says::More;
+                acl_kind = AclKind::Extended;
             }
             entry.perm &= (bits >> shift) as u16 & RWX;
             bits = bits & !(u32::from(RWX) << shift) | u32::from(entry.perm) << shift;
         }
         Inherited {
             mode: mode & !MODE_BITS | bits,
-            access: if says == Says::More {
+            access: if acl_kind == AclKind::Extended {
                 access.to_bytes()
             } else {
                 Vec::new()
@@ -229,7 +229,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_value_comes_back_as_it_went() {
+    fn xattr_value_round_trips() {
         // The value that ext4 stores after `setfacl -m u:1000:rwx` on a 0750 directory.
         let kernel = [
             2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 2, 0, 7, 0, 232, 3, 0, 0, 4, 0, 5, 0, 255,
@@ -240,7 +240,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_the_kernel_refuses_is_refused() {
+    fn acls_that_the_kernel_rejects_are_rejected() {
         assert_eq!(Acl::parse(b""), Ok(None));
         assert_eq!(Acl::parse(&[2, 0, 0, 0]), Ok(None));
         assert_eq!(Acl::parse(&[2, 0]), Err(FsError::Invalid));
@@ -282,16 +282,19 @@ pub(super) mod tests {
     #[test]
     fn an_acl_sets_the_mode() {
         let plain = value(&[(USER_OBJ, 6, 0), (GROUP_OBJ, 4, 0), (OTHER, 0, 0)]);
-        assert_eq!(parse(&plain).mode_of(0o104777), (0o104640, Says::NoMore));
+        assert_eq!(
+            parse(&plain).mode_of(0o104777),
+            (0o104640, AclKind::Minimal)
+        );
         // The group bits of the mode come from the mask.
         assert_eq!(
             parse(&with_a_named_user()).mode_of(0o100600),
-            (0o100770, Says::More)
+            (0o100770, AclKind::Extended)
         );
     }
 
     #[test]
-    fn a_new_object_inherits_what_its_maker_asked_for_at_most() {
+    fn inherited_permissions_are_limited_by_the_requested_mode() {
         let acl = parse(&with_a_named_user());
         let file = acl.inherit(libc::S_IFREG | 0o666, false);
         assert_eq!(file.mode, libc::S_IFREG | 0o660);
@@ -311,7 +314,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_default_acl_without_names_leaves_only_a_mode() {
+    fn minimal_default_acl_yields_no_access_acl() {
         let acl = parse(&value(&[
             (USER_OBJ, 7, 0),
             (GROUP_OBJ, 5, 0),

@@ -5,11 +5,11 @@ use mortar_common::placement::name_slot;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Presence, SplitWork};
 
-use super::elsewhere::Held;
-use super::{Context, PlanError, takes_pointers};
-use crate::brick::RoomFor;
+use super::remote::Dentry;
+use super::{Context, PlanError, reserve_fits_pointer};
+use crate::brick::SpaceClass;
 use crate::brick::store::{BrickError, Store};
-use crate::replica::clients::memory::{Memory, Standing};
+use crate::replica::clients::session_state::{SessionStatus, SessionTable};
 
 pub(super) const S_IFMT: u32 = libc::S_IFMT;
 pub(super) const S_IFREG: u32 = libc::S_IFREG;
@@ -39,12 +39,12 @@ pub(super) fn is_symlink(object: &Object) -> bool {
     object.mode & S_IFMT == S_IFLNK
 }
 
-pub(super) fn has(object: &Object, bit: Presence) -> bool {
+pub(super) fn has_xattr_kind(object: &Object, bit: Presence) -> bool {
     object.presence & bit as u32 != 0
 }
 
 /// Converts a store error for an object addressed by gfid, mapping ENOENT to ESTALE.
-pub(super) fn stale(error: BrickError) -> PlanError {
+pub(super) fn missing_as_stale(error: BrickError) -> PlanError {
     match PlanError::from(error) {
         PlanError::Refused(FsError::NotFound) => FsError::Stale.into(),
         other => other,
@@ -53,7 +53,7 @@ pub(super) fn stale(error: BrickError) -> PlanError {
 
 /// Returns the attributes of the object `gfid`, or ESTALE if it does not exist.
 pub(super) fn object_of(store: &dyn Store, gfid: Gfid) -> Result<Object, PlanError> {
-    store.object(gfid).map_err(stale)
+    store.object(gfid).map_err(missing_as_stale)
 }
 
 /// Validates a name that is being looked up. The brick's private directory yields ENOENT.
@@ -103,7 +103,7 @@ pub(super) fn group_of_new(parent: &Object, caller: &Caller) -> u32 {
 ///
 /// Returns `mode` without setuid and, if group-executable, without setgid (`None` if unchanged),
 /// and whether there is a file capability to drop.
-pub(super) fn killed(object: &Object, mode: u32) -> (Option<u32>, bool) {
+pub(super) fn clear_privileges(object: &Object, mode: u32) -> (Option<u32>, bool) {
     if !is_file(object) {
         return (None, false);
     }
@@ -113,7 +113,7 @@ pub(super) fn killed(object: &Object, mode: u32) -> (Option<u32>, bool) {
     }
     (
         (after != mode).then_some(after),
-        has(object, Presence::Capability),
+        has_xattr_kind(object, Presence::Capability),
     )
 }
 
@@ -123,7 +123,8 @@ impl Context<'_> {
     pub(super) fn check_new_name(&self, parent: Gfid, name: &[u8]) -> Result<(), PlanError> {
         check_entry_name(name)?;
         let is_reserved = parent == Gfid::ROOT && self.others.is_some() && is_reserved(name);
-        if is_private(parent, name) || is_reserved && self.held(parent, name)?.object().is_none() {
+        if is_private(parent, name) || is_reserved && self.dentry(parent, name)?.object().is_none()
+        {
             return Err(FsError::NotPermitted.into());
         }
         Ok(())
@@ -131,7 +132,7 @@ impl Context<'_> {
 
     /// Returns `gfid` if given, otherwise the object returned by the request's previous operation.
     /// Fails with EINVAL if there is neither.
-    pub(super) fn named(&self, gfid: Option<Gfid>) -> Result<Gfid, PlanError> {
+    pub(super) fn gfid_or_previous(&self, gfid: Option<Gfid>) -> Result<Gfid, PlanError> {
         gfid.or(self.previous)
             .ok_or(PlanError::Refused(FsError::Invalid))
     }
@@ -164,20 +165,20 @@ impl Context<'_> {
     }
 
     /// Returns the local object at `name` in `parent`. Fails with ENOENT if there is no entry,
-    /// EXDEV if the entry is a pointer, and ESTALE if `meant` is given and differs.
-    pub(super) fn entry(
+    /// EXDEV if the entry is a pointer, and ESTALE if `expected` is given and differs.
+    pub(super) fn local_entry(
         &self,
         parent: Gfid,
         name: &[u8],
-        meant: Option<Gfid>,
+        expected: Option<Gfid>,
     ) -> Result<(Gfid, Object), PlanError> {
-        let (gfid, object) = match self.held(parent, name)? {
-            Held::Here(gfid, object) => (gfid, object),
-            Held::Nothing => return Err(FsError::NotFound.into()),
+        let (gfid, object) = match self.dentry(parent, name)? {
+            Dentry::Local(gfid, object) => (gfid, object),
+            Dentry::Absent => return Err(FsError::NotFound.into()),
             // Callers that support pointers have handled them before this call.
-            Held::There(_) => return Err(FsError::CrossDevice.into()),
+            Dentry::Remote(_) => return Err(FsError::CrossDevice.into()),
         };
-        if meant.is_some_and(|meant| meant != gfid) {
+        if expected.is_some_and(|expected| expected != gfid) {
             return Err(FsError::Stale.into());
         }
         Ok((gfid, object))
@@ -199,7 +200,7 @@ impl Context<'_> {
         if !placed || gfid == Gfid::ROOT || gfid.is_pointer() {
             return Err(FsError::Invalid.into());
         }
-        if !self.is_here(gfid) {
+        if !self.is_placed_here(gfid) {
             return Ok(()); // The home set checks for duplicates.
         }
         match self.object(gfid) {
@@ -220,11 +221,11 @@ impl Context<'_> {
 
     /// Returns the volume's maximum file size in bytes.
     pub(super) fn file_bytes_max(&self) -> u64 {
-        let most = i64::MAX as u64;
+        let max = i64::MAX as u64;
         if self.limits.file_bytes == 0 {
-            most
+            max
         } else {
-            self.limits.file_bytes.min(most)
+            self.limits.file_bytes.min(max)
         }
     }
 
@@ -241,27 +242,27 @@ impl Context<'_> {
     /// so that directories in a full set can still get new files in other sets.
     pub(super) fn check_space_for_pointer(&self) -> Result<(), PlanError> {
         self.check_space(METADATA_BYTES, 1).or_else(|full| {
-            let fits = takes_pointers(self.store.room(RoomFor::Heal)?);
-            (fits && self.space.others_take_pointers)
+            let fits = reserve_fits_pointer(self.store.free_space(SpaceClass::Heal)?);
+            (fits && self.space.others_fit_pointer)
                 .then_some(())
                 .ok_or(full)
         })
     }
 
-    /// Runs `question` on the session state and returns its result.
-    pub(super) fn ask<R>(&self, question: impl Fn(&Memory) -> R) -> R
+    /// Runs `query` on the session state and returns its result.
+    pub(super) fn query_state<R>(&self, query: impl Fn(&SessionTable) -> R) -> R
     where
         R: Default,
     {
-        let mut answer = R::default();
-        self.memory.recall(&mut |memory| answer = question(memory));
-        answer
+        let mut value = R::default();
+        self.memory.with_state(&mut |memory| value = query(memory));
+        value
     }
 
     /// Fails with ENOTCONN unless the caller's session is open, which it must be to hold opens or
     /// locks.
     pub(super) fn check_session(&self) -> Result<(), PlanError> {
-        if self.ask(|memory| memory.standing(self.session) == Standing::Known) {
+        if self.query_state(|memory| memory.session_status(self.session) == SessionStatus::Known) {
             Ok(())
         } else {
             Err(FsError::NotConnected.into())
@@ -272,7 +273,7 @@ impl Context<'_> {
     /// is not open and ENOMEM at the limit of open files.
     pub(super) fn check_open(&self) -> Result<(), PlanError> {
         self.check_session()?;
-        if self.ask(|memory| memory.has_room_for_open(self.session)) {
+        if self.query_state(|memory| memory.can_add_open(self.session)) {
             Ok(())
         } else {
             Err(FsError::NoMemory.into())
@@ -280,15 +281,15 @@ impl Context<'_> {
     }
 
     pub(super) fn is_open(&self, gfid: Gfid) -> bool {
-        self.ask(|memory| memory.is_open(gfid))
+        self.query_state(|memory| memory.is_open(gfid))
     }
 }
 
 /// Returns the disk space that a write of `len` bytes at `offset` may allocate. It is 0 if the file
 /// has no holes and does not grow, so that overwrites still work on a full disk.
-pub(super) fn bytes_taken(object: &Object, offset: u64, len: u64) -> u64 {
-    let is_whole = object.blocks.saturating_mul(512) >= object.size;
-    if is_whole && offset.saturating_add(len) <= object.size {
+pub(super) fn bytes_allocated(object: &Object, offset: u64, len: u64) -> u64 {
+    let has_no_holes = object.blocks.saturating_mul(512) >= object.size;
+    if has_no_holes && offset.saturating_add(len) <= object.size {
         0
     } else {
         len

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mortar_common::name::{QUARANTINE_DIR, check_entry_name};
-use mortar_common::placement::begin::Wish;
+use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Create, CreateStep, Object, OpenStep, Presence};
@@ -11,22 +11,22 @@ use mortar_proto::wire::LEVEL_PLACEMENT;
 use super::acl::{self, Acl, Inherited};
 use super::context::{
     DIRECTORY_OBJECTS, METADATA_BYTES, PERMISSIONS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, S_ISGID,
-    group_of_new, has, is_dir, is_file,
+    group_of_new, has_xattr_kind, is_dir, is_file,
 };
-use super::elsewhere::{At, Held, OtherSets};
-use super::xattr::value_of;
+use super::remote::{Dentry, OtherSets, PointerEntry};
+use super::xattr::xattr_value;
 use super::{Context, PlanError, Planned};
 
 /// The maximum length of a symlink target, in bytes.
 const TARGET_BYTES_MAX: usize = 4095;
 
 pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let parent_gfid = context.named(op.parent)?;
+    let parent_gfid = context.gfid_or_previous(op.parent)?;
     let gfid = op.gfid.ok_or(FsError::Invalid)?;
     let has_name = !op.name.is_empty();
     if has_name {
         let is_quarantine = op.name.starts_with(QUARANTINE_DIR.as_bytes())
-            && context.ask(|memory| memory.is_of_a_set(context.session));
+            && context.query_state(|memory| memory.is_inter_set_session(context.session));
         match is_quarantine {
             true => check_entry_name(&op.name)?,
             false => context.check_new_name(parent_gfid, &op.name)?,
@@ -39,15 +39,15 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         context.check_open()?;
     }
     let found = match has_name {
-        true => match context.held(parent_gfid, &op.name)? {
-            Held::Nothing => None,
-            Held::Here(_, found) => Some(found),
-            Held::There(at) => return found_there(op, context, parent_gfid, &at),
+        true => match context.dentry(parent_gfid, &op.name)? {
+            Dentry::Absent => None,
+            Dentry::Local(_, found) => Some(found),
+            Dentry::Remote(at) => return plan_existing_remote(op, context, parent_gfid, &at),
         },
-        false => made_before(gfid, context)?,
+        false => existing_unnamed_file(gfid, context)?,
     };
     if let Some(found) = found {
-        return found_instead(op, context, parent_gfid, &found);
+        return plan_existing_local(op, context, parent_gfid, &found);
     }
     let mode = with_type(op.mode)?;
     check_target(mode, &op.target)?;
@@ -55,12 +55,12 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     if mode & S_IFMT == S_IFDIR {
         context.check_links(&parent)?;
     }
-    let made = inherit(mode, &parent, parent_gfid, context)?;
+    let inherited = inherit(mode, &parent, parent_gfid, context)?;
     let placement = match mode & S_IFMT {
-        S_IFDIR => inherited_wish(&parent, parent_gfid, context)?,
+        S_IFDIR => inherited_placement(&parent, parent_gfid, context)?,
         _ => Bytes::new(),
     };
-    let xattr_bytes = made.access.len() + made.default.len() + placement.len();
+    let xattr_bytes = inherited.access.len() + inherited.default.len() + placement.len();
     if context.limits.xattr_bytes != 0 && xattr_bytes > context.limits.xattr_bytes as usize {
         return Err(FsError::NoSpace.into());
     }
@@ -69,7 +69,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         S_IFDIR => DIRECTORY_OBJECTS,
         _ => 1,
     };
-    match context.is_here(gfid) {
+    match context.is_placed_here(gfid) {
         true => context.check_space(bytes, objects)?,
         false => context.check_space_for_pointer()?,
     }
@@ -78,7 +78,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         parent: Some(parent_gfid),
         name: op.name.clone(),
         gfid: Some(gfid),
-        mode: made.mode,
+        mode: inherited.mode,
         uid: context.caller.uid,
         gid: group_of_new(&parent, context.caller),
         rdev: if is_device { op.rdev } else { 0 },
@@ -87,25 +87,25 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         } else {
             Bytes::new()
         },
-        acl_access: made.access.into(),
-        acl_default: made.default.into(),
+        acl_access: inherited.access.into(),
+        acl_default: inherited.default.into(),
         open: op.open,
         opened_by: 0,
         placement,
         ..Default::default()
     };
-    if !context.is_here(gfid) {
-        return context.make_there(step, op.session_there);
+    if !context.is_placed_here(gfid) {
+        return context.create_remote(step, op.session_there);
     }
     let mut touched = vec![gfid];
     touched.extend(has_name.then_some(parent_gfid));
     let planned = Planned::disk(Step::Create(step), touched);
-    Ok(planned.created().taking(bytes).making(objects))
+    Ok(planned.created().using_bytes(bytes).using_inodes(objects))
 }
 
 /// Returns the unnamed file `gfid` if an earlier attempt of this create, whose reply cache entry
 /// was lost, already created it. Fails with EINVAL if another object has that gfid.
-fn made_before(gfid: Gfid, context: &Context<'_>) -> Result<Option<Object>, PlanError> {
+fn existing_unnamed_file(gfid: Gfid, context: &Context<'_>) -> Result<Option<Object>, PlanError> {
     match context.object(gfid) {
         Ok(found) if is_file(&found) && found.nlink == 0 => Ok(Some(found)),
         Ok(_) => Err(FsError::Invalid.into()),
@@ -118,15 +118,15 @@ fn made_before(gfid: Gfid, context: &Context<'_>) -> Result<Option<Object>, Plan
 ///
 /// Succeeds if `found` comes from an earlier attempt whose reply cache entry was lost, or if it is
 /// a regular file and the create is not exclusive. Fails otherwise.
-fn found_instead(
+fn plan_existing_local(
     op: &Create,
     context: &Context<'_>,
     parent: Gfid,
     found: &Object,
 ) -> Result<Planned, PlanError> {
     let gfid = super::context::gfid_of(found)?;
-    let is_own = Some(gfid) == op.gfid;
-    if !is_own {
+    let is_retry = Some(gfid) == op.gfid;
+    if !is_retry {
         let wants_file = matches!(op.mode & S_IFMT, 0 | S_IFREG);
         if op.exclusive || !wants_file {
             return Err(FsError::Exists.into());
@@ -141,29 +141,30 @@ fn found_instead(
         }
     }
     let touched = vec![gfid, parent];
-    let planned = if op.open && !context.ask(|memory| memory.has_open(context.session, gfid)) {
-        let step = OpenStep {
-            session: context.session.0,
-            gfid: Some(gfid),
+    let planned =
+        if op.open && !context.query_state(|memory| memory.has_open(context.session, gfid)) {
+            let step = OpenStep {
+                session: context.session.0,
+                gfid: Some(gfid),
+            };
+            Planned::memory(Step::Open(step), touched)
+        } else {
+            Planned::nothing(touched)
         };
-        Planned::memory(Step::Open(step), touched)
-    } else {
-        Planned::nothing(touched)
-    };
-    Ok(if is_own { planned.created() } else { planned })
+    Ok(if is_retry { planned.created() } else { planned })
 }
 
 /// Plans a create whose name is already a pointer to a remote object. Succeeds only for a retry of
 /// the same create or a non-exclusive create of a regular file.
-fn found_there(
+fn plan_existing_remote(
     op: &Create,
     context: &Context<'_>,
     parent: Gfid,
-    at: &At,
+    at: &PointerEntry,
 ) -> Result<Planned, PlanError> {
-    let is_own = Some(at.pointer.object) == op.gfid;
-    if !is_own {
-        context.clear_if_gone(at, &op.name)?;
+    let is_retry = Some(at.pointer.object) == op.gfid;
+    if !is_retry {
+        context.clear_if_dangling(at, &op.name)?;
         let wants_file = matches!(op.mode & S_IFMT, 0 | S_IFREG);
         if op.exclusive || !wants_file {
             return Err(FsError::Exists.into());
@@ -176,8 +177,8 @@ fn found_there(
         }
     }
     let mut planned = Planned::nothing(vec![parent]);
-    planned.told = vec![at.object()];
-    Ok(if is_own { planned.created() } else { planned })
+    planned.remote_objects = vec![at.object()];
+    Ok(if is_retry { planned.created() } else { planned })
 }
 
 /// Validates the file type in `mode` and returns the mode, with a missing type defaulting to a
@@ -215,19 +216,20 @@ fn check_target(mode: u32, target: &[u8]) -> Result<(), PlanError> {
 
 /// Returns the placement policy xattr value that a new subdirectory inherits from `parent`, or an
 /// empty value if there is none.
-fn inherited_wish(
+fn inherited_placement(
     parent: &Object,
     parent_gfid: Gfid,
     context: &Context<'_>,
 ) -> Result<Bytes, PlanError> {
     // A replica running an older release would not apply the inherited policy.
-    let all_know = |others: &OtherSets<'_>| others.level >= LEVEL_PLACEMENT;
-    if !context.others.as_ref().is_some_and(all_know) || !has(parent, Presence::User) {
+    let is_supported = |others: &OtherSets<'_>| others.level >= LEVEL_PLACEMENT;
+    if !context.others.as_ref().is_some_and(is_supported) || !has_xattr_kind(parent, Presence::User)
+    {
         return Ok(Bytes::new());
     }
-    let value = value_of(parent_gfid, Wish::XATTR.as_bytes(), context)?;
-    let wish = value.filter(|value| Wish::parse(value).is_some());
-    Ok(wish.unwrap_or_default())
+    let value = xattr_value(parent_gfid, PlacementPolicy::XATTR.as_bytes(), context)?;
+    let policy = value.filter(|value| PlacementPolicy::parse(value).is_some());
+    Ok(policy.unwrap_or_default())
 }
 
 /// Computes a new object's mode and ACLs from the parent's default ACL or, without one, from the
@@ -246,12 +248,12 @@ fn inherit(
         });
     }
     let directory = mode & S_IFMT == S_IFDIR;
-    let default = if has(parent, Presence::AclDefault) {
+    let default = if has_xattr_kind(parent, Presence::AclDefault) {
         Acl::parse(&context.store.get_xattr(parent_gfid, acl::DEFAULT)?)?
     } else {
         None
     };
-    let mut made = match default {
+    let mut inherited = match default {
         Some(default) => default.inherit(mode, directory),
         None => Inherited {
             mode: mode & !(context.caller.umask & 0o777),
@@ -260,7 +262,7 @@ fn inherit(
         },
     };
     if directory && parent.mode & S_ISGID != 0 {
-        made.mode |= S_ISGID;
+        inherited.mode |= S_ISGID;
     }
-    Ok(made)
+    Ok(inherited)
 }

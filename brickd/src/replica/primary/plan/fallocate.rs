@@ -4,7 +4,7 @@ use mortar_common::FsError;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Fallocate, FallocateStep};
 
-use super::context::{bytes_taken, killed};
+use super::context::{bytes_allocated, clear_privileges};
 use super::{Context, PlanError, Planned};
 
 const KEEP_SIZE: u32 = libc::FALLOC_FL_KEEP_SIZE as u32;
@@ -19,7 +19,7 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
     if !punches && op.mode & !KEEP_SIZE != 0 && op.mode & !KEEP_SIZE != ZERO_RANGE {
         return Err(FsError::NotSupported.into());
     }
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.file(gfid)?;
     let end = op.offset.checked_add(op.len).ok_or(FsError::FileTooLarge)?;
     if end > context.file_bytes_max() {
@@ -28,11 +28,11 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
     let bytes = if punches {
         0
     } else {
-        bytes_taken(&object, op.offset, op.len)
+        bytes_allocated(&object, op.offset, op.len)
     };
     context.check_space(bytes, 0)?;
     let (new_mode, drop_capability) = if op.kill_suidgid {
-        killed(&object, object.mode)
+        clear_privileges(&object, object.mode)
     } else {
         (None, false)
     };
@@ -45,5 +45,5 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
         drop_capability,
         lose: false,
     };
-    Ok(Planned::disk(Step::Fallocate(step), vec![gfid]).taking(bytes))
+    Ok(Planned::disk(Step::Fallocate(step), vec![gfid]).using_bytes(bytes))
 }

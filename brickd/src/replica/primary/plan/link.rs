@@ -5,37 +5,37 @@ use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Link, LinkStep};
 
-use super::ask::{Ask, Target};
 use super::context::{METADATA_BYTES, is_dir};
-use super::elsewhere::{Held, folder_of};
+use super::remote::{Dentry, pointer_dir_of};
+use super::remote_request::{RemoteObject, RemoteRequest};
 use super::{Context, PlanError, Planned};
 
 pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let parent = op.parent.or(context.previous).ok_or(FsError::Invalid)?;
     context.check_new_name(parent, &op.name)?;
-    if parent == Gfid::AWAY {
-        context.away_folder()?;
+    if parent == Gfid::REMOTE {
+        context.ensure_remote_dir()?;
     }
-    let object = match context.lives_here(gfid, op.home) {
+    let object = match context.has_home_here(gfid, op.home) {
         true => Some(context.object(gfid)?),
         false => None,
     };
     context.directory(parent)?;
-    match context.held(parent, &op.name)? {
-        Held::Nothing => {}
+    match context.dentry(parent, &op.name)? {
+        Dentry::Absent => {}
         // A retried request from another replica set.
-        Held::Here(there, _) if parent == Gfid::AWAY && there == gfid => {
+        Dentry::Local(existing, _) if parent == Gfid::REMOTE && existing == gfid => {
             return Ok(Planned::nothing(vec![gfid, parent]));
         }
-        Held::Here(..) => return Err(FsError::Exists.into()),
-        Held::There(at) => {
-            context.clear_if_gone(&at, &op.name)?;
+        Dentry::Local(..) => return Err(FsError::Exists.into()),
+        Dentry::Remote(at) => {
+            context.clear_if_dangling(&at, &op.name)?;
             return Err(FsError::Exists.into());
         }
     }
     let Some(object) = object else {
-        return link_there(op, gfid, parent, context);
+        return link_remote(op, gfid, parent, context);
     };
     if is_dir(&object) {
         return Err(FsError::NotPermitted.into());
@@ -54,23 +54,23 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
         ..Default::default()
     };
     let planned = Planned::disk(Step::Link(step), vec![gfid, parent]);
-    Ok(planned.taking(METADATA_BYTES))
+    Ok(planned.using_bytes(METADATA_BYTES))
 }
 
 /// Plans a hard link to an object in another replica set: adds a link in its home set, then a
 /// pointer here. Both are durable before the reply, because the object's other link may be removed
 /// right afterwards.
-fn link_there(
+fn link_remote(
     op: &Link,
     object: Gfid,
     parent: Gfid,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
     context.check_space(METADATA_BYTES, 1)?;
-    let (number, away) = context.new_pointer(object, &op.name);
-    let home = SetIndex::of_home(op.home);
-    let linked = context.told(Ask::Name {
-        target: Target { object, home },
+    let (pointer_id, away) = context.new_pointer(object, &op.name);
+    let home = SetIndex::from_home(op.home);
+    let linked = context.remote_reply(RemoteRequest::Link {
+        target: RemoteObject { object, home },
         away: away.clone(),
         unnamed: op.unnamed,
     })?;
@@ -78,11 +78,11 @@ fn link_there(
     let pointer = Pointer {
         object,
         file_type: kind,
-        away: away.to_vec(),
+        remote_name: away.to_vec(),
         home,
     };
-    let mut planned = context.point((parent, &op.name), number, &pointer)?;
-    planned.told = linked.objects;
-    planned.synced = Some(folder_of(parent));
-    Ok(planned.taking(METADATA_BYTES).making(1))
+    let mut planned = context.plan_pointer((parent, &op.name), pointer_id, &pointer)?;
+    planned.remote_objects = linked.objects;
+    planned.dir_to_sync = Some(pointer_dir_of(parent));
+    Ok(planned.using_bytes(METADATA_BYTES).using_inodes(1))
 }

@@ -4,8 +4,8 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Lock, LockKind, LockStep, LockType, ReleaseOwner, SetLock};
 
-use super::{Answer, Context, PlanError, Planned};
-use crate::replica::clients::memory::{Whole, lock_of};
+use super::{Context, PlanError, Planned, PlannedReply};
+use crate::replica::clients::session_state::{LockScope, normalize_lock};
 
 /// The highest byte offset that a lock can cover.
 const END_OF_FILE: u64 = i64::MAX as u64;
@@ -13,36 +13,36 @@ const END_OF_FILE: u64 = i64::MAX as u64;
 /// Plans acquiring or releasing a file lock. A conflict fails with EAGAIN, or with EDEADLK if the
 /// request is blocking (`wait_ms` is not 0) and waiting would deadlock.
 pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
-    let lock = checked(op.lock.as_ref(), context)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
+    let lock = validated_lock(op.lock.as_ref(), context)?;
     context.check_session()?;
     if lock.r#type() == LockType::LockUnlock {
-        if context.ask(|memory| memory.touches_lock(gfid, &lock)) {
-            check_room(gfid, context)?;
-            return Ok(ordered(gfid, lock));
+        if context.query_state(|memory| memory.holds_overlapping_lock(gfid, &lock)) {
+            check_lock_limit(gfid, context)?;
+            return Ok(plan_lock_step(gfid, lock));
         }
         // ESTALE if the file, and the lock with it, has migrated to another replica set.
         context.object(gfid)?;
         return Ok(Planned::nothing(vec![gfid]));
     }
     context.object(gfid)?;
-    if context.ask(|memory| memory.holds_lock(gfid, &lock)) {
+    if context.query_state(|memory| memory.holds_lock(gfid, &lock)) {
         return Ok(Planned::nothing(vec![gfid]));
     }
     if context
-        .ask(|memory| memory.conflicting_lock(gfid, &lock))
+        .query_state(|memory| memory.conflicting_lock(gfid, &lock))
         .is_some()
     {
-        return not_free(op, gfid, lock, context);
+        return plan_conflict(op, gfid, lock, context);
     }
-    check_room(gfid, context)?;
-    Ok(ordered(gfid, lock))
+    check_lock_limit(gfid, context)?;
+    Ok(plan_lock_step(gfid, lock))
 }
 
 /// Plans releasing all locks on a file that belong to one lock owner, or that were taken through
 /// one file handle.
 pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let kind = LockKind::try_from(op.kind).map_err(|_| FsError::Invalid)?;
     if op.whole_handle && op.handle == 0 {
         // Handle 0 is invalid: it would match every lock whose handle is unknown.
@@ -59,11 +59,11 @@ pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planne
     lock.set_kind(kind);
     lock.set_type(LockType::LockUnlock);
     let whole = if op.whole_handle {
-        Whole::Handle
+        LockScope::Handle
     } else {
-        Whole::Owner
+        LockScope::Owner
     };
-    if !context.ask(|memory| memory.holds_any(gfid, &lock, whole)) {
+    if !context.query_state(|memory| memory.holds_any(gfid, &lock, whole)) {
         context.object(gfid)?;
         return Ok(Planned::nothing(vec![gfid]));
     }
@@ -78,32 +78,35 @@ pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planne
 
 /// Validates a request's lock and returns it with the caller's session filled in. A flock is
 /// widened to the whole file.
-pub(super) fn checked(lock: Option<&Lock>, context: &Context<'_>) -> Result<Lock, PlanError> {
+pub(super) fn validated_lock(
+    lock: Option<&Lock>,
+    context: &Context<'_>,
+) -> Result<Lock, PlanError> {
     let lock = lock.ok_or(FsError::Invalid)?;
     LockKind::try_from(lock.kind).map_err(|_| FsError::Invalid)?;
     LockType::try_from(lock.r#type).map_err(|_| FsError::Invalid)?;
-    let lock = lock_of(lock, context.session);
+    let lock = normalize_lock(lock, context.session);
     if lock.start > lock.end || lock.end > END_OF_FILE {
         return Err(FsError::Invalid.into());
     }
     Ok(lock)
 }
 
-fn not_free(
+fn plan_conflict(
     op: &SetLock,
     gfid: Gfid,
     lock: Lock,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
-    if op.wait_ms > 0 && context.ask(|memory| memory.would_deadlock(gfid, &lock)) {
+    if op.wait_ms > 0 && context.query_state(|memory| memory.would_deadlock(gfid, &lock)) {
         return Err(FsError::Deadlock.into());
     }
     // As on any Linux file system, converting a flock drops the existing lock even if the new one
     // is not granted. Otherwise two owners that both upgrade from shared to exclusive would wait
     // forever.
-    let gives_up = lock.kind() == LockKind::LockFlock
-        && context.ask(|memory| memory.touches_lock(gfid, &lock));
-    if !gives_up {
+    let is_conversion = lock.kind() == LockKind::LockFlock
+        && context.query_state(|memory| memory.holds_overlapping_lock(gfid, &lock));
+    if !is_conversion {
         return Err(FsError::Again.into());
     }
     let mut unlock = lock;
@@ -114,19 +117,19 @@ fn not_free(
         ..Default::default()
     };
     let mut planned = Planned::memory(Step::Lock(step), vec![gfid]);
-    planned.answer = Answer::Refused(FsError::Again);
+    planned.reply = PlannedReply::Refused(FsError::Again);
     Ok(planned)
 }
 
-fn check_room(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
-    if context.ask(|memory| memory.has_room_for_lock(gfid)) {
+fn check_lock_limit(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
+    if context.query_state(|memory| memory.can_add_lock(gfid)) {
         Ok(())
     } else {
         Err(FsError::NoLocks.into())
     }
 }
 
-fn ordered(gfid: Gfid, lock: Lock) -> Planned {
+fn plan_lock_step(gfid: Gfid, lock: Lock) -> Planned {
     let step = LockStep {
         gfid: Some(gfid),
         lock: Some(lock),

@@ -8,12 +8,12 @@ use mortar_proto::data::{
     Result as Answered, Seek, Whence, result,
 };
 
-use super::context::{check_name, is_dir, is_file, is_symlink, stale};
-use super::elsewhere::{Held, folder_of, is_hidden, listed, read_pointer};
-use super::lock::checked;
-use super::space::part_of;
+use super::context::{check_name, is_dir, is_file, is_symlink, missing_as_stale};
+use super::lock::validated_lock;
+use super::remote::{Dentry, is_internal, pointer_dir_of, read_pointer, resolve_readdir_entry};
+use super::space::per_set_share;
 use super::xattr::is_private;
-use super::{Context, PlanError, smaller};
+use super::{Context, PlanError, min_statfs};
 
 /// The maximum number of bytes that one read returns.
 pub const READ_BYTES_MAX: u32 = 1 << 20;
@@ -32,34 +32,37 @@ pub fn read(
 ) -> Result<data::Result, PlanError> {
     match op.op.as_ref().ok_or(FsError::Invalid)? {
         OpKind::Lookup(op) => lookup(op, context),
-        OpKind::LeaveAway(op) => Ok(of(context.object(context.named(op.gfid)?)?, None)),
+        OpKind::LeaveAway(op) => Ok(reply_with(
+            context.object(context.gfid_or_previous(op.gfid)?)?,
+            None,
+        )),
         OpKind::Getattr(op) => {
-            let gfid = context.named(op.gfid)?;
+            let gfid = context.gfid_or_previous(op.gfid)?;
             if gfid.is_pointer() {
-                return where_it_leads(gfid, context);
+                return describe_pointer(gfid, context);
             }
-            if op.held && !context.ask(|memory| memory.has_open(context.session, gfid)) {
+            if op.held && !context.query_state(|memory| memory.has_open(context.session, gfid)) {
                 return Err(FsError::Stale.into());
             }
-            Ok(of(context.object(gfid)?, None))
+            Ok(reply_with(context.object(gfid)?, None))
         }
         OpKind::Readlink(op) => {
-            let object = context.object(context.named(op.gfid)?)?;
+            let object = context.object(context.gfid_or_previous(op.gfid)?)?;
             if !is_symlink(&object) {
                 return Err(FsError::Invalid.into());
             }
             let text = context
                 .store
-                .read_link(context.named(op.gfid)?)
-                .map_err(stale)?;
-            Ok(of(object, Some(result::Ok::Bytes(text))))
+                .read_link(context.gfid_or_previous(op.gfid)?)
+                .map_err(missing_as_stale)?;
+            Ok(reply_with(object, Some(result::Ok::Bytes(text))))
         }
         OpKind::Read(op) => read_bytes(op, context, payload),
         OpKind::Readdir(op) => read_dir(op, context),
         OpKind::Statfs(_) => {
-            let mut disk = part_of(context.store.stat_fs()?);
+            let mut disk = per_set_share(context.store.stat_fs()?);
             if let Some(others) = context.space.others {
-                disk = smaller(disk, others);
+                disk = min_statfs(disk, others);
             }
             Ok(Answered {
                 ok: Some(result::Ok::Statfs(disk)),
@@ -68,10 +71,10 @@ pub fn read(
         }
         OpKind::Getxattr(op) => get_xattr(op, context),
         OpKind::Listxattr(op) => {
-            let gfid = context.named(op.gfid)?;
+            let gfid = context.gfid_or_previous(op.gfid)?;
             let object = context.object(gfid)?;
-            let names = context.store.list_xattr(gfid).map_err(stale)?;
-            Ok(of(object, Some(result::Ok::Bytes(names))))
+            let names = context.store.list_xattr(gfid).map_err(missing_as_stale)?;
+            Ok(reply_with(object, Some(result::Ok::Bytes(names))))
         }
         OpKind::Seek(op) => seek(op, context),
         OpKind::Getlock(op) => get_lock(op, context),
@@ -79,7 +82,7 @@ pub fn read(
     }
 }
 
-fn of(object: Object, ok: Option<result::Ok>) -> Answered {
+fn reply_with(object: Object, ok: Option<result::Ok>) -> Answered {
     Answered {
         objects: vec![object],
         ok,
@@ -89,15 +92,15 @@ fn of(object: Object, ok: Option<result::Ok>) -> Answered {
 
 /// Builds the reply to another replica set's getattr on a pointer: the target object and its name
 /// in its home set. For a pointer directory, returns the directory's own attributes.
-fn where_it_leads(number: Gfid, context: &Context<'_>) -> Result<Answered, PlanError> {
-    let pointer = match read_pointer(context.store, number) {
+fn describe_pointer(pointer_id: Gfid, context: &Context<'_>) -> Result<Answered, PlanError> {
+    let pointer = match read_pointer(context.store, pointer_id) {
         Err(PlanError::Refused(FsError::NotFound)) => Err(FsError::Stale)?,
         // A pointer directory has no target.
         Err(PlanError::Refused(FsError::Invalid)) => None,
         other => other?,
     };
     let Some(pointer) = pointer else {
-        return Ok(of(context.object(number)?, None));
+        return Ok(reply_with(context.object(pointer_id)?, None));
     };
     let object = Object {
         gfid: Some(pointer.object),
@@ -106,17 +109,20 @@ fn where_it_leads(number: Gfid, context: &Context<'_>) -> Result<Answered, PlanE
         home: SetIndex::to_home(pointer.home),
         ..Object::default()
     };
-    Ok(of(object, Some(result::Ok::Bytes(pointer.away.into()))))
+    Ok(reply_with(
+        object,
+        Some(result::Ok::Bytes(pointer.remote_name.into())),
+    ))
 }
 
 fn lookup(op: &Lookup, context: &Context<'_>) -> Result<Answered, PlanError> {
-    let parent = context.named(op.parent)?;
+    let parent = context.gfid_or_previous(op.parent)?;
     check_name(parent, &op.name)?;
-    match context.held(parent, &op.name)? {
-        Held::Here(_, object) => Ok(of(object, None)),
-        Held::There(at) => Ok(of(at.object(), None)),
+    match context.dentry(parent, &op.name)? {
+        Dentry::Local(_, object) => Ok(reply_with(object, None)),
+        Dentry::Remote(at) => Ok(reply_with(at.object(), None)),
         // Validate the parent only on a miss, so that a successful lookup costs one store call.
-        Held::Nothing => {
+        Dentry::Absent => {
             context.directory(parent)?;
             Err(FsError::NotFound.into())
         }
@@ -128,7 +134,7 @@ fn read_bytes(
     context: &Context<'_>,
     payload: &mut Vec<u8>,
 ) -> Result<Answered, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     // Read the attributes first, so that their change counter is never newer than the data. An
     // older counter only invalidates a cache too early; a newer one would keep stale data cached.
     let object = context.file(gfid)?;
@@ -136,14 +142,14 @@ fn read_bytes(
     context
         .store
         .read(gfid, op.offset, op.len.min(READ_BYTES_MAX), payload)
-        .map_err(stale)?;
+        .map_err(missing_as_stale)?;
     // At most READ_BYTES_MAX, so the cast cannot truncate.
     let len = (payload.len() - before) as u32;
-    Ok(of(object, Some(result::Ok::PayloadLen(len))))
+    Ok(reply_with(object, Some(result::Ok::PayloadLen(len))))
 }
 
 fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.directory(gfid)?;
     let page = ReadDir {
         gfid: Some(gfid),
@@ -151,30 +157,30 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
         after_name: op.after_name.clone(),
         ..*op
     };
-    let mut listed = context.store.read_dir(&page).map_err(stale)?;
+    let mut listed = context.store.read_dir(&page).map_err(missing_as_stale)?;
     if context.others.is_some() {
         listed = with_pointers(listed, &page, gfid, context)?;
-        let is_shown = |entry: &DirEntry| !entry.gfid.is_some_and(is_hidden);
+        let is_shown = |entry: &DirEntry| !entry.gfid.is_some_and(is_internal);
         listed.entries.retain(is_shown);
     }
-    Ok(of(object, Some(result::Ok::Readdir(listed))))
+    Ok(reply_with(object, Some(result::Ok::Readdir(listed))))
 }
 
-/// Merges the directory's pointers into `own`, a readdir page of its local entries, in hash order.
+/// Merges the directory's pointers into `local`, a readdir page of its local entries, in hash order.
 fn with_pointers(
-    own: ReadDirPage,
+    local: ReadDirPage,
     page: &ReadDir,
     directory: Gfid,
     context: &Context<'_>,
 ) -> Result<ReadDirPage, PlanError> {
     let page = ReadDir {
-        gfid: Some(folder_of(directory)),
+        gfid: Some(pointer_dir_of(directory)),
         named_as: Some(directory),
         plus: false,
         ..page.clone()
     };
     let pointers = match context.store.read_dir(&page).map_err(PlanError::from) {
-        Err(PlanError::Refused(FsError::NotFound)) => return Ok(own),
+        Err(PlanError::Refused(FsError::NotFound)) => return Ok(local),
         other => other?,
     };
     // Entries beyond the page that ends first belong to the next page.
@@ -182,9 +188,9 @@ fn with_pointers(
         let last = page.entries.last().filter(|_| !page.end);
         last.map(|entry| (entry.hash, entry.name.clone()))
     };
-    let upto = [last(&own), last(&pointers)].into_iter().flatten().min();
-    let end = own.end && pointers.end;
-    let mut entries = own.entries;
+    let upto = [last(&local), last(&pointers)].into_iter().flatten().min();
+    let end = local.end && pointers.end;
+    let mut entries = local.entries;
     for entry in pointers.entries {
         let place = |it: &DirEntry| (it.hash, it.name.clone());
         let at = entries.partition_point(|it| place(it) < place(&entry));
@@ -192,7 +198,7 @@ fn with_pointers(
         if entries.get(at).is_some_and(|it| it.name == entry.name) {
             continue;
         }
-        if let Some(entry) = listed(context.store, entry)? {
+        if let Some(entry) = resolve_readdir_entry(context.store, entry)? {
             entries.insert(at, entry);
         }
     }
@@ -203,17 +209,20 @@ fn with_pointers(
 }
 
 fn get_xattr(op: &GetXattr, context: &Context<'_>) -> Result<Answered, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     if is_private(&op.name) {
         return Err(FsError::NoAttribute.into());
     }
-    let value = context.store.get_xattr(gfid, &op.name).map_err(stale)?;
-    Ok(of(object, Some(result::Ok::Bytes(value))))
+    let value = context
+        .store
+        .get_xattr(gfid, &op.name)
+        .map_err(missing_as_stale)?;
+    Ok(reply_with(object, Some(result::Ok::Bytes(value))))
 }
 
 fn seek(op: &Seek, context: &Context<'_>) -> Result<Answered, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     if !is_file(&object) || is_dir(&object) {
         return Err(FsError::Invalid.into());
@@ -225,19 +234,22 @@ fn seek(op: &Seek, context: &Context<'_>) -> Result<Answered, PlanError> {
     if op.offset >= object.size {
         return Err(FsError::NoDevice.into());
     }
-    let offset = context.store.seek(gfid, op.offset, hole).map_err(stale)?;
-    Ok(of(object, Some(result::Ok::Offset(offset))))
+    let offset = context
+        .store
+        .seek(gfid, op.offset, hole)
+        .map_err(missing_as_stale)?;
+    Ok(reply_with(object, Some(result::Ok::Offset(offset))))
 }
 
 /// Implements `F_GETLK`: returns a conflicting lock, or the requested lock with type "unlock" if
 /// there is no conflict.
 fn get_lock(op: &GetLock, context: &Context<'_>) -> Result<Answered, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
-    let mut lock = checked(op.lock.as_ref(), context)?;
-    match context.ask(|memory| memory.conflicting_lock(gfid, &lock)) {
+    let mut lock = validated_lock(op.lock.as_ref(), context)?;
+    match context.query_state(|memory| memory.conflicting_lock(gfid, &lock)) {
         Some(other) => lock = other,
         None => lock.set_type(LockType::LockUnlock),
     }
-    Ok(of(object, Some(result::Ok::Lock(lock))))
+    Ok(reply_with(object, Some(result::Ok::Lock(lock))))
 }

@@ -6,9 +6,9 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, Rename, RenameMode, RenameStep, SplitWork};
 
 use super::context::{METADATA_BYTES, WHITEOUT_OBJECTS, check_name, group_of_new, is_dir};
-use super::departure::depart;
-use super::elsewhere::{At, Held};
-use super::pointers::{check_how, check_replaced, move_pointer};
+use super::remote::{Dentry, PointerEntry};
+use super::rename_pointer::{check_cross_set_mode, check_replaced, move_pointer};
+use super::rename_source::plan_source;
 use super::unlink::{check_empty, without_links};
 use super::{Context, Plan, PlanError, Planned};
 use crate::replica::keys::{Key, Keys, Mode};
@@ -17,7 +17,7 @@ use crate::replica::keys::{Key, Keys, Mode};
 const ANCESTORS_MAX: usize = 1 << 16;
 
 /// A rename whose directories, source and target have been looked up.
-struct Looked<'a> {
+struct ResolvedRename<'a> {
     op: &'a Rename,
     how: RenameMode,
     from_parent: Gfid,
@@ -28,116 +28,118 @@ struct Looked<'a> {
     source: Object,
     target: Option<(Gfid, Object)>,
     /// The destination entry, if it is a pointer to a remote object.
-    pointer: Option<At>,
+    pointer: Option<PointerEntry>,
 }
 
 pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     if context.others.is_some()
-        && let Some(plan) = across_sets(op, context)?
+        && let Some(plan) = plan_cross_set(op, context)?
     {
         return Ok(plan);
     }
-    let looked = look(op, context)?;
-    if let Some(old) = &looked.pointer {
-        check_how(looked.how)?;
-        check_replaced(op, looked.how, old, is_dir(&looked.source), context)?;
+    let resolved = resolve(op, context)?;
+    if let Some(old) = &resolved.pointer {
+        check_cross_set_mode(resolved.how)?;
+        check_replaced(op, resolved.how, old, is_dir(&resolved.source), context)?;
     }
-    let touched = vec![looked.gfid, looked.from_parent, looked.to_parent];
-    let is_pointer_to_it = |old: &At| old.pointer.object == looked.gfid;
-    if looked.pointer.as_ref().is_some_and(is_pointer_to_it) {
+    let touched = vec![resolved.gfid, resolved.from_parent, resolved.to_parent];
+    let points_to_source = |old: &PointerEntry| old.pointer.object == resolved.gfid;
+    if resolved.pointer.as_ref().is_some_and(points_to_source) {
         return Ok(Planned::nothing(touched).into());
     }
-    let target = looked.target.as_ref();
-    match (looked.how, target) {
+    let target = resolved.target.as_ref();
+    match (resolved.how, target) {
         (RenameMode::RenameNoreplace | RenameMode::RenameWhiteoutNoreplace, Some(_)) => {
             return Err(FsError::Exists.into());
         }
         (RenameMode::RenameExchange, None) => return Err(FsError::NotFound.into()),
         _ => {}
     }
-    if looked.moves_directory() {
+    if resolved.moves_directory() {
         let mut tree = Keys::none();
         tree.add(Key::Tree, Mode::Change);
-        if !context.held.covers(&tree) {
-            return Ok(Plan::MoreKeys(context.held.clone().union(&tree)));
+        if !context.held_keys.covers(&tree) {
+            return Ok(Plan::MoreKeys(context.held_keys.clone().union(&tree)));
         }
     }
-    looked.check_ancestors(context)?;
-    if target.is_some_and(|(gfid, _)| *gfid == looked.gfid) {
+    resolved.check_ancestors(context)?;
+    if target.is_some_and(|(gfid, _)| *gfid == resolved.gfid) {
         // Both names link to the same object: POSIX requires a no-op.
         return Ok(Planned::nothing(touched).into());
     }
-    looked.check_types(context)?;
-    looked.step(touched, context)
+    resolved.check_types(context)?;
+    resolved.build_plan(touched, context)
 }
 
 /// Plans a rename whose source is a pointer or whose destination directory is in another replica
 /// set. Returns `None` if neither applies and the local rename path should handle it.
-fn across_sets(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanError> {
+fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
-    let from_parent = context.named(op.from_parent)?;
-    let to_parent = context.named(op.to_parent)?;
+    let from_parent = context.gfid_or_previous(op.from_parent)?;
+    let to_parent = context.gfid_or_previous(op.to_parent)?;
     check_name(from_parent, &op.from_name)?;
     check_entry_name(&op.to_name)?;
     context.directory(from_parent)?;
-    if !context.is_here(to_parent) {
-        return depart(op, context).map(Some);
+    if !context.is_placed_here(to_parent) {
+        return plan_source(op, context).map(Some);
     }
     context.check_new_name(to_parent, &op.to_name)?;
     context.directory(to_parent)?;
-    let held = context.held(from_parent, &op.from_name)?;
-    for held in [&held, &context.held(to_parent, &op.to_name)?] {
-        held.object().map_or(Ok(()), |it| context.check_stays(it))?;
+    let dentry = context.dentry(from_parent, &op.from_name)?;
+    for dentry in [&dentry, &context.dentry(to_parent, &op.to_name)?] {
+        dentry
+            .object()
+            .map_or(Ok(()), |it| context.check_no_pending_rename(it))?;
     }
-    match held {
+    match dentry {
         // A client renames an entry onto itself to verify it. That must not block on the home set.
-        Held::There(at) if stays(op) && how == RenameMode::RenameReplace => {
-            match op.gfid.is_none_or(|meant| meant == at.pointer.object) {
+        Dentry::Remote(at) if is_same_entry(op) && how == RenameMode::RenameReplace => {
+            match op.gfid.is_none_or(|expected| expected == at.pointer.object) {
                 true => Ok(Some(Planned::nothing(Vec::new()).into())),
                 false => Err(FsError::Stale.into()),
             }
         }
-        Held::There(at) => {
+        Dentry::Remote(at) => {
             if at.is_dir() {
-                context.clear_if_gone(&at, &op.from_name)?;
+                context.clear_if_dangling(&at, &op.from_name)?;
             }
             let parents = (from_parent, to_parent);
             move_pointer(op, how, parents, &at, context).map(Some)
         }
-        Held::Here(..) => {
-            context.clear_hidden(from_parent, &op.from_name)?;
-            if let Held::Here(..) = context.held(to_parent, &op.to_name)? {
-                context.clear_hidden(to_parent, &op.to_name)?;
+        Dentry::Local(..) => {
+            context.clear_hidden_pointer(from_parent, &op.from_name)?;
+            if let Dentry::Local(..) = context.dentry(to_parent, &op.to_name)? {
+                context.clear_hidden_pointer(to_parent, &op.to_name)?;
             }
             Ok(None)
         }
-        Held::Nothing => Ok(None),
+        Dentry::Absent => Ok(None),
     }
 }
 
-fn stays(op: &Rename) -> bool {
+fn is_same_entry(op: &Rename) -> bool {
     (op.from_parent, &op.from_name) == (op.to_parent, &op.to_name)
 }
 
-fn look<'a>(op: &'a Rename, context: &Context<'_>) -> Result<Looked<'a>, PlanError> {
+fn resolve<'a>(op: &'a Rename, context: &Context<'_>) -> Result<ResolvedRename<'a>, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
-    let from_parent = context.named(op.from_parent)?;
-    let to_parent = context.named(op.to_parent)?;
+    let from_parent = context.gfid_or_previous(op.from_parent)?;
+    let to_parent = context.gfid_or_previous(op.to_parent)?;
     check_name(from_parent, &op.from_name)?;
     context.check_new_name(to_parent, &op.to_name)?;
     let from_directory = context.directory(from_parent)?;
     let to_directory = context.directory(to_parent)?;
-    let (gfid, source) = context.entry(from_parent, &op.from_name, op.gfid)?;
-    let (target, pointer) = match context.held(to_parent, &op.to_name)? {
-        Held::Here(gfid, object) => (Some((gfid, object)), None),
-        Held::There(at) => (None, Some(at)),
-        Held::Nothing => (None, None),
+    let (gfid, source) = context.local_entry(from_parent, &op.from_name, op.gfid)?;
+    let (target, pointer) = match context.dentry(to_parent, &op.to_name)? {
+        Dentry::Local(gfid, object) => (Some((gfid, object)), None),
+        Dentry::Remote(at) => (None, Some(at)),
+        Dentry::Absent => (None, None),
     };
     let found = target.as_ref().map(|(gfid, _)| *gfid);
     if op.to_gfid.is_some() && found.is_some() && op.to_gfid != found {
         return Err(FsError::Stale.into());
     }
-    Ok(Looked {
+    Ok(ResolvedRename {
         op,
         how,
         from_parent,
@@ -151,7 +153,7 @@ fn look<'a>(op: &'a Rename, context: &Context<'_>) -> Result<Looked<'a>, PlanErr
     })
 }
 
-impl Looked<'_> {
+impl ResolvedRename<'_> {
     /// Returns whether the rename moves a directory to a different parent, which changes the shape
     /// of the tree.
     fn moves_directory(&self) -> bool {
@@ -169,12 +171,12 @@ impl Looked<'_> {
         if self.from_parent == self.to_parent {
             return Ok(());
         }
-        if is_dir(&self.source) && lies_at_or_below(self.to_parent, self.gfid, context)? {
+        if is_dir(&self.source) && is_in_subtree(self.to_parent, self.gfid, context)? {
             return Err(FsError::Invalid.into());
         }
         if let Some((gfid, target)) = &self.target
             && is_dir(target)
-            && lies_at_or_below(self.from_parent, *gfid, context)?
+            && is_in_subtree(self.from_parent, *gfid, context)?
         {
             return Err(match self.how {
                 RenameMode::RenameExchange => FsError::Invalid.into(),
@@ -212,7 +214,7 @@ impl Looked<'_> {
         Ok(())
     }
 
-    fn step(&self, mut touched: Vec<Gfid>, context: &Context<'_>) -> Result<Plan, PlanError> {
+    fn build_plan(&self, mut touched: Vec<Gfid>, context: &Context<'_>) -> Result<Plan, PlanError> {
         let (mut bytes, mut objects) = (0, 0);
         // The destination name is known to be unused by now.
         let how = match self.how {
@@ -259,24 +261,26 @@ impl Looked<'_> {
             ..Default::default()
         };
         let planned = Planned::disk(Step::Rename(step), touched);
-        let mut planned = planned.taking(bytes).making(objects);
+        let mut planned = planned.using_bytes(bytes).using_inodes(objects);
         planned.freed = freed;
         // The renamed object now hides the replaced pointer. The pointer's target is unlinked once
         // its removal is durable.
         let removal = self
             .pointer
             .as_ref()
-            .map(|old| old.removal(&self.op.to_name));
-        planned.then.extend(removal);
-        planned
-            .leaves
-            .extend(self.pointer.as_ref().and_then(At::left));
+            .map(|old| old.unlink_step(&self.op.to_name));
+        planned.next_steps.extend(removal);
+        planned.removed_pointers.extend(
+            self.pointer
+                .as_ref()
+                .and_then(PointerEntry::deferred_unlink),
+        );
         Ok(planned.into())
     }
 }
 
 /// Returns whether the directory `below` is `above` or one of its descendants.
-fn lies_at_or_below(below: Gfid, above: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
+fn is_in_subtree(below: Gfid, above: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
     let mut at = below;
     for _ in 0..ANCESTORS_MAX {
         if at == above {
@@ -288,7 +292,7 @@ fn lies_at_or_below(below: Gfid, above: Gfid, context: &Context<'_>) -> Result<b
         at = context
             .store
             .parent_of_dir(at)
-            .map_err(super::context::stale)?;
+            .map_err(super::context::missing_as_stale)?;
     }
     Err(FsError::Loop.into())
 }

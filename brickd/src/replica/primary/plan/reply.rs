@@ -6,8 +6,8 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Object, Op, Recorded, Result as Answered, result};
 
 use super::context::object_of;
-use super::elsewhere::read_pointer;
-use super::{Answer, PlanError, Planned};
+use super::remote::read_pointer;
+use super::{PlanError, Planned, PlannedReply};
 use crate::brick::store::Store;
 
 /// Builds the reply to a planned operation after its step, if any, has been applied. The reply
@@ -16,25 +16,25 @@ use crate::brick::store::Store;
 /// # Errors
 /// [`PlanError::Brick`] if the brick fails. The change has been applied, and the next primary
 /// replies to the retransmission.
-pub fn reply_of(planned: &Planned, store: &dyn Store) -> Result<Answered, PlanError> {
-    let (ok, created) = match &planned.answer {
-        Answer::Done { ok, created } => (ok.clone(), *created),
-        Answer::Refused(error) => return Ok(refused(*error)),
+pub fn build_reply(planned: &Planned, store: &dyn Store) -> Result<Answered, PlanError> {
+    let (ok, created) = match &planned.reply {
+        PlannedReply::Done { ok, created } => (ok.clone(), *created),
+        PlannedReply::Refused(error) => return Ok(error_reply(*error)),
     };
-    let mut objects = planned.told.clone();
-    let told = objects.len();
+    let mut objects = planned.remote_objects.clone();
+    let remote = objects.len();
     objects.reserve(planned.touched.len());
     for gfid in &planned.touched {
         let object = match planned.freed {
             Some(freed) if freed.gfid == Some(*gfid) => freed,
-            _ => present_or_gone(store, *gfid)?,
+            _ => current_attributes(store, *gfid)?,
         };
         // Overwrite any attributes that another set reported before the step.
-        match objects[..told]
+        match objects[..remote]
             .iter_mut()
-            .find(|told| told.gfid == Some(*gfid))
+            .find(|remote| remote.gfid == Some(*gfid))
         {
-            Some(told) => *told = object,
+            Some(remote) => *remote = object,
             None => objects.push(object),
         }
     }
@@ -50,8 +50,8 @@ pub fn reply_of(planned: &Planned, store: &dyn Store) -> Result<Answered, PlanEr
 /// `previous` is the object returned by the request's preceding operation.
 ///
 /// # Errors
-/// As for [`reply_of`].
-pub fn reply_of_recorded(
+/// As for [`build_reply`].
+pub fn rebuild_reply(
     op: &Op,
     previous: Option<Gfid>,
     recorded: &Recorded,
@@ -59,7 +59,7 @@ pub fn reply_of_recorded(
 ) -> Result<Answered, PlanError> {
     let mut objects = Vec::new();
     for gfid in touched_by(op, previous, recorded) {
-        objects.push(present_or_gone(store, gfid)?);
+        objects.push(current_attributes(store, gfid)?);
     }
     let ok = match &op.op {
         Some(OpKind::Write(op)) if op.append => Some(result::Ok::Offset(recorded.offset)),
@@ -76,7 +76,7 @@ pub fn reply_of_recorded(
 }
 
 /// Builds the reply to an operation that failed with `error`.
-pub fn refused(error: FsError) -> Answered {
+pub fn error_reply(error: FsError) -> Answered {
     Answered {
         errno: error.errno(),
         ..Default::default()
@@ -85,8 +85,8 @@ pub fn refused(error: FsError) -> Answered {
 
 /// Returns the gfid of the first object in a reply, which the request's next operation uses if it
 /// omits its gfid.
-pub fn returned(answered: &Answered) -> Option<Gfid> {
-    answered.objects.first().and_then(|object| object.gfid)
+pub fn returned_gfid(reply: &Answered) -> Option<Gfid> {
+    reply.objects.first().and_then(|object| object.gfid)
 }
 
 /// Returns the objects whose attributes belong in the reply to a retransmitted operation.
@@ -108,7 +108,7 @@ fn touched_by(op: &Op, previous: Option<Gfid>, recorded: &Recorded) -> Vec<Gfid>
     touched
 }
 
-fn present_or_gone(store: &dyn Store, gfid: Gfid) -> Result<Object, PlanError> {
+fn current_attributes(store: &dyn Store, gfid: Gfid) -> Result<Object, PlanError> {
     if gfid.is_pointer() {
         // Report the pointer's target, not the pointer.
         let pointer = read_pointer(store, gfid).ok().flatten();

@@ -12,17 +12,17 @@ use mortar_proto::data::{
 use super::context::{is_dir, is_file, is_symlink};
 use super::setattr::truncate_and_open;
 use super::{Context, PlanError, Planned};
-use crate::replica::clients::memory::Standing;
+use crate::replica::clients::session_state::SessionStatus;
 
 pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let standing = context.ask(|memory| Some(memory.standing(context.session)));
-    if standing == Some(Standing::Fenced) {
+    let standing = context.query_state(|memory| Some(memory.session_status(context.session)));
+    if standing == Some(SessionStatus::Fenced) {
         return Err(FsError::NotConnected.into());
     }
-    if standing == Some(Standing::Known) {
+    if standing == Some(SessionStatus::Known) {
         return Ok(Planned::nothing(Vec::new()));
     }
-    if !context.ask(|memory| memory.has_room_for_session()) {
+    if !context.query_state(|memory| memory.can_add_session()) {
         return Err(FsError::Busy.into());
     }
     let step = SessionOpenStep {
@@ -42,7 +42,7 @@ pub(super) fn close(context: &Context<'_>) -> Result<Planned, PlanError> {
 }
 
 pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     if is_symlink(&object) {
         return Err(FsError::Loop.into());
@@ -67,7 +67,7 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
     if op.truncate {
         return truncate_and_open(&object, op.kill_suidgid, context);
     }
-    if context.ask(|memory| memory.has_open(context.session, gfid)) {
+    if context.query_state(|memory| memory.has_open(context.session, gfid)) {
         return Ok(Planned::nothing(vec![gfid]));
     }
     let step = OpenStep {
@@ -78,8 +78,8 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
 }
 
 pub(super) fn release(op: &Release, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
-    if !context.ask(|memory| memory.has_open(context.session, gfid)) {
+    let gfid = context.gfid_or_previous(op.gfid)?;
+    if !context.query_state(|memory| memory.has_open(context.session, gfid)) {
         // ESTALE if the file, and the open with it, has migrated to another replica set.
         context.object(gfid)?;
         return Ok(Planned::nothing(vec![gfid]));

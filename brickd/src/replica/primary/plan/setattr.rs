@@ -5,13 +5,13 @@ use mortar_common::FsError;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, SetAttr, SetAttrStep, SetTime, Time, set_time};
 
-use super::context::{PERMISSIONS, S_IFMT, is_dir, is_file, is_symlink, killed};
+use super::context::{PERMISSIONS, S_IFMT, clear_privileges, is_dir, is_file, is_symlink};
 use super::{Context, PlanError, Planned, Stamp};
 
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
 
 pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     if op.mode.is_some() && is_symlink(&object) {
         return Err(FsError::NotSupported.into());
@@ -23,17 +23,20 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
     // unchanged.
     let chowned = op.uid.is_some() || op.gid.is_some();
     let (after_kill, drop_capability) = if op.kill_suidgid || chowned {
-        killed(&object, object.mode)
+        clear_privileges(&object, object.mode)
     } else {
-        (None, op.drop_capability && killed(&object, object.mode).1)
+        (
+            None,
+            op.drop_capability && clear_privileges(&object, object.mode).1,
+        )
     };
-    let asked_mode = op
+    let requested_mode = op
         .mode
         .map(|mode| object.mode & S_IFMT | mode & PERMISSIONS);
     let step = SetAttrStep {
         gfid: Some(gfid),
-        mode: match (asked_mode, op.kill_suidgid) {
-            (Some(mode), true) => Some(killed(&object, mode).0.unwrap_or(mode)),
+        mode: match (requested_mode, op.kill_suidgid) {
+            (Some(mode), true) => Some(clear_privileges(&object, mode).0.unwrap_or(mode)),
             (Some(mode), false) => Some(mode),
             (None, _) => after_kill,
         },
@@ -73,7 +76,7 @@ pub(super) fn truncate_and_open(
     check_size(Some(0), object, context)?;
     let gfid = super::context::gfid_of(object)?;
     let (mode, drop_capability) = if kill_suidgid {
-        killed(object, object.mode)
+        clear_privileges(object, object.mode)
     } else {
         (None, false)
     };
@@ -109,8 +112,8 @@ fn check_size(size: Option<u64>, object: &Object, context: &Context<'_>) -> Resu
 
 /// Decodes a requested timestamp update. Returns the explicit time, if any, and whether to use the
 /// time of the change instead (`UTIME_NOW`).
-fn time_of(asked: Option<&SetTime>) -> Result<(Option<Time>, bool), PlanError> {
-    match asked.and_then(|asked| asked.when.as_ref()) {
+fn time_of(requested: Option<&SetTime>) -> Result<(Option<Time>, bool), PlanError> {
+    match requested.and_then(|requested| requested.when.as_ref()) {
         None | Some(set_time::When::Now(false)) => Ok((None, false)),
         Some(set_time::When::Now(true)) => Ok((None, true)),
         Some(set_time::When::At(time)) if time.nanos < NANOS_PER_SECOND => Ok((Some(*time), false)),

@@ -4,7 +4,7 @@ use mortar_proto::data::{DiskSpace, StatFs};
 
 /// The part of the reserve that pointers must leave for heals. Pointers may use only the first
 /// quarter of the reserve.
-const LEFT_BY_POINTERS: DiskSpace = DiskSpace {
+const KEPT_FOR_HEALS: DiskSpace = DiskSpace {
     bytes: 32 << 20,
     objects: 128,
 };
@@ -19,18 +19,18 @@ pub struct Space {
     /// The `statfs` figures of the smallest disk among the other replicas, if any are known.
     pub others: Option<StatFs>,
     /// Whether every other replica has space for a pointer in its reserve.
-    pub others_take_pointers: bool,
+    pub others_fit_pointer: bool,
 }
 
 /// Returns whether a replica may use its reserve for a new pointer. `for_heal` is the replica's
 /// free space that is available to heals.
-pub fn takes_pointers(for_heal: DiskSpace) -> bool {
-    for_heal.bytes > LEFT_BY_POINTERS.bytes && for_heal.objects > LEFT_BY_POINTERS.objects
+pub fn reserve_fits_pointer(for_heal: DiskSpace) -> bool {
+    for_heal.bytes > KEPT_FOR_HEALS.bytes && for_heal.objects > KEPT_FOR_HEALS.objects
 }
 
 /// Divides a disk's `statfs` figures equally among the replica sets that share the disk, so that
 /// the sizes of a volume's sets add up to those of its disks.
-pub fn part_of(disk: StatFs) -> StatFs {
+pub fn per_set_share(disk: StatFs) -> StatFs {
     let sharers = u64::from(disk.sharers.max(1));
     StatFs {
         block_size: disk.block_size,
@@ -48,17 +48,17 @@ pub fn part_of(disk: StatFs) -> StatFs {
 ///
 /// Older releases report only free space (`blocks` is 0). Such a report caps the free space of the
 /// other disk.
-pub fn smaller(one: StatFs, other: StatFs) -> StatFs {
+pub fn min_statfs(one: StatFs, other: StatFs) -> StatFs {
     let free = |disk: &StatFs| disk.blocks_available.saturating_mul(disk.block_size);
     let (mut less, more) = match free(&one) <= free(&other) {
         true => (one, other),
         false => (other, one),
     };
     if less.blocks == 0 && more.block_size > 0 {
-        let gone = (free(&more) - free(&less)).div_ceil(more.block_size);
+        let excess = (free(&more) - free(&less)).div_ceil(more.block_size);
         less = StatFs {
-            blocks_free: more.blocks_free.saturating_sub(gone),
-            blocks_available: more.blocks_available.saturating_sub(gone),
+            blocks_free: more.blocks_free.saturating_sub(excess),
+            blocks_available: more.blocks_available.saturating_sub(excess),
             ..more
         };
     }
@@ -93,32 +93,36 @@ mod tests {
     }
 
     #[test]
-    fn sets_on_one_disk_have_its_room_together() {
+    fn sets_on_one_disk_share_its_capacity() {
         let shared = StatFs {
             sharers: 2,
             ..disk(1000, 500, 90, 70)
         };
-        let part = part_of(shared);
-        let room = (part.blocks, part.blocks_available);
-        assert_eq!((room, part.files, part.files_free), ((500, 250), 45, 35));
-        assert_eq!(part_of(part), part, "the figures are divided only once");
+        let part = per_set_share(shared);
+        let blocks = (part.blocks, part.blocks_available);
+        assert_eq!((blocks, part.files, part.files_free), ((500, 250), 45, 35));
+        assert_eq!(
+            per_set_share(part),
+            part,
+            "the figures are divided only once"
+        );
     }
 
     #[test]
-    fn the_smaller_disk_is_shown_for_room_and_for_inodes() {
+    fn smaller_disk_is_reported_separately_for_blocks_and_inodes() {
         let large = disk(1000, 900, 50, 10);
         let small = disk(400, 300, 90, 80);
         let shown = disk(400, 300, 50, 10);
-        assert_eq!(smaller(large, small), shown);
-        assert_eq!(smaller(small, large), shown);
+        assert_eq!(min_statfs(large, small), shown);
+        assert_eq!(min_statfs(small, large), shown);
         let uncounted = disk(400, 300, 0, 0);
-        assert_eq!(smaller(large, uncounted), shown);
-        assert_eq!(smaller(uncounted, uncounted), uncounted);
+        assert_eq!(min_statfs(large, uncounted), shown);
+        assert_eq!(min_statfs(uncounted, uncounted), uncounted);
     }
 
     #[test]
-    fn of_an_older_release_only_the_free_room_is_known() {
-        let told = StatFs {
+    fn older_release_reports_only_free_space() {
+        let reported = StatFs {
             block_size: 1,
             blocks_available: 100 * 4096 + 1,
             ..StatFs::default()
@@ -129,8 +133,8 @@ mod tests {
             blocks_available: 100,
             ..whole
         };
-        assert_eq!(smaller(whole, told), shown);
+        assert_eq!(min_statfs(whole, reported), shown);
         let full = disk(1000, 7, 50, 10);
-        assert_eq!(smaller(full, told), full);
+        assert_eq!(min_statfs(full, reported), full);
     }
 }

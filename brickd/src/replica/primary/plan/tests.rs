@@ -2,7 +2,7 @@
 
 mod data;
 mod kernel;
-mod names;
+mod namespace;
 mod order;
 mod placement;
 mod sessions;
@@ -16,9 +16,9 @@ use mortar_proto::data::{
 };
 use mortar_proto::registry::Limits;
 
-use super::double::Double;
+use super::fake_store::FakeStore;
 use super::*;
-use crate::replica::clients::memory::Memory;
+use crate::replica::clients::session_state::SessionTable;
 use crate::replica::keys::keys_of_op;
 
 const FILE: u32 = libc::S_IFREG;
@@ -26,9 +26,9 @@ const DIR: u32 = libc::S_IFDIR;
 const LINK: u32 = libc::S_IFLNK;
 
 /// A replica set with a single replica, which plans, applies and replies to operations in sequence.
-struct Set {
-    store: Double,
-    memory: Memory,
+struct TestSet {
+    store: FakeStore,
+    memory: SessionTable,
     limits: Limits,
     space: Space,
     caller: Caller,
@@ -39,24 +39,24 @@ struct Set {
     /// Every applied change, with its payload.
     log: Vec<(Change, Vec<u8>)>,
     /// This set's index and the layout, in a volume with several sets.
-    of_sets: Option<(u32, Layout)>,
+    placement: Option<(u32, Layout)>,
     /// The other sets' replies for the current request.
-    told: Vec<(Ask, Told)>,
+    replies: Vec<(RemoteRequest, RemoteResult)>,
     request: u64,
 }
 
-impl Set {
+impl TestSet {
     fn new() -> Self {
-        let mut set = Set {
-            store: Double::new(),
-            memory: Memory::new(),
+        let mut set = TestSet {
+            store: FakeStore::new(),
+            memory: SessionTable::new(),
             limits: Limits {
                 links: 5,
                 xattr_bytes: 200,
                 file_bytes: 1 << 20,
             },
             space: Space {
-                others_take_pointers: false,
+                others_fit_pointer: false,
                 bytes_left: 1 << 30,
                 objects_left: 1000,
                 others: None,
@@ -71,11 +71,11 @@ impl Set {
             number: 0,
             last: None,
             log: Vec::new(),
-            of_sets: None,
-            told: Vec::new(),
+            placement: None,
+            replies: Vec::new(),
             request: 0,
         };
-        set.done(OpKind::SessionOpen(SessionOpen::default()));
+        set.run_ok(OpKind::SessionOpen(SessionOpen::default()));
         set
     }
 
@@ -89,8 +89,8 @@ impl Set {
             memory: &self.memory,
             limits: self.limits,
             space: self.space,
-            held,
-            others: self.of_sets.as_ref().map(|(this, layout)| OtherSets {
+            held_keys: held,
+            others: self.placement.as_ref().map(|(this, layout)| OtherSets {
                 this: *this,
                 layout,
                 origin: Origin {
@@ -98,7 +98,7 @@ impl Set {
                     seq: self.request,
                     ..Origin::default()
                 },
-                told: &self.told,
+                replies: &self.replies,
                 level: mortar_proto::wire::LEVEL,
             }),
         }
@@ -111,7 +111,9 @@ impl Set {
         for _ in 0..3 {
             match plan(op, &self.context(&held, None)).map_err(errno)? {
                 Plan::Ready(planned) => return Ok(*planned),
-                Plan::First(first) => panic!("unexpected prerequisite {first:?} in a single-set volume"),
+                Plan::Prerequisite(first) => {
+                    panic!("unexpected prerequisite {first:?} in a single-set volume")
+                }
                 Plan::MoreKeys(more) => {
                     assert!(more.covers(&held) && !held.covers(&more));
                     held = more;
@@ -136,7 +138,7 @@ impl Set {
                 number: self.number,
                 seq: self.number,
                 time: Some(time),
-                session: if matches!(planned.answer, Answer::Refused(_)) {
+                session: if matches!(planned.reply, PlannedReply::Refused(_)) {
                     0
                 } else {
                     7
@@ -153,9 +155,9 @@ impl Set {
             self.memory.apply(&change);
             self.log.push((change, bytes.to_vec()));
         }
-        let answered = reply_of(&planned, &self.store).map_err(errno)?;
-        match answered.errno {
-            0 => Ok(answered),
+        let reply = build_reply(&planned, &self.store).map_err(errno)?;
+        match reply.errno {
+            0 => Ok(reply),
             errno => Err(FsError::from_errno(errno)),
         }
     }
@@ -164,13 +166,13 @@ impl Set {
         self.try_with(op, &[])
     }
 
-    fn done(&mut self, op: OpKind) -> Answered {
+    fn run_ok(&mut self, op: OpKind) -> Answered {
         let what = format!("{op:?}");
         self.run(op)
             .unwrap_or_else(|error| panic!("{what}: {error}"))
     }
 
-    fn refused(&mut self, op: OpKind, error: FsError) {
+    fn run_err(&mut self, op: OpKind, error: FsError) {
         let what = format!("{op:?}");
         assert_eq!(self.run(op).err(), Some(error), "{what}");
     }
@@ -180,19 +182,19 @@ impl Set {
         let keys = Keys::none();
         let op = Op { op: Some(op) };
         assert!(is_read(&op));
-        let answered = read(&op, &self.context(&keys, None), &mut payload).map_err(errno)?;
-        Ok((answered, payload))
+        let reply = read(&op, &self.context(&keys, None), &mut payload).map_err(errno)?;
+        Ok((reply, payload))
     }
 
-    fn make(&mut self, parent: Gfid, name: &'static str, mode: u32) -> Gfid {
+    fn create(&mut self, parent: Gfid, name: &'static str, mode: u32) -> Gfid {
         let op = create_op(parent, name, mode);
         let gfid = op.gfid.unwrap();
-        self.done(OpKind::Create(op));
+        self.run_ok(OpKind::Create(op));
         gfid
     }
 
     fn file(&mut self, name: &'static str, bytes: &[u8]) -> Gfid {
-        let gfid = self.make(Gfid::ROOT, name, FILE | 0o644);
+        let gfid = self.create(Gfid::ROOT, name, FILE | 0o644);
         if !bytes.is_empty() {
             let op = Write {
                 gfid: Some(gfid),
@@ -209,7 +211,7 @@ impl Set {
     }
 
     fn open(&mut self, gfid: Gfid) {
-        self.done(OpKind::Open(mortar_proto::data::Open {
+        self.run_ok(OpKind::Open(mortar_proto::data::Open {
             gfid: Some(gfid),
             ..Default::default()
         }));
@@ -223,12 +225,12 @@ fn errno(error: PlanError) -> FsError {
     match error {
         PlanError::Refused(error) => error,
         PlanError::Brick(error) => panic!("the brick failed: {error}"),
-        PlanError::First(first) => panic!("unexpected prerequisite {first:?}"),
+        PlanError::Prerequisite(first) => panic!("unexpected prerequisite {first:?}"),
     }
 }
 
 /// Returns a new gfid in the slot that `name` hashes to, as a client would choose it.
-fn pick(parent: Gfid, name: &[u8]) -> Gfid {
+fn pick_gfid(parent: Gfid, name: &[u8]) -> Gfid {
     static NEXT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
     let next = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     Gfid::new(name_slot(parent, name), next, next << 2 | 2)
@@ -238,7 +240,7 @@ fn create_op(parent: Gfid, name: &'static str, mode: u32) -> Create {
     Create {
         parent: Some(parent),
         name: name.into(),
-        gfid: Some(pick(parent, name.as_bytes())),
+        gfid: Some(pick_gfid(parent, name.as_bytes())),
         mode,
         target: if mode & libc::S_IFMT == LINK {
             "target".into()

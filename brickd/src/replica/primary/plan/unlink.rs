@@ -5,40 +5,42 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, ReadDir, RmDir, RmDirStep, Unlink, UnlinkStep};
 
-use super::ask::Ask;
 use super::context::{check_name, is_dir};
-use super::elsewhere::{At, First, Held, folder_of, has_pointers, is_hidden};
+use super::remote::{
+    Dentry, PointerEntry, Prerequisite, has_pointers, is_internal, pointer_dir_of,
+};
+use super::remote_request::RemoteRequest;
 use super::{Context, PlanError, Planned};
 
 pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let parent = context.named(op.parent)?;
+    let parent = context.gfid_or_previous(op.parent)?;
     check_name(parent, &op.name)?;
     context.directory(parent)?;
-    let held = context.held(parent, &op.name)?;
-    check_may_go(parent, &held, context)?;
-    if let Held::There(at) = held {
+    let dentry = context.dentry(parent, &op.name)?;
+    check_removable(parent, &dentry, context)?;
+    if let Dentry::Remote(at) = dentry {
         return unlink_pointer(op, &at, parent);
     }
-    let (gfid, object) = context.entry(parent, &op.name, op.gfid)?;
+    let (gfid, object) = context.local_entry(parent, &op.name, op.gfid)?;
     if is_dir(&object) {
         return Err(FsError::IsDirectory.into());
     }
-    context.clear_hidden(parent, &op.name)?;
-    Ok(unlink_own(parent, &op.name, gfid, object, context))
+    context.clear_hidden_pointer(parent, &op.name)?;
+    Ok(unlink_local(parent, &op.name, gfid, object, context))
 }
 
-/// Checks that the entry `held` may be removed. If its object has a pending cross-set rename,
+/// Checks that the entry `dentry` may be removed. If its object has a pending cross-set rename,
 /// returns completing that rename as a prerequisite.
-fn check_may_go(parent: Gfid, held: &Held, context: &Context<'_>) -> Result<(), PlanError> {
-    match held.object().filter(|_| !is_hidden(parent)) {
-        Some(object) => context.check_stays(object),
+fn check_removable(parent: Gfid, dentry: &Dentry, context: &Context<'_>) -> Result<(), PlanError> {
+    match dentry.object().filter(|_| !is_internal(parent)) {
+        Some(object) => context.check_no_pending_rename(object),
         None => Ok(()),
     }
 }
 
 /// Plans unlinking one entry of a local object. With its last link the object is freed, or orphaned
 /// if it is still open.
-pub(super) fn unlink_own(
+pub(super) fn unlink_local(
     parent: Gfid,
     name: &Bytes,
     gfid: Gfid,
@@ -60,28 +62,28 @@ pub(super) fn unlink_own(
 }
 
 pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let parent = context.named(op.parent)?;
+    let parent = context.gfid_or_previous(op.parent)?;
     check_name(parent, &op.name)?;
     context.directory(parent)?;
-    let held = context.held(parent, &op.name)?;
-    check_may_go(parent, &held, context)?;
-    if let (Gfid::AWAY, Held::Nothing, Some(gfid)) = (parent, &held, op.gfid)
-        && context.departure(gfid)?.is_some()
+    let dentry = context.dentry(parent, &op.name)?;
+    check_removable(parent, &dentry, context)?;
+    if let (Gfid::REMOTE, Dentry::Absent, Some(gfid)) = (parent, &dentry, op.gfid)
+        && context.rename_intent(gfid)?.is_some()
     {
         // A pending cross-set rename is about to give the directory this name.
         return Err(FsError::Again.into());
     }
-    if let Held::There(at) = held {
+    if let Dentry::Remote(at) = dentry {
         return rmdir_pointer(op, &at, parent, context);
     }
-    let (gfid, object) = context.entry(parent, &op.name, op.gfid)?;
+    let (gfid, object) = context.local_entry(parent, &op.name, op.gfid)?;
     if !is_dir(&object) {
         return Err(FsError::NotDirectory.into());
     }
     clear_dangling(gfid, context)?;
     check_empty(gfid, context)?;
-    context.clear_hidden(parent, &op.name)?;
-    Ok(rmdir_own(parent, &op.name, gfid, object))
+    context.clear_hidden_pointer(parent, &op.name)?;
+    Ok(rmdir_local(parent, &op.name, gfid, object))
 }
 
 /// Checks a directory that contains only pointers: if its first pointer is dangling, returns
@@ -92,20 +94,20 @@ fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanErro
         return Ok(());
     }
     let first = ReadDir {
-        gfid: Some(folder_of(directory)),
+        gfid: Some(pointer_dir_of(directory)),
         max_bytes: 1,
         ..ReadDir::default()
     };
     if let Some(entry) = context.store.read_dir(&first)?.entries.first()
         && let Some(at) = context.pointer_at(directory, &entry.name)?
     {
-        context.clear_if_gone(&at, &entry.name)?;
+        context.clear_if_dangling(&at, &entry.name)?;
     }
     Ok(())
 }
 
 /// Plans removing a local directory that is known to be empty.
-pub(super) fn rmdir_own(parent: Gfid, name: &Bytes, gfid: Gfid, object: Object) -> Planned {
+pub(super) fn rmdir_local(parent: Gfid, name: &Bytes, gfid: Gfid, object: Object) -> Planned {
     let step = RmDirStep {
         parent: Some(parent),
         name: name.clone(),
@@ -121,16 +123,19 @@ pub(super) fn without_links(object: Object) -> Object {
     Object { nlink: 0, ..object }
 }
 
-fn unlink_pointer(op: &Unlink, at: &At, parent: Gfid) -> Result<Planned, PlanError> {
-    if op.gfid.is_some_and(|meant| meant != at.pointer.object) {
+fn unlink_pointer(op: &Unlink, at: &PointerEntry, parent: Gfid) -> Result<Planned, PlanError> {
+    if op
+        .gfid
+        .is_some_and(|expected| expected != at.pointer.object)
+    {
         return Err(FsError::Stale.into());
     }
     if at.is_dir() {
         return Err(FsError::IsDirectory.into());
     }
-    let mut planned = Planned::disk(at.removal(&op.name), vec![parent]);
-    planned.leaves.extend(at.left());
-    planned.told = vec![at.object()];
+    let mut planned = Planned::disk(at.unlink_step(&op.name), vec![parent]);
+    planned.removed_pointers.extend(at.deferred_unlink());
+    planned.remote_objects = vec![at.object()];
     Ok(planned)
 }
 
@@ -138,26 +143,29 @@ fn unlink_pointer(op: &Unlink, at: &At, parent: Gfid) -> Result<Planned, PlanErr
 /// checks that it is empty and thereby prevents new entries; then the pointer is unlinked.
 fn rmdir_pointer(
     op: &RmDir,
-    at: &At,
+    at: &PointerEntry,
     parent: Gfid,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
-    if op.gfid.is_some_and(|meant| meant != at.pointer.object) {
+    if op
+        .gfid
+        .is_some_and(|expected| expected != at.pointer.object)
+    {
         return Err(FsError::Stale.into());
     }
     if !at.is_dir() {
         return Err(FsError::NotDirectory.into());
     }
-    remove_there(at, context)?;
-    let mut planned = Planned::disk(at.removal(&op.name), vec![parent]);
-    planned.told = vec![at.object()];
+    rmdir_remote(at, context)?;
+    let mut planned = Planned::disk(at.unlink_step(&op.name), vec![parent]);
+    planned.remote_objects = vec![at.object()];
     Ok(planned)
 }
 
 /// Requests the removal of the remote directory that `at` points to, as a prerequisite. Succeeds if
 /// the directory is already gone.
-pub(super) fn remove_there(at: &At, context: &Context<'_>) -> Result<(), PlanError> {
-    match context.told(Ask::RemoveDirectory(at.pointer.clone())) {
+pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(), PlanError> {
+    match context.remote_reply(RemoteRequest::RemoveDirectory(at.pointer.clone())) {
         Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => Ok(()),
         other => other.map(drop),
     }
@@ -169,14 +177,14 @@ pub(super) fn check_empty(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanE
     if !context.store.is_empty_dir(gfid)? || has_pointers(gfid, context)? {
         return Err(FsError::NotEmpty.into());
     }
-    let folder = folder_of(gfid);
-    if context.others.is_some() && context.object(folder).is_ok() {
+    let pointer_dir = pointer_dir_of(gfid);
+    if context.others.is_some() && context.object(pointer_dir).is_ok() {
         let step = RmDirStep {
             parent: Some(Gfid::POINTERS),
             name: gfid.to_string().into(),
-            gfid: Some(folder),
+            gfid: Some(pointer_dir),
         };
-        return Err(First::Here(Box::new(Step::Rmdir(step))).into());
+        return Err(Prerequisite::Local(Box::new(Step::Rmdir(step))).into());
     }
     Ok(())
 }

@@ -4,44 +4,44 @@ use mortar_common::FsError;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Fsync, FsyncStep, Write, WriteStep, result};
 
-use super::context::{bytes_taken, is_dir, is_file, killed};
+use super::context::{bytes_allocated, clear_privileges, is_dir, is_file};
 use super::{Context, PlanError, Planned};
 
 pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.file(gfid)?;
-    let asked = u64::from(op.len);
+    let requested = u64::from(op.len);
     let offset = if op.append { object.size } else { op.offset };
-    let answer = |count| {
+    let result_of = |count| {
         if op.append {
             result::Ok::Offset(offset)
         } else {
             result::Ok::Count(count)
         }
     };
-    let most = context.file_bytes_max();
+    let max_size = context.file_bytes_max();
     let len = if op.from_page_cache {
         // The kernel writes back mapped pages whole; bytes beyond EOF are not data.
-        asked.min(object.size.saturating_sub(offset))
+        requested.min(object.size.saturating_sub(offset))
     } else if op.append {
         // An append is all or nothing.
-        if asked > most.saturating_sub(offset) {
+        if requested > max_size.saturating_sub(offset) {
             return Err(FsError::FileTooLarge.into());
         }
-        asked
+        requested
     } else {
-        if asked > 0 && offset >= most {
+        if requested > 0 && offset >= max_size {
             return Err(FsError::FileTooLarge.into());
         }
-        asked.min(most.saturating_sub(offset))
+        requested.min(max_size.saturating_sub(offset))
     };
     if len == 0 {
-        return Ok(Planned::nothing(vec![gfid]).answering(answer(asked)));
+        return Ok(Planned::nothing(vec![gfid]).with_result(result_of(requested)));
     }
-    let bytes = bytes_taken(&object, offset, len);
+    let bytes = bytes_allocated(&object, offset, len);
     context.check_space(bytes, 0)?;
     let (new_mode, drop_capability) = if op.kill_suidgid {
-        killed(&object, object.mode)
+        clear_privileges(&object, object.mode)
     } else {
         (None, false)
     };
@@ -56,17 +56,17 @@ pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanEr
         sync: op.sync,
     };
     let count = if op.from_page_cache {
-        asked
+        requested
     } else {
         u64::from(len)
     };
-    let mut planned = Planned::disk(Step::Write(step), vec![gfid]).taking(bytes);
+    let mut planned = Planned::disk(Step::Write(step), vec![gfid]).using_bytes(bytes);
     planned.payload_bytes = len;
-    Ok(planned.answering(answer(count)))
+    Ok(planned.with_result(result_of(count)))
 }
 
 pub(super) fn fsync(op: &Fsync, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     // Other replica sets fsync the pointers to their files.
     if !is_file(&object) && !is_dir(&object) && !gfid.is_pointer() {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mortar_common::labels::is_host_label;
-use mortar_common::placement::begin::Wish;
+use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
@@ -10,7 +10,7 @@ use mortar_proto::data::{
 };
 
 use super::acl::{self, Acl};
-use super::context::{METADATA_BYTES, S_ISGID, has, is_dir, is_file, is_symlink};
+use super::context::{METADATA_BYTES, S_ISGID, has_xattr_kind, is_dir, is_file, is_symlink};
 use super::{Context, PlanError, Planned};
 
 /// The maximum length of an xattr name, in bytes.
@@ -22,7 +22,7 @@ const ENTRY_BYTES: usize = 16;
 
 /// The class of an xattr name, which determines the rules that apply to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Family {
+enum XattrClass {
     User,
     Plain,
     AclAccess,
@@ -30,8 +30,8 @@ enum Family {
 }
 
 pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
-    let family = family_of(&op.name)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
+    let class = classify(&op.name)?;
     if is_private(&op.name) {
         return Err(FsError::NotPermitted.into());
     }
@@ -40,44 +40,44 @@ pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Planned, PlanE
     }
     let (create, replace) = flags_of(op.flags)?;
     let object = context.object(gfid)?;
-    let value = match family {
-        Family::AclAccess | Family::AclDefault => match Acl::parse(&op.value)? {
-            Some(acl) => return set_acl(op, family, &acl, gfid, &object, context),
-            None => return remove_acl(&op.name, family, gfid, &object),
+    let value = match class {
+        XattrClass::AclAccess | XattrClass::AclDefault => match Acl::parse(&op.value)? {
+            Some(acl) => return set_acl(op, class, &acl, gfid, &object, context),
+            None => return remove_acl(&op.name, class, gfid, &object),
         },
-        Family::User if !is_file(&object) && !is_dir(&object) => {
+        XattrClass::User if !is_file(&object) && !is_dir(&object) => {
             return Err(FsError::NotPermitted.into());
         }
-        Family::User | Family::Plain => &op.value,
+        XattrClass::User | XattrClass::Plain => &op.value,
     };
     // A merge replays values that were already accepted, possibly by an older release.
-    if op.name == Wish::XATTR.as_bytes() && context.split == SplitWork::SplitNone {
-        check_wish(&object, value)?;
+    if op.name == PlacementPolicy::XATTR.as_bytes() && context.split == SplitWork::SplitNone {
+        check_placement_policy(&object, value)?;
     }
-    let there = value_of(gfid, &op.name, context)?.is_some();
-    if create && there {
+    let exists = xattr_value(gfid, &op.name, context)?.is_some();
+    if create && exists {
         return Err(FsError::Exists.into());
     }
-    if replace && !there {
+    if replace && !exists {
         return Err(FsError::NoAttribute.into());
     }
     step(gfid, &object, &op.name, value.clone(), None, context)
 }
 
 pub(super) fn remove(op: &RemoveXattr, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let gfid = context.named(op.gfid)?;
-    let family = family_of(&op.name)?;
+    let gfid = context.gfid_or_previous(op.gfid)?;
+    let class = classify(&op.name)?;
     let object = context.object(gfid)?;
-    match family {
-        Family::AclAccess | Family::AclDefault => {
-            return remove_acl(&op.name, family, gfid, &object);
+    match class {
+        XattrClass::AclAccess | XattrClass::AclDefault => {
+            return remove_acl(&op.name, class, gfid, &object);
         }
-        Family::User if !is_file(&object) && !is_dir(&object) => {
+        XattrClass::User if !is_file(&object) && !is_dir(&object) => {
             return Err(FsError::NotPermitted.into());
         }
-        Family::User | Family::Plain => {}
+        XattrClass::User | XattrClass::Plain => {}
     }
-    if is_private(&op.name) || value_of(gfid, &op.name, context)?.is_none() {
+    if is_private(&op.name) || xattr_value(gfid, &op.name, context)?.is_none() {
         return Err(FsError::NoAttribute.into());
     }
     let step = RemoveXattrStep {
@@ -89,8 +89,8 @@ pub(super) fn remove(op: &RemoveXattr, context: &Context<'_>) -> Result<Planned,
 
 /// Validates a placement policy xattr. Fails with EINVAL unless `object` is a directory and `value`
 /// is a known policy.
-fn check_wish(object: &Object, value: &[u8]) -> Result<(), FsError> {
-    match Wish::parse(value) {
+fn check_placement_policy(object: &Object, value: &[u8]) -> Result<(), FsError> {
+    match PlacementPolicy::parse(value) {
         Some(_) if is_dir(object) => Ok(()),
         _ => Err(FsError::Invalid),
     }
@@ -101,7 +101,7 @@ pub(super) fn is_private(name: &[u8]) -> bool {
     crate::brick::is_brick_xattr(name)
 }
 
-fn family_of(name: &[u8]) -> Result<Family, PlanError> {
+fn classify(name: &[u8]) -> Result<XattrClass, PlanError> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(&0) {
         return Err(FsError::Range.into());
     }
@@ -109,19 +109,19 @@ fn family_of(name: &[u8]) -> Result<Family, PlanError> {
         return Err(FsError::NotSupported.into());
     }
     if name == acl::ACCESS {
-        return Ok(Family::AclAccess);
+        return Ok(XattrClass::AclAccess);
     }
     if name == acl::DEFAULT {
-        return Ok(Family::AclDefault);
+        return Ok(XattrClass::AclDefault);
     }
-    for (prefix, family) in [
-        (&b"user."[..], Family::User),
-        (b"trusted.", Family::Plain),
-        (b"security.", Family::Plain),
+    for (prefix, class) in [
+        (&b"user."[..], XattrClass::User),
+        (b"trusted.", XattrClass::Plain),
+        (b"security.", XattrClass::Plain),
     ] {
         match name.strip_prefix(prefix) {
             Some([]) => return Err(FsError::Invalid.into()),
-            Some(_) => return Ok(family),
+            Some(_) => return Ok(class),
             None => {}
         }
     }
@@ -140,7 +140,7 @@ fn flags_of(flags: u32) -> Result<(bool, bool), PlanError> {
 }
 
 /// Returns the value of the xattr `name` of the object `gfid`, or `None` if it is not set.
-pub(super) fn value_of(
+pub(super) fn xattr_value(
     gfid: Gfid,
     name: &[u8],
     context: &Context<'_>,
@@ -154,7 +154,7 @@ pub(super) fn value_of(
 
 fn set_acl(
     op: &SetXattr,
-    family: Family,
+    class: XattrClass,
     acl: &Acl,
     gfid: Gfid,
     object: &Object,
@@ -163,7 +163,7 @@ fn set_acl(
     if is_symlink(object) || !context.store.supports_acls() {
         return Err(FsError::NotSupported.into());
     }
-    if family == Family::AclDefault {
+    if class == XattrClass::AclDefault {
         if !is_dir(object) {
             return Err(FsError::Access.into());
         }
@@ -188,18 +188,18 @@ fn set_acl(
 /// succeeds.
 fn remove_acl(
     name: &Bytes,
-    family: Family,
+    class: XattrClass,
     gfid: Gfid,
     object: &Object,
 ) -> Result<Planned, PlanError> {
     if is_symlink(object) {
         return Err(FsError::NotSupported.into());
     }
-    let bit = match family {
-        Family::AclAccess => Presence::AclAccess,
+    let bit = match class {
+        XattrClass::AclAccess => Presence::AclAccess,
         _ => Presence::AclDefault,
     };
-    if !has(object, bit) {
+    if !has_xattr_kind(object, bit) {
         return Ok(Planned::nothing(vec![gfid]));
     }
     let step = RemoveXattrStep {
@@ -217,7 +217,7 @@ fn step(
     new_mode: Option<u32>,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
-    check_bytes(gfid, object, name, value.len(), context)?;
+    check_total_size(gfid, object, name, value.len(), context)?;
     context.check_space(METADATA_BYTES, 0)?;
     let step = SetXattrStep {
         gfid: Some(gfid),
@@ -225,34 +225,34 @@ fn step(
         value,
         new_mode,
     };
-    let planned = Planned::disk(Step::Setxattr(step), vec![gfid]).taking(METADATA_BYTES);
+    let planned = Planned::disk(Step::Setxattr(step), vec![gfid]).using_bytes(METADATA_BYTES);
     Ok(planned)
 }
 
 /// Fails with ENOSPC if setting the xattr `name` to a value of `value_bytes` bytes would take the
 /// object's total xattr size above the volume's limit.
-fn check_bytes(
+fn check_total_size(
     gfid: Gfid,
     object: &Object,
     name: &[u8],
     value_bytes: usize,
     context: &Context<'_>,
 ) -> Result<(), PlanError> {
-    let most = context.limits.xattr_bytes as usize;
-    if most == 0 {
+    let max = context.limits.xattr_bytes as usize;
+    if max == 0 {
         return Ok(());
     }
     let mut total = ENTRY_BYTES + name.len() + value_bytes;
-    if object.presence != 0 && total <= most {
+    if object.presence != 0 && total <= max {
         let names = context.store.list_xattr(gfid)?;
         for other in names.split(|byte| *byte == 0) {
             if !other.is_empty() && other != name {
-                let bytes = value_of(gfid, other, context)?.map_or(0, |value| value.len());
+                let bytes = xattr_value(gfid, other, context)?.map_or(0, |value| value.len());
                 total += ENTRY_BYTES + other.len() + bytes;
             }
         }
     }
-    if total > most {
+    if total > max {
         Err(FsError::NoSpace.into())
     } else {
         Ok(())

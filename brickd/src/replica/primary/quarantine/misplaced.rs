@@ -12,10 +12,10 @@ use mortar_proto::data::{GetAttr, ReadLink};
 use tracing::{debug, warn};
 
 use super::schedule::Coverage;
-use super::{Evidence, Remote};
+use super::{Existence, PointerTarget};
 use crate::brick::BrickError;
 use crate::replica::Replica;
-use crate::replica::primary::plan::is_hidden;
+use crate::replica::primary::plan::is_internal;
 
 impl Replica {
     /// Searches the whole brick for objects that the layout maps to another replica set, and
@@ -28,16 +28,16 @@ impl Replica {
         let Some(layout) = self.layout().filter(|layout| layout.has_changed()) else {
             return Ok(Coverage::Complete);
         };
-        let (suspects, mut coverage) = self.suspects(&layout)?;
+        let (suspects, mut coverage) = self.misplaced_candidates(&layout)?;
         let mut misplaced = Vec::new();
         for gfid in suspects {
             // A set restored from a backup may hold a duplicate of the object.
-            match self.exist(layout.home_of(gfid), &[gfid])[0] {
-                Evidence::Missing => misplaced.push(gfid),
-                Evidence::Exists => {}
-                Evidence::Unknown => return Ok(Coverage::Partial),
+            match self.query_existence(layout.home_of(gfid), &[gfid])[0] {
+                Existence::Missing => misplaced.push(gfid),
+                Existence::Exists => {}
+                Existence::Unknown => return Ok(Coverage::Partial),
             }
-            if misplaced.len() > layout.room_for_misplaced() {
+            if misplaced.len() > layout.misplaced_capacity_left() {
                 misplaced.pop();
                 warn!(
                     set = self.setting().set,
@@ -55,7 +55,10 @@ impl Replica {
                      reachable again"
                 ),
                 Err(refusal) => {
-                    debug!(refusal, "cannot record misplaced objects in the registry; will retry");
+                    debug!(
+                        refusal,
+                        "cannot record misplaced objects in the registry; will retry"
+                    );
                     coverage = Coverage::Partial;
                 }
             }
@@ -63,16 +66,15 @@ impl Replica {
         Ok(coverage)
     }
 
-    fn suspects(&self, layout: &Layout) -> Result<(Vec<Gfid>, Coverage), BrickError> {
+    fn misplaced_candidates(&self, layout: &Layout) -> Result<(Vec<Gfid>, Coverage), BrickError> {
         let this = SetIndex(self.setting().set);
         let is_suspect = |gfid: Gfid| {
-            !gfid.is_in_every_set() && !is_hidden(gfid) && layout.may_be_misplaced(gfid, this)
+            !gfid.is_in_every_set() && !is_internal(gfid) && layout.may_be_misplaced(gfid, this)
         };
         // A file migrated by a rebalance is located without the layout.
         let needs_layout = |gfid: Gfid| {
             let object = self.store.object(gfid);
-            object
-                .is_ok_and(|it| !layout.has_relocated() || it.mode & libc::S_IFMT == libc::S_IFDIR)
+            object.is_ok_and(|it| !layout.has_migrated() || it.mode & libc::S_IFMT == libc::S_IFDIR)
         };
         let mut suspects = Vec::new();
         self.store.each_handle(&|_| true, &mut |gfid| {
@@ -82,8 +84,8 @@ impl Replica {
             !self.is_stopped()
         })?;
         let mut coverage = Coverage::Complete;
-        if layout.has_relocated() {
-            let remotes = self.remotes_in(Gfid::AWAY)?.into_iter();
+        if layout.has_migrated() {
+            let remotes = self.pointer_targets_in(Gfid::REMOTE)?.into_iter();
             for file in remotes.filter(|it| !it.is_directory && is_suspect(it.object)) {
                 match self.pointer_relies_on_layout(&file) {
                     Some(true) => suspects.push(file.object),
@@ -99,9 +101,9 @@ impl Replica {
 
     /// Returns whether the pointer to `file` exists and names no home set, so that clients locate
     /// the file by the layout. Returns `None` if the pointer's set does not reply.
-    fn pointer_relies_on_layout(&self, file: &Remote) -> Option<bool> {
+    fn pointer_relies_on_layout(&self, file: &PointerTarget) -> Option<bool> {
         let (set, gfid) = (file.pointer_set, Some(file.pointer));
-        let text = self.ask_one(set, OpKind::Readlink(ReadLink { gfid }))?;
+        let text = self.request_one_op(set, OpKind::Readlink(ReadLink { gfid }))?;
         let Some(Answer::Bytes(text)) = text.ok else {
             return Some(false);
         };
@@ -113,7 +115,7 @@ impl Replica {
             gfid,
             ..GetAttr::default()
         };
-        let found = self.ask_one(set, OpKind::Getattr(get))?;
+        let found = self.request_one_op(set, OpKind::Getattr(get))?;
         Some(
             found
                 .objects

@@ -12,11 +12,11 @@ const CONFIRM_AFTER_MS: u64 = 20_000;
 /// Delay before an incomplete scan is retried. Also the minimum pause between scans.
 const RETRY_MS: u64 = 10_000;
 /// The pause after a pass is this multiple of its duration.
-const REST: u64 = 10;
+const PAUSE_FACTOR: u64 = 10;
 
 /// The kinds of quarantine pass.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Pass {
+pub enum QuarantinePass {
     /// Check the pointers of all objects, including quarantined ones.
     Scan,
     /// Recheck these names, and quarantine the objects that still have no pointer.
@@ -53,30 +53,32 @@ impl Schedule {
 
     /// Returns the pass that is due at `now_ms`, if any. No scan starts until the suspects of the
     /// previous one are rechecked. `quarantined` is the current number of quarantined objects.
-    pub fn next(&mut self, now_ms: u64, quarantined: u64) -> Option<Pass> {
+    pub fn next(&mut self, now_ms: u64, quarantined: u64) -> Option<QuarantinePass> {
         if let Some((due_ms, _)) = &self.suspects {
             let suspects = (now_ms >= *due_ms).then(|| self.suspects.take())?;
             // Scan again soon, to restore objects whose pointer appears late.
             self.scan_ms = self.scan_ms.min(now_ms + RETRY_MS);
-            return suspects.map(|(_, names)| Pass::Confirm(names));
+            return suspects.map(|(_, names)| QuarantinePass::Confirm(names));
         }
         if now_ms >= self.scan_ms.max(self.earliest_scan_ms) {
             self.scan_ms = now_ms + SCAN_EVERY_MS;
-            return Some(Pass::Scan);
+            return Some(QuarantinePass::Scan);
         }
-        (quarantined > 0 && now_ms >= self.count_ms).then_some(Pass::Count)
+        (quarantined > 0 && now_ms >= self.count_ms).then_some(QuarantinePass::Count)
     }
 
     /// Records a finished scan and schedules the next passes. `suspects` names the objects found
     /// without a pointer.
-    pub fn scanned(
+    pub fn scan_finished(
         &mut self,
         (began_ms, now_ms): (u64, u64),
         suspects: BTreeSet<Bytes>,
         coverage: Coverage,
     ) {
-        self.earliest_scan_ms =
-            now_ms + RETRY_MS.max((now_ms - began_ms) * REST).min(SCAN_EVERY_MS);
+        self.earliest_scan_ms = now_ms
+            + RETRY_MS
+                .max((now_ms - began_ms) * PAUSE_FACTOR)
+                .min(SCAN_EVERY_MS);
         if coverage == Coverage::Partial {
             // No long pause: the scan spent its time waiting for an unresponsive set.
             (self.scan_ms, self.earliest_scan_ms) = (0, now_ms + RETRY_MS);
@@ -85,8 +87,8 @@ impl Schedule {
     }
 
     /// Records a finished count of the quarantined objects and schedules the next one.
-    pub fn counted(&mut self, (began_ms, now_ms): (u64, u64)) {
-        self.count_ms = now_ms + (RETRY_MS / 2).max((now_ms - began_ms) * REST);
+    pub fn count_finished(&mut self, (began_ms, now_ms): (u64, u64)) {
+        self.count_ms = now_ms + (RETRY_MS / 2).max((now_ms - began_ms) * PAUSE_FACTOR);
     }
 }
 
@@ -101,29 +103,36 @@ mod tests {
     #[test]
     fn a_missing_pointer_is_confirmed_later_and_scanned_once_more() {
         let mut schedule = Schedule::default();
-        assert_eq!(schedule.next(1_000, 0), Some(Pass::Scan));
-        schedule.scanned((1_000, 1_010), names(&["a"]), Coverage::Complete);
+        assert_eq!(schedule.next(1_000, 0), Some(QuarantinePass::Scan));
+        schedule.scan_finished((1_000, 1_010), names(&["a"]), Coverage::Complete);
         schedule.epochs(5);
         assert_eq!(schedule.next(1_000 + CONFIRM_AFTER_MS, 0), None);
-        assert_eq!(schedule.next(30_000, 0), Some(Pass::Confirm(names(&["a"]))));
-        assert_eq!(schedule.next(40_000, 1), Some(Pass::Scan));
-        schedule.scanned((40_000, 40_010), names(&[]), Coverage::Complete);
-        assert_eq!(schedule.next(60_000, 1), Some(Pass::Count));
+        assert_eq!(
+            schedule.next(30_000, 0),
+            Some(QuarantinePass::Confirm(names(&["a"])))
+        );
+        assert_eq!(schedule.next(40_000, 1), Some(QuarantinePass::Scan));
+        schedule.scan_finished((40_000, 40_010), names(&[]), Coverage::Complete);
+        assert_eq!(schedule.next(60_000, 1), Some(QuarantinePass::Count));
         assert_eq!(schedule.next(60_000, 0), None);
     }
 
     #[test]
-    fn a_new_epoch_or_a_silent_set_brings_the_scan_forward() {
+    fn new_epoch_or_unresponsive_set_triggers_an_early_scan() {
         let mut schedule = Schedule::default();
-        assert_eq!(schedule.next(0, 0), Some(Pass::Scan));
-        schedule.scanned((0, 5_000), names(&[]), Coverage::Partial);
-        assert_eq!(schedule.next(15_000, 0), Some(Pass::Scan));
-        schedule.scanned((15_000, 20_000), names(&[]), Coverage::Complete);
+        assert_eq!(schedule.next(0, 0), Some(QuarantinePass::Scan));
+        schedule.scan_finished((0, 5_000), names(&[]), Coverage::Partial);
+        assert_eq!(schedule.next(15_000, 0), Some(QuarantinePass::Scan));
+        schedule.scan_finished((15_000, 20_000), names(&[]), Coverage::Complete);
         schedule.epochs(1);
-        assert_eq!(schedule.next(60_000, 0), None, "the pause after a scan still applies");
-        assert_eq!(schedule.next(70_000, 0), Some(Pass::Scan));
-        schedule.scanned((70_000, 70_001), names(&[]), Coverage::Complete);
+        assert_eq!(
+            schedule.next(60_000, 0),
+            None,
+            "the pause after a scan still applies"
+        );
+        assert_eq!(schedule.next(70_000, 0), Some(QuarantinePass::Scan));
+        schedule.scan_finished((70_000, 70_001), names(&[]), Coverage::Complete);
         assert_eq!(schedule.next(600_000, 0), None);
-        assert_eq!(schedule.next(670_000, 0), Some(Pass::Scan));
+        assert_eq!(schedule.next(670_000, 0), Some(QuarantinePass::Scan));
     }
 }

@@ -10,10 +10,10 @@ use mortar_proto::wire::LEVEL_INTEGRITY;
 use tracing::warn;
 
 use super::damaged::Damage;
-use super::{ScrubError, Scrubber, What, pieces};
+use super::{Mismatch, ScrubError, Scrubber, pieces};
 use crate::brick::BrickError;
-use crate::heal::query::found;
-use crate::heal::scrub::{Extent, Scrub};
+use crate::heal::query::if_exists;
+use crate::heal::scrub::{Scrub, ScrubScope};
 use crate::replica::Replica;
 use crate::steps::BLOCK_BYTES;
 
@@ -25,7 +25,7 @@ const FETCHED_MAX: u64 = 512;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Search {
     /// Only the primary. The others are read only where its read fails.
-    Own,
+    Primary,
     All,
 }
 
@@ -49,9 +49,9 @@ impl Replica {
         range: Range<u64>,
     ) -> Result<Option<Bytes>, ScrubError> {
         let (epoch, others) = self.others_in_sync();
-        let scrub = Arc::new(Scrub::with(others.clone(), Extent::All));
+        let scrub = Arc::new(Scrub::new(others.clone(), ScrubScope::All));
         let scrubber = Scrubber::new(self, scrub, epoch, others);
-        let read = scrubber.repair_blocks(gfid, range, Search::Own);
+        let read = scrubber.repair_blocks(gfid, range, Search::Primary);
         if let Err(ScrubError::Brick(failure @ BrickError::Disk { .. })) = &read {
             self.disk_failed(failure);
         }
@@ -61,7 +61,7 @@ impl Replica {
     /// Returns the ID of the current epoch and the other bricks that are in sync in it.
     pub(super) fn others_in_sync(&self) -> (u64, Vec<BrickId>) {
         let (_, epoch) = self.role();
-        let mut others = self.others();
+        let mut others = self.partner_bricks();
         others.retain(|brick| epoch.lists(brick.0));
         (epoch.id, others)
     }
@@ -76,39 +76,39 @@ impl Scrubber<'_> {
         range: Range<u64>,
         search: Search,
     ) -> Result<Option<Bytes>, ScrubError> {
-        let pass = self.enter(gfid, &What::Bytes(range.clone()))?;
-        let pass = pass.ok_or(ScrubError::Changed)?;
-        self.check()?;
-        let size = found(self.replica.store().object(gfid))?.map_or(0, |object| object.size);
+        let guard = self.lock_and_drain(gfid, &Mismatch::Bytes(range.clone()))?;
+        let guard = guard.ok_or(ScrubError::Changed)?;
+        self.check_running()?;
+        let size = if_exists(self.replica.store().object(gfid))?.map_or(0, |object| object.size);
         let range = range.start.min(size)..range.end.min(size);
         let start = range.start / BLOCK_BYTES * BLOCK_BYTES;
         let (mut bytes, mut rewritten) = (Vec::new(), Vec::new());
         let (mut is_whole, mut is_repaired) = (true, true);
         // A partial block write reads the block first, and an older brick treats that EIO as fatal.
-        let takes_partial = self.replica.ports.level_of_others() >= LEVEL_INTEGRITY;
+        let takes_partial = self.replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
         for block in pieces(
             start..range.end.next_multiple_of(BLOCK_BYTES).min(size),
             BLOCK_BYTES,
         ) {
-            let (good, has_bad_copy) = self.find_good_block(gfid, &block, search)?;
+            let (good, has_bad_replica) = self.find_good_block(gfid, &block, search)?;
             match &good {
                 Some(good)
-                    if has_bad_copy && (takes_partial || good.len() as u64 == BLOCK_BYTES) =>
+                    if has_bad_replica && (takes_partial || good.len() as u64 == BLOCK_BYTES) =>
                 {
                     self.repair(gfid, &block, good.clone())?;
                     rewritten.push(block.start);
                 }
-                Some(_) | None => is_repaired &= !has_bad_copy,
+                Some(_) | None => is_repaired &= !has_bad_replica,
             }
             is_whole &= good.is_some();
             bytes.extend(good.unwrap_or_default());
         }
-        drop(pass);
+        drop(guard);
         if !rewritten.is_empty() {
-            self.verify(gfid, &rewritten)?;
+            self.verify_rewritten(gfid, &rewritten)?;
         }
         if !is_repaired {
-            self.replica.list_damage(gfid, Damage::Unreadable)?;
+            self.replica.record_damage(gfid, Damage::Unreadable)?;
         }
         let wanted = (range.start - start) as usize..(range.end - start) as usize;
         Ok(is_whole.then(|| Bytes::from(bytes).slice(wanted)))
@@ -122,9 +122,9 @@ impl Scrubber<'_> {
         block: &Range<u64>,
         search: Search,
     ) -> Result<(Option<Bytes>, bool), ScrubError> {
-        let (mut good, mut has_bad_copy) = (None, false);
-        for copy in 0..=self.copies.len() {
-            let read = match copy {
+        let (mut good, mut has_bad_replica) = (None, false);
+        for replica_index in 0..=self.clients.len() {
+            let read = match replica_index {
                 0 => (self.replica.store().read_block(gfid, block.start))
                     .map(Bytes::from)
                     .map_err(ScrubError::from),
@@ -132,20 +132,20 @@ impl Scrubber<'_> {
             };
             match read {
                 Ok(bytes) if bytes.len() as u64 == block.end - block.start => {
-                    if good.is_none() && copy > 0 {
+                    if good.is_none() && replica_index > 0 {
                         self.count_fetched()?;
                     }
                     good.get_or_insert(bytes);
                 }
                 Ok(_) => return Err(ScrubError::Changed),
-                Err(ScrubError::Unreadable) => has_bad_copy = true,
+                Err(ScrubError::Unreadable) => has_bad_replica = true,
                 Err(error) => return Err(error),
             }
-            if good.is_some() && search == Search::Own {
+            if good.is_some() && search == Search::Primary {
                 break;
             }
         }
-        Ok((good, has_bad_copy))
+        Ok((good, has_bad_replica))
     }
 
     fn count_fetched(&self) -> Result<(), ScrubError> {
@@ -165,9 +165,9 @@ impl Scrubber<'_> {
 
     /// Syncs the file and reads back the local blocks at the `rewritten` offsets. If one is still
     /// unreadable, the whole disk counts as failed.
-    fn verify(&self, gfid: Gfid, rewritten: &[u64]) -> Result<(), ScrubError> {
+    fn verify_rewritten(&self, gfid: Gfid, rewritten: &[u64]) -> Result<(), ScrubError> {
         self.sync(gfid)?;
-        self.check()?;
+        self.check_running()?;
         for offset in rewritten {
             if let Err(BrickError::Unreadable(_)) = self.replica.store().read_block(gfid, *offset) {
                 return Err(disk_failure(format!("reading a rewritten block of {gfid}")));

@@ -9,46 +9,47 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::bad_blocks::Search;
 use super::damaged::Damage;
-use super::repair::ask_read;
+use super::repair::read_op;
 use super::{
-    Compared, FINE_SUM_BYTES, KeepVersions, PIECES_MAX, SUM_BYTES, ScrubError, Scrubber, Seen,
-    pieces,
+    Compared, FINE_SUM_BYTES, KeepVersions, ObjectFindings, PIECES_MAX, SUM_BYTES, ScrubError,
+    Scrubber, pieces,
 };
 use crate::brick::store::handle_bucket;
 use crate::heal::checksums::{self, Checksums, Version};
-use crate::heal::query::{ask_plain_stat, found};
-use crate::heal::scrub::{Judgement, What, judge};
-use crate::replica::primary::asker::Asker;
+use crate::heal::query::{if_exists, scrub_stat_query};
+use crate::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
+use crate::replica::primary::replica_client::ReplicaClient;
 
 impl Scrubber<'_> {
     pub(super) fn compare_content(
         &self,
         gfid: Gfid,
         size: u64,
-        seen: &mut Seen,
+        findings: &mut ObjectFindings,
         versions: &dyn KeepVersions,
     ) -> Result<(), ScrubError> {
         let mut suspected = Vec::new();
         let mut at = 0;
         while let Some(start) = self.data_of_any(gfid, at..size)? {
-            self.rest()?;
+            self.throttle()?;
             let piece = start..(start + SUM_BYTES).min(size);
             at = piece.end;
-            match self.sums(gfid, &piece) {
-                Ok(sums) if judge(&sums) == Judgement::Equal => {
-                    seen.sums
+            match self.data_sums(gfid, &piece) {
+                Ok(sums) if majority_vote(&sums) == VoteOutcome::Equal => {
+                    findings
+                        .sums
                         .extend(sums[0].map(|sum| (start / SUM_BYTES, sum)));
                 }
                 Ok(_) | Err(ScrubError::Unreadable) => {
-                    suspected.extend(self.repair_piece(gfid, piece, seen, None)?);
+                    suspected.extend(self.repair_piece(gfid, piece, findings, None)?);
                 }
                 Err(error) => return Err(error),
             }
             if suspected.len() >= PIECES_MAX {
-                self.look_again(gfid, std::mem::take(&mut suspected), seen, versions)?;
+                self.recheck(gfid, std::mem::take(&mut suspected), findings, versions)?;
             }
         }
-        self.look_again(gfid, suspected, seen, versions)
+        self.recheck(gfid, suspected, findings, versions)
     }
 
     /// Repairs a suspect `piece` of a file: first its bad blocks, then from any replica that
@@ -58,12 +59,12 @@ impl Scrubber<'_> {
         &self,
         gfid: Gfid,
         piece: Range<u64>,
-        seen: &mut Seen,
-        donor: Option<&Asker>,
-    ) -> Result<Vec<What>, ScrubError> {
-        seen.was_suspect = true;
+        findings: &mut ObjectFindings,
+        donor: Option<&ReplicaClient>,
+    ) -> Result<Vec<Mismatch>, ScrubError> {
+        findings.was_suspect = true;
         let is_unreadable = |sums| matches!(sums, Err(ScrubError::Unreadable));
-        let has_bad_block = is_unreadable(self.sums(gfid, &piece));
+        let has_bad_block = is_unreadable(self.data_sums(gfid, &piece));
         if has_bad_block
             && self
                 .repair_blocks(gfid, piece.clone(), Search::All)?
@@ -71,12 +72,13 @@ impl Scrubber<'_> {
         {
             return Ok(Vec::new());
         }
-        if self.repair_by_checksum(gfid, &piece, seen, donor)? {
+        if self.repair_by_checksum(gfid, &piece, findings, donor)? {
             return Ok(Vec::new());
         }
         let ranges = pieces(piece, FINE_SUM_BYTES);
-        let readable = ranges.filter(|it| !has_bad_block || !is_unreadable(self.sums(gfid, it)));
-        Ok(readable.map(What::Bytes).collect())
+        let readable =
+            ranges.filter(|it| !has_bad_block || !is_unreadable(self.data_sums(gfid, it)));
+        Ok(readable.map(Mismatch::Bytes).collect())
     }
 
     /// Repairs `piece` from an in-sync replica, or from `donor`, whose data matches the stored
@@ -85,36 +87,36 @@ impl Scrubber<'_> {
         &self,
         gfid: Gfid,
         piece: &Range<u64>,
-        seen: &mut Seen,
-        donor: Option<&Asker>,
+        findings: &mut ObjectFindings,
+        donor: Option<&ReplicaClient>,
     ) -> Result<bool, ScrubError> {
-        let Some(&sum) = seen.stored.sums.get(&(piece.start / SUM_BYTES)) else {
+        let Some(&sum) = findings.stored.sums.get(&(piece.start / SUM_BYTES)) else {
             return Ok(false);
         };
-        let Some(_pass) = self.enter(gfid, &What::Bytes(piece.clone()))? else {
+        let Some(_guard) = self.lock_and_drain(gfid, &Mismatch::Bytes(piece.clone()))? else {
             return Ok(false);
         };
-        self.check()?;
+        self.check_running()?;
         // With an outdated checksum, a replica that has lost a write would win.
-        if !self.are_valid(gfid, &seen.stored)? {
+        if !self.checksums_are_current(gfid, &findings.stored)? {
             return Ok(false);
         }
-        let in_sync = (0..=self.copies.len()).map(|copy| match self.read(copy, gfid, piece) {
+        let in_sync = (0..=self.clients.len()).map(|copy| match self.read(copy, gfid, piece) {
             Err(ScrubError::Unreadable) => Ok(Bytes::new()),
             read => read,
         });
         let donated = donor.into_iter().map(|donor| {
-            let (_, bytes) = donor.ask(vec![ask_read(gfid, piece)])?;
+            let (_, bytes) = donor.query(vec![read_op(gfid, piece)])?;
             Ok(bytes)
         });
         for bytes in in_sync.chain(donated) {
             let bytes = bytes?;
             if xxh3_64(&bytes) == sum {
-                if !std::mem::replace(&mut seen.stored.repaired, true) {
-                    self.store_as_due(gfid, &mut seen.stored);
+                if !std::mem::replace(&mut findings.stored.repaired, true) {
+                    self.store_as_due(gfid, &mut findings.stored);
                 }
                 self.repair(gfid, piece, bytes)?;
-                seen.repaired = true;
+                findings.repaired = true;
                 return Ok(true);
             }
         }
@@ -124,28 +126,32 @@ impl Scrubber<'_> {
     /// Decides which checksums to store for a compared object, and lists it as damaged if no
     /// replica matches its stored checksums. `version` is the object's version at the start of the
     /// comparison.
-    pub(super) fn judge_content(
+    pub(super) fn checksums_to_store(
         &self,
         gfid: Gfid,
         version: Version,
-        seen: Seen,
+        findings: ObjectFindings,
     ) -> Result<Compared, ScrubError> {
-        if seen.repaired || seen.differing_bytes > 0 {
-            return Ok(Compared::Faulty(seen.stored));
+        if findings.repaired || findings.differing_bytes > 0 {
+            return Ok(Compared::Faulty(findings.stored));
         }
-        let is_unchanged = !seen.sums.is_empty() && self.all_have(gfid, |held| held == version)?;
-        let mismatches = |(piece, sum)| seen.stored.sums.get(piece).is_some_and(|it| it != sum);
-        if is_unchanged && seen.stored.are_valid_for(version) && seen.sums.iter().any(mismatches) {
-            self.replica.list_damage(gfid, Damage::Mismatch)?;
+        let is_unchanged =
+            !findings.sums.is_empty() && self.all_versions_match(gfid, |held| held == version)?;
+        let mismatches = |(piece, sum)| findings.stored.sums.get(piece).is_some_and(|it| it != sum);
+        if is_unchanged
+            && findings.stored.are_valid_for(version)
+            && findings.sums.iter().any(mismatches)
+        {
+            self.replica.record_damage(gfid, Damage::Mismatch)?;
         }
         Ok(if self.replica.is_damaged(gfid) {
-            Compared::Faulty(seen.stored)
-        } else if seen.was_suspect || !is_unchanged {
+            Compared::Faulty(findings.stored)
+        } else if findings.was_suspect || !is_unchanged {
             Compared::Sound(Checksums::default())
         } else {
             Compared::Sound(Checksums {
                 version,
-                sums: seen.sums,
+                sums: findings.sums,
                 ..Checksums::default()
             })
         })
@@ -156,7 +162,7 @@ impl Scrubber<'_> {
     pub(super) fn store_as_due(&self, gfid: Gfid, stored: &mut Checksums) {
         stored.scrubbed_secs = 0;
         for files in checksums::batches(stored.records(gfid).into_iter()) {
-            self.replica.store().store_sums(&StoreSums {
+            self.replica.store().store_checksums(&StoreSums {
                 bucket: handle_bucket(gfid),
                 files,
                 replace: false,
@@ -166,15 +172,23 @@ impl Scrubber<'_> {
 
     /// Returns whether the `stored` checksums belong to the version of file `gfid` that every
     /// replica has.
-    pub(super) fn are_valid(&self, gfid: Gfid, stored: &Checksums) -> Result<bool, ScrubError> {
-        self.all_have(gfid, |held| stored.are_valid_for(held))
+    pub(super) fn checksums_are_current(
+        &self,
+        gfid: Gfid,
+        stored: &Checksums,
+    ) -> Result<bool, ScrubError> {
+        self.all_versions_match(gfid, |held| stored.are_valid_for(held))
     }
 
-    fn all_have(&self, gfid: Gfid, wanted: impl Fn(Version) -> bool) -> Result<bool, ScrubError> {
-        let mine = found(self.replica.store().object(gfid))?;
-        let all = self.with_others(
-            mine.as_ref().map(Version::of),
-            ask_plain_stat(gfid),
+    fn all_versions_match(
+        &self,
+        gfid: Gfid,
+        wanted: impl Fn(Version) -> bool,
+    ) -> Result<bool, ScrubError> {
+        let local = if_exists(self.replica.store().object(gfid))?;
+        let all = self.collect_from_replicas(
+            local.as_ref().map(Version::of),
+            scrub_stat_query(gfid),
             |answer| answer.objects.first().map(Version::of),
         )?;
         Ok(all.into_iter().all(|held| held.is_some_and(&wanted)))

@@ -15,9 +15,9 @@ use mortar_proto::wire::LEVEL_INTEGRITY;
 use tracing::warn;
 
 use crate::brick::BrickError;
-use crate::heal::query::found;
+use crate::heal::query::if_exists;
 use crate::replica::core::Role;
-use crate::replica::primary::asker::Asker;
+use crate::replica::primary::replica_client::ReplicaClient;
 use crate::replica::{Replica, lock};
 
 /// The checksum bucket that stores the list. No handle directory has this number.
@@ -36,7 +36,7 @@ pub(super) enum Damage {
 }
 
 impl Damage {
-    fn cure(self) -> &'static str {
+    fn remedy(self) -> &'static str {
         match self {
             Damage::Unreadable => {
                 "the file has an unreadable block, or a range in which the replicas differ: \
@@ -93,7 +93,7 @@ impl Replica {
             HealEntry {
                 path: paths.remove(&gfid).unwrap_or_default(),
                 gfid: gfid.to_string(),
-                why: damage.cure().to_owned(),
+                why: damage.remedy().to_owned(),
                 damaged: true,
                 ..HealEntry::default()
             }
@@ -109,15 +109,15 @@ impl Replica {
         };
         let is_unchanged = |it: Object| it.data_counter == record.data_counter;
         let is_damaged = self.store.object(gfid).is_ok_and(is_unchanged)
-            || self.store.has_lost(gfid, 0..u64::MAX);
+            || self.store.has_lost_range(gfid, 0..u64::MAX);
         if !is_damaged {
             self.with_damaged(|files| files.remove(&gfid));
         }
         is_damaged
     }
 
-    pub(super) fn list_damage(&self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
-        let Some(object) = found(self.store.object(gfid))? else {
+    pub(super) fn record_damage(&self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
+        let Some(object) = if_exists(self.store.object(gfid))? else {
             return Ok(());
         };
         let is_new = self.with_damaged(|files| {
@@ -151,13 +151,13 @@ impl Replica {
                 files: list.1.clone(),
                 replace: true,
             };
-            replica.store.store_sums(&sums);
-            let can_store = replica.ports.level_of_others() >= LEVEL_INTEGRITY;
+            replica.store.store_checksums(&sums);
+            let can_store = replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
             let mut others = replica.others_in_sync().1.into_iter().filter(|_| can_store);
             let op = Some(OpKind::StoreSums(sums));
             if others.all(|other| {
-                Asker::new(replica, other)
-                    .ask(vec![Op { op: op.clone() }])
+                ReplicaClient::new(replica, other)
+                    .query(vec![Op { op: op.clone() }])
                     .is_ok()
             }) {
                 *lock(&replica.damaged.stored) = list;
@@ -189,7 +189,7 @@ impl Replica {
     /// Loads the list of damaged files from the brick. A crash raises data counters, so a record
     /// whose size and mtime still match takes the file's current counter.
     fn load_damaged(&self) -> BTreeMap<Gfid, FileSums> {
-        let records = self.store.load_sums(DAMAGED_BUCKET);
+        let records = self.store.load_checksums(DAMAGED_BUCKET);
         // Epoch 0 makes the next round store the list again, or remove it.
         *lock(&self.damaged.stored) = (0, records.clone());
         let load = |mut record: FileSums| {

@@ -3,8 +3,8 @@
 use mortar_common::FsError;
 
 use crate::brick::BrickError;
-use crate::heal::Gone;
-use crate::replica::primary::order::NotDone;
+use crate::heal::TargetLost;
+use crate::replica::primary::order::ChangeError;
 use crate::split::merge::MergeError;
 
 /// Why a scrub or a repair was aborted. `volume heal V full` restarts a scrub.
@@ -30,7 +30,7 @@ pub enum ScrubError {
 impl ScrubError {
     /// Converts an errno from another replica: EIO becomes `Unreadable`, and anything else
     /// `Changed`.
-    pub(super) fn of_errno(errno: i32) -> Self {
+    pub(super) fn from_errno(errno: i32) -> Self {
         match errno {
             libc::EIO => ScrubError::Unreadable,
             _ => ScrubError::Changed,
@@ -47,8 +47,8 @@ impl From<BrickError> for ScrubError {
     }
 }
 
-impl From<Gone> for ScrubError {
-    fn from(_: Gone) -> Self {
+impl From<TargetLost> for ScrubError {
+    fn from(_: TargetLost) -> Self {
         ScrubError::Changed
     }
 }
@@ -56,15 +56,15 @@ impl From<Gone> for ScrubError {
 impl From<MergeError> for ScrubError {
     fn from(error: MergeError) -> Self {
         match error {
-            MergeError::Base(error) => ScrubError::Volume(error),
-            MergeError::Side(failure) => failure.into(),
-            MergeError::Restless(_) => ScrubError::Changed,
+            MergeError::Survivor(error) => ScrubError::Volume(error),
+            MergeError::LocalBrick(failure) => failure.into(),
+            MergeError::Contended(_) => ScrubError::Changed,
         }
     }
 }
 
-impl From<NotDone> for ScrubError {
-    fn from(_: NotDone) -> Self {
+impl From<ChangeError> for ScrubError {
+    fn from(_: ChangeError) -> Self {
         ScrubError::Changed
     }
 }

@@ -10,12 +10,12 @@ use mortar_proto::data::{
     self, FallocateStep, FsyncStep, Object, Op, Read, SetAttrStep, SetXattrStep, WriteStep,
 };
 
-use super::{Differing, FINE_SUM_BYTES, PATIENCE, ScrubError, Scrubber, add_range, pieces};
-use crate::heal::query::{ask_data_from, ask_plain_stat, found, told_data_from};
-use crate::heal::scrub::{Judgement, What, judge};
+use super::{DataMismatch, FINE_SUM_BYTES, ORDER_TIMEOUT, ScrubError, Scrubber, add_range, pieces};
+use crate::heal::query::{if_exists, parse_seek_reply, scrub_stat_query, seek_data_query};
+use crate::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
 use crate::replica::core::WaitFor;
 use crate::replica::keys::{Key, Keys, Mode, keys_of};
-use crate::replica::primary::gate::Pass;
+use crate::replica::primary::conflict_scheduler::KeyGuard;
 use crate::replica::primary::order::Origin;
 
 /// The unit of an object's `blocks` field.
@@ -23,7 +23,7 @@ const BLOCK_BYTES: u64 = 512;
 /// The xattr that the kernel removes when a file is written.
 const CAPABILITY: &[u8] = b"security.capability";
 
-pub(super) fn ask_read(gfid: Gfid, range: &Range<u64>) -> Op {
+pub(super) fn read_op(gfid: Gfid, range: &Range<u64>) -> Op {
     let read = Read {
         gfid: Some(gfid),
         offset: range.start,
@@ -35,43 +35,53 @@ pub(super) fn ask_read(gfid: Gfid, range: &Range<u64>) -> Op {
 }
 
 impl Scrubber<'_> {
-    /// Reads a file range from one replica. `copy` is 0 for the primary, and counts the other
+    /// Reads a file range from one replica. `replica_index` is 0 for the primary, and counts the other
     /// replicas from 1.
     ///
     /// # Errors
     /// Fails on a disk error or if the replica is unreachable.
-    pub fn read(&self, copy: usize, gfid: Gfid, range: &Range<u64>) -> Result<Bytes, ScrubError> {
+    pub fn read(
+        &self,
+        replica_index: usize,
+        gfid: Gfid,
+        range: &Range<u64>,
+    ) -> Result<Bytes, ScrubError> {
         let len = (range.end - range.start) as u32;
-        let Some(other) = copy.checked_sub(1) else {
+        let Some(other) = replica_index.checked_sub(1) else {
             let mut bytes = Vec::with_capacity(len as usize);
             self.replica
                 .store()
                 .read(gfid, range.start, len, &mut bytes)?;
             return Ok(bytes.into());
         };
-        self.ask(other, ask_read(gfid, range))
+        self.query_replica(other, read_op(gfid, range))
             .map(|(_, payload)| payload)
     }
 
     /// Returns the offset of the first data at or after `from` in another replica's file, like
-    /// `SEEK_DATA`, or [`NO_DATA`](crate::heal::query::NO_DATA) if only holes follow. `copy` counts
+    /// `SEEK_DATA`, or [`NO_DATA`](crate::heal::query::NO_DATA) if only holes follow. `replica_index` counts
     /// the other replicas from 1.
     ///
     /// # Errors
     /// Fails if the replica is unreachable or lacks the file.
-    pub fn data_of(&self, copy: usize, gfid: Gfid, from: u64) -> Result<u64, ScrubError> {
-        let (answer, _) = self.ask(copy - 1, ask_data_from(gfid, from))?;
-        told_data_from(&answer).ok_or(ScrubError::Changed)
+    pub fn seek_data(
+        &self,
+        replica_index: usize,
+        gfid: Gfid,
+        from: u64,
+    ) -> Result<u64, ScrubError> {
+        let (answer, _) = self.query_replica(replica_index - 1, seek_data_query(gfid, from))?;
+        parse_seek_reply(&answer).ok_or(ScrubError::Changed)
     }
 
     /// Checks that every in-sync replica has free space for an extra copy of file `gfid`, at its
-    /// size on replica `copy` (counted from 1).
+    /// size on replica `replica_index` (counted from 1).
     ///
     /// # Errors
     /// [`FsError::NoSpace`] if one does not. Also fails if that replica is unreachable or lacks the
     /// file.
-    pub fn check_room(&self, copy: usize, gfid: Gfid) -> Result<(), ScrubError> {
-        let (answer, _) = self.ask(copy - 1, ask_plain_stat(gfid))?;
+    pub fn check_free_space(&self, replica_index: usize, gfid: Gfid) -> Result<(), ScrubError> {
+        let (answer, _) = self.query_replica(replica_index - 1, scrub_stat_query(gfid))?;
         let object = answer.objects.first().ok_or(ScrubError::Changed)?;
         let space = self.replica.space_left();
         if object.blocks * BLOCK_BYTES > space.bytes_left || space.objects_left == 0 {
@@ -80,11 +90,11 @@ impl Scrubber<'_> {
         Ok(())
     }
 
-    fn ask(&self, other: usize, op: Op) -> Result<(data::Result, Bytes), ScrubError> {
-        let (answers, payload) = self.copies[other].ask(vec![op])?;
+    fn query_replica(&self, other: usize, op: Op) -> Result<(data::Result, Bytes), ScrubError> {
+        let (answers, payload) = self.clients[other].query(vec![op])?;
         match answers.into_iter().next() {
             Some(answer) if answer.errno == 0 => Ok((answer, payload)),
-            Some(answer) => Err(ScrubError::of_errno(answer.errno)),
+            Some(answer) => Err(ScrubError::from_errno(answer.errno)),
             None => Err(ScrubError::Changed),
         }
     }
@@ -96,36 +106,36 @@ impl Scrubber<'_> {
     /// # Errors
     /// Fails if a read or write fails. Also fails if a replica was evicted, because it gets the
     /// data only when it is healed.
-    pub fn give_mine(&self, differing: &Differing) -> Result<(), ScrubError> {
-        let gfid = differing.gfid;
-        for range in &differing.ranges {
+    pub fn overwrite_from_primary(&self, mismatch: &DataMismatch) -> Result<(), ScrubError> {
+        let gfid = mismatch.gfid;
+        for range in &mismatch.ranges {
             for piece in pieces(range.clone(), FINE_SUM_BYTES) {
                 let mut keys = Keys::none();
                 keys.add(Key::Object(gfid), Mode::Change);
-                let pass = self.replica.gate.enter(keys);
+                let guard = self.replica.scheduler.acquire(keys);
                 let bytes = self.read(0, gfid, &piece)?;
                 self.repair(gfid, &piece, bytes)?;
-                drop(pass);
+                drop(guard);
             }
         }
         self.sync(gfid)?;
-        self.check()
+        self.check_running()
     }
 
     /// Records the differing ranges as lost on all replicas, so that reads return neither version.
-    pub(super) fn lose(&self, differing: &Differing) -> Result<(), ScrubError> {
-        let gfid = differing.gfid;
-        for range in &differing.ranges {
-            let pass = self.enter(gfid, &What::Bytes(range.clone()))?;
-            let _pass = pass.ok_or(ScrubError::Changed)?;
-            self.check()?;
+    pub(super) fn mark_lost(&self, mismatch: &DataMismatch) -> Result<(), ScrubError> {
+        let gfid = mismatch.gfid;
+        for range in &mismatch.ranges {
+            let guard = self.lock_and_drain(gfid, &Mismatch::Bytes(range.clone()))?;
+            let _guard = guard.ok_or(ScrubError::Changed)?;
+            self.check_running()?;
             // Clients may have overwritten or truncated part of the range since the comparison.
-            let Some(object) = found(self.replica.store().object(gfid))? else {
+            let Some(object) = if_exists(self.replica.store().object(gfid))? else {
                 return Ok(());
             };
             let mut still = Vec::new();
             for piece in pieces(range.start..range.end.min(object.size), FINE_SUM_BYTES) {
-                if judge(&self.sums(gfid, &piece)?) == Judgement::Nobody {
+                if majority_vote(&self.data_sums(gfid, &piece)?) == VoteOutcome::NoMajority {
                     add_range(&mut still, piece);
                 }
             }
@@ -166,7 +176,7 @@ impl Scrubber<'_> {
         range: &Range<u64>,
         bytes: Bytes,
     ) -> Result<(), ScrubError> {
-        let Some(whole) = found(self.replica.store().heal_object(gfid))? else {
+        let Some(whole) = if_exists(self.replica.store().heal_object(gfid))? else {
             return Ok(());
         };
         let object = whole.object.unwrap_or_default();
@@ -203,22 +213,27 @@ impl Scrubber<'_> {
             gfid: Some(gfid),
             data_only: false,
         });
-        let pass = self.replica.gate.enter(keys_of(&step, SessionId(0)));
-        match self.replica.is_there(gfid) {
-            true => self.order(step, Bytes::new(), Some(pass)),
+        let guard = self.replica.scheduler.acquire(keys_of(&step, SessionId(0)));
+        match self.replica.object_exists(gfid) {
+            true => self.order(step, Bytes::new(), Some(guard)),
             false => Ok(()),
         }
     }
 
-    fn order(&self, step: Step, payload: Bytes, pass: Option<Pass<'_>>) -> Result<(), ScrubError> {
+    fn order(
+        &self,
+        step: Step,
+        payload: Bytes,
+        guard: Option<KeyGuard<'_>>,
+    ) -> Result<(), ScrubError> {
         let everyone = WaitFor::Everyone;
         let (numbered, waiter) = self.replica.order(
             &mut |_| Some(step.clone()),
             payload,
             Origin::default(),
             everyone,
-            PATIENCE,
+            ORDER_TIMEOUT,
         )?;
-        Ok(self.replica.finish(&numbered, &waiter, pass)?)
+        Ok(self.replica.complete_change(&numbered, &waiter, guard)?)
     }
 }

@@ -13,19 +13,19 @@ use std::time::Instant;
 use mortar_common::{BrickId, Gfid};
 
 use super::damaged::Damage;
-use super::{Differing, KeepVersions, SUM_BYTES, ScrubError, Scrubber, Seen, sum_of};
+use super::{DataMismatch, KeepVersions, ObjectFindings, SUM_BYTES, ScrubError, Scrubber, sum_of};
 use crate::brick::store::handle_bucket;
 use crate::heal::checksums::{self, Checksums, Version};
-use crate::heal::query::{ask_sum, found};
-use crate::heal::scrub::{Judgement, judge};
+use crate::heal::query::{if_exists, sum_query};
+use crate::heal::scrub::{VoteOutcome, majority_vote};
 use crate::replica::Replica;
-use crate::replica::primary::asker::Asker;
+use crate::replica::primary::replica_client::ReplicaClient;
 
 /// Verifies file data for one worker, reusing connections and checksums from file to file.
 #[derive(Default)]
 pub struct Verifier {
     /// Clients for the other in-sync replicas.
-    copies: Arc<[Asker]>,
+    clients: Arc<[ReplicaClient]>,
     /// The most recently loaded checksum bucket, with its number.
     bucket: Option<(u32, HashMap<Gfid, Checksums>)>,
     /// The last piece that was verified in full, cached because a heal sends it in several blocks.
@@ -37,7 +37,7 @@ pub struct Verifier {
 struct NoVersions;
 
 impl KeepVersions for NoVersions {
-    fn keep(&self, _: &Scrubber<'_>, _: &Differing) -> Result<(), ScrubError> {
+    fn keep(&self, _: &Scrubber<'_>, _: &DataMismatch) -> Result<(), ScrubError> {
         Err(ScrubError::NoVersions)
     }
 }
@@ -55,9 +55,9 @@ impl Verifier {
         replica: &Arc<Replica>,
         gfid: Gfid,
         range: Range<u64>,
-        donor: Option<&Asker>,
+        donor: Option<&ReplicaClient>,
     ) -> Result<(), ScrubError> {
-        let Some(object) = found(replica.store().object(gfid))? else {
+        let Some(object) = if_exists(replica.store().object(gfid))? else {
             return Ok(());
         };
         let scrubber = self.scrubber(replica);
@@ -68,7 +68,7 @@ impl Verifier {
             if self.verified == Some((gfid, start)) {
                 continue;
             }
-            let is_sound = if scrubber.copies.is_empty() {
+            let is_sound = if scrubber.clients.is_empty() {
                 self.verified = Some((gfid, start));
                 self.matches_checksum(replica, gfid, &piece)
             } else {
@@ -92,16 +92,19 @@ impl Verifier {
 
     fn scrubber<'a>(&mut self, replica: &'a Arc<Replica>) -> Scrubber<'a> {
         let (epoch, others) = replica.others_in_sync();
-        let known: Vec<BrickId> = self.copies.iter().map(Asker::copy).collect();
+        let known: Vec<BrickId> = self.clients.iter().map(ReplicaClient::brick).collect();
         if known != others {
-            self.copies = others.iter().map(|it| Asker::new(replica, *it)).collect();
+            self.clients = others
+                .iter()
+                .map(|it| ReplicaClient::new(replica, *it))
+                .collect();
         }
         Scrubber {
             replica,
             scrub: Arc::default(),
             epoch,
-            copies: Arc::clone(&self.copies),
-            rested: Cell::new(Instant::now()),
+            clients: Arc::clone(&self.clients),
+            paused_at: Cell::new(Instant::now()),
         }
     }
 
@@ -114,14 +117,14 @@ impl Verifier {
         piece: &Range<u64>,
     ) -> Result<bool, ScrubError> {
         let store = replica.store();
-        let version = found(store.object(gfid))?.as_ref().map(Version::of);
-        let stored = self.stored(replica, gfid);
+        let version = if_exists(store.object(gfid))?.as_ref().map(Version::of);
+        let stored = self.stored_checksums(replica, gfid);
         let stored = stored.filter(|stored| version.is_some_and(|it| stored.are_valid_for(it)));
         let Some(sum) = stored.and_then(|stored| stored.sums.get(&(piece.start / SUM_BYTES)))
         else {
             return Ok(true);
         };
-        Ok(found(store.sum(gfid, piece.start, piece.end - piece.start))? == Some(*sum))
+        Ok(if_exists(store.checksum(gfid, piece.start, piece.end - piece.start))? == Some(*sum))
     }
 
     fn repair(
@@ -129,35 +132,38 @@ impl Verifier {
         scrubber: &Scrubber<'_>,
         gfid: Gfid,
         piece: Range<u64>,
-        donor: Option<&Asker>,
+        donor: Option<&ReplicaClient>,
     ) -> Result<(), ScrubError> {
         let replica = scrubber.replica;
-        let stored = self.stored(replica, gfid).cloned().unwrap_or_default();
-        let mut seen = Seen {
+        let stored = self
+            .stored_checksums(replica, gfid)
+            .cloned()
+            .unwrap_or_default();
+        let mut findings = ObjectFindings {
             stored,
-            ..Seen::default()
+            ..ObjectFindings::default()
         };
-        let suspected = scrubber.repair_piece(gfid, piece, &mut seen, donor)?;
-        let is_corrupt = scrubber.copies.is_empty()
+        let suspected = scrubber.repair_piece(gfid, piece, &mut findings, donor)?;
+        let is_corrupt = scrubber.clients.is_empty()
             && !suspected.is_empty()
             && !replica.is_damaged(gfid)
-            && scrubber.are_valid(gfid, &seen.stored)?;
+            && scrubber.checksums_are_current(gfid, &findings.stored)?;
         if is_corrupt {
-            replica.list_damage(gfid, Damage::Mismatch)?;
+            replica.record_damage(gfid, Damage::Mismatch)?;
         }
-        scrubber.look_again(gfid, suspected, &mut seen, &NoVersions)?;
-        scrubber.conclude(gfid, &seen)?;
-        if seen.repaired || replica.is_damaged(gfid) {
-            scrubber.store_as_due(gfid, &mut seen.stored);
+        scrubber.recheck(gfid, suspected, &mut findings, &NoVersions)?;
+        scrubber.finish_object(gfid, &findings)?;
+        if findings.repaired || replica.is_damaged(gfid) {
+            scrubber.store_as_due(gfid, &mut findings.stored);
             self.bucket = None;
         }
         Ok(())
     }
 
-    fn stored(&mut self, replica: &Replica, gfid: Gfid) -> Option<&Checksums> {
+    fn stored_checksums(&mut self, replica: &Replica, gfid: Gfid) -> Option<&Checksums> {
         let number = handle_bucket(gfid);
         self.bucket.take_if(|(known, _)| *known != number);
-        let load = || checksums::by_object(replica.store().load_sums(number));
+        let load = || checksums::by_object(replica.store().load_checksums(number));
         let (_, objects) = self.bucket.get_or_insert_with(|| (number, load()));
         objects.get(&gfid)
     }
@@ -167,7 +173,7 @@ impl Verifier {
 /// conflict key, so a write in flight can cause a false mismatch.
 fn are_equal(scrubber: &Scrubber<'_>, gfid: Gfid, range: Range<u64>) -> Result<bool, ScrubError> {
     let len = range.end - range.start;
-    let own = found(scrubber.replica.store().sum(gfid, range.start, len))?;
-    let sums = scrubber.with_others(own, ask_sum(gfid, range.start, len), sum_of)?;
-    Ok(judge(&sums) == Judgement::Equal)
+    let own = if_exists(scrubber.replica.store().checksum(gfid, range.start, len))?;
+    let sums = scrubber.collect_from_replicas(own, sum_query(gfid, range.start, len), sum_of)?;
+    Ok(majority_vote(&sums) == VoteOutcome::Equal)
 }

@@ -14,11 +14,11 @@ use super::{Compared, KeepVersions, ScrubError, Scrubber};
 use crate::brick::store::handle_bucket;
 use crate::heal::checksums::{self, Checksums};
 use crate::heal::healer::next_chunk;
-use crate::heal::scrub::Extent;
+use crate::heal::scrub::ScrubScope;
 
 /// Maximum length of one pause. A scrub pauses for as long as it has worked, so it uses at most
 /// half of a disk's time.
-const REST_MAX: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Interval at which new checksums are stored. An interrupted scrub resumes after the stored ones.
 const STORE_EVERY: Duration = Duration::from_secs(10);
 
@@ -26,8 +26,8 @@ const STORE_EVERY: Duration = Duration::from_secs(10);
 struct Bucket {
     number: u32,
     /// Stored checksums of objects that the walk has not reached yet, or that no longer exist.
-    ahead: HashMap<Gfid, Checksums>,
-    behind: Vec<(Gfid, Checksums)>,
+    unvisited: HashMap<Gfid, Checksums>,
+    visited: Vec<(Gfid, Checksums)>,
     /// Records of the objects compared since `stored_at`.
     unstored: Vec<FileSums>,
     stored_at: Instant,
@@ -37,18 +37,20 @@ struct Bucket {
 impl Scrubber<'_> {
     pub(super) fn compare_all(&self, versions: &dyn KeepVersions) -> Result<(), ScrubError> {
         let store = &**self.replica.store();
-        let mut unused: BTreeSet<u32> = store.sum_buckets().into_iter().collect();
+        let mut unused: BTreeSet<u32> = store.checksum_buckets().into_iter().collect();
         unused.remove(&DAMAGED_BUCKET);
         // The walk goes from the newest object to the oldest.
         let mut bucket = self.open_bucket(u32::MAX);
         let mut after = None;
         loop {
             let first = bucket.number;
-            let chunk = next_chunk(store, after, &|at| at <= first, &|| self.check().is_err())?;
-            self.check()?;
+            let chunk = next_chunk(store, after, &|at| at <= first, &|| {
+                self.check_running().is_err()
+            })?;
+            self.check_running()?;
             let Some(last) = chunk.back() else {
                 self.close_bucket(bucket)?;
-                let remove = |number| self.store_sums(number, Vec::new(), Write::Replace);
+                let remove = |number| self.store_sums(number, Vec::new(), StoreMode::Replace);
                 return unused.into_iter().try_for_each(remove);
             };
             after = Some(*last);
@@ -70,33 +72,33 @@ impl Scrubber<'_> {
         bucket: &mut Bucket,
         versions: &dyn KeepVersions,
     ) -> Result<(), ScrubError> {
-        let stored = bucket.ahead.remove(&gfid).unwrap_or_default();
+        let stored = bucket.unvisited.remove(&gfid).unwrap_or_default();
         let now_secs = SystemTime::UNIX_EPOCH
             .elapsed()
             .map_or(0, |since| since.as_secs());
-        if let Extent::Due(interval) = self.scrub.extent()
+        if let ScrubScope::Due(interval) = self.scrub.extent()
             && !stored.is_due(now_secs, interval)
         {
-            bucket.behind.push((gfid, stored));
+            bucket.visited.push((gfid, stored));
             return Ok(());
         }
-        self.rest()?;
-        let findings = self.scrub.differing();
+        self.throttle()?;
+        let findings = self.scrub.finding_count();
         let found = self.compare(gfid, stored, versions)?;
         self.scrub.add_compared(1);
         // A faulty object stays due, so that the next scrub reports it again. A repaired object
         // gets its checksums in that scrub.
         let (mut found, is_sound) = match found {
-            Compared::Sound(sums) => (sums, self.scrub.differing() == findings),
+            Compared::Sound(sums) => (sums, self.scrub.finding_count() == findings),
             Compared::Faulty(sums) => (sums, false),
         };
         found.scrubbed_secs = if is_sound { now_secs } else { 0 };
         bucket.unstored.extend(found.records(gfid));
-        bucket.behind.push((gfid, found));
+        bucket.visited.push((gfid, found));
         bucket.has_changed = true;
         if bucket.stored_at.elapsed() >= STORE_EVERY {
             let records = std::mem::take(&mut bucket.unstored);
-            self.store_sums(bucket.number, records, Write::Append)?;
+            self.store_sums(bucket.number, records, StoreMode::Append)?;
             bucket.stored_at = Instant::now();
         }
         Ok(())
@@ -105,8 +107,8 @@ impl Scrubber<'_> {
     fn open_bucket(&self, number: u32) -> Bucket {
         Bucket {
             number,
-            ahead: checksums::by_object(self.replica.store().load_sums(number)),
-            behind: Vec::new(),
+            unvisited: checksums::by_object(self.replica.store().load_checksums(number)),
+            visited: Vec::new(),
             unstored: Vec::new(),
             stored_at: Instant::now(),
             has_changed: false,
@@ -116,12 +118,12 @@ impl Scrubber<'_> {
     /// Rewrites the checksum file of `bucket` on all replicas without outdated records, if anything
     /// has changed.
     fn close_bucket(&self, bucket: Bucket) -> Result<(), ScrubError> {
-        if !bucket.has_changed && bucket.ahead.is_empty() {
+        if !bucket.has_changed && bucket.unvisited.is_empty() {
             return Ok(());
         }
-        let objects = bucket.behind.iter();
+        let objects = bucket.visited.iter();
         let records = objects.flat_map(|(gfid, sums)| sums.records(*gfid));
-        self.store_sums(bucket.number, records.collect(), Write::Replace)
+        self.store_sums(bucket.number, records.collect(), StoreMode::Replace)
     }
 
     /// Appends checksum `records` to `bucket`, or replaces its contents, on every replica so that
@@ -130,9 +132,9 @@ impl Scrubber<'_> {
         &self,
         bucket: u32,
         records: Vec<FileSums>,
-        how: Write,
+        mode: StoreMode,
     ) -> Result<(), ScrubError> {
-        let others_store = self.replica.ports.level_of_others() >= LEVEL_INTEGRITY;
+        let others_store = self.replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
         for (at, files) in checksums::batches(records.into_iter())
             .into_iter()
             .enumerate()
@@ -140,26 +142,26 @@ impl Scrubber<'_> {
             let sums = StoreSums {
                 bucket,
                 files,
-                replace: how == Write::Replace && at == 0,
+                replace: mode == StoreMode::Replace && at == 0,
             };
-            self.replica.store().store_sums(&sums);
-            for copy in self.copies.iter().filter(|_| others_store) {
+            self.replica.store().store_checksums(&sums);
+            for client in self.clients.iter().filter(|_| others_store) {
                 let op = Some(OpKind::StoreSums(sums.clone()));
-                copy.ask(vec![Op { op }])?;
+                client.query(vec![Op { op }])?;
             }
         }
         Ok(())
     }
 
-    pub(super) fn rest(&self) -> Result<(), ScrubError> {
-        std::thread::sleep(self.rested.get().elapsed().min(REST_MAX));
-        self.rested.set(Instant::now());
-        self.check()
+    pub(super) fn throttle(&self) -> Result<(), ScrubError> {
+        std::thread::sleep(self.paused_at.get().elapsed().min(PAUSE_MAX));
+        self.paused_at.set(Instant::now());
+        self.check_running()
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Write {
+enum StoreMode {
     Append,
     Replace,
 }

@@ -27,7 +27,7 @@ impl Replica {
         // whatever one of them could not copy.
         if let Step::CopyRange(copy) = step
             && let Some(from) = copy.from
-            && (self.role().1.in_sync.len() == 1 || store.has_lost(from, 0..u64::MAX))
+            && (self.role().1.in_sync.len() == 1 || store.has_lost_range(from, 0..u64::MAX))
         {
             let end = copy.from_offset + copy.len;
             let starts = (copy.from_offset..end).step_by(PIECE_BYTES as usize);

@@ -12,22 +12,25 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Op, Recorded, ReplyStatus, Request};
 use tracing::debug;
 
-use super::again::{is_to_be_durable, old_number};
-use super::moves::{MOVES_ENDED_MAX, is_held_up, waits_for_move};
-use super::{Asked, PATIENCE, Turn, Unanswered, brick_failed, lock_wait_ms};
-use crate::replica::clients::memory::Seen;
+use super::cross_set_rename::{RENAMES_COMPLETED_MAX, can_block_on_rename, is_rename_deferred};
+use super::duplicate_requests::{requires_durability, stale_sequence_error};
+use super::{
+    KeyedMutexGuard, NotServed, READY_TIMEOUT, RequestContext, brick_failed, lock_wait_ms,
+};
+use crate::replica::clients::session_state::CacheLookup;
 use crate::replica::core::WaitFor;
 use crate::replica::keys::{keys_of, keys_of_op};
-use crate::replica::primary::gate::Pass;
-use crate::replica::primary::order::{NotDone, Origin};
+use crate::replica::primary::conflict_scheduler::KeyGuard;
+use crate::replica::primary::order::{ChangeError, Origin};
 use crate::replica::primary::plan::{
-    self, Answer, Ask, Decides, First, OtherSets, Plan, PlanError, Planned, Told, Work,
+    self, CommitPoint, OtherSets, Plan, PlanError, Planned, PlannedReply, Prerequisite,
+    RemoteRequest, RemoteResult, Work,
 };
 use crate::replica::{Replica, now_ms};
-use crate::steps::{StepKind, facts};
+use crate::steps::{StepKind, step_info};
 
 /// Timeout of a request to another replica set, after which the client is told to retry.
-pub(super) const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const OTHER_SET_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of repairs before one change. A bad block can make reads of its intact neighbours
 /// fail repeatedly.
 const BAD_RANGES_MAX: u32 = 4;
@@ -38,35 +41,37 @@ impl Replica {
     ///
     /// Returns the result, and `true` if it reflects local state, which requires a valid lease,
     /// rather than a change that every replica has.
-    pub(super) fn change(
+    pub(super) fn execute_mutation(
         self: &Arc<Self>,
         op: &Op,
         index: u32,
         previous: Option<Gfid>,
         payload: Bytes,
-        asked: &Asked<'_>,
-    ) -> Result<(data::Result, bool), Unanswered> {
-        let (slot, seq) = (asked.request.slot, asked.request.seq);
-        let seen = self.lock_memory().find(asked.session, slot, seq, index);
+        req: &RequestContext<'_>,
+    ) -> Result<(data::Result, bool), NotServed> {
+        let (slot, seq) = (req.request.slot, req.request.seq);
+        let seen = self
+            .lock_session_state()
+            .cached_result(req.session, slot, seq, index);
         match seen {
-            Seen::New => {}
-            Seen::Done(recorded) => {
-                debug!(session = %asked.session, slot, seq, "duplicate request served from the reply cache");
-                return self.answer_again(op, previous, &recorded, asked);
+            CacheLookup::New => {}
+            CacheLookup::Done(recorded) => {
+                debug!(session = %req.session, slot, seq, "duplicate request served from the reply cache");
+                return self.replay_result(op, previous, &recorded, req);
             }
-            Seen::Older => return Err(old_number()),
+            CacheLookup::Stale => return Err(stale_sequence_error()),
         }
         let origin = Origin {
-            session: asked.request.session,
+            session: req.request.session,
             slot,
             seq,
             index,
         };
-        let done = self.carry_out_op(op, origin, previous, &payload, asked);
+        let done = self.plan_and_execute(op, origin, previous, &payload, req);
         // The client may give up on this cross-set rename, which would leave the entry in both
         // sets.
-        if done.is_err() && self.leaves_set(op).is_some() {
-            self.end_moves_soon();
+        if done.is_err() && self.cross_set_rename_source(op).is_some() {
+            self.schedule_rename_completion();
         }
         done
     }
@@ -74,22 +79,22 @@ impl Replica {
     /// Rebuilds the result of an already executed operation from its reply cache entry, after
     /// repeating any fsync or notification that a failover may have lost. The flag is always
     /// `true`: the result requires a valid lease.
-    fn answer_again(
+    fn replay_result(
         self: &Arc<Self>,
         op: &Op,
         previous: Option<Gfid>,
         recorded: &Recorded,
-        asked: &Asked<'_>,
-    ) -> Result<(data::Result, bool), Unanswered> {
-        let synced = match is_to_be_durable(op) {
+        req: &RequestContext<'_>,
+    ) -> Result<(data::Result, bool), NotServed> {
+        let synced = match requires_durability(op) {
             true => recorded.gfid,
-            false => self.leaves_set(op),
+            false => self.cross_set_rename_source(op),
         };
         if let Some(gfid) = synced {
-            self.sync_again(gfid, asked)?;
+            self.fsync_for_duplicate(gfid, req)?;
         }
-        self.tell_who_left(op, recorded, asked.session);
-        match plan::reply_of_recorded(op, previous, recorded, &*self.store) {
+        self.resend_dentry_invalidations(op, recorded, req.session);
+        match plan::rebuild_reply(op, previous, recorded, &*self.store) {
             Ok(mut result) => {
                 // A directory of another set is absent here but not deleted, and this set's
                 // stand-in for the root is not the real root.
@@ -101,209 +106,222 @@ impl Replica {
                 result.objects.retain(is_known);
                 Ok((result, true))
             }
-            Err(error) => Ok((refusal(error)?, true)),
+            Err(error) => Ok((error_result(error)?, true)),
         }
     }
 
-    pub(super) fn carry_out_op(
+    pub(super) fn plan_and_execute(
         self: &Arc<Self>,
         op: &Op,
         origin: Origin,
         previous: Option<Gfid>,
         payload: &Bytes,
-        asked: &Asked<'_>,
-    ) -> Result<(data::Result, bool), Unanswered> {
+        req: &RequestContext<'_>,
+    ) -> Result<(data::Result, bool), NotServed> {
         let layout = self.layout_for(op)?;
-        let mut told: Vec<(Ask, Told)> = Vec::new();
-        let mut held = keys_of_op(op, asked.session, previous);
+        let mut replies: Vec<(RemoteRequest, RemoteResult)> = Vec::new();
+        let mut held = keys_of_op(op, req.session, previous);
         let lock_until_ms = now_ms() + lock_wait_ms(op);
-        let mut heard_of_space = false;
+        let mut space_refreshed = false;
         // A blocking lock request waits anyway, so it does not call back the holder.
         let mut holder_was_asked = lock_wait_ms(op) > 0;
-        let (mut is_noted, mut moves_ended, mut bad_ranges) = (false, 0, 0);
-        let mut turns: Vec<Turn<'_, Gfid>> = Vec::new();
+        let (mut intent_is_durable, mut renames_completed, mut bad_ranges) = (false, 0, 0);
+        let mut object_locks: Vec<KeyedMutexGuard<'_, Gfid>> = Vec::new();
         loop {
-            let pass = self.gate.enter(held.clone());
-            if self.leaves_set(op).is_some()
-                && let Some(recorded) = self.recorded(origin)
+            let guard = self.scheduler.acquire(held.clone());
+            if self.cross_set_rename_source(op).is_some()
+                && let Some(recorded) = self.cached_outcome(origin)
             {
                 // Another thread has completed this rename.
-                drop(pass);
-                return self.answer_again(op, previous, &recorded, asked);
+                drop(guard);
+                return self.replay_result(op, previous, &recorded, req);
             }
-            let others = self.other_sets(layout.as_deref(), origin, &told);
-            let context = self.context(asked, previous, &held, others);
+            let others = self.other_sets(layout.as_deref(), origin, &replies);
+            let context = self.plan_context(req, previous, &held, others);
             match plan::plan(op, &context) {
                 Ok(Plan::MoreKeys(keys)) => held = keys,
-                Ok(Plan::First(First::Here(step))) => {
+                Ok(Plan::Prerequisite(Prerequisite::Local(step))) => {
                     let needed = keys_of(&step, SessionId(0));
                     if held.covers(&needed) {
-                        self.order_step(*step, Origin::default(), Some(pass))?;
+                        self.order_step(*step, Origin::default(), Some(guard))?;
                     } else {
                         held = held.union(&needed);
                     }
                 }
-                Ok(Plan::First(First::EndMove(object))) => {
-                    drop(pass);
+                Ok(Plan::Prerequisite(Prerequisite::CompleteRename(object))) => {
+                    drop(guard);
                     // The other rename may involve an object that this thread has locked.
-                    turns.clear();
-                    told.retain(|(ask, _)| !matches!(ask, Ask::Look(_)));
-                    moves_ended += 1;
-                    if moves_ended > MOVES_ENDED_MAX {
-                        return Err(self.held_up());
+                    object_locks.clear();
+                    replies.retain(|(ask, _)| !matches!(ask, RemoteRequest::Stat(_)));
+                    renames_completed += 1;
+                    if renames_completed > RENAMES_COMPLETED_MAX {
+                        return Err(self.back_off_for_rename());
                     }
-                    self.end_move(object)?;
+                    self.complete_cross_set_rename(object)?;
                 }
                 // Check before another set creates anything for this operation.
-                Ok(Plan::First(First::There(_))) if self.is_misled(op, asked) => {
-                    return Ok((plan::refused(FsError::Stale), true));
-                }
-                Ok(Plan::First(First::There(ask)))
-                    if let Some(object) = ask.takes_turn_of()
-                        && !turns.iter().any(|turn| turn.of() == object) =>
+                Ok(Plan::Prerequisite(Prerequisite::Remote(_)))
+                    if self.may_use_stale_dentry(op, req) =>
                 {
-                    drop(pass);
-                    let mut objects: Vec<Gfid> = turns.iter().map(Turn::of).collect();
+                    return Ok((plan::error_reply(FsError::Stale), true));
+                }
+                Ok(Plan::Prerequisite(Prerequisite::Remote(ask)))
+                    if let Some(object) = ask.object_to_lock()
+                        && !object_locks
+                            .iter()
+                            .any(|object_lock| object_lock.key() == object) =>
+                {
+                    drop(guard);
+                    let mut objects: Vec<Gfid> =
+                        object_locks.iter().map(KeyedMutexGuard::key).collect();
                     objects.push(object);
                     // Lock in sorted order to avoid deadlock.
                     objects.sort_unstable();
-                    turns.clear();
-                    turns.extend(objects.into_iter().map(|object| self.moves.take(object)));
+                    object_locks.clear();
+                    object_locks.extend(
+                        objects
+                            .into_iter()
+                            .map(|object| self.object_locks.lock(object)),
+                    );
                     // The object may have been removed while other threads held its lock.
-                    told.retain(|(ask, _)| !matches!(ask, Ask::Look(_)));
+                    replies.retain(|(ask, _)| !matches!(ask, RemoteRequest::Stat(_)));
                 }
-                Ok(Plan::First(First::There(Ask::Arrive(_)))) if !is_noted => {
-                    drop(pass);
-                    self.make_durable(Gfid::LEAVING)?;
-                    is_noted = true;
+                Ok(Plan::Prerequisite(Prerequisite::Remote(RemoteRequest::Rename(_))))
+                    if !intent_is_durable =>
+                {
+                    drop(guard);
+                    self.make_durable(Gfid::RENAME_INTENTS)?;
+                    intent_is_durable = true;
                 }
-                Ok(Plan::First(First::There(ask))) => {
-                    drop(pass);
-                    let answer = self.ask_other_set(&ask)?;
-                    told.push((ask, answer));
+                Ok(Plan::Prerequisite(Prerequisite::Remote(ask))) => {
+                    drop(guard);
+                    let answer = self.request_other_set(&ask)?;
+                    replies.push((ask, answer));
                 }
                 Ok(Plan::Ready(planned)) => {
-                    if self.is_misled(op, asked) {
-                        return Ok((plan::refused(FsError::Stale), true));
+                    if self.may_use_stale_dentry(op, req) {
+                        return Ok((plan::error_reply(FsError::Stale), true));
                     }
-                    let refused = self.split_refuses(asked.request.split_work(), &planned);
+                    let refused = self.split_brain_refusal(req.request.split_work(), &planned);
                     if let Some(error) = refused.map_err(|failure| brick_failed(&failure))? {
-                        return Ok((plan::refused(error), true));
+                        return Ok((plan::error_reply(error), true));
                     }
                     if bad_ranges < BAD_RANGES_MAX
                         && let Some((gfid, range)) =
                             planned.step().and_then(|step| self.unreadable_input(step))
                     {
-                        drop(pass);
+                        drop(guard);
                         bad_ranges += 1;
                         match self.read_and_repair(gfid, range) {
                             Ok(Some(_)) => continue,
-                            Ok(None) => return Ok((plan::refused(FsError::Io), true)),
+                            Ok(None) => return Ok((plan::error_reply(FsError::Io), true)),
                             Err(error) => {
                                 let status = ReplyStatus::ReplyNotReady;
-                                return Err(Unanswered::new(status, error.to_string()));
+                                return Err(NotServed::new(status, error.to_string()));
                             }
                         }
                     }
-                    if waits_for_move(op) && planned.answer == Answer::Refused(FsError::Again) {
-                        self.end_moves_soon();
+                    if can_block_on_rename(op)
+                        && planned.reply == PlannedReply::Refused(FsError::Again)
+                    {
+                        self.schedule_rename_completion();
                     }
-                    let is_held_up = is_held_up(op, &planned);
-                    let done = self.finish_op(*planned, origin, payload, pass, asked.request)?;
+                    let is_held_up = is_rename_deferred(op, &planned);
+                    let done = self.finish_op(*planned, origin, payload, guard, req.request)?;
                     if let Some(file) = named_durably(op) {
-                        self.lock_memory().pointers_are_durable(file);
+                        self.lock_session_state().mark_pointers_synced(file);
                     }
                     if is_held_up {
-                        drop(turns);
-                        return Err(self.held_up());
+                        drop(object_locks);
+                        return Err(self.back_off_for_rename());
                     }
                     return Ok(done);
                 }
                 // The name may refer to another file by now, to which this error does not apply.
-                Err(PlanError::Refused(_)) if self.is_misled(op, asked) => {
-                    return Ok((plan::refused(FsError::Stale), true));
+                Err(PlanError::Refused(_)) if self.may_use_stale_dentry(op, req) => {
+                    return Ok((plan::error_reply(FsError::Stale), true));
                 }
-                Err(PlanError::Refused(FsError::Again)) if waits_for_move(op) => {
+                Err(PlanError::Refused(FsError::Again)) if can_block_on_rename(op) => {
                     // Two sets may be renaming entries into each other. The outgoing rename must
                     // complete first.
-                    self.end_moves_soon();
-                    return Ok((plan::refused(FsError::Again), true));
+                    self.schedule_rename_completion();
+                    return Ok((plan::error_reply(FsError::Again), true));
                 }
                 Err(PlanError::Refused(FsError::Again)) if now_ms() < lock_until_ms => {
-                    drop(pass);
-                    self.wait_for_lock(op, previous, asked)?;
+                    drop(guard);
+                    self.wait_for_lock(op, previous, req)?;
                 }
                 Err(PlanError::Refused(FsError::Again)) if !holder_was_asked => {
-                    drop(pass);
+                    drop(guard);
                     holder_was_asked = true;
-                    if !self.ask_holder(op, previous, asked) {
-                        return Ok((plan::refused(FsError::Again), true));
+                    if !self.call_back_lock_holder(op, previous, req) {
+                        return Ok((plan::error_reply(FsError::Again), true));
                     }
                 }
                 Err(PlanError::Refused(FsError::NoSpace))
-                    if !heard_of_space && plan::room_would_help(op, &context) =>
+                    if !space_refreshed && plan::more_space_would_help(op, &context) =>
                 {
-                    drop(pass);
-                    self.wait_for_news_of_space();
-                    heard_of_space = true;
+                    drop(guard);
+                    self.wait_for_fresh_space_reports();
+                    space_refreshed = true;
                 }
                 Err(PlanError::Refused(FsError::NotConnected)) => {
                     // The session ended while the request waited. That must not be returned as an
                     // errno of the file.
-                    return Err(Unanswered::new(
+                    return Err(NotServed::new(
                         ReplyStatus::ReplyFenced,
                         "the session has ended",
                     ));
                 }
-                Err(error) => return Ok((refusal(error)?, true)),
+                Err(error) => return Ok((error_result(error)?, true)),
             }
         }
     }
 
     /// Builds the planner's view of the volume's other replica sets, or returns `None` if there is
-    /// no `layout` (a single set). `told` holds the replies already received from them for this
+    /// no `layout` (a single set). `replies` holds the replies already received from them for this
     /// operation.
     pub(in crate::replica::primary) fn other_sets<'a>(
         &self,
         layout: Option<&'a Layout>,
         origin: Origin,
-        told: &'a [(Ask, Told)],
+        replies: &'a [(RemoteRequest, RemoteResult)],
     ) -> Option<OtherSets<'a>> {
         let this = self.setting().set;
         layout.map(|layout| OtherSets {
             this,
             layout,
             origin,
-            told,
-            level: self.ports.level_of_others(),
+            replies,
+            level: self.ports.min_peer_level(),
         })
     }
 
-    fn ask_other_set(&self, ask: &Ask) -> Result<Told, Unanswered> {
-        match (self.ask_home(ask, OTHERS_PATIENCE), ask) {
-            (Some(Err(FsError::Again)), Ask::Arrive(_)) => Ok(Err(FsError::Again)),
-            (Some(Err(FsError::Again)), _) => Err(self.held_up()),
-            (Some(told), _) => Ok(told),
+    fn request_other_set(&self, ask: &RemoteRequest) -> Result<RemoteResult, NotServed> {
+        match (self.request_home_set(ask, OTHER_SET_TIMEOUT), ask) {
+            (Some(Err(FsError::Again)), RemoteRequest::Rename(_)) => Ok(Err(FsError::Again)),
+            (Some(Err(FsError::Again)), _) => Err(self.back_off_for_rename()),
+            (Some(replies), _) => Ok(replies),
             // The client retries the create in another set. An object that was created nevertheless
             // has no entry and is freed.
-            (None, Ask::Make(_)) => Ok(Err(FsError::SetDown)),
+            (None, RemoteRequest::Create(_)) => Ok(Err(FsError::SetDown)),
             (None, _) => {
-                let words = "the replica set that holds the object did not reply";
-                Err(Unanswered::new(ReplyStatus::ReplyNotReady, words))
+                let reason = "the replica set that holds the object did not reply";
+                Err(NotServed::new(ReplyStatus::ReplyNotReady, reason))
             }
         }
     }
 
     /// Fsyncs object `gfid` on all in-sync replicas, unless it has been deleted.
-    pub(super) fn make_durable(self: &Arc<Self>, gfid: Gfid) -> Result<(), Unanswered> {
+    pub(super) fn make_durable(self: &Arc<Self>, gfid: Gfid) -> Result<(), NotServed> {
         let fsync = data::FsyncStep {
             gfid: Some(gfid),
             data_only: false,
         };
         let step = Step::Fsync(fsync);
-        let pass = self.gate.enter(keys_of(&step, SessionId(0)));
-        match self.is_there(gfid) {
-            true => self.order_step(step, Origin::default(), Some(pass)),
+        let guard = self.scheduler.acquire(keys_of(&step, SessionId(0)));
+        match self.object_exists(gfid) {
+            true => self.order_step(step, Origin::default(), Some(guard)),
             false => Ok(()),
         }
     }
@@ -311,20 +329,20 @@ impl Replica {
     /// Sends the request `ask` to the object's home set and returns the result or errno of its
     /// first operation. Returns `None` if the outcome is unknown: the set did not reply, or the
     /// following fsync failed.
-    pub(in crate::replica::primary) fn ask_home(
+    pub(in crate::replica::primary) fn request_home_set(
         &self,
-        ask: &Ask,
-        patience: Duration,
-    ) -> Option<Told> {
+        ask: &RemoteRequest,
+        timeout: Duration,
+    ) -> Option<RemoteResult> {
         let ops = ask.ops();
         let count = ops.len();
-        let set = ask.set(&*self.layout()?);
-        let results = self.ports.ask(set, ops, patience)?;
+        let set = ask.target_set(&*self.layout()?);
+        let results = self.ports.request_set(set, ops, timeout)?;
         let first = results.first()?;
         if first.errno != 0 {
-            let has_gone = first.objects.first().is_some_and(|it| it.elsewhere);
+            let has_migrated = first.objects.first().is_some_and(|it| it.elsewhere);
             // The object has migrated. The set that holds its pointer will soon learn the new home.
-            let error = match has_gone {
+            let error = match has_migrated {
                 true => FsError::Again,
                 false => FsError::from_errno(first.errno),
             };
@@ -338,8 +356,8 @@ impl Replica {
 
     /// Fsyncs the recently created pointers to file `gfid` in other replica sets, so that the
     /// file's directory entries are as durable as its data.
-    fn sync_pointers(&self, gfid: Gfid) -> Result<(), Unanswered> {
-        let young = self.lock_memory().young_pointers(gfid);
+    fn sync_pointers(&self, gfid: Gfid) -> Result<(), NotServed> {
+        let young = self.lock_session_state().unsynced_pointers(gfid);
         if young.is_empty() {
             return Ok(());
         }
@@ -352,27 +370,32 @@ impl Replica {
                 op: Some(OpKind::Fsync(fsync)),
             }];
             // An errno means that the pointer is gone.
-            if self.ports.ask(set, ops, OTHERS_PATIENCE).is_none() {
-                let words = "the replica set that holds the file's directory entry did not reply";
-                return Err(Unanswered::new(ReplyStatus::ReplyNotReady, words));
+            if self
+                .ports
+                .request_set(set, ops, OTHER_SET_TIMEOUT)
+                .is_none()
+            {
+                let reason = "the replica set that holds the file's directory entry did not reply";
+                return Err(NotServed::new(ReplyStatus::ReplyNotReady, reason));
             }
         }
-        self.lock_memory().pointers_are_durable(gfid);
+        self.lock_session_state().mark_pointers_synced(gfid);
         Ok(())
     }
 
     /// Orders `step` and blocks until all in-sync replicas have applied it. Releases the conflict
-    /// keys in `pass` after the local apply.
+    /// keys in `guard` after the local apply.
     pub(super) fn order_step(
         self: &Arc<Self>,
         step: Step,
         origin: Origin,
-        pass: Option<Pass<'_>>,
-    ) -> Result<(), Unanswered> {
+        guard: Option<KeyGuard<'_>>,
+    ) -> Result<(), NotServed> {
         let mut step_at = |_| Some(step.clone());
         let wait = WaitFor::Everyone;
-        let (numbered, waiter) = self.order(&mut step_at, Bytes::new(), origin, wait, PATIENCE)?;
-        Ok(self.finish(&numbered, &waiter, pass)?)
+        let (numbered, waiter) =
+            self.order(&mut step_at, Bytes::new(), origin, wait, READY_TIMEOUT)?;
+        Ok(self.complete_change(&numbered, &waiter, guard)?)
     }
 
     fn finish_op(
@@ -380,63 +403,64 @@ impl Replica {
         mut planned: Planned,
         mut origin: Origin,
         payload: &Bytes,
-        pass: Pass<'_>,
+        guard: KeyGuard<'_>,
         request: &Request,
-    ) -> Result<(data::Result, bool), Unanswered> {
+    ) -> Result<(data::Result, bool), NotServed> {
         let wait = match &planned.work {
             Work::Nothing => {
-                drop(pass);
+                drop(guard);
                 let gfid = planned.touched.first().copied();
-                self.settle(request, origin.index, 0, gfid)?;
-                return Ok((self.tell(&planned)?, true));
+                self.record_outcome(request, origin.index, 0, gfid)?;
+                return Ok((self.result_of_plan(&planned)?, true));
             }
             Work::MemoryOnly(Step::Open(_) | Step::Release(_)) if !request.again => {
                 WaitFor::Nothing
             }
             Work::MemoryOnly(_) | Work::Disk(_) => WaitFor::Everyone,
         };
-        if matches!(planned.answer, Answer::Refused(_)) {
+        if matches!(planned.reply, PlannedReply::Refused(_)) {
             origin = Origin::default(); // Keep it out of the reply cache.
         }
         origin = planned.recorded_as.unwrap_or(origin);
-        let then = std::mem::take(&mut planned.then);
+        let then = std::mem::take(&mut planned.next_steps);
         let made_durable = planned.step().and_then(made_durable);
         // Only the deciding step carries the origin, so duplicates are served from its result.
-        let (of_first, of_last) = match planned.decides {
-            Decides::First => (origin, Origin::default()),
-            Decides::Last => (Origin::default(), origin),
+        let (of_first, of_last) = match planned.commit_point {
+            CommitPoint::First => (origin, Origin::default()),
+            CommitPoint::Last => (Origin::default(), origin),
         };
         let bytes = payload.slice(..payload.len().min(planned.payload_bytes as usize));
-        let is_first = planned.told.is_empty();
+        let is_first = planned.remote_objects.is_empty();
         let mut step_at = |time| {
             planned.stamp(time);
             planned.step().cloned()
         };
-        let ordered = self.order(&mut step_at, bytes, of_first, wait, PATIENCE);
+        let ordered = self.order(&mut step_at, bytes, of_first, wait, READY_TIMEOUT);
         let (numbered, waiter) = ordered.map_err(|not_done| match not_done {
-            NotDone::NotNow(not_now) if is_first => Unanswered::from(not_now).before_anything(),
+            ChangeError::NotNow(not_now) if is_first => NotServed::from(not_now).without_effect(),
             not_done => not_done.into(),
         })?;
-        self.disks.taken(planned.space_bytes, planned.space_objects);
-        let mut pass = Some(pass);
+        self.space
+            .charge(planned.space_bytes, planned.space_objects);
+        let mut guard = Some(guard);
         let last = then.len();
-        self.finish(&numbered, &waiter, pass.take_if(|_| last == 0))?;
+        self.complete_change(&numbered, &waiter, guard.take_if(|_| last == 0))?;
         for (at, step) in (1..).zip(then) {
             let origin = if at == last {
                 of_last
             } else {
                 Origin::default()
             };
-            self.order_step(step, origin, pass.take_if(|_| at == last))?;
+            self.order_step(step, origin, guard.take_if(|_| at == last))?;
         }
         if let Some(gfid) = made_durable {
             self.sync_pointers(gfid)?;
         }
-        if let Some(gfid) = planned.synced {
+        if let Some(gfid) = planned.dir_to_sync {
             self.make_durable(gfid)?;
         }
-        self.tell_who_leaves(&mut planned, request);
-        Ok((self.tell(&planned)?, wait == WaitFor::Nothing))
+        self.send_dentry_invalidations(&mut planned, request);
+        Ok((self.result_of_plan(&planned)?, wait == WaitFor::Nothing))
     }
 }
 
@@ -451,21 +475,21 @@ fn named_durably(op: &Op) -> Option<Gfid> {
 
 /// Converts a planning error into a result with an errno, or into a retry status if the brick has
 /// failed.
-pub(super) fn refusal(error: PlanError) -> Result<data::Result, Unanswered> {
+pub(super) fn error_result(error: PlanError) -> Result<data::Result, NotServed> {
     match error {
-        PlanError::Refused(error) => Ok(plan::refused(error)),
+        PlanError::Refused(error) => Ok(plan::error_reply(error)),
         PlanError::Brick(failure) => Err(brick_failed(&failure)),
         // Unreachable in practice: only plans of mutating operations have prerequisites.
-        PlanError::First(_) => Ok(plan::refused(FsError::Io)),
+        PlanError::Prerequisite(_) => Ok(plan::error_reply(FsError::Io)),
     }
 }
 
 /// Returns the object that `step` makes durable, if it is an fsync or a synchronous write.
 fn made_durable(step: &Step) -> Option<Gfid> {
-    let facts = facts(step);
+    let facts = step_info(step);
     match facts.kind {
-        StepKind::Fsync | StepKind::Write { sync: true } => facts.told?.gfid,
-        StepKind::Names
+        StepKind::Fsync | StepKind::Write { sync: true } => facts.outcome?.gfid,
+        StepKind::Namespace
         | StepKind::Attributes
         | StepKind::Write { sync: false }
         | StepKind::Ranges

@@ -6,7 +6,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Op, Read, ReplyStatus, result};
 
-use super::{Asked, Unanswered, brick_failed, change};
+use super::{NotServed, RequestContext, brick_failed, change};
 use crate::brick::BrickError;
 use crate::replica::Replica;
 use crate::replica::keys::Keys;
@@ -14,34 +14,34 @@ use crate::replica::primary::order::Origin;
 use crate::replica::primary::plan::{self, PlanError, READ_BYTES_MAX};
 
 impl Replica {
-    pub(super) fn read(
+    pub(super) fn execute_read(
         self: &Arc<Self>,
         op: &Op,
         previous: Option<Gfid>,
-        asked: &Asked<'_>,
+        req: &RequestContext<'_>,
         output: &mut Vec<u8>,
-    ) -> Result<data::Result, Unanswered> {
+    ) -> Result<data::Result, NotServed> {
         let before = output.len();
-        let conflict = self.is_in_conflict(op, previous, asked.request.split_work());
+        let conflict = self.reads_conflicted_file(op, previous, req.request.split_work());
         if conflict.map_err(|failure| brick_failed(&failure))? {
-            return Ok(plan::refused(FsError::Io));
+            return Ok(plan::error_reply(FsError::Io));
         }
-        if self.is_misled(op, asked) {
-            return Ok(plan::refused(FsError::Stale));
+        if self.may_use_stale_dentry(op, req) {
+            return Ok(plan::error_reply(FsError::Stale));
         }
         let layout = self.layout();
         let others = self.other_sets(layout.as_deref(), Origin::default(), &[]);
         let keys = Keys::none();
-        let context = self.context(asked, previous, &keys, others);
+        let context = self.plan_context(req, previous, &keys, others);
         let result = match (plan::read(op, &context, output), &op.op) {
             (Ok(result), _) => result,
             (Err(PlanError::Brick(BrickError::Unreadable(gfid))), Some(OpKind::Read(read))) => {
                 output.truncate(before);
                 self.read_bad_range(gfid, read, output)?
             }
-            (Err(error), _) => return change::refusal(error),
+            (Err(error), _) => return change::error_result(error),
         };
-        self.usage.read((output.len() - before) as u64);
+        self.usage.add_read((output.len() - before) as u64);
         Ok(result)
     }
 
@@ -52,8 +52,8 @@ impl Replica {
         gfid: Gfid,
         read: &Read,
         output: &mut Vec<u8>,
-    ) -> Result<data::Result, Unanswered> {
-        let not_ready = |why: String| Unanswered::new(ReplyStatus::ReplyNotReady, why);
+    ) -> Result<data::Result, NotServed> {
+        let not_ready = |why: String| NotServed::new(ReplyStatus::ReplyNotReady, why);
         // Read the attributes first: as for every read, they must not be newer than the data.
         let object = self.store.object(gfid);
         let object = object.map_err(|error| not_ready(error.to_string()))?;
@@ -62,7 +62,7 @@ impl Replica {
             .saturating_add(read.len.min(READ_BYTES_MAX).into());
         let bytes = self.read_and_repair(gfid, read.offset..end);
         let Some(bytes) = bytes.map_err(|error| not_ready(error.to_string()))? else {
-            return Ok(plan::refused(FsError::Io));
+            return Ok(plan::error_reply(FsError::Io));
         };
         output.extend_from_slice(&bytes);
         Ok(data::Result {

@@ -2,33 +2,33 @@
 
 use mortar_proto::data::LockKind;
 
-use super::names::kill;
+use super::namespace::kill_setid;
 use super::{
-    Body, COPY_FILE_RANGE, CREATE, DecodeError, FALLOCATE, FLUSH, FSYNC, FSYNCDIR, Fields, GETLK,
-    Head, IOCTL, LSEEK, OPEN, OPENDIR, READ, READDIRPLUS, RELEASE, RELEASEDIR, Room, SETLK, SETLKW,
-    TMPFILE, WRITE,
+    Body, COPY_FILE_RANGE, CREATE, DecodeError, DirBuffer, FALLOCATE, FLUSH, FSYNC, FSYNCDIR,
+    Fields, GETLK, Header, IOCTL, LSEEK, OPEN, OPENDIR, READ, READDIRPLUS, RELEASE, RELEASEDIR,
+    SETLK, SETLKW, TMPFILE, WRITE,
 };
 use crate::cache::NodeId;
-use crate::fs::{Detail, LockAsk, LockRange, OpenHow};
-use crate::kernel::convert::{lock_type_from_kernel, write_how};
+use crate::fs::{ListingDetail, LockRange, LockRequest, OpenArgs};
+use crate::kernel::convert::{decode_write, lock_type_from_kernel};
 use crate::kernel::request::{Operation, Request};
 
 /// Decodes a request that opens a file or directory or operates on an open handle. Any other opcode
-/// yields [`Operation::NotOffered`].
+/// yields [`Operation::Unsupported`].
 pub(super) fn decode<'a>(
     opcode: u32,
-    head: Head,
+    head: Header,
     fields: &mut Fields<'a>,
 ) -> Result<Request<'a>, DecodeError> {
     Ok(head.request(match opcode {
         CREATE => return create(head, fields),
-        TMPFILE => return create_unnamed(head, fields),
+        TMPFILE => return tmpfile(head, fields),
         OPEN => {
-            let (flags, more) = (fields.u32()?, fields.u32()?);
-            Operation::Open(open_how(flags, more))
+            let (flags, fuse_flags) = (fields.u32()?, fields.u32()?);
+            Operation::Open(open_how(flags, fuse_flags))
         }
         READ => {
-            let (handle, offset, len) = place(fields)?;
+            let (handle, offset, len) = read_args(fields)?;
             Operation::Read {
                 handle,
                 offset,
@@ -84,47 +84,47 @@ pub(super) fn decode<'a>(
             to_offset: fields.u64()?,
             len: fields.u64()?,
         },
-        IOCTL => Operation::Control,
-        _ => Operation::NotOffered,
+        IOCTL => Operation::Ioctl,
+        _ => Operation::Unsupported,
     }))
 }
 
 pub(super) fn read_dir<'a>(
     opcode: u32,
-    head: Head,
+    head: Header,
     fields: &mut Fields<'a>,
 ) -> Result<Body<'a>, DecodeError> {
-    let (handle, offset, bytes) = place(fields)?;
+    let (handle, offset, bytes) = read_args(fields)?;
     let plus = opcode == READDIRPLUS;
     let detail = match plus {
-        true => Detail::Objects,
-        false => Detail::Names,
+        true => ListingDetail::Attributes,
+        false => ListingDetail::Names,
     };
     let op = Operation::ReadDir {
         handle,
         offset,
         detail,
     };
-    Ok(Body::Listing(head.request(op), Room { bytes, plus }))
+    Ok(Body::ReadDir(head.request(op), DirBuffer { bytes, plus }))
 }
 
-fn create<'a>(head: Head, fields: &mut Fields<'a>) -> Result<Request<'a>, DecodeError> {
+fn create<'a>(head: Header, fields: &mut Fields<'a>) -> Result<Request<'a>, DecodeError> {
     let (flags, mode) = (fields.u32()?, fields.u32()?);
-    let (umask, more) = (fields.u32()?, fields.u32()?);
+    let (umask, fuse_flags) = (fields.u32()?, fields.u32()?);
     let op = Operation::Create {
         name: fields.name()?,
         mode,
-        how: open_how(flags, more),
+        how: open_how(flags, fuse_flags),
     };
     Ok(head.with_umask(umask).request(op))
 }
 
 /// Decodes a TMPFILE (O_TMPFILE) request. Its layout is that of CREATE, but the name is ignored.
-fn create_unnamed<'a>(head: Head, fields: &mut Fields<'a>) -> Result<Request<'a>, DecodeError> {
+fn tmpfile<'a>(head: Header, fields: &mut Fields<'a>) -> Result<Request<'a>, DecodeError> {
     let (flags, mode) = (fields.u32()?, fields.u32()?);
-    let (umask, more) = (fields.u32()?, fields.u32()?);
-    let how = open_how(flags, more);
-    let op = Operation::CreateUnnamed { mode, how };
+    let (umask, fuse_flags) = (fields.u32()?, fields.u32()?);
+    let how = open_how(flags, fuse_flags);
+    let op = Operation::TmpFile { mode, how };
     Ok(head.with_umask(umask).request(op))
 }
 
@@ -137,17 +137,17 @@ fn write<'a>(fields: &mut Fields<'a>) -> Result<Operation<'a>, DecodeError> {
         handle,
         offset,
         bytes: fields.bytes(len as usize)?,
-        how: write_how(write_flags, open_flags as i32),
+        how: decode_write(write_flags, open_flags as i32),
     })
 }
 
 /// Decodes the arguments of READ or READDIR (`fuse_read_in`) and returns `(handle, offset,
 /// length)`. The remaining fields are skipped.
-fn place(fields: &mut Fields<'_>) -> Result<(u64, u64, u32), DecodeError> {
-    let place = (fields.u64()?, fields.u64()?, fields.u32()?);
+fn read_args(fields: &mut Fields<'_>) -> Result<(u64, u64, u32), DecodeError> {
+    let args = (fields.u64()?, fields.u64()?, fields.u32()?);
     let (_read_flags, _lock_owner) = (fields.u32()?, fields.u64()?);
     let (_open_flags, _padding) = (fields.u32()?, fields.u32()?);
-    Ok(place)
+    Ok(args)
 }
 
 fn fsync(fields: &mut Fields<'_>) -> Result<(u64, bool), DecodeError> {
@@ -156,7 +156,7 @@ fn fsync(fields: &mut Fields<'_>) -> Result<(u64, bool), DecodeError> {
     Ok((handle, fields.u32()? & DATA_ONLY != 0))
 }
 
-fn lock(head: Head, fields: &mut Fields<'_>) -> Result<LockAsk, DecodeError> {
+fn lock(head: Header, fields: &mut Fields<'_>) -> Result<LockRequest, DecodeError> {
     const FLOCK: u32 = 1 << 0;
     let (handle, owner) = (fields.u64()?, fields.u64()?);
     let (start, end) = (fields.u64()?, fields.u64()?);
@@ -165,7 +165,7 @@ fn lock(head: Head, fields: &mut Fields<'_>) -> Result<LockAsk, DecodeError> {
         0 => LockKind::LockPosix,
         _ => LockKind::LockFlock,
     };
-    Ok(LockAsk {
+    Ok(LockRequest {
         may_be_flock: false,
         node: head.node,
         handle,
@@ -173,14 +173,14 @@ fn lock(head: Head, fields: &mut Fields<'_>) -> Result<LockAsk, DecodeError> {
         pid,
         kind,
         range: LockRange { start, end },
-        how: lock_type_from_kernel(typ).map_err(|_| DecodeError::Field)?,
+        lock_type: lock_type_from_kernel(typ).map_err(|_| DecodeError::Field)?,
     })
 }
 
-fn open_how(flags: u32, more: u32) -> OpenHow {
+fn open_how(flags: u32, fuse_flags: u32) -> OpenArgs {
     const KILL_SUIDGID: u32 = 1 << 0;
-    OpenHow {
+    OpenArgs {
         flags: flags as i32,
-        kill: kill(more & KILL_SUIDGID != 0),
+        kill: kill_setid(fuse_flags & KILL_SUIDGID != 0),
     }
 }

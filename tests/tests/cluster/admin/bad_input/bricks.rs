@@ -5,17 +5,21 @@ use std::fs;
 use super::*;
 
 #[test]
-fn a_brick_path_that_is_relative() {
-    create_is_refused(&alone(), "gfs01:relative/path force", "abs-path");
+fn relative_brick_path_is_rejected() {
+    assert_create_fails(
+        &single_peer_cluster(),
+        "gfs01:relative/path force",
+        "abs-path",
+    );
 }
 
 #[test]
-fn a_brick_nested_in_another() {
+fn brick_inside_another_brick_is_rejected() {
     let cluster = Cluster::one_host();
     let nested = cluster
         .host("gfs01")
         .brick_spec("glusterfs/distributed/nested");
-    create_is_refused(
+    assert_create_fails(
         &cluster,
         &format!("{nested} force"),
         "contained by an existing brick",
@@ -28,10 +32,10 @@ fn a_brick_nested_in_another() {
 }
 
 #[test]
-fn a_brick_around_another() {
+fn brick_containing_another_brick_is_rejected() {
     let cluster = Cluster::one_host();
     let around = cluster.host("gfs01").brick_spec("glusterfs");
-    create_is_refused(
+    assert_create_fails(
         &cluster,
         &format!("{around} force"),
         "contained by an existing brick",
@@ -39,10 +43,10 @@ fn a_brick_around_another() {
 }
 
 #[test]
-fn a_brick_that_is_used_already() {
+fn brick_of_another_volume_is_rejected() {
     let cluster = Cluster::one_host();
     let used = cluster.host("gfs01").brick_spec("glusterfs/distributed");
-    create_is_refused(
+    assert_create_fails(
         &cluster,
         &format!("{used} force"),
         "already part of a volume",
@@ -50,10 +54,10 @@ fn a_brick_that_is_used_already() {
 }
 
 #[test]
-fn a_brick_twice_in_one_volume() {
-    let cluster = alone();
+fn duplicate_brick_is_rejected() {
+    let cluster = single_peer_cluster();
     let brick = cluster.host("gfs01").brick_spec("bricks/one");
-    create_is_refused(
+    assert_create_fails(
         &cluster,
         &format!("replica 2 {brick} {brick} force"),
         "brick",
@@ -62,33 +66,33 @@ fn a_brick_twice_in_one_volume() {
 }
 
 #[test]
-fn a_brick_that_is_a_file() {
-    let cluster = alone();
+fn regular_file_as_brick_is_rejected() {
+    let cluster = single_peer_cluster();
     let brick = cluster.host("gfs01").brick_spec("bricks/file");
     fs::write(cluster.host("gfs01").brick("bricks/file"), "x").unwrap();
-    create_is_refused(&cluster, &format!("{brick} force"), "not a directory");
+    assert_create_fails(&cluster, &format!("{brick} force"), "not a directory");
 }
 
 #[test]
-fn a_brick_on_a_read_only_disk() {
-    let cluster = alone();
+fn brick_on_a_read_only_disk_is_rejected() {
+    let cluster = single_peer_cluster();
     let host = cluster.host("gfs01");
     let brick = host.small_disk(64, "ro");
-    create_is_refused(&cluster, &format!("{brick} force"), "read-only");
+    assert_create_fails(&cluster, &format!("{brick} force"), "read-only");
 }
 
 #[test]
-fn a_brick_on_a_full_disk() {
-    let cluster = alone();
+fn brick_on_a_full_disk_is_rejected() {
+    let cluster = single_peer_cluster();
     let host = cluster.host("gfs01");
     let brick = host.small_disk(64, "rw");
-    create_is_refused(&cluster, &format!("{brick} force"), "space");
+    assert_create_fails(&cluster, &format!("{brick} force"), "space");
 }
 
 #[test]
-fn a_brick_on_an_unknown_host() {
-    let cluster = alone();
-    create_is_refused(&cluster, "nowhere:/bricks/one force", "nowhere");
+fn brick_on_an_unknown_host_is_rejected() {
+    let cluster = single_peer_cluster();
+    assert_create_fails(&cluster, "nowhere:/bricks/one force", "nowhere");
     // gfs02 resolves, but runs no brickd and is not a peer.
-    create_is_refused(&cluster, "gfs02:/bricks/one force", "gfs02");
+    assert_create_fails(&cluster, "gfs02:/bricks/one force", "gfs02");
 }

@@ -11,7 +11,7 @@ use super::*;
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
-fn probes_that_cannot_succeed() {
+fn invalid_peer_probes_and_detaches_are_reported() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "other01", "other02"]);
     for host in ["gfs01", "other01", "other02"] {
         cluster.host(host).start_brickd();
@@ -38,50 +38,53 @@ fn probes_that_cannot_succeed() {
 }
 
 #[test]
-fn words_that_the_cli_does_not_know() {
-    let cluster = alone();
-    for words in [
+fn unknown_or_incomplete_commands_are_rejected() {
+    let cluster = single_peer_cluster();
+    for args in [
         "volume",
         "volume frobnicate v01",
         "peer probe",
         "volume set v01",
         "--mode=wild volume list",
     ] {
-        cluster.mortar("gfs01", words).refused();
+        cluster.mortar("gfs01", args).refused();
     }
     let nobody = cluster.mortar("gfs02", "volume list").refused();
     assert!(nobody.contains("Connection failed"), "{nobody}");
 }
 
 #[test]
-fn options_that_do_not_exist_or_are_out_of_range() {
+fn unknown_options_and_invalid_values_are_rejected() {
     let cluster = Cluster::one_host();
     let unknown = cluster
         .mortar("gfs01", "volume set v01 network.pong-timeout 5")
         .refused();
     assert!(unknown.contains("does not exist"), "{unknown}");
     for value in ["soon", "-1", "99999999999999999999", ""] {
-        let words = ["volume", "set", "v01", "network.ping-timeout", value];
-        cluster.host("gfs01").mortar_words(&words).refused();
+        let args = ["volume", "set", "v01", "network.ping-timeout", value];
+        cluster.host("gfs01").mortar_args(&args).refused();
     }
 }
 
 #[test]
-fn a_data_directory_that_cannot_be_used() {
+fn unusable_data_directory_or_port_is_reported() {
     let cluster = Cluster::new(&["gfs01"]);
     let host = cluster.host("gfs01");
     fs::write(host.data_dir(), "a file").unwrap();
-    let said = run(host.brickd_command(), SOON).refused();
-    assert!(said.contains(host.data_dir().to_str().unwrap()), "{said}");
+    let output = run(host.brickd_command(), SOON).refused();
+    assert!(
+        output.contains(host.data_dir().to_str().unwrap()),
+        "{output}"
+    );
     fs::remove_file(host.data_dir()).unwrap();
 
     let taken = host
         .in_network(|| TcpListener::bind(SocketAddr::from((host.address, PORT))))
         .unwrap();
-    let said = run(host.brickd_command(), SOON).refused();
+    let output = run(host.brickd_command(), SOON).refused();
     assert!(
-        said.contains(&PORT.to_string()),
-        "the error does not name the port that is in use: {said}"
+        output.contains(&PORT.to_string()),
+        "the error does not name the port that is in use: {output}"
     );
     drop(taken);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mortar_proto::SLOTS_PER_SESSION;
 use tests::cluster::{VOLUME, wait_until};
-use tests::frames::{RawClient, backup_of, primary_of};
+use tests::raw_client::{RawClient, backup_of, primary_of};
 
 use super::*;
 
@@ -15,7 +15,7 @@ const FAILOVER_WITHIN: Duration = Duration::from_secs(30);
 /// Every valid slot caches its last reply, so a duplicate request is applied only once. A slot out
 /// of range has no reply cache and is rejected.
 #[test]
-fn every_slot_of_a_session_remembers_and_there_are_no_more() {
+fn every_slot_caches_its_reply_and_out_of_range_slots_are_rejected() {
     let cluster = Cluster::two_hosts();
     let volume = cluster.volume(VOLUME);
     let host = cluster.primary(VOLUME);
@@ -34,34 +34,34 @@ fn every_slot_of_a_session_remembers_and_there_are_no_more() {
 /// duplicate must not create the file, either on the same primary or on the next one after a
 /// failover.
 #[test]
-fn a_late_copy_of_a_refused_request_changes_nothing() {
+fn late_duplicate_of_a_failed_request_changes_nothing() {
     let cluster = Cluster::two_hosts();
     let volume = cluster.volume(VOLUME);
     let primary = cluster.primary(VOLUME);
     let mut client = RawClient::open(primary, &volume);
     assert_eq!(client.create_as((1, 1), b"name"), Some(0));
     // The retransmission gets the reply while the original request is still in flight.
-    let mut again = client.beside(primary, &volume, primary_of(&volume));
-    again.say_again();
+    let mut again = client.connect_same_session(primary, &volume, primary_of(&volume));
+    again.mark_as_retransmit();
     assert_eq!(again.create_as((2, 1), b"name"), Some(libc::EEXIST));
     assert_eq!(client.unlink_as((1, 2), b"name"), Some(0));
     assert_eq!(client.create_as((2, 1), b"name"), Some(libc::EEXIST));
     let survivor = cluster.backup(VOLUME);
-    let mut late = client.beside(survivor, &volume, backup_of(&volume));
+    let mut late = client.connect_same_session(survivor, &volume, backup_of(&volume));
     primary.kill_brickd();
-    let mut answer = None;
+    let mut reply = None;
     wait_until(FAILOVER_WITHIN, "the new primary replies", || {
-        answer = late.create_as((2, 1), b"name");
-        answer.is_some()
+        reply = late.create_as((2, 1), b"name");
+        reply.is_some()
     });
-    assert_eq!(answer, Some(libc::EEXIST));
+    assert_eq!(reply, Some(libc::EEXIST));
     assert!(!cluster.brick(&survivor.name).join("name").exists());
     // The slot accepts its next sequence number as usual.
     assert_eq!(late.create_as((2, 2), b"name"), Some(0));
 }
 
 #[test]
-fn names_on_the_wire_that_no_kernel_sends() {
+fn invalid_names_on_the_wire_are_rejected() {
     let cluster = Cluster::one_host();
     let host = cluster.host("gfs01");
     let volume = cluster.volume(VOLUME);

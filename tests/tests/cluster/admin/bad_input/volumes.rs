@@ -7,20 +7,20 @@ use std::os::unix::ffi::OsStrExt;
 use super::*;
 
 #[test]
-fn an_odd_count_of_bricks() {
-    let cluster = alone();
+fn invalid_brick_and_replica_counts_are_rejected() {
+    let cluster = single_peer_cluster();
     let host = cluster.host("gfs01");
     let bricks: Vec<String> = (0..3)
         .map(|number| host.brick_spec(&format!("bricks/b{number}")))
         .collect();
-    create_is_refused(
+    assert_create_fails(
         &cluster,
         &format!("replica 2 {} force", bricks.join(" ")),
         "multiple",
     );
-    create_is_refused(&cluster, "replica 2 force", "");
-    create_is_refused(&cluster, &format!("replica 0 {} force", bricks[0]), "");
-    create_is_refused(&cluster, &format!("replica two {} force", bricks[0]), "");
+    assert_create_fails(&cluster, "replica 2 force", "");
+    assert_create_fails(&cluster, &format!("replica 0 {} force", bricks[0]), "");
+    assert_create_fails(&cluster, &format!("replica two {} force", bricks[0]), "");
     assert!((0..3).all(|number| {
         !host
             .brick(&format!("bricks/b{number}"))
@@ -30,8 +30,8 @@ fn an_odd_count_of_bricks() {
 }
 
 #[test]
-fn names_of_volumes() {
-    let cluster = alone();
+fn invalid_volume_names_are_rejected() {
+    let cluster = single_peer_cluster();
     let host = cluster.host("gfs01");
     let brick = host.brick_spec("bricks/one");
     let longest = "v".repeat(300);
@@ -46,30 +46,30 @@ fn names_of_volumes() {
         b"all",
     ];
     for name in names {
-        let words: [&OsStr; 5] = [
+        let args: [&OsStr; 5] = [
             OsStr::new("volume"),
             OsStr::new("create"),
             OsStr::from_bytes(name),
             OsStr::new(&brick),
             OsStr::new("force"),
         ];
-        host.mortar_words(&words).refused();
+        host.mortar_args(&args).refused();
     }
     assert!(
         !host.brick("bricks/one/.mortar").exists(),
         "a failed volume create left .mortar in the brick"
     );
-    let listed = host.mortar("volume list").said();
+    let listed = host.mortar("volume list").combined_output();
     assert!(listed.contains("No volumes present"), "{listed}");
 }
 
 #[test]
 fn a_started_volume_is_not_deleted() {
     let cluster = Cluster::one_host();
-    let said = cluster.mortar("gfs01", "volume delete v01").refused();
+    let output = cluster.mortar("gfs01", "volume delete v01").refused();
     assert!(
-        said.contains("needs to be stopped before deletion"),
-        "{said}"
+        output.contains("needs to be stopped before deletion"),
+        "{output}"
     );
     let mount = cluster.mount("client", "gfs01:/v01", "");
     fs::write(mount.join("a"), "a").unwrap();
@@ -78,23 +78,29 @@ fn a_started_volume_is_not_deleted() {
 }
 
 #[test]
-fn an_absent_volume() {
-    let cluster = alone();
-    for words in [
+fn commands_on_a_nonexistent_volume_fail() {
+    let cluster = single_peer_cluster();
+    for args in [
         "volume start no",
         "volume stop no",
         "volume delete no",
         "volume info no",
     ] {
-        let said = cluster.mortar("gfs01", words).refused();
+        let output = cluster.mortar("gfs01", args).refused();
         assert!(
-            said.contains("Volume no does not exist"),
-            "`{words}`: {said}"
+            output.contains("Volume no does not exist"),
+            "`{args}`: {output}"
         );
     }
     let mount = cluster.host("client").try_mount("gfs01:/no", "");
-    let said = mount.err().expect("mounting a nonexistent volume should fail").refused();
-    assert!(said.contains("no") && said.contains("exist"), "{said}");
+    let output = mount
+        .err()
+        .expect("mounting a nonexistent volume should fail")
+        .refused();
+    assert!(
+        output.contains("no") && output.contains("exist"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -102,13 +108,19 @@ fn a_stopped_volume_is_not_mounted() {
     let cluster = Cluster::one_host();
     cluster.mortar("gfs01", "volume stop v01").ok();
     let mount = cluster.host("client").try_mount("gfs01:/v01", "");
-    let said = mount.err().expect("mounting a stopped volume should fail").refused();
-    assert!(said.contains("v01") && said.contains("start"), "{said}");
+    let output = mount
+        .err()
+        .expect("mounting a stopped volume should fail")
+        .refused();
+    assert!(
+        output.contains("v01") && output.contains("start"),
+        "{output}"
+    );
     cluster.mortar("gfs01", "volume delete v01").ok();
 }
 
 #[test]
-fn mounts_of_nonsense() {
+fn invalid_mount_sources_and_options_are_rejected() {
     let cluster = Cluster::one_host();
     let client = cluster.host("client");
     for source in [

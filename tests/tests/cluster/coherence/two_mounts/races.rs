@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 
 #[test]
-fn every_record_appended_by_either_mount_is_there_once_and_whole() {
+fn concurrent_appends_are_atomic_and_applied_once() {
     const RECORDS: usize = 300;
     let pair = Pair::new();
     let paths = pair.paths("log");
@@ -34,24 +34,27 @@ fn every_record_appended_by_either_mount_is_there_once_and_whole() {
             let mut words = line.split(' ');
             let mut number = || words.next().unwrap().parse::<usize>().unwrap();
             let (who, number) = (number(), number());
-            assert_eq!(number, next[who], "a record is out of order, lost or duplicated");
+            assert_eq!(
+                number, next[who],
+                "a record is out of order, lost or duplicated"
+            );
             assert_eq!(words.next().unwrap().len(), number * 37 % 5_000, "torn");
             next[who] += 1;
         }
         assert_eq!(next, [RECORDS; 2]);
     }
-    pair.end();
+    pair.verify_and_unmount();
 }
 
 /// The operation that both mounts attempt, given the mount point and the round number.
-type Way = fn(&Path, usize) -> std::io::Result<()>;
+type RacingOperation = fn(&Path, usize) -> std::io::Result<()>;
 
 #[test]
-fn of_two_who_create_move_or_make_exclusively_one_wins() {
+fn exactly_one_mount_wins_an_exclusive_create_mkdir_or_rename() {
     const ROUNDS: usize = 150;
     let pair = Pair::new();
     fs::create_dir(pair.one.join("to")).unwrap();
-    let ways: [(&str, Way); 3] = [
+    let operations: [(&str, RacingOperation); 3] = [
         ("create", |mount, round| {
             File::create_new(mount.join(format!("file-{round}"))).map(drop)
         }),
@@ -69,7 +72,7 @@ fn of_two_who_create_move_or_make_exclusively_one_wins() {
             fs::rename(mount.join(format!("file-{round}")), mount.join(to))
         }),
     ];
-    for (what, way) in ways {
+    for (what, operation) in operations {
         let start = Barrier::new(2);
         let won = std::thread::scope(|scope| {
             let threads = [&pair.one, &pair.two].map(|mount| {
@@ -77,7 +80,7 @@ fn of_two_who_create_move_or_make_exclusively_one_wins() {
                 scope.spawn(move || {
                     let attempts = (0..ROUNDS).map(|round| {
                         start.wait();
-                        match way(mount.path(), round) {
+                        match operation(mount.path(), round) {
                             Ok(()) => true,
                             Err(error) => {
                                 let lost = [ErrorKind::AlreadyExists, ErrorKind::NotFound];
@@ -96,7 +99,7 @@ fn of_two_who_create_move_or_make_exclusively_one_wins() {
         }
     }
     assert_eq!(fs::read_dir(pair.two.join("to")).unwrap().count(), ROUNDS);
-    pair.end();
+    pair.verify_and_unmount();
 }
 
 /// Atomic replacement as used for configuration files, Maildir and package managers: a reader
@@ -129,7 +132,7 @@ fn a_file_that_is_replaced_by_rename_is_always_there_and_never_older() {
         seen.len()
     });
     assert!(reads > 3, "{reads} versions were read");
-    pair.end();
+    pair.verify_and_unmount();
 }
 
 #[test]
@@ -156,15 +159,15 @@ fn a_file_removed_by_the_other_mount_lives_while_it_is_open() {
     wait_until(SEEN_WITHIN, "the name refers to the new file", || {
         fs::read_to_string(&there).is_ok_and(|text| text == "another")
     });
-    pair.end();
+    pair.verify_and_unmount();
 }
 
 /// A file system operation on a path.
-type Use = fn(&Path) -> std::io::Result<()>;
+type PathOperation = fn(&Path) -> std::io::Result<()>;
 
 /// Operations that, on a local file system, either succeed or fail with ENOENT while the file at
 /// the path is replaced concurrently.
-const USES: [(&str, Use); 7] = [
+const OPERATIONS: [(&str, PathOperation); 7] = [
     ("open", |path| File::open(path).map(drop)),
     ("read", |path| fs::read(path).map(drop)),
     ("open to write", |path| {
@@ -188,13 +191,13 @@ const USES: [(&str, Use); 7] = [
 ];
 
 #[test(busy)]
-fn a_path_leads_to_a_file_or_to_nothing_however_often_it_changes() {
+fn operations_on_a_changing_path_succeed_or_return_enoent() {
     const ROUNDS: usize = 400;
     let pair = Pair::new();
     for mount in ["one", "two"] {
         fs::create_dir(pair.one.join(mount)).unwrap();
     }
-    let goes_on = AtomicBool::new(true);
+    let running = AtomicBool::new(true);
     std::thread::scope(|scope| {
         let changes = [&pair.one, &pair.two].map(|mount| {
             scope.spawn(move || {
@@ -207,30 +210,30 @@ fn a_path_leads_to_a_file_or_to_nothing_however_often_it_changes() {
                     fs::write(&new, "text").unwrap();
                     fs::rename(&new, from).unwrap();
                     if round % 3 == 0 {
-                        ignore_absence(fs::rename(from, to)).unwrap();
+                        ignore_enoent(fs::rename(from, to)).unwrap();
                     }
                     if round % 5 == 0 {
-                        ignore_absence(fs::remove_file(to)).unwrap();
+                        ignore_enoent(fs::remove_file(to)).unwrap();
                     }
                 }
             })
         });
-        for (number, (what, way)) in USES.into_iter().enumerate() {
-            let (goes_on, pair) = (&goes_on, &pair);
+        for (number, (what, operation)) in OPERATIONS.into_iter().enumerate() {
+            let (running, pair) = (&running, &pair);
             scope.spawn(move || {
                 let names = ["one/name", "two/name"].map(|name| pair.two.join(name));
                 for round in number.. {
-                    if !goes_on.load(Ordering::Relaxed) {
+                    if !running.load(Ordering::Relaxed) {
                         break;
                     }
-                    let outcome = ignore_absence(way(&names[round % 2]));
+                    let outcome = ignore_enoent(operation(&names[round % 2]));
                     outcome.unwrap_or_else(|error| panic!("{what} in round {round}: {error}"));
                 }
             });
         }
         let ends = changes.map(|change| change.join());
-        goes_on.store(false, Ordering::Relaxed);
+        running.store(false, Ordering::Relaxed);
         ends.into_iter().for_each(|end| end.unwrap());
     });
-    pair.end();
+    pair.verify_and_unmount();
 }

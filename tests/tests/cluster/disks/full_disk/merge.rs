@@ -6,30 +6,30 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use tests::cluster::{Allowed, Cluster, VOLUME, wait_until};
+use tests::cluster::{AllowedLogLine, Cluster, VOLUME, wait_until};
 
-use super::{BLOCK, DISK_MIB, assert_equal};
+use super::{BLOCK, DISK_MIB, assert_replicas_equal};
 
 const SIDES: [&str; 2] = ["gfs01", "gfs02"];
 /// Data that each side writes while standalone, in MiB. One disk holds this amount, but not twice
 /// as much.
-const ALONE_MIB: usize = 150;
+const STANDALONE_MIB: usize = 150;
 const REMOVED: usize = 130;
-const WITHIN: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-const SPLIT_IS_LOGGED: Allowed<'static> = Allowed {
+const FENCED_LOG: AllowedLogLine<'static> = AllowedLogLine {
     text: "replica is fenced and does not serve clients",
     why: "split-brain: one replica is fenced until it is merged",
 };
 
 #[test(busy, long)]
-fn a_merge_waits_for_room_says_so_and_goes_on_by_itself() {
+fn merge_reports_lack_of_space_and_resumes_automatically() {
     let cluster = Cluster::new(&SIDES);
     let bricks = SIDES.map(|side| cluster.host(side).small_disk(DISK_MIB, "rw"));
-    cluster.found_on(&SIDES, &bricks);
+    cluster.bootstrap_single_set(&SIDES, &bricks);
     let mounts = SIDES.map(|side| cluster.mount(side, "gfs01,gfs02:/v01", ""));
     let write = |at: usize| {
-        for number in 0..ALONE_MIB {
+        for number in 0..STANDALONE_MIB {
             fs::write(mounts[at].join(format!("{at}-{number}")), BLOCK).unwrap();
         }
     };
@@ -42,12 +42,16 @@ fn a_merge_waits_for_room_says_so_and_goes_on_by_itself() {
     });
     cluster.host("gfs01").restore_link();
 
-    wait_until(WITHIN, "volume status reports that the merge lacks space", || {
-        let said = cluster
-            .mortar("gfs01", &format!("volume status {VOLUME}"))
-            .ok();
-        said.contains("the volume has too little free space to merge")
-    });
+    wait_until(
+        TIMEOUT,
+        "volume status reports that the merge lacks space",
+        || {
+            let status = cluster
+                .mortar("gfs01", &format!("volume status {VOLUME}"))
+                .ok();
+            status.contains("the volume has too little free space to merge")
+        },
+    );
     // Choosing a side now would discard the files that are not merged yet.
     let choose = format!(
         "volume heal {VOLUME} split-brain source-brick {}",
@@ -56,23 +60,23 @@ fn a_merge_waits_for_room_says_so_and_goes_on_by_itself() {
     let refused = cluster.mortar("gfs01", &choose).refused();
     assert!(refused.contains("cluster.split-unit"), "{refused}");
     fs::write(mounts[0].join("meanwhile"), "work goes on").unwrap();
-    let is_there = |folder: &Path, at: usize, number: usize| {
-        let found = fs::read(folder.join(format!("{at}-{number}")));
+    let is_there = |dir: &Path, at: usize, number: usize| {
+        let found = fs::read(dir.join(format!("{at}-{number}")));
         found.is_ok_and(|bytes| bytes == BLOCK)
     };
-    let base = (0..2).find(|&at| is_there(mounts[0].path(), at, ALONE_MIB - 1));
-    let base = base.expect("all files of the surviving side are in the volume");
+    let survivor = (0..2).find(|&at| is_there(mounts[0].path(), at, STANDALONE_MIB - 1));
+    let survivor = survivor.expect("all files of the surviving side are in the volume");
     for number in 0..REMOVED {
-        fs::remove_file(mounts[0].join(format!("{base}-{number}"))).unwrap();
+        fs::remove_file(mounts[0].join(format!("{survivor}-{number}"))).unwrap();
     }
-    assert_equal(&cluster);
+    assert_replicas_equal(&cluster);
     for mount in &mounts {
-        let folder = mount.path();
-        assert_eq!(fs::read(folder.join("meanwhile")).unwrap(), b"work goes on");
-        assert!((REMOVED..ALONE_MIB).all(|number| is_there(folder, base, number)));
-        assert!((0..ALONE_MIB).all(|number| is_there(folder, 1 - base, number)));
+        let dir = mount.path();
+        assert_eq!(fs::read(dir.join("meanwhile")).unwrap(), b"work goes on");
+        assert!((REMOVED..STANDALONE_MIB).all(|number| is_there(dir, survivor, number)));
+        assert!((0..STANDALONE_MIB).all(|number| is_there(dir, 1 - survivor, number)));
     }
     cluster.mortar("gfs01", &choose).ok();
     mounts.into_iter().for_each(|mount| mount.unmount());
-    cluster.assert_logs_clean(&[SPLIT_IS_LOGGED]);
+    cluster.assert_logs_clean(&[FENCED_LOG]);
 }

@@ -11,24 +11,24 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, FileSystem, Signs, VOLUME, cut_power, wait_until};
+use tests::cluster::{Cluster, FileSystem, PowerCutSymptom, VOLUME, cut_power, wait_until};
 use tests::outage::StopWhenDropped;
 use tests::scale;
 use tests::simulator::Random;
 
-use super::writer::folder;
+use super::writer::brick_dir;
 
 const BLOCK_BYTES: usize = 4096;
 /// Number of worker threads; each has its own files.
-const PROGRAMS: usize = 3;
+const WORKERS: usize = 3;
 /// Number of top-level directories, which are distributed over all replica sets.
-const FOLDERS: usize = 24;
+const DIRS: usize = 24;
 
 /// The expected state of a file. Each block encodes its file, its index and its version (write
 /// count).
-struct Known {
+struct ExpectedFile {
     number: usize,
-    folder: usize,
+    dir: usize,
     blocks: Vec<u32>,
 }
 
@@ -41,9 +41,9 @@ fn block(number: usize, at: usize, version: u32) -> [u8; BLOCK_BYTES] {
     block
 }
 
-impl Known {
+impl ExpectedFile {
     fn path(&self, root: &Path) -> PathBuf {
-        root.join(format!("d{}/f{}", self.folder, self.number))
+        root.join(format!("d{}/f{}", self.dir, self.number))
     }
 
     fn content(&self) -> Vec<u8> {
@@ -57,54 +57,56 @@ impl Known {
     /// `None` if the file matches.
     fn difference(&self, root: &Path) -> Option<String> {
         let path = self.path(root);
-        let there = match fs::read(&path) {
-            Ok(there) => there,
+        let actual = match fs::read(&path) {
+            Ok(actual) => actual,
             Err(error) => return Some(format!("{}: {error}", path.display())),
         };
         let expected = self.content();
-        let differs = there.iter().zip(&expected).position(|(a, b)| a != b);
+        let differs = actual.iter().zip(&expected).position(|(a, b)| a != b);
         let mark = |of: &[u8], at: usize| of.get(at..at + 8).map(|it| format!("{it:02x?}"));
-        let lens = (there.len(), expected.len());
+        let lens = (actual.len(), expected.len());
         (differs.is_some() || lens.0 != lens.1).then(|| {
             let at = differs.unwrap_or(lens.0.min(lens.1)) / 8 * 8;
-            let marks = (mark(&there, at), mark(&expected, at));
+            let marks = (mark(&actual, at), mark(&expected, at));
             format!("{} at {at}: {marks:?} of {lens:?} bytes", path.display())
         })
     }
 
-    fn assert_is_in(&self, root: &Path) {
+    fn assert_matches_in(&self, root: &Path) {
         if let Some(difference) = self.difference(root) {
             std::thread::sleep(Duration::from_secs(2));
             let later = self.difference(root);
-            panic!("actual and expected content differ in {difference}; on a later read: {later:?}");
+            panic!(
+                "actual and expected content differ in {difference}; on a later read: {later:?}"
+            );
         }
     }
 }
 
 /// Operation count and highest latency of the workers since the last measurement.
 #[derive(Default, Clone, Copy)]
-struct Pace {
+struct WorkerStats {
     operations: u32,
     longest: Duration,
 }
 
 /// Modifies `files` through the first mount and verifies them through both until `stop` is set.
 /// Returns their final expected state.
-fn work(
-    mut files: Vec<Known>,
+fn run_worker(
+    mut files: Vec<ExpectedFile>,
     roots: [&Path; 2],
-    pace: &Mutex<Pace>,
+    pace: &Mutex<WorkerStats>,
     stop: &AtomicBool,
-) -> Vec<Known> {
+) -> Vec<ExpectedFile> {
     let mut random = Random::of_this_run();
     while !stop.load(Ordering::Relaxed) {
         scale::pace();
         let at = random.below(files.len());
         let known = &mut files[at];
         let began = Instant::now();
-        change(known, roots[0], &mut random);
+        modify_randomly(known, roots[0], &mut random);
         let took = began.elapsed();
-        known.assert_is_in(roots[random.below(2)]);
+        known.assert_matches_in(roots[random.below(2)]);
         let mut pace = pace.lock().unwrap();
         pace.operations += 1;
         pace.longest = pace.longest.max(took);
@@ -112,7 +114,7 @@ fn work(
     files
 }
 
-fn change(known: &mut Known, root: &Path, random: &mut Random) {
+fn modify_randomly(known: &mut ExpectedFile, root: &Path, random: &mut Random) {
     let path = known.path(root);
     let len = known.blocks.len();
     match random.below(10) {
@@ -152,15 +154,15 @@ fn change(known: &mut Known, root: &Path, random: &mut Random) {
             fs::write(path, known.content()).unwrap();
         }
         _ => {
-            known.folder = random.below(FOLDERS);
+            known.dir = random.below(DIRS);
             fs::rename(path, known.path(root)).unwrap();
         }
     }
 }
 
-/// Returns the disk space allocated to the files under `folder`.
-fn used_bytes(folder: &Path) -> u64 {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+/// Returns the disk space allocated to the files under `dir`.
+fn used_bytes(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
         Ok(metadata) => metadata.blocks() * 512,
@@ -170,11 +172,11 @@ fn used_bytes(folder: &Path) -> u64 {
 }
 
 #[test(busy, long)]
-fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
+fn volume_grows_and_shrinks_under_a_verifying_workload() {
     let files = scale::pick(300, 50_000);
     let disk_mib = scale::pick(600, 8 << 10);
     let blocks = scale::pick(32..=96, 12..=40);
-    let within = scale::pick(Duration::from_secs(240), Duration::from_secs(3600));
+    let timeout = scale::pick(Duration::from_secs(240), Duration::from_secs(3600));
 
     let peers = ["gfs01", "gfs02", "gfs03", "gfs04", "gfs05", "gfs06"];
     let cluster = Cluster::new(&[&peers[..], &["client", "other"]].concat());
@@ -185,28 +187,28 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
             _ => host.small_disk(disk_mib, "noatime"),
         }
     });
-    cluster.found_with(&peers, &bricks[..4], 2);
+    cluster.bootstrap_with_bricks(&peers, &bricks[..4], 2);
     let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs03:/v01", ""));
     let roots = [mounts[0].path(), mounts[1].path()];
     let mut random = Random::of_this_run();
-    (0..FOLDERS).for_each(|at| fs::create_dir(roots[0].join(format!("d{at}"))).unwrap());
-    let mut known: [Vec<Known>; PROGRAMS] = std::array::from_fn(|_| Vec::new());
+    (0..DIRS).for_each(|at| fs::create_dir(roots[0].join(format!("d{at}"))).unwrap());
+    let mut known: [Vec<ExpectedFile>; WORKERS] = std::array::from_fn(|_| Vec::new());
     for number in 0..files {
         let len = random.between(*blocks.start(), *blocks.end()) as usize;
-        let file = Known {
+        let file = ExpectedFile {
             number,
-            folder: random.below(FOLDERS),
+            dir: random.below(DIRS),
             blocks: vec![0; len],
         };
         fs::write(file.path(roots[0]), file.content()).unwrap();
-        known[number % PROGRAMS].push(file);
+        known[number % WORKERS].push(file);
     }
 
     let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}"));
     let new = bricks[4..].join(" ");
-    let pace = Mutex::new(Pace::default());
+    let pace = Mutex::new(WorkerStats::default());
     let measured = |what: &str, began: Instant| {
-        let Pace {
+        let WorkerStats {
             operations,
             longest,
         } = std::mem::take(&mut *pace.lock().unwrap());
@@ -216,12 +218,12 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
     let stop = AtomicBool::new(false);
     let known = std::thread::scope(|scope| {
         let _stop = StopWhenDropped(&stop);
-        let programs = known.map(|files| scope.spawn(|| work(files, roots, &pace, &stop)));
-        let fails = || programs.iter().any(|it| it.is_finished());
+        let workers = known.map(|files| scope.spawn(|| run_worker(files, roots, &pace, &stop)));
+        let fails = || workers.iter().any(|it| it.is_finished());
         let some_work = || {
             let began = Instant::now();
             let is_done = || fails() || pace.lock().unwrap().operations > scale::pick(200, 10_000);
-            wait_until(within, "the workers make progress", is_done);
+            wait_until(timeout, "the workers make progress", is_done);
             began
         };
         // Kills and restarts brickd on two hosts, each after `wait_before` returns, then briefly
@@ -236,7 +238,11 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
             // Wait first: while a replica is out of sync, unsynced data exists only on the other
             // one.
             cluster.wait_in_sync(VOLUME);
-            cut_power(&[cluster.host("gfs05")], Signs::Silence, &mut random);
+            cut_power(
+                &[cluster.host("gfs05")],
+                PowerCutSymptom::Silence,
+                &mut random,
+            );
             some_work();
             cluster.host("gfs05").power_on();
         };
@@ -247,16 +253,16 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
         measured("during the rebalance", some_work());
         mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
         let arrived = |bytes: u64| {
-            let there = || used_bytes(&folder(&bricks[5])) > bytes;
-            wait_until(within, "files migrate", || fails() || there());
+            let actual = || used_bytes(&brick_dir(&bricks[5])) > bytes;
+            wait_until(timeout, "files migrate", || fails() || actual());
         };
         // Kill the primary of a source set, then that of the target set, then cut power to a host.
         lose_hosts(["gfs01", "gfs06"], &|at| arrived([1, 4][at] << 20));
-        wait_until(within, "the rebalance completes", || {
+        wait_until(timeout, "the rebalance completes", || {
             let status = mortar(&format!("rebalance {VOLUME} status")).ok();
             fails() || !status.contains("in progress")
         });
-        let used = [0, 2, 5].map(|at: usize| used_bytes(&folder(&bricks[at])) >> 20);
+        let used = [0, 2, 5].map(|at: usize| used_bytes(&brick_dir(&bricks[at])) >> 20);
         println!("MiB in the replica sets: {used:?}");
         mortar(&format!("rebalance {VOLUME} stop")).ok();
 
@@ -265,7 +271,7 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
         remove("start").ok();
         measured("during remove-brick", some_work());
         lose_hosts(["gfs03", "gfs06"], &|_| ());
-        wait_until(within, "remove-brick is ready to commit", || {
+        wait_until(timeout, "remove-brick is ready to commit", || {
             let status = remove("status").ok();
             fails() || status.contains("run 'commit' to remove the old bricks")
         });
@@ -274,23 +280,23 @@ fn a_volume_grows_and_shrinks_under_programs_that_check_every_byte() {
         }
         some_work();
         stop.store(true, Ordering::Relaxed);
-        programs.map(|program| program.join().unwrap())
+        workers.map(|worker| worker.join().unwrap())
     });
 
     for file in known.iter().flatten() {
-        roots.iter().for_each(|root| file.assert_is_in(root));
+        roots.iter().for_each(|root| file.assert_matches_in(root));
     }
-    let names = (0..FOLDERS).map(|at| {
+    let names = (0..DIRS).map(|at| {
         let names = fs::read_dir(roots[1].join(format!("d{at}"))).unwrap();
         names.count()
     });
     assert_eq!(names.sum::<usize>(), files);
     for brick in &bricks[4..] {
-        assert!(!folder(brick).join(".mortar").exists(), "{brick}");
+        assert!(!brick_dir(brick).join(".mortar").exists(), "{brick}");
     }
     cluster.wait_in_sync(VOLUME);
     cluster.wait_healed(VOLUME);
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
     mounts.into_iter().for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
 }

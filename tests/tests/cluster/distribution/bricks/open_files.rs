@@ -16,7 +16,7 @@ use tests::scale;
 use tests::simulator::Random;
 use tests::sqlite::Sqlite;
 
-use super::writer::{WITHIN, folder};
+use super::writer::{TIMEOUT, brick_dir};
 
 /// Size of each brick's disk.
 const DISK_MIB: u32 = 1200;
@@ -31,7 +31,7 @@ const OTHERS: usize = 60;
 const OTHER_BYTES: usize = 4 << 20;
 const BLOCK: usize = 4096;
 /// Maximum write latency while the file migrates. An idle machine needs a few milliseconds.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const WRITE_LATENCY_MAX: Duration = Duration::from_secs(2);
 
 fn content(number: usize, len: usize) -> Vec<u8> {
     (0..len).map(|at| (at / BLOCK + number * 7) as u8).collect()
@@ -43,7 +43,7 @@ fn open(path: &Path) -> File {
 
 /// Writes and verifies random blocks through one descriptor until `stop` is set. Returns the
 /// expected content and the highest write latency.
-fn use_image(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
+fn random_io(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
     let mut expected = content(0, BYTES);
     let mut random = Random::of_this_run();
     let mut longest = Duration::ZERO;
@@ -56,9 +56,12 @@ fn use_image(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
         longest = longest.max(began.elapsed());
         expected[at..at + BLOCK].copy_from_slice(&block);
         let at = random.below(BYTES / BLOCK) * BLOCK;
-        let mut there = [0; BLOCK];
-        file.read_exact_at(&mut there, at as u64).unwrap();
-        assert!(there == expected[at..at + BLOCK], "wrong data in the block at offset {at}");
+        let mut actual = [0; BLOCK];
+        file.read_exact_at(&mut actual, at as u64).unwrap();
+        assert!(
+            actual == expected[at..at + BLOCK],
+            "wrong data in the block at offset {at}"
+        );
         if random.below(50) == 0 {
             file.sync_data().unwrap();
         }
@@ -68,7 +71,7 @@ fn use_image(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
 
 /// Truncates `file`, writes at random offsets (also past EOF) and reads it back until `stop` is
 /// set. Truncated data must not reappear.
-fn cut(file: &File, stop: &AtomicBool) {
+fn truncate_and_verify(file: &File, stop: &AtomicBool) {
     let mut random = Random::of_this_run();
     let mut expected = content(NAMES.len() - 1, BYTES);
     while !stop.load(Ordering::Relaxed) {
@@ -84,26 +87,26 @@ fn cut(file: &File, stop: &AtomicBool) {
         expected.resize(expected.len().max(at + BLOCK), 0);
         expected[at..at + BLOCK].copy_from_slice(&block);
         let from = random.below(expected.len());
-        let mut there = vec![0; (expected.len() - from).min(1 << 20)];
-        file.read_exact_at(&mut there, from as u64).unwrap();
+        let mut actual = vec![0; (expected.len() - from).min(1 << 20)];
+        file.read_exact_at(&mut actual, from as u64).unwrap();
         assert!(
-            there == expected[from..from + there.len()],
+            actual == expected[from..from + actual.len()],
             "wrong data in the truncated file, from offset {from}"
         );
     }
-    let mut there = vec![0; expected.len()];
-    file.read_exact_at(&mut there, 0).unwrap();
-    assert!(there == expected, "wrong data in the truncated file");
+    let mut actual = vec![0; expected.len()];
+    file.read_exact_at(&mut actual, 0).unwrap();
+    assert!(actual == expected, "wrong data in the truncated file");
 }
 
-/// Appends numbered lines prefixed with `who` through one descriptor until `stop` is set. Returns
+/// Appends numbered lines prefixed with `prefix` through one descriptor until `stop` is set. Returns
 /// the number of lines.
-fn append(path: &Path, who: char, stop: &AtomicBool) -> usize {
+fn append(path: &Path, prefix: char, stop: &AtomicBool) -> usize {
     let mut log = File::options().append(true).open(path).unwrap();
     let lines = (0..).take_while(|_| !stop.load(Ordering::Relaxed));
     lines
         .map(|number| {
-            let line = format!("{who}{number:07}\n");
+            let line = format!("{prefix}{number:07}\n");
             log.write_all(line.as_bytes()).unwrap();
             scale::pace();
         })
@@ -116,7 +119,7 @@ fn insert(database: &Path, stop: &AtomicBool) -> usize {
     let rows = (0..).take_while(|_| !stop.load(Ordering::Relaxed));
     rows.map(|row| {
         let sql = format!("INSERT INTO rows VALUES ({row}, randomblob(2000)); SELECT changes();");
-        assert_eq!(sqlite.ask(&sql).unwrap(), "1");
+        assert_eq!(sqlite.query(&sql).unwrap(), "1");
         scale::pace();
     })
     .count()
@@ -124,31 +127,31 @@ fn insert(database: &Path, stop: &AtomicBool) -> usize {
 
 /// Tries to take the test's byte-range lock on `file`. Returns whether a conflicting lock prevented
 /// it.
-fn is_refused(file: &File) -> bool {
+fn is_lock_contended(file: &File) -> bool {
     range(file, libc::F_OFD_SETLK, libc::F_WRLCK, 100, 10) == Err(rustix::io::Errno::AGAIN)
 }
 
 #[test(busy, long)]
-fn files_move_while_they_are_open() {
-    move_open_files(|_, _| ());
+fn files_migrate_while_they_are_open() {
+    migrate_open_files(|_, _| ());
 }
 
 #[test(also(Sqlite), busy, long)]
-fn open_files_move_although_primaries_die() {
-    move_open_files(|cluster, has_moved| {
+fn open_files_migrate_while_primaries_are_killed() {
+    migrate_open_files(|cluster, migrated_count| {
         for (moved, host) in [(1, "gfs01"), (3, "gfs03")] {
-            wait_until(WITHIN, "files migrate", || has_moved() >= moved);
+            wait_until(TIMEOUT, "files migrate", || migrated_count() >= moved);
             cluster.host(host).kill_brickd();
             cluster.host(host).start_brickd();
         }
     });
 }
 
-fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
+fn migrate_open_files(inject_faults: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
     let disk = |host: &str| cluster.host(host).small_disk(DISK_MIB, "noatime");
     let bricks = [disk("gfs01"), disk("gfs02")];
-    cluster.found_with(&["gfs01", "gfs02", "gfs03", "gfs04"], &bricks, 2);
+    cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03", "gfs04"], &bricks, 2);
     let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
     let [one, two] = [mounts[0].join("tree"), mounts[1].join("tree")];
     fs::create_dir(&one).unwrap();
@@ -168,11 +171,14 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
     if let Some(database) = &database {
         let begin = "CREATE TABLE rows (id INTEGER PRIMARY KEY, bytes BLOB); \
                      CREATE TABLE ballast AS SELECT randomblob(8000000) AS bytes; SELECT 'made';";
-        assert_eq!(Sqlite::start(database).unwrap().ask(begin).unwrap(), "made");
+        assert_eq!(
+            Sqlite::start(database).unwrap().query(begin).unwrap(),
+            "made"
+        );
     }
 
     let open_here = |name: &str| open(&one.join(name));
-    let (image, to_cut) = (open_here("image"), open_here("cut"));
+    let (image, to_truncate) = (open_here("image"), open_here("cut"));
     let (locked, flocked) = (open_here("locked"), open_here("flocked"));
     range(&locked, libc::F_OFD_SETLK, libc::F_WRLCK, 100, 10).unwrap();
     flocked.lock().unwrap();
@@ -189,21 +195,21 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
     let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}"));
     let new = [disk("gfs03"), disk("gfs04")];
     mortar(&format!("add-brick {VOLUME} {} force", new.join(" "))).ok();
-    let old: PathBuf = folder(&bricks[1]).join("tree");
+    let old: PathBuf = brick_dir(&bricks[1]).join("tree");
     let all: Vec<&str> = NAMES
         .into_iter()
         .chain(database.as_ref().map(|_| DATABASE))
         .collect();
-    let has_moved = || all.iter().filter(|name| !old.join(name).exists()).count();
+    let migrated_count = || all.iter().filter(|name| !old.join(name).exists()).count();
     let stop = AtomicBool::new(false);
     let (written, longest, lines, rows) = std::thread::scope(|scope| {
         let _stop = StopWhenDropped(&stop);
-        let writer = scope.spawn(|| use_image(&image, &stop));
-        let cutter = scope.spawn(|| cut(&to_cut, &stop));
+        let writer = scope.spawn(|| random_io(&image, &stop));
+        let truncator = scope.spawn(|| truncate_and_verify(&to_truncate, &stop));
         let appenders = [(&one, 'a'), (&two, 'b')];
-        let appenders = appenders.map(|(at, who)| {
+        let appenders = appenders.map(|(at, prefix)| {
             let (log, stop) = (at.join("log"), &stop);
-            scope.spawn(move || append(&log, who, stop))
+            scope.spawn(move || append(&log, prefix, stop))
         });
         let inserter = database
             .as_ref()
@@ -211,21 +217,21 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
         let fails = || {
             let appends = appenders.iter().any(|it| it.is_finished());
             let inserts = inserter.iter().any(|it| it.is_finished());
-            writer.is_finished() || cutter.is_finished() || inserts || appends
+            writer.is_finished() || truncator.is_finished() || inserts || appends
         };
         mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
         mortar(&format!("rebalance {VOLUME} start")).ok();
-        meanwhile(&cluster, &has_moved);
+        inject_faults(&cluster, &migrated_count);
         let mut stored = 0;
-        wait_until(WITHIN, "all open files have migrated", || {
+        wait_until(TIMEOUT, "all open files have migrated", || {
             stored += 1;
             mapping.store(stored * 5000 % BYTES, &[stored as u8]);
-            assert!(is_refused(&other_side) && other_flock.try_lock().is_err());
-            fails() || has_moved() == all.len()
+            assert!(is_lock_contended(&other_side) && other_flock.try_lock().is_err());
+            fails() || migrated_count() == all.len()
         });
         stop.store(true, Ordering::Relaxed);
         let (written, longest) = writer.join().unwrap();
-        cutter.join().unwrap();
+        truncator.join().unwrap();
         let lines = appenders.map(|it| it.join().unwrap());
         (
             written,
@@ -235,32 +241,32 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
         )
     });
     println!("the longest write took {} ms", longest.as_millis());
-    assert!(longest < PAUSE_MAX * 4, "{longest:?}");
+    assert!(longest < WRITE_LATENCY_MAX * 4, "{longest:?}");
 
     // Verify the files through the old descriptors, and by path on the other mount.
     assert!(fs::read(two.join("image")).unwrap() == written);
     assert_eq!(image.metadata().unwrap().ino(), inode);
     let log = fs::read_to_string(two.join("log")).unwrap();
-    for (who, count) in [('a', lines[0]), ('b', lines[1])] {
-        let of_one = log.lines().filter(|line| line.starts_with(who));
-        let expected = (0..count).map(|number| format!("{who}{number:07}"));
-        assert!(of_one.eq(expected), "lines of {who}");
+    for (prefix, count) in [('a', lines[0]), ('b', lines[1])] {
+        let of_one = log.lines().filter(|line| line.starts_with(prefix));
+        let expected = (0..count).map(|number| format!("{prefix}{number:07}"));
+        assert!(of_one.eq(expected), "lines of {prefix}");
     }
     if let Some(rows) = rows {
         let count = Sqlite::start(&two.join(DATABASE))
             .unwrap()
-            .ask_for::<2>("SELECT count(*) FROM rows; PRAGMA integrity_check;")
+            .query_lines::<2>("SELECT count(*) FROM rows; PRAGMA integrity_check;")
             .unwrap();
         assert_eq!(count, [rows.to_string(), "ok".to_owned()]);
     }
     let stored = mapping.load(0, BYTES);
     mapping.sync().unwrap();
     assert!(fs::read(two.join("mapped")).unwrap() == stored);
-    assert!(is_refused(&other_side) && other_flock.try_lock().is_err());
+    assert!(is_lock_contended(&other_side) && other_flock.try_lock().is_err());
     drop((locked, flocked));
     // close(2) releases locks asynchronously, so another mount may still see them briefly.
-    wait_until(WITHIN, "the locks are released", || {
-        !is_refused(&other_side) && other_flock.try_lock().is_ok()
+    wait_until(TIMEOUT, "the locks are released", || {
+        !is_lock_contended(&other_side) && other_flock.try_lock().is_ok()
     });
     fs::remove_file(two.join("removed")).unwrap();
     fs::rename(two.join("renamed"), two.join("new-name")).unwrap();
@@ -270,16 +276,16 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
         ("renamed", &renamed),
     ] {
         let number = NAMES.iter().position(|it| *it == name).unwrap();
-        let mut there = Vec::new();
-        (&*file).read_to_end(&mut there).unwrap();
-        assert!(there == content(number, BYTES), "{name}");
+        let mut actual = Vec::new();
+        (&*file).read_to_end(&mut actual).unwrap();
+        assert!(actual == content(number, BYTES), "{name}");
         file.write_all_at(b"end", BYTES as u64).unwrap();
         file.sync_all().unwrap();
     }
     assert_eq!(removed.metadata().unwrap().nlink(), 0);
     assert!(fs::read(two.join("new-name")).unwrap().ends_with(b"end"));
     drop((
-        to_cut,
+        to_truncate,
         image,
         mapping,
         idle,
@@ -291,11 +297,11 @@ fn move_open_files(meanwhile: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
     fs::remove_dir_all(&one).unwrap();
     // With all descriptors closed, the deleted files must be freed.
     let files = || {
-        let away = folder(&new[0]).join(".mortar-set-1");
-        fs::read_dir(away).map_or(0, Iterator::count)
+        let remote_dir = brick_dir(&new[0]).join(".mortar-set-1");
+        fs::read_dir(remote_dir).map_or(0, Iterator::count)
     };
-    wait_until(WITHIN, "removed files are freed", || files() == 0);
-    cluster.assert_check_finds_nothing(VOLUME);
+    wait_until(TIMEOUT, "removed files are freed", || files() == 0);
+    cluster.assert_volume_check_clean(VOLUME);
     mounts.into_iter().for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
 }

@@ -7,20 +7,20 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{XattrFlags, setxattr};
-use tests::cluster::{Cluster, FileSystem, Host, Signs, VOLUME, cut_power, wait_until};
+use tests::cluster::{Cluster, FileSystem, Host, PowerCutSymptom, VOLUME, cut_power, wait_until};
 use tests::outage::StopWhenDropped;
 use tests::simulator::Random;
 
-use super::writer::{WITHIN, Writer, folder, folder_of_each_set};
+use super::writer::{TIMEOUT, Writer, brick_dir, create_dir_per_set};
 
 /// Size of each brick's disk.
 const DISK_MIB: u32 = 600;
 const FILES: usize = 60;
 const FILE_BYTES: usize = 2 << 20;
 /// Number of files that are modified continuously.
-const CHANGED: usize = 10;
+const MODIFIED_FILES: usize = 10;
 /// Number of files that migrate before a host is killed.
-const MOVED_BEFORE: usize = 5;
+const MIGRATED_BEFORE_KILL: usize = 5;
 
 fn content(number: usize) -> Vec<u8> {
     (0..FILE_BYTES)
@@ -35,7 +35,7 @@ fn path_of(root: &Path, number: usize) -> std::path::PathBuf {
 /// Rewrites the last 8 bytes of each modified file in turn until `stop` is set, checking the
 /// previous value first. Returns the last value written to each file.
 fn change_files(root: &Path, stop: &AtomicBool) -> Vec<u64> {
-    let mut written = vec![0; CHANGED];
+    let mut written = vec![0; MODIFIED_FILES];
     for round in 1.. {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -46,11 +46,11 @@ fn change_files(root: &Path, stop: &AtomicBool) -> Vec<u64> {
                 .write(true)
                 .open(path_of(root, number))
                 .unwrap();
-            let mut there = [0; 8];
-            file.read_exact_at(&mut there, FILE_BYTES as u64 - 8)
+            let mut actual = [0; 8];
+            file.read_exact_at(&mut actual, FILE_BYTES as u64 - 8)
                 .unwrap();
             if *last != 0 {
-                assert_eq!(u64::from_le_bytes(there), *last, "file {number}");
+                assert_eq!(u64::from_le_bytes(actual), *last, "file {number}");
             }
             file.write_all_at(&u64::to_le_bytes(round), FILE_BYTES as u64 - 8)
                 .unwrap();
@@ -62,19 +62,19 @@ fn change_files(root: &Path, stop: &AtomicBool) -> Vec<u64> {
 }
 
 /// Counts the files that have fully migrated to `brick`, a brick of the new set.
-fn moved(brick: &str) -> usize {
-    let away = fs::read_dir(folder(brick).join(".mortar-set-1"));
-    let files = away.into_iter().flatten().flatten();
+fn count_migrated(brick: &str) -> usize {
+    let remote_dir = fs::read_dir(brick_dir(brick).join(".mortar-set-1"));
+    let files = remote_dir.into_iter().flatten().flatten();
     let whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.len() >= FILE_BYTES as u64);
     files.filter(whole).count()
 }
 
 #[test(busy, long)]
-fn files_move_to_a_new_set_while_they_are_used() {
+fn files_migrate_to_a_new_set_while_in_use() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
     let disk = |host: &str| cluster.host(host).small_disk(DISK_MIB, "noatime");
     let bricks = [disk("gfs01"), disk("gfs02")];
-    cluster.found_with(&["gfs01", "gfs02", "gfs03", "gfs04"], &bricks, 2);
+    cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03", "gfs04"], &bricks, 2);
     let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
     let [one, two] = [mounts[0].path(), mounts[1].path()];
     for number in 0..FILES {
@@ -109,15 +109,18 @@ fn files_move_to_a_new_set_while_they_are_used() {
         mortar(&format!("set {VOLUME} cluster.rebal-throttle lazy")).ok();
         mortar(&format!("rebalance {VOLUME} start")).ok();
         // Kill the primary of each set during the rebalance.
-        for (number, host) in [(MOVED_BEFORE, "gfs01"), (2 * MOVED_BEFORE, "gfs03")] {
-            wait_until(WITHIN, "files migrate", || {
-                changer.is_finished() || moved(&new[1]) > number
+        for (number, host) in [
+            (MIGRATED_BEFORE_KILL, "gfs01"),
+            (2 * MIGRATED_BEFORE_KILL, "gfs03"),
+        ] {
+            wait_until(TIMEOUT, "files migrate", || {
+                changer.is_finished() || count_migrated(&new[1]) > number
             });
             cluster.host(host).kill_brickd();
             cluster.host(host).start_brickd();
         }
         mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
-        wait_until(WITHIN, "the rebalance completes", || {
+        wait_until(TIMEOUT, "the rebalance completes", || {
             let status = mortar(&format!("rebalance {VOLUME} status")).ok();
             changer.is_finished() || !status.contains("in progress")
         });
@@ -142,7 +145,7 @@ fn files_move_to_a_new_set_while_they_are_used() {
             let now = fs::metadata(&path).unwrap();
             let attributes = |it: &fs::Metadata| (it.ino(), it.mode(), it.uid(), it.nlink());
             assert_eq!(attributes(&now), attributes(before));
-            if (CHANGED..FILES - 1).contains(&number) {
+            if (MODIFIED_FILES..FILES - 1).contains(&number) {
                 let times = |it: &fs::Metadata| (it.mtime(), it.mtime_nsec(), it.ctime_nsec());
                 assert_eq!(times(&now), times(before), "{}", path.display());
             }
@@ -155,27 +158,27 @@ fn files_move_to_a_new_set_while_they_are_used() {
         "{} blocks",
         sparse.blocks()
     );
-    let moved = moved(&new[0]);
+    let moved = count_migrated(&new[0]);
     assert!(
         (FILES / 3..=FILES / 2 + 2).contains(&moved),
         "{moved} files migrated"
     );
     writer.finish();
     fs::remove_dir_all(one.join("tree")).unwrap();
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
     mounts.into_iter().for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
 }
 
 /// The source set is also full, which is the usual reason for adding a set.
 #[test]
-fn a_set_that_does_not_have_the_root_gives_files_too() {
+fn files_also_migrate_from_a_full_set_without_the_root_directory() {
     let hosts = ["gfs01", "gfs02", "gfs03"];
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     let bricks = hosts.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
-    cluster.found_with(&hosts, &bricks[..2], 1);
+    cluster.bootstrap_with_bricks(&hosts, &bricks[..2], 1);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    let [_, full] = folder_of_each_set(mount.path(), &folder(&bricks[0]));
+    let [_, full] = create_dir_per_set(mount.path(), &brick_dir(&bricks[0]));
     let full = mount.join(full);
     for number in 0..FILES {
         fs::write(full.join(format!("f{number}")), content(number)).unwrap();
@@ -189,24 +192,24 @@ fn a_set_that_does_not_have_the_root_gives_files_too() {
     mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
     mortar(&format!("rebalance {VOLUME} start")).ok();
     let arrived = |set: usize| {
-        let away = fs::read_dir(folder(&bricks[set]).join(format!(".mortar-set-{set}")));
-        let files = away.into_iter().flatten().flatten();
+        let remote_dir = fs::read_dir(brick_dir(&bricks[set]).join(format!(".mortar-set-{set}")));
+        let files = remote_dir.into_iter().flatten().flatten();
         let whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
         files.filter(whole).count()
     };
-    wait_until(WITHIN, "both other sets have received files", || {
+    wait_until(TIMEOUT, "both other sets have received files", || {
         arrived(2) > FILES / 5 && arrived(0) > FILES / 5
     });
-    wait_until(WITHIN, "the rebalance completes", || {
+    wait_until(TIMEOUT, "the rebalance completes", || {
         let status = mortar(&format!("rebalance {VOLUME} status")).ok();
         !status.contains("in progress")
     });
     for number in 0..FILES {
-        let there = fs::read(full.join(format!("f{number}"))).unwrap();
-        assert!(there == content(number), "f{number}");
+        let actual = fs::read(full.join(format!("f{number}"))).unwrap();
+        assert!(actual == content(number), "f{number}");
     }
     fs::create_dir(full.join("new")).unwrap();
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
@@ -215,7 +218,7 @@ fn a_set_that_does_not_have_the_root_gives_files_too() {
 /// files then migrate to a third set, and their pointers resolve to it, also on mounts that looked
 /// them up earlier.
 #[test]
-fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
+fn remote_files_migrate_to_a_third_set() {
     let hosts = ["gfs01", "gfs02", "gfs03"];
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client", "other"]);
     // The third disk can hold most of the files, so both other sets migrate many, regardless of the
@@ -223,7 +226,7 @@ fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
     let disks = [DISK_MIB, DISK_MIB, 4 * DISK_MIB];
     let bricks: [String; 3] =
         std::array::from_fn(|at| cluster.host(hosts[at]).small_disk(disks[at], "noatime"));
-    cluster.found_with(&hosts, &bricks[..2], 1);
+    cluster.bootstrap_with_bricks(&hosts, &bricks[..2], 1);
     let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
     let [one, two] = [mounts[0].join("images"), mounts[1].join("images")];
     fs::create_dir(&one).unwrap();
@@ -242,32 +245,32 @@ fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
         .map(|number| File::open(two.join(name(number))).unwrap())
         .collect();
     // Count the remote files in a set: those whose directory entry is in another set.
-    let lie_in = |set: usize| {
-        let away = fs::read_dir(folder(&bricks[set]).join(format!(".mortar-set-{set}")));
-        let files = away.into_iter().flatten().flatten();
+    let remote_files_in = |set: usize| {
+        let remote_dir = fs::read_dir(brick_dir(&bricks[set]).join(format!(".mortar-set-{set}")));
+        let files = remote_dir.into_iter().flatten().flatten();
         let is_whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.is_file());
         files.filter(is_whole).count()
     };
-    let before = [lie_in(0), lie_in(1)];
+    let before = [remote_files_in(0), remote_files_in(1)];
     let mortar = |words: &str| cluster.mortar("gfs01", &format!("volume {words}"));
     mortar(&format!("add-brick {VOLUME} {} force", bricks[2])).ok();
     mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
     mortar(&format!("rebalance {VOLUME} start")).ok();
-    wait_until(WITHIN, "the rebalance completes", || {
+    wait_until(TIMEOUT, "the rebalance completes", || {
         let status = mortar(&format!("rebalance {VOLUME} status")).ok();
-        lie_in(2) > FILES / 5 && !status.contains("in progress")
+        remote_files_in(2) > FILES / 5 && !status.contains("in progress")
     });
-    let after = [lie_in(0), lie_in(1), lie_in(2)];
+    let after = [remote_files_in(0), remote_files_in(1), remote_files_in(2)];
     println!("remote files per set: {before:?}, then {after:?}");
     assert!(after[0] + after[1] < before[0] + before[1], "{after:?}");
     for (number, held) in held.iter().enumerate() {
         for root in [&one, &two] {
-            let there = fs::read(root.join(name(number))).unwrap();
-            assert!(there == content(number), "{}", name(number));
+            let actual = fs::read(root.join(name(number))).unwrap();
+            assert!(actual == content(number), "{}", name(number));
         }
-        let mut there = vec![0; FILE_BYTES];
-        held.read_exact_at(&mut there, 0).unwrap();
-        assert!(there == content(number), "{}", name(number));
+        let mut actual = vec![0; FILE_BYTES];
+        held.read_exact_at(&mut actual, 0).unwrap();
+        assert!(actual == content(number), "{}", name(number));
     }
     // Migrated files can be unlinked, renamed and linked like any others.
     for number in 0..FILES {
@@ -281,27 +284,27 @@ fn files_that_have_their_names_in_another_set_go_on_to_a_third() {
     drop(held);
     assert_eq!(fs::read_dir(&two).unwrap().count(), FILES * 2 / 3);
     for number in (1..FILES).step_by(3) {
-        let there = fs::read(mounts[1].join(name(number))).unwrap();
-        assert!(there == content(number), "{}", name(number));
+        let actual = fs::read(mounts[1].join(name(number))).unwrap();
+        assert!(actual == content(number), "{}", name(number));
     }
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
     mounts.into_iter().for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
 }
 
 /// Number of fsynced 1 MiB files that are being rebalanced when the power is cut.
-const SYNCED: usize = 80;
+const SYNCED_FILES: usize = 80;
 
 #[test(busy, long)]
-fn synced_files_outlive_power_cuts_while_they_move() {
+fn synced_files_survive_power_cuts_during_migration() {
     let hosts = ["gfs01", "gfs02", "gfs03", "gfs04"];
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client"]);
     let bricks = hosts.map(|host| cluster.host(host).power_disk(FileSystem::Ext4));
-    cluster.found_with(&hosts, &bricks[..2], 2);
+    cluster.bootstrap_with_bricks(&hosts, &bricks[..2], 2);
     let mortar = |words: &str| cluster.mortar("gfs01", &format!("volume {words}"));
     let content = |number: usize| vec![number as u8 + 1; 1 << 20];
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    for number in 0..SYNCED {
+    for number in 0..SYNCED_FILES {
         let mut file = File::create(mount.join(format!("f{number}"))).unwrap();
         file.write_all(&content(number)).unwrap();
         file.sync_all().unwrap();
@@ -313,30 +316,33 @@ fn synced_files_outlive_power_cuts_while_they_move() {
     mortar(&format!("rebalance {VOLUME} start")).ok();
     let mut random = Random::of_this_run();
     let all: Vec<&Host> = hosts.iter().map(|host| cluster.host(host)).collect();
-    for before in [0, MOVED_BEFORE] {
-        wait_until(WITHIN, "files migrate", || away(&bricks[2]) > before);
-        cut_power(&all, Signs::ClosedConnections, &mut random);
+    for before in [0, MIGRATED_BEFORE_KILL] {
+        wait_until(TIMEOUT, "files migrate", || {
+            count_remote_objects(&bricks[2]) > before
+        });
+        cut_power(&all, PowerCutSymptom::ClosedConnections, &mut random);
         all.iter().for_each(|host| host.power_on());
         cluster.wait_in_sync(VOLUME);
     }
     mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
-    wait_until(WITHIN, "the rebalance completes", || {
+    wait_until(TIMEOUT, "the rebalance completes", || {
         let status = mortar(&format!("rebalance {VOLUME} status")).ok();
-        away(&bricks[2]) > 2 * MOVED_BEFORE && !status.contains("in progress")
+        count_remote_objects(&bricks[2]) > 2 * MIGRATED_BEFORE_KILL
+            && !status.contains("in progress")
     });
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    assert_eq!(fs::read_dir(mount.path()).unwrap().count(), SYNCED);
-    for number in 0..SYNCED {
-        let there = fs::read(mount.join(format!("f{number}"))).unwrap();
-        assert!(there == content(number), "f{number}");
+    assert_eq!(fs::read_dir(mount.path()).unwrap().count(), SYNCED_FILES);
+    for number in 0..SYNCED_FILES {
+        let actual = fs::read(mount.join(format!("f{number}"))).unwrap();
+        assert!(actual == content(number), "f{number}");
     }
     cluster.wait_healed(VOLUME);
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
 /// Counts the remote objects on `brick`, a brick of the new set.
-fn away(brick: &str) -> usize {
-    fs::read_dir(folder(brick).join(".mortar-set-1")).map_or(0, Iterator::count)
+fn count_remote_objects(brick: &str) -> usize {
+    fs::read_dir(brick_dir(brick).join(".mortar-set-1")).map_or(0, Iterator::count)
 }

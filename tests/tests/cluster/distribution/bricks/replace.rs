@@ -9,27 +9,27 @@ use tests::cluster::{Cluster, Host, VOLUME, assert_bricks_equal, wait_until};
 use tests::outage::files_below;
 use tests::scale::pick;
 
-use super::writer::{WITHIN, Writer, fill, folder};
+use super::writer::{TIMEOUT, Writer, brick_dir, populate};
 
 /// Base number of files that are healed to a new brick.
 const FILES: usize = 800;
 
-/// Runs `replace-brick` on host `asked`. Returns whether the command also removed the old brick's
+/// Runs `replace-brick` on host `via_host`. Returns whether the command also removed the old brick's
 /// `.mortar` directory; on a slow disk it may not, and reports that.
-fn replace(cluster: &Cluster, volume: &str, asked: &str, old: &str, new: &str) -> bool {
-    let said = cluster
+fn replace(cluster: &Cluster, volume: &str, via_host: &str, old: &str, new: &str) -> bool {
+    let message = cluster
         .mortar(
-            asked,
+            via_host,
             &format!("volume replace-brick {volume} {old} {new} commit force"),
         )
         .ok();
     assert!(
-        said.starts_with(
+        message.starts_with(
             "volume replace-brick: success: replace-brick commit force operation successful"
         ),
-        "{said}"
+        "{message}"
     );
-    !said.contains("could not be removed")
+    !message.contains("could not be removed")
 }
 
 /// Asserts that the volume consists of exactly `bricks`, and that they are healed and identical.
@@ -43,8 +43,8 @@ fn assert_bricks_are(cluster: &Cluster, writer: &Writer, bricks: [&str; 2]) {
         assert!(info.contains(&format!(": {brick}\n")), "{brick}: {info}");
     }
     assert_eq!(cluster.volume(VOLUME).bricks.len(), 2, "{info}");
-    writer.while_it_rests(|| assert_bricks_equal(&folder(bricks[0]), &folder(bricks[1])));
-    cluster.assert_check_finds_nothing(VOLUME);
+    writer.while_paused(|| assert_bricks_equal(&brick_dir(bricks[0]), &brick_dir(bricks[1])));
+    cluster.assert_volume_check_clean(VOLUME);
     writer.wait_for_progress();
 }
 
@@ -57,7 +57,7 @@ fn ever_in_sync(cluster: &Cluster, volume: &str, brick: u64) -> bool {
 }
 
 fn id_of(cluster: &Cluster, volume: &str, brick: &str) -> u64 {
-    let path = folder(brick);
+    let path = brick_dir(brick);
     let volume = cluster.volume(volume);
     let found = volume
         .bricks
@@ -66,11 +66,11 @@ fn id_of(cluster: &Cluster, volume: &str, brick: &str) -> u64 {
     found.expect("the brick belongs to the volume").id
 }
 
-fn is_brick(folder: &Path) -> bool {
-    folder.join(".mortar/volume").exists()
+fn is_brick(dir: &Path) -> bool {
+    dir.join(".mortar/volume").exists()
 }
 
-fn old_spec(host: &Host, cluster: &Cluster) -> String {
+fn initial_brick_spec(host: &Host, cluster: &Cluster) -> String {
     format!("{}:{}", host.name, cluster.brick(&host.name).display())
 }
 
@@ -80,7 +80,7 @@ fn replace_dead(
     cluster: &Cluster,
     writer: &Writer,
     (dead, old): (&Host, &str),
-    stays: &str,
+    remaining: &str,
     other: &Host,
 ) {
     let new = other.brick_spec("third");
@@ -88,18 +88,21 @@ fn replace_dead(
     dead.kill_brickd();
     replace(cluster, VOLUME, &other.name, old, &new);
     writer.wait_for_progress();
-    assert_bricks_are(cluster, writer, [stays, &new]);
+    assert_bricks_are(cluster, writer, [remaining, &new]);
     dead.start_brickd();
     writer.wait_for_progress();
-    assert!(is_brick(&folder(old)), "the old brick could not be cleaned up while its host was down");
-    wait_until(WITHIN, "the old brick is not served", || {
+    assert!(
+        is_brick(&brick_dir(old)),
+        "the old brick could not be cleaned up while its host was down"
+    );
+    wait_until(TIMEOUT, "the old brick is not served", || {
         let states = dead.brick_states(VOLUME).unwrap_or_default();
         !states.is_empty() && states.iter().all(|state| state.id != gone)
     });
     let again = format!("volume replace-brick {VOLUME} {new} {old} commit force");
     let again = other.mortar(&again).refused();
     assert!(again.contains("is already part of a volume"), "{again}");
-    assert_bricks_are(cluster, writer, [stays, &new]);
+    assert_bricks_are(cluster, writer, [remaining, &new]);
     other.mortar(&format!("peer detach {}", dead.name)).ok();
     writer.wait_for_progress();
 }
@@ -108,22 +111,28 @@ fn replace_dead(
 fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
-    fill(mount.path(), pick(FILES / 4, FILES * 4));
+    populate(mount.path(), pick(FILES / 4, FILES * 4));
     let writer = Writer::start(mount.path());
 
     // Replace a running backup.
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
-    let (first, old) = (old_spec(primary, &cluster), old_spec(backup, &cluster));
+    let (first, old) = (
+        initial_brick_spec(primary, &cluster),
+        initial_brick_spec(backup, &cluster),
+    );
     let spare = cluster.host("gfs03").brick_spec("spare");
     let freed = replace(&cluster, VOLUME, "gfs03", &old, &spare);
     writer.wait_for_progress();
     assert_bricks_are(&cluster, &writer, [&first, &spare]);
-    assert_eq!(is_brick(&folder(&old)), !freed);
-    assert!(folder(&old).join("big").exists(), "the replaced brick must keep its files");
+    assert_eq!(is_brick(&brick_dir(&old)), !freed);
+    assert!(
+        brick_dir(&old).join("big").exists(),
+        "the replaced brick must keep its files"
+    );
 
     // Replace the running primary.
     let primary = cluster.primary(VOLUME).name.clone();
-    let (old, stays) = if primary == "gfs03" {
+    let (old, remaining) = if primary == "gfs03" {
         (spare, first)
     } else {
         (first, spare)
@@ -131,15 +140,15 @@ fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
     let second = backup.brick_spec("second");
     let freed = replace(&cluster, VOLUME, &primary, &old, &second);
     writer.wait_for_progress();
-    assert_bricks_are(&cluster, &writer, [&stays, &second]);
-    assert_eq!(is_brick(&folder(&old)), !freed);
+    assert_bricks_are(&cluster, &writer, [&remaining, &second]);
+    assert_eq!(is_brick(&brick_dir(&old)), !freed);
 
     // Replace the current primary while its host is down.
-    let dead = cluster.host(stays.split(':').next().unwrap());
+    let dead = cluster.host(remaining.split(':').next().unwrap());
     let names = ["gfs01", "gfs02", "gfs03"];
     let other = |name: &&str| **name != *dead.name && **name != *backup.name;
     let third = cluster.host(names.iter().find(|name| other(name)).unwrap());
-    replace_dead(&cluster, &writer, (dead, &stays), &second, third);
+    replace_dead(&cluster, &writer, (dead, &remaining), &second, third);
 
     writer.finish();
     mount.unmount();
@@ -147,23 +156,29 @@ fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
 }
 
 /// Waits until at least `files` files have been healed to the brick `new`.
-fn wait_filled(new: &str, files: usize) {
-    let data = folder(new).join("data");
+fn wait_for_healed_files(new: &str, files: usize) {
+    let data = brick_dir(new).join("data");
     let start = Instant::now();
     while files_below(&data) < files {
-        assert!(start.elapsed() < WITHIN, "fewer than {files} files were healed to {new}");
+        assert!(
+            start.elapsed() < TIMEOUT,
+            "fewer than {files} files were healed to {new}"
+        );
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
 #[track_caller]
-fn assert_still_filled(cluster: &Cluster, volume: &str, new: u64) {
+fn assert_heal_unfinished(cluster: &Cluster, volume: &str, new: u64) {
     let ended = ever_in_sync(cluster, volume, new);
-    assert!(!ended, "the heal had already finished, so nothing was interrupted");
+    assert!(
+        !ended,
+        "the heal had already finished, so nothing was interrupted"
+    );
 }
 
 #[test(busy, long)]
-fn a_fill_goes_on_after_kills_of_the_new_brick_and_of_the_primary() {
+fn initial_heal_resumes_after_the_new_brick_and_the_primary_are_killed() {
     const THREE: &str = "v03";
     let cluster = Cluster::three_peers();
     let names = ["gfs01", "gfs02", "gfs03"];
@@ -176,24 +191,24 @@ fn a_fill_goes_on_after_kills_of_the_new_brick_and_of_the_primary() {
     cluster.wait_in_sync(THREE);
     let mount = cluster.mount("client", &format!("gfs01,gfs02,gfs03:/{THREE}"), "");
     let files = pick(FILES, FILES * 8);
-    fill(mount.path(), files);
+    populate(mount.path(), files);
     let writer = Writer::start(mount.path());
-    let (primary, filling) = (cluster.primary(THREE), cluster.backup(THREE));
+    let (primary, heal_target) = (cluster.primary(THREE), cluster.backup(THREE));
     let is_on = |spec: &&String, host: &Host| spec.starts_with(&format!("{}:", host.name));
-    let old = specs.iter().find(|spec| is_on(spec, filling)).unwrap();
-    let new = filling.brick_spec("new");
+    let old = specs.iter().find(|spec| is_on(spec, heal_target)).unwrap();
+    let new = heal_target.brick_spec("new");
     replace(&cluster, THREE, &primary.name, old, &new);
     let id = id_of(&cluster, THREE, &new);
 
-    wait_filled(&new, files / 20);
-    filling.kill_brickd();
-    assert_still_filled(&cluster, THREE, id);
+    wait_for_healed_files(&new, files / 20);
+    heal_target.kill_brickd();
+    assert_heal_unfinished(&cluster, THREE, id);
     writer.wait_for_progress();
-    filling.start_brickd();
+    heal_target.start_brickd();
 
-    wait_filled(&new, files / 4);
+    wait_for_healed_files(&new, files / 4);
     primary.kill_brickd();
-    assert_still_filled(&cluster, THREE, id);
+    assert_heal_unfinished(&cluster, THREE, id);
     writer.wait_for_progress();
     assert_ne!(
         cluster.primary(THREE).name,
@@ -204,35 +219,35 @@ fn a_fill_goes_on_after_kills_of_the_new_brick_and_of_the_primary() {
 
     cluster.wait_healed(THREE);
     assert!(ever_in_sync(&cluster, THREE, id));
-    writer.while_it_rests(|| {
+    writer.while_paused(|| {
         for spec in specs.iter().filter(|spec| *spec != old) {
-            assert_bricks_equal(&folder(spec), &folder(&new));
+            assert_bricks_equal(&brick_dir(spec), &brick_dir(&new));
         }
     });
-    cluster.assert_check_finds_nothing(THREE);
+    cluster.assert_volume_check_clean(THREE);
     writer.finish();
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
 #[test(busy, long)]
-fn a_copy_that_is_not_filled_yet_serves_nobody_while_the_only_whole_one_is_dead() {
+fn partly_healed_replica_does_not_take_over_from_the_only_in_sync_one() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
     let files = pick(FILES * 2, FILES * 8);
-    fill(mount.path(), files);
+    populate(mount.path(), files);
     let writer = Writer::start(mount.path());
     let primary = cluster.primary(VOLUME);
-    let stays = old_spec(primary, &cluster);
-    let old = old_spec(cluster.backup(VOLUME), &cluster);
+    let remaining = initial_brick_spec(primary, &cluster);
+    let old = initial_brick_spec(cluster.backup(VOLUME), &cluster);
     let spare = cluster.host("gfs03").brick_spec("spare");
     replace(&cluster, VOLUME, &primary.name, &old, &spare);
     let new = id_of(&cluster, VOLUME, &spare);
-    wait_filled(&spare, files / 20);
+    wait_for_healed_files(&spare, files / 20);
     // Pause the writer: an in-flight write gets EIO if all replicas that know its session restart.
-    writer.while_it_rests(|| {
+    writer.while_paused(|| {
         primary.kill_brickd();
-        assert_still_filled(&cluster, VOLUME, new);
+        assert_heal_unfinished(&cluster, VOLUME, new);
         let (epoch, start) = (cluster.volume(VOLUME).sets[0].epoch.clone(), Instant::now());
         // Wait longer than a failover to an in-sync replica takes.
         while start.elapsed() < Duration::from_secs(3) {
@@ -245,46 +260,45 @@ fn a_copy_that_is_not_filled_yet_serves_nobody_while_the_only_whole_one_is_dead(
         assert_eq!(nothing.kind(), std::io::ErrorKind::NotFound);
     });
     writer.wait_for_progress();
-    assert_bricks_are(&cluster, &writer, [&stays, &spare]);
+    assert_bricks_are(&cluster, &writer, [&remaining, &spare]);
     writer.finish();
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
 
-/// Asserts that `mortar volume` with the arguments `words` fails with a message containing
-/// `because`, and leaves the volume's bricks and sets unchanged.
+/// Asserts that `mortar volume` with the arguments `args` fails with a message containing
+/// `reason`, and leaves the volume's bricks and sets unchanged.
 #[track_caller]
-fn assert_refused(cluster: &Cluster, words: &str, because: &str) {
+fn assert_refused(cluster: &Cluster, args: &str, reason: &str) {
     let before = cluster.volume(VOLUME);
-    let said = cluster
-        .mortar("gfs03", &format!("volume {words}"))
-        .refused();
-    assert!(said.contains(because), "{words}: {said}");
-    assert!(said.contains(": failed: "), "{words}: {said}");
+    let message = cluster.mortar("gfs03", &format!("volume {args}")).refused();
+    assert!(message.contains(reason), "{args}: {message}");
+    assert!(message.contains(": failed: "), "{args}: {message}");
     let now = cluster.volume(VOLUME);
     let (now, before) = ((now.bricks, now.sets), (before.bricks, before.sets));
-    assert_eq!(now, before, "{words}");
+    assert_eq!(now, before, "{args}");
 }
 
-/// Asserts that `mortar volume` with the arguments `words` prints exactly the success message for
-/// the `reset-brick` step `said`.
+/// Asserts that `mortar volume` with the arguments `args` prints exactly the success message for
+/// the `reset-brick` step `message`.
 #[track_caller]
-fn assert_done(cluster: &Cluster, words: &str, said: &str) {
-    let done = cluster.mortar("gfs03", &format!("volume {words}")).ok();
-    let expected = format!("volume reset-brick: success: reset-brick {said} operation successful");
+fn assert_reset_succeeds(cluster: &Cluster, args: &str, message: &str) {
+    let done = cluster.mortar("gfs03", &format!("volume {args}")).ok();
+    let expected =
+        format!("volume reset-brick: success: reset-brick {message} operation successful");
     assert_eq!(done.trim(), expected);
 }
 
 #[test(busy, long)]
-fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
+fn reset_brick_rebuilds_a_brick_and_unsafe_commands_are_rejected() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
-    fill(mount.path(), FILES / 4);
+    populate(mount.path(), FILES / 4);
     let writer = Writer::start(mount.path());
-    let kept = old_spec(cluster.primary(VOLUME), &cluster);
-    let emptied = old_spec(cluster.backup(VOLUME), &cluster);
+    let kept = initial_brick_spec(cluster.primary(VOLUME), &cluster);
+    let emptied = initial_brick_spec(cluster.backup(VOLUME), &cluster);
     let spare = cluster.host("gfs03").brick_spec("spare");
-    let refused = |words: &str, because: &str| assert_refused(&cluster, words, because);
+    let refused = |args: &str, reason: &str| assert_refused(&cluster, args, reason);
     let replace = format!("replace-brick {VOLUME}");
     refused(
         &format!("{replace} gfs01:/none {spare} commit force"),
@@ -304,12 +318,15 @@ fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
         "Source brick must be stopped",
     );
 
-    assert_done(&cluster, &format!("{reset} start"), "start");
+    assert_reset_succeeds(&cluster, &format!("{reset} start"), "start");
     refused(
         &format!("{replace} {kept} {spare} commit force"),
         "it is the only in-sync replica",
     );
-    assert!(!folder(&spare).exists(), "a rejected command must not leave a brick directory");
+    assert!(
+        !brick_dir(&spare).exists(),
+        "a rejected command must not leave a brick directory"
+    );
     refused(
         &format!("{reset} {spare} commit force"),
         "please use replace-brick command",
@@ -319,11 +336,11 @@ fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
         "is already part of a volume",
     );
     let old = id_of(&cluster, VOLUME, &emptied);
-    fs::remove_dir_all(folder(&emptied)).unwrap();
-    fs::create_dir(folder(&emptied)).unwrap();
+    fs::remove_dir_all(brick_dir(&emptied)).unwrap();
+    fs::create_dir(brick_dir(&emptied)).unwrap();
     writer.wait_for_progress();
     let commit = format!("{reset} {emptied} commit force");
-    assert_done(&cluster, &commit, "commit force");
+    assert_reset_succeeds(&cluster, &commit, "commit force");
     assert_ne!(
         id_of(&cluster, VOLUME, &emptied),
         old,
@@ -334,8 +351,8 @@ fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
     // Reset the brick three more times: with its old contents ('force' discards them), with its
     // directory emptied, and with a manual copy of the other brick.
     let leave = |_: &Path| {};
-    let empty = |folder: &Path| {
-        for entry in fs::read_dir(folder).unwrap() {
+    let empty = |dir: &Path| {
+        for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             let removed = if path.is_dir() {
                 fs::remove_dir_all
@@ -346,8 +363,8 @@ fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
         }
     };
     let copy = |to: &Path| {
-        let from = folder(&kept);
-        writer.while_it_rests(|| {
+        let from = brick_dir(&kept);
+        writer.while_paused(|| {
             fs::remove_dir_all(to).unwrap();
             let mut cp = std::process::Command::new("cp");
             let copied = cp.arg("-a").args([&from, to]).status().unwrap();
@@ -355,10 +372,10 @@ fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
         });
     };
     for change in [&leave as &dyn Fn(&Path), &empty, &copy] {
-        assert_done(&cluster, &format!("{reset} start"), "start");
+        assert_reset_succeeds(&cluster, &format!("{reset} start"), "start");
         writer.wait_for_progress();
-        change(&folder(&emptied));
-        assert_done(&cluster, &commit, "commit force");
+        change(&brick_dir(&emptied));
+        assert_reset_succeeds(&cluster, &commit, "commit force");
         assert_bricks_are(&cluster, &writer, [&kept, &emptied]);
     }
     writer.finish();
@@ -370,11 +387,11 @@ fn an_emptied_folder_is_reset_and_what_would_lose_data_is_refused() {
 fn with_two_voters_both_bricks_are_replaced_under_load() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    fill(mount.path(), FILES / 8);
+    populate(mount.path(), FILES / 8);
     let writer = Writer::start(mount.path());
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     let new = [backup, primary].map(|host| {
-        let old = old_spec(host, &cluster);
+        let old = initial_brick_spec(host, &cluster);
         let new = host.brick_spec("new");
         replace(&cluster, VOLUME, "gfs01", &old, &new);
         writer.wait_for_progress();

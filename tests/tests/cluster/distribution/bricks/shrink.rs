@@ -9,7 +9,7 @@ use std::path::Path;
 use rustix::fs::{FlockOperation, flock};
 use tests::cluster::{Cluster, VOLUME, wait_until};
 
-use super::writer::{WITHIN, Writer, fill, folder, folder_of_each_set};
+use super::writer::{TIMEOUT, Writer, brick_dir, create_dir_per_set, populate};
 
 /// Size of each brick's disk.
 const DISK_MIB: u32 = 600;
@@ -17,44 +17,44 @@ const FILES: usize = 300;
 const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
 
 /// Files that stay open during the move: a hard-linked log, a locked file and an unlinked file.
-struct Held {
+struct OpenFiles {
     log: File,
     _locked: File,
-    unnamed: File,
+    unlinked: File,
 }
 
-impl Held {
-    fn take(folder: &Path) -> Self {
-        fs::create_dir(folder).unwrap();
+impl OpenFiles {
+    fn open(dir: &Path) -> Self {
+        fs::create_dir(dir).unwrap();
         let open = |name: &str| {
             let mut options = File::options();
             options.read(true).append(true).create(true);
-            options.open(folder.join(name)).unwrap()
+            options.open(dir.join(name)).unwrap()
         };
-        let (log, locked, mut unnamed) = (open("log"), open("locked"), open("unnamed"));
+        let (log, locked, mut unlinked) = (open("log"), open("locked"), open("unnamed"));
         flock(locked.as_fd(), FlockOperation::NonBlockingLockExclusive).unwrap();
-        unnamed.write_all(b"kept").unwrap();
-        fs::remove_file(folder.join("unnamed")).unwrap();
-        fs::hard_link(folder.join("log"), folder.join("link")).unwrap();
-        Held {
+        unlinked.write_all(b"kept").unwrap();
+        fs::remove_file(dir.join("unnamed")).unwrap();
+        fs::hard_link(dir.join("log"), dir.join("link")).unwrap();
+        OpenFiles {
             log,
             _locked: locked,
-            unnamed,
+            unlinked,
         }
     }
 
-    /// Asserts that the descriptors, the hard link and the lock still work. `folder` is their
+    /// Asserts that the descriptors, the hard link and the lock still work. `dir` is their
     /// directory on another mount, and `line` is appended to the log.
-    fn assert_holds(&mut self, folder: &Path, line: &str) {
+    fn assert_still_valid(&mut self, dir: &Path, line: &str) {
         self.log.write_all(line.as_bytes()).unwrap();
-        let link = fs::read_to_string(folder.join("link")).unwrap();
+        let link = fs::read_to_string(dir.join("link")).unwrap();
         assert!(link.ends_with(line), "{link:?}");
-        let other = File::open(folder.join("locked")).unwrap();
+        let other = File::open(dir.join("locked")).unwrap();
         let taken = flock(other.as_fd(), FlockOperation::NonBlockingLockExclusive);
         assert_eq!(taken, Err(rustix::io::Errno::WOULDBLOCK));
         let mut text = String::new();
-        self.unnamed.rewind().unwrap();
-        self.unnamed.read_to_string(&mut text).unwrap();
+        self.unlinked.rewind().unwrap();
+        self.unlinked.read_to_string(&mut text).unwrap();
         assert_eq!(text, "kept");
     }
 }
@@ -63,14 +63,14 @@ impl Held {
 fn a_set_moves_to_other_disks_under_load() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
     let bricks = PEERS.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
-    cluster.found_with(&PEERS, &bricks, 2);
+    cluster.bootstrap_with_bricks(&PEERS, &bricks, 2);
     let mounts = ["client", "other"].map(|host| cluster.mount(host, "gfs03,gfs04:/v01", ""));
     let [one, two] = [mounts[0].path(), mounts[1].path()];
-    fill(one, FILES);
-    let folders = folder_of_each_set(one, &folder(&bricks[0]));
-    let mut held = folders
+    populate(one, FILES);
+    let dirs = create_dir_per_set(one, &brick_dir(&bricks[0]));
+    let mut held = dirs
         .each_ref()
-        .map(|name| Held::take(&one.join(name).join("held")));
+        .map(|name| OpenFiles::open(&one.join(name).join("held")));
     let writer = Writer::start(one);
     let mortar = |words: &str| cluster.mortar("gfs04", &format!("volume {words}"));
     let old = bricks[..2].join(" ");
@@ -98,10 +98,10 @@ fn a_set_moves_to_other_disks_under_load() {
         writer.wait_for_progress();
         cluster.host(host).start_brickd();
     }
-    for (held, name) in held.iter_mut().zip(&folders) {
-        held.assert_holds(&two.join(name).join("held"), "while it moves\n");
+    for (held, name) in held.iter_mut().zip(&dirs) {
+        held.assert_still_valid(&two.join(name).join("held"), "while it moves\n");
     }
-    wait_until(WITHIN, "all files have been migrated", || {
+    wait_until(TIMEOUT, "all files have been migrated", || {
         let status = remove("status").ok();
         status.contains("run 'commit' to remove the old bricks")
     });
@@ -113,7 +113,10 @@ fn a_set_moves_to_other_disks_under_load() {
     let status = remove("status").ok();
     assert!(status.contains("run 'commit' again"), "{status}");
     let refused = remove("stop").refused();
-    assert!(refused.contains("is out of sync and being healed"), "{refused}");
+    assert!(
+        refused.contains("is out of sync and being healed"),
+        "{refused}"
+    );
     let committed = remove("commit").ok();
     assert!(committed.contains("are no longer in use"), "{committed}");
 
@@ -122,11 +125,11 @@ fn a_set_moves_to_other_disks_under_load() {
         cluster.host(host).kill_brickd();
     }
     for brick in &bricks[..2] {
-        assert!(!folder(brick).join(".mortar").exists(), "{brick}");
+        assert!(!brick_dir(brick).join(".mortar").exists(), "{brick}");
     }
     writer.wait_for_progress();
-    for (held, name) in held.iter_mut().zip(&folders) {
-        held.assert_holds(&two.join(name).join("held"), "after it moved\n");
+    for (held, name) in held.iter_mut().zip(&dirs) {
+        held.assert_still_valid(&two.join(name).join("held"), "after it moved\n");
     }
     drop(held);
     for host in ["gfs01", "gfs02"] {
@@ -135,7 +138,7 @@ fn a_set_moves_to_other_disks_under_load() {
     writer.finish();
     cluster.wait_in_sync(VOLUME);
     cluster.wait_healed(VOLUME);
-    cluster.assert_check_finds_nothing(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
     let info = mortar(&format!("info {VOLUME}")).ok();
     for (host, brick) in [("gfs03", &bricks[2]), ("gfs04", &bricks[3])] {
         assert!(info.contains(&format!("{brick}.set0-")), "{host}: {info}");

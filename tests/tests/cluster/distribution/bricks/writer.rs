@@ -14,15 +14,15 @@ use tests::cluster::wait_until;
 /// Size of the single large file.
 const BIG_BYTES: usize = 24 << 20;
 /// Timeout for every wait in the brick tests.
-pub const WITHIN: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 /// Number of records after which the writer also creates a new file.
-const RECORDS_A_FILE: u64 = 16;
+const RECORDS_PER_FILE: u64 = 16;
 /// Delay between records. Without it, the writer would starve the heal on a small machine.
-const REST: Duration = Duration::from_millis(10);
+const RECORD_DELAY: Duration = Duration::from_millis(10);
 
 /// A thread that appends records to a log, syncs each one, and counts the acknowledged records.
 pub struct Writer {
-    folder: PathBuf,
+    dir: PathBuf,
     stop: Arc<AtomicBool>,
     pause: Arc<Pause>,
     acknowledged: Arc<AtomicU64>,
@@ -33,8 +33,8 @@ pub struct Writer {
 /// `rests`.
 #[derive(Default)]
 struct Pause {
-    wanted: AtomicBool,
-    rests: AtomicBool,
+    requested: AtomicBool,
+    paused: AtomicBool,
 }
 
 fn record(number: u64) -> String {
@@ -46,21 +46,21 @@ fn record(number: u64) -> String {
 
 impl Writer {
     pub fn start(mount: &Path) -> Self {
-        let folder = mount.join("writer");
-        fs::create_dir(&folder).unwrap();
+        let dir = mount.join("writer");
+        fs::create_dir(&dir).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let pause = Arc::new(Pause::default());
-        let rest = Arc::clone(&pause);
-        let (ended, count, place) = (Arc::clone(&stop), Arc::clone(&acknowledged), folder.clone());
+        let thread_pause = Arc::clone(&pause);
+        let (ended, count, place) = (Arc::clone(&stop), Arc::clone(&acknowledged), dir.clone());
         let thread = std::thread::spawn(move || {
             let mut log = File::options()
                 .append(true)
                 .create(true)
                 .open(place.join("log"))?;
             for number in 0.. {
-                while rest.wanted.load(Ordering::SeqCst) {
-                    rest.rests.store(true, Ordering::SeqCst);
+                while thread_pause.requested.load(Ordering::SeqCst) {
+                    thread_pause.paused.store(true, Ordering::SeqCst);
                     std::thread::sleep(Duration::from_millis(5));
                 }
                 if ended.load(Ordering::Relaxed) {
@@ -68,16 +68,16 @@ impl Writer {
                 }
                 log.write_all(record(number).as_bytes())?;
                 log.sync_data()?;
-                if number % RECORDS_A_FILE == 0 {
+                if number % RECORDS_PER_FILE == 0 {
                     fs::write(place.join(format!("file-{number}")), record(number))?;
                 }
                 count.store(number + 1, Ordering::Relaxed);
-                std::thread::sleep(REST);
+                std::thread::sleep(RECORD_DELAY);
             }
             Ok(())
         });
         let writer = Writer {
-            folder,
+            dir,
             stop,
             pause,
             acknowledged,
@@ -89,22 +89,22 @@ impl Writer {
 
     pub fn wait_for_progress(&self) {
         let before = self.acknowledged.load(Ordering::Relaxed);
-        wait_until(WITHIN, "the writer makes progress", || {
+        wait_until(TIMEOUT, "the writer makes progress", || {
             self.thread.is_finished()
-                || self.acknowledged.load(Ordering::Relaxed) > before + RECORDS_A_FILE
+                || self.acknowledged.load(Ordering::Relaxed) > before + RECORDS_PER_FILE
         });
     }
 
     /// Runs `work` with the writer paused, because bricks cannot be compared while they are being
     /// written.
-    pub fn while_it_rests(&self, work: impl FnOnce()) {
-        self.pause.rests.store(false, Ordering::SeqCst);
-        self.pause.wanted.store(true, Ordering::SeqCst);
-        wait_until(WITHIN, "the writer is paused", || {
-            self.pause.rests.load(Ordering::SeqCst) || self.thread.is_finished()
+    pub fn while_paused(&self, work: impl FnOnce()) {
+        self.pause.paused.store(false, Ordering::SeqCst);
+        self.pause.requested.store(true, Ordering::SeqCst);
+        wait_until(TIMEOUT, "the writer is paused", || {
+            self.pause.paused.load(Ordering::SeqCst) || self.thread.is_finished()
         });
         work();
-        self.pause.wanted.store(false, Ordering::SeqCst);
+        self.pause.requested.store(false, Ordering::SeqCst);
     }
 
     /// Stops the writer, and asserts that it saw no error and that all acknowledged records are
@@ -114,35 +114,35 @@ impl Writer {
         let seen = self.thread.join().expect("join the writer thread");
         assert!(seen.is_ok(), "the writer failed: {seen:?}");
         let count = self.acknowledged.load(Ordering::Relaxed);
-        let log = fs::read_to_string(self.folder.join("log")).unwrap();
+        let log = fs::read_to_string(self.dir.join("log")).unwrap();
         let expected: String = (0..count).map(record).collect();
         assert!(log.starts_with(&expected), "acknowledged records were lost");
-        for number in (0..count).step_by(RECORDS_A_FILE as usize) {
-            let file = self.folder.join(format!("file-{number}"));
+        for number in (0..count).step_by(RECORDS_PER_FILE as usize) {
+            let file = self.dir.join(format!("file-{number}"));
             assert_eq!(fs::read_to_string(file).unwrap(), record(number));
         }
     }
 }
 
 /// Populates the volume at `mount` with `files` small files and one large file.
-pub fn fill(mount: &Path, files: usize) {
+pub fn populate(mount: &Path, files: usize) {
     for number in 0..files {
-        let folder = mount.join(format!("data/{}", number % 20));
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(folder.join(format!("f{number}")), record(number as u64)).unwrap();
+        let dir = mount.join(format!("data/{}", number % 20));
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join(format!("f{number}")), record(number as u64)).unwrap();
     }
     let pattern: Vec<u8> = (0..BIG_BYTES).map(|at| (at / 4096) as u8).collect();
     fs::write(mount.join("big"), pattern).unwrap();
 }
 
 /// Returns the directory of a brick given as HOST:/PATH.
-pub fn folder(brick: &str) -> PathBuf {
+pub fn brick_dir(brick: &str) -> PathBuf {
     brick.split_once(':').expect("HOST:/PATH").1.into()
 }
 
 /// Creates top-level directories in the mount `root` until each of two replica sets has one, and
 /// returns their names by set. `brick` is a brick directory of the first set.
-pub fn folder_of_each_set(root: &Path, brick: &Path) -> [String; 2] {
+pub fn create_dir_per_set(root: &Path, brick: &Path) -> [String; 2] {
     let mut of_set: [Option<String>; 2] = [None, None];
     for number in 0.. {
         let name = format!("d{number}");

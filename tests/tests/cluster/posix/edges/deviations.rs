@@ -23,23 +23,25 @@ const LISTED: [&str; 15] = [
 ];
 
 #[test(requires("python3"))]
-fn what_differs_from_the_disk_is_listed() {
+fn every_deviation_from_the_local_file_system_is_documented() {
     let script = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/cluster/posix/edges/deviations.py"
     );
-    let both = Both::new();
-    let said = [both.cluster.folder("disk"), both.mount.join("folder")].map(|folder| {
-        fs::create_dir_all(&folder).unwrap();
+    let both = DiskComparison::new();
+    let output_text = [both.cluster.scratch_dir("disk"), both.mount.join("folder")].map(|dir| {
+        fs::create_dir_all(&dir).unwrap();
         let output = Command::new("python3")
             .arg(script)
-            .arg(&folder)
+            .arg(&dir)
             .output()
             .unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     });
-    let lines = said.each_ref().map(|said| said.lines().collect::<Vec<_>>());
+    let lines = output_text
+        .each_ref()
+        .map(|output_text| output_text.lines().collect::<Vec<_>>());
     assert_eq!(lines[0].len(), lines[1].len());
     let differing = lines[0]
         .iter()
@@ -51,11 +53,14 @@ fn what_differs_from_the_disk_is_listed() {
         .map(|(disk, _)| disk.split(':').next().unwrap());
     let listed = BTreeSet::from(LISTED);
     let unlisted: Vec<_> = names.filter(|name| !listed.contains(name)).collect();
-    assert!(unlisted.is_empty(), "undocumented deviations {unlisted:?} among {differing:#?}");
-    report::say(&format!(
+    assert!(
+        unlisted.is_empty(),
+        "undocumented deviations {unlisted:?} among {differing:#?}"
+    );
+    report::measurement(&format!(
         "{} of {} calls differ",
         differing.len(),
         lines[0].len()
     ));
-    both.end();
+    both.finish();
 }

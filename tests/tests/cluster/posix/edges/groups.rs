@@ -1,4 +1,4 @@
-use tests::acl::{NOBODY, acl};
+use tests::acl::{ACL_UNDEFINED_ID, acl};
 
 use super::*;
 
@@ -14,7 +14,7 @@ static GROUPS: [u32; 100] = {
 };
 
 const OWNER: User = User::ordinary(1000, 1000);
-const STRANGER: User = User::ordinary(65534, 65534);
+const OTHER_USER: User = User::ordinary(65534, 65534);
 const MEMBER: User = User {
     groups: &GROUPS,
     ..User::ordinary(1001, 1001)
@@ -23,20 +23,20 @@ const MEMBER: User = User {
 const ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
 /// Returns the ACL user::rwx, group::---, group:5099:rwx, mask::rwx, other::---.
-fn for_the_last_group() -> Vec<u8> {
+fn acl_for_last_group() -> Vec<u8> {
     acl(&[
-        (0x01, 7, NOBODY),
-        (0x04, 0, NOBODY),
+        (0x01, 7, ACL_UNDEFINED_ID),
+        (0x04, 0, ACL_UNDEFINED_ID),
         (0x08, 7, 5099),
-        (0x10, 7, NOBODY),
-        (0x20, 0, NOBODY),
+        (0x10, 7, ACL_UNDEFINED_ID),
+        (0x20, 0, ACL_UNDEFINED_ID),
     ])
 }
 
 /// Returns the results of readdir, mkdir, rmdir and opening a file for writing in the directory
 /// `at`, as `user`.
-fn may(user: User, at: &Path) -> [Result<()>; 4] {
-    user.does(|| {
+fn probe_access(user: User, at: &Path) -> [Result<()>; 4] {
+    user.run(|| {
         let mut options = OpenOptions::new();
         let inner = at.join(format!("by-{}", user.uid));
         [
@@ -49,14 +49,14 @@ fn may(user: User, at: &Path) -> [Result<()>; 4] {
 }
 
 #[test]
-fn the_hundredth_group_counts() {
-    let mut both = Both::new();
+fn hundredth_supplementary_group_grants_access() {
+    let mut both = DiskComparison::new();
     both.through_a_heal(|both| {
         for group in [1001, 5000, 5031, 5032, 5099, 5100] {
-            both.kept(
+            both.persistent_case(
                 &format!("a directory of group {group}"),
-                |folder| {
-                    let at = folder.join("at");
+                |dir| {
+                    let at = dir.join("at");
                     fs::create_dir(&at).unwrap();
                     fs::write(at.join("file"), "x").unwrap();
                     for path in [at.join("file"), at] {
@@ -64,34 +64,34 @@ fn the_hundredth_group_counts() {
                         chmod(&path, 0o770);
                     }
                 },
-                |folder| [OWNER, MEMBER, STRANGER].map(|user| may(user, &folder.join("at"))),
+                |dir| [OWNER, MEMBER, OTHER_USER].map(|user| probe_access(user, &dir.join("at"))),
             );
         }
-        both.kept(
+        both.persistent_case(
             "an ACL for the hundredth group",
-            |folder| {
-                let at = folder.join("at");
+            |dir| {
+                let at = dir.join("at");
                 fs::create_dir(&at).unwrap();
                 fs::write(at.join("file"), "x").unwrap();
                 for path in [at.join("file"), at] {
-                    setxattr(&path, ACL, &for_the_last_group(), XattrFlags::empty()).unwrap();
+                    setxattr(&path, ACL, &acl_for_last_group(), XattrFlags::empty()).unwrap();
                 }
             },
-            |folder| [OWNER, MEMBER, STRANGER].map(|user| may(user, &folder.join("at"))),
+            |dir| [OWNER, MEMBER, OTHER_USER].map(|user| probe_access(user, &dir.join("at"))),
         );
     });
     both.case(
         "chgrp to the hundredth group, and to a group that the user is not in",
-        |folder| {
-            let at = folder.join("file");
+        |dir| {
+            let at = dir.join("file");
             fs::write(&at, "x").unwrap();
             chown(&at, Some(1001), Some(1001)).unwrap();
             let done =
-                [5099, 5100].map(|group| MEMBER.does(|| errno(chown(&at, None, Some(group)))));
+                [5099, 5100].map(|group| MEMBER.run(|| errno(chown(&at, None, Some(group)))));
             (done, fs::metadata(&at).unwrap().gid())
         },
     );
-    both.end();
+    both.finish();
 }
 
 #[test]
@@ -115,16 +115,16 @@ fn in_a_sticky_directory_only_owners_remove() {
         ("root", User::ROOT),
         ("the file's owner", OWNER),
         ("the directory's owner", User::ordinary(1002, 1002)),
-        ("another user", STRANGER),
+        ("another user", OTHER_USER),
     ];
-    let mut both = Both::new();
+    let mut both = DiskComparison::new();
     for mode in [0o1777, 0o777, 0o3777] {
         for (who, user) in users {
             for (what, act) in acts {
                 both.case(
                     &format!("{what} in a directory of mode {mode:o} by {who}"),
-                    |folder| {
-                        let at = folder.join("at");
+                    |dir| {
+                        let at = dir.join("at");
                         fs::create_dir(&at).unwrap();
                         fs::write(at.join("file"), "x").unwrap();
                         fs::create_dir(at.join("folder")).unwrap();
@@ -134,7 +134,7 @@ fn in_a_sticky_directory_only_owners_remove() {
                         }
                         chown(&at, Some(1002), Some(1002)).unwrap();
                         chmod(&at, mode);
-                        let outcome = user.does(|| act(&at));
+                        let outcome = user.run(|| act(&at));
                         let left = ["file", "folder", "link", "../moved"]
                             .map(|name| at.join(name).exists());
                         (outcome, left)
@@ -143,41 +143,34 @@ fn in_a_sticky_directory_only_owners_remove() {
             }
         }
     }
-    both.end();
+    both.finish();
 }
 
 /// Files inherit a directory's default ACL, and subdirectories also pass it on.
 #[test]
 fn acls_are_inherited_over_generations() {
-    let mut both = Both::new();
+    let mut both = DiskComparison::new();
     both.through_a_heal(|both| {
         for umask in [0, 0o077] {
             let user = User { umask, ..MEMBER };
-            both.kept(
+            both.persistent_case(
                 &format!("four generations under umask {umask:o}"),
-                |folder| {
-                    setxattr(
-                        folder,
-                        DEFAULT_ACL,
-                        &for_the_last_group(),
-                        XattrFlags::empty(),
-                    )
-                    .unwrap();
-                    user.does(|| {
-                        fs::create_dir_all(folder.join("a/b/c")).unwrap();
-                        fs::write(folder.join("a/b/c/file"), "x").unwrap();
-                        symlink("file", folder.join("a/b/c/symlink")).unwrap();
+                |dir| {
+                    setxattr(dir, DEFAULT_ACL, &acl_for_last_group(), XattrFlags::empty()).unwrap();
+                    user.run(|| {
+                        fs::create_dir_all(dir.join("a/b/c")).unwrap();
+                        fs::write(dir.join("a/b/c/file"), "x").unwrap();
+                        symlink("file", dir.join("a/b/c/symlink")).unwrap();
                     });
                     // Stop the inheritance at this directory.
-                    rustix::fs::removexattr(folder.join("a/b"), DEFAULT_ACL).unwrap();
-                    user.does(|| {
-                        fs::create_dir(folder.join("a/b/plain")).unwrap();
-                        fs::rename(folder.join("a/b/c/file"), folder.join("a/b/plain/file"))
-                            .unwrap();
-                        fs::write(folder.join("a/b/plain/other"), "x").unwrap();
+                    rustix::fs::removexattr(dir.join("a/b"), DEFAULT_ACL).unwrap();
+                    user.run(|| {
+                        fs::create_dir(dir.join("a/b/plain")).unwrap();
+                        fs::rename(dir.join("a/b/c/file"), dir.join("a/b/plain/file")).unwrap();
+                        fs::write(dir.join("a/b/plain/other"), "x").unwrap();
                     });
                 },
-                |folder| {
+                |dir| {
                     let seen = [
                         "a",
                         "a/b",
@@ -187,7 +180,7 @@ fn acls_are_inherited_over_generations() {
                         "a/b/plain/other",
                     ];
                     seen.map(|name| {
-                        let at = folder.join(name);
+                        let at = dir.join(name);
                         let acls = [ACL, DEFAULT_ACL].map(|name| xattr(&at, name));
                         (name, mode_of(&at), acls)
                     })
@@ -195,5 +188,5 @@ fn acls_are_inherited_over_generations() {
             );
         }
     });
-    both.end();
+    both.finish();
 }

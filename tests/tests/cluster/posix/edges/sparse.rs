@@ -16,7 +16,7 @@ fn open(path: &Path) -> File {
 }
 
 /// Returns the (offset, length) of each data extent of `file`.
-fn data_of(file: &File) -> Vec<(u64, u64)> {
+fn data_extents(file: &File) -> Vec<(u64, u64)> {
     let mut data = Vec::new();
     let mut at = 0;
     while let Ok(start) = seek(file, SeekFrom::Data(at)) {
@@ -28,7 +28,7 @@ fn data_of(file: &File) -> Vec<(u64, u64)> {
 
 /// Creates a sparse file of `size` bytes with 8 KiB of data at each of three offsets and one byte
 /// at the end, then punches a hole into the middle extent.
-fn make(path: &Path, size: u64) {
+fn create_sparse(path: &Path, size: u64) {
     let file = open(path);
     file.set_len(size).unwrap();
     for at in offsets(size) {
@@ -46,7 +46,7 @@ fn offsets(size: u64) -> [u64; 3] {
 
 /// The observable state of a sparse file.
 #[derive(PartialEq, Eq)]
-struct Sparse {
+struct SparseState {
     size: u64,
     /// The data extents as (offset, length).
     data: Vec<(u64, u64)>,
@@ -54,7 +54,7 @@ struct Sparse {
     bytes: Vec<Vec<u8>>,
 }
 
-impl std::fmt::Debug for Sparse {
+impl std::fmt::Debug for SparseState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let sums: Vec<u64> = self.bytes.iter().map(|bytes| xxh3_64(bytes)).collect();
         write!(f, "{} bytes, {:?}, {sums:x?}", self.size, self.data)
@@ -63,7 +63,7 @@ impl std::fmt::Debug for Sparse {
 
 /// Returns the state of the sparse file at `path`, and asserts that little more than its data is
 /// allocated.
-fn look(path: &Path) -> Sparse {
+fn inspect(path: &Path) -> SparseState {
     let file = File::open(path).unwrap();
     let meta = file.metadata().unwrap();
     let size = meta.len();
@@ -76,14 +76,14 @@ fn look(path: &Path) -> Sparse {
     });
     let bytes = bytes.collect();
     // The number of metadata blocks varies between file systems.
-    let data = data_of(&file);
+    let data = data_extents(&file);
     let held: u64 = data.iter().map(|(_, len)| len).sum();
     let taken = meta.blocks() * 512;
     assert!(
         (held..=held + 16 * BLOCK).contains(&taken),
         "{taken}, {held}"
     );
-    Sparse { size, data, bytes }
+    SparseState { size, data, bytes }
 }
 
 /// Files up to the maximum size have the same holes as on the local file system: on the mount, on
@@ -91,51 +91,51 @@ fn look(path: &Path) -> Sparse {
 #[test]
 fn files_with_holes_stay_sparse_everywhere() {
     const SIZES: [u64; 3] = [64 * MIB, 5 * TIB, LARGEST];
-    let mut both = Both::new();
+    let mut both = DiskComparison::new();
     let began = Instant::now();
     both.through_a_heal(|both| {
         for size in SIZES {
-            both.kept(
+            both.persistent_case(
                 &format!("a file of {size} bytes"),
-                move |folder| make(&folder.join("file"), size),
-                |folder| look(&folder.join("file")),
+                move |dir| create_sparse(&dir.join("file"), size),
+                |dir| inspect(&dir.join("file")),
             );
         }
-        both.kept(
+        both.persistent_case(
             "a copy of a sparse file",
-            |folder| {
-                make(&folder.join("from"), 64 * MIB);
+            |dir| {
+                create_sparse(&dir.join("from"), 64 * MIB);
                 let mut copy = std::process::Command::new("cp");
                 copy.args(["--sparse=always"]);
-                copy.args([folder.join("from"), folder.join("file")]);
+                copy.args([dir.join("from"), dir.join("file")]);
                 assert!(copy.status().unwrap().success());
             },
-            |folder| {
-                let file = open(&folder.join("file"));
+            |dir| {
+                let file = open(&dir.join("file"));
                 file.sync_all().unwrap();
-                look(&folder.join("file"))
+                inspect(&dir.join("file"))
             },
         );
     });
-    both.cluster.assert_check_finds_nothing(VOLUME);
-    compare_everything(&both.cluster, &both.mount);
+    both.cluster.assert_volume_check_clean(VOLUME);
+    scrub_and_full_heal(&both.cluster, &both.mount);
     let bricks = ["gfs01", "gfs02"].map(|host| both.cluster.brick(host));
     for case in 1..=SIZES.len() {
-        let [one, other] =
-            [&bricks[0], &bricks[1]].map(|brick| look(&brick.join(format!("case-{case:04}/file"))));
+        let [one, other] = [&bricks[0], &bricks[1]]
+            .map(|brick| inspect(&brick.join(format!("case-{case:04}/file"))));
         assert!(one == other, "case {case}: the bricks differ");
         assert_eq!(one.data.len(), 4, "{one:?}");
         // Remove the file, because the final byte-for-byte comparison of the bricks would read
         // every hole.
         fs::remove_dir_all(both.mount.join(format!("case-{case:04}"))).unwrap();
     }
-    report::say(&format!("files of up to 16 TiB in {:?}", began.elapsed()));
-    both.end();
+    report::measurement(&format!("files of up to 16 TiB in {:?}", began.elapsed()));
+    both.finish();
 }
 
 #[test]
-fn a_file_ends_where_the_disk_ends_it() {
-    let mut both = Both::new();
+fn maximum_file_size_matches_the_local_file_system() {
+    let mut both = DiskComparison::new();
     for size in [
         LARGEST - 1,
         LARGEST,
@@ -144,8 +144,8 @@ fn a_file_ends_where_the_disk_ends_it() {
         1 << 60,
         i64::MAX as u64,
     ] {
-        both.case(&format!("{size} bytes"), |folder| {
-            let file = open(&folder.join("file"));
+        both.case(&format!("{size} bytes"), |dir| {
+            let file = open(&dir.join("file"));
             let set = ftruncate(&file, size);
             let len = file.metadata().unwrap().len();
             let write = rustix::io::pwrite(&file, b"xyz", size - 2);
@@ -155,13 +155,13 @@ fn a_file_ends_where_the_disk_ends_it() {
             (set, len, write, after, reserve.is_err())
         });
     }
-    both.end();
+    both.finish();
 }
 
 /// Runs a scrub of the in-sync replicas, then a full heal of a returning replica.
 #[track_caller]
-fn compare_everything(cluster: &Cluster, mount: &Mount) {
-    let said = |what: &str| {
+fn scrub_and_full_heal(cluster: &Cluster, mount: &Mount) {
+    let count_in_logs = |what: &str| {
         let count = |host: &str| {
             let log = fs::read_to_string(cluster.host(host).log()).unwrap();
             log.matches(what).count()
@@ -174,15 +174,15 @@ fn compare_everything(cluster: &Cluster, mount: &Mount) {
     };
     full(cluster);
     wait_until(WITHIN, "the scrub finishes", || {
-        said("scrub finished") > 0
+        count_in_logs("scrub finished") > 0
     });
     let backup = cluster.backup(VOLUME);
-    let before = said("comparing everything with the target replica");
+    let before = count_in_logs("comparing everything with the target replica");
     backup.kill_brickd();
     // This write completes only after the backup has been evicted.
     fs::write(mount.join("alone"), "x").unwrap();
     full(cluster);
     backup.start_brickd();
     cluster.wait_healed(VOLUME);
-    assert!(said("comparing everything with the target replica") > before);
+    assert!(count_in_logs("comparing everything with the target replica") > before);
 }

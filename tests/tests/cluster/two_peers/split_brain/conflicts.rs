@@ -5,13 +5,13 @@ use std::sync::mpsc;
 
 use tests::cluster::{VOLUME, wait_until};
 
-use super::{MERGED_WITHIN, SIDES, SPLIT_IS_LOGGED, Split, UNSYNCED_MAY_BE_LOST, read};
+use super::{FENCED_LOG, MERGE_TIMEOUT, SIDES, SplitBrain, UNSYNCED_LOSS_LOG, read};
 
 /// Sets the volume option `option` (if not empty) and causes a split-brain in which both sides
 /// change the same files. Either side can survive. Also returns the file `a`, held open on gfs01
 /// throughout.
-fn conflict(option: &str) -> (Split, File) {
-    let split = Split::new(|root| {
+fn cause_conflicts(option: &str) -> (SplitBrain, File) {
+    let split = SplitBrain::new(|root| {
         for name in ["a", "b", "c", "quiet"] {
             fs::write(root.join(name), "before").unwrap();
         }
@@ -22,7 +22,7 @@ fn conflict(option: &str) -> (Split, File) {
         split.cluster.mortar("gfs01", &set).ok();
     }
     let (opened, open_file) = mpsc::channel();
-    split.apart(
+    split.diverge(
         |root| {
             fs::write(root.join("a"), "a of one").unwrap();
             opened.send(File::open(root.join("a")).unwrap()).unwrap();
@@ -43,10 +43,10 @@ fn conflict(option: &str) -> (Split, File) {
 }
 
 #[test]
-fn what_both_changed_gives_eio_until_it_is_decided() {
-    let (split, still_open) = conflict("");
-    split.merged();
-    split.both("the conflicting files return EIO", |root| {
+fn conflicting_files_return_eio_until_resolved() {
+    let (split, still_open) = cause_conflicts("");
+    split.wait_merged();
+    split.wait_on_both_mounts("the conflicting files return EIO", |root| {
         ["a", "b", "c", "new"].iter().all(|name| {
             let read = fs::read(root.join(name));
             read.is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
@@ -57,14 +57,14 @@ fn what_both_changed_gives_eio_until_it_is_decided() {
     assert_eq!(written.raw_os_error(), Some(libc::EIO));
     // Files without a conflict remain usable.
     assert_eq!(read(split.mounts[0].join("quiet")).unwrap(), "before");
-    split.both("the file created on only one side is visible", |root| {
+    split.wait_on_both_mounts("the file created on only one side is visible", |root| {
         read(root.join("of-two")).as_deref() == Some("two")
     });
     fs::write(split.mounts[1].join("quiet"), "after").unwrap();
 
     // Both versions are readable: the fenced one through the mount, the surviving one at the file's
     // path on a brick.
-    let versions = split.versions();
+    let versions = split.conflict_versions();
     let names: Vec<&str> = versions.iter().map(|(path, _)| path.as_str()).collect();
     assert_eq!(names, ["/a", "/b", "/c", "/new"]);
     let texts: Vec<String> = versions
@@ -86,22 +86,22 @@ fn what_both_changed_gives_eio_until_it_is_decided() {
     for host in SIDES {
         let what = format!("{host} has the surviving version");
         let file = split.cluster.brick(host).join("a");
-        wait_until(MERGED_WITHIN, &what, || {
+        wait_until(MERGE_TIMEOUT, &what, || {
             read(file.clone()).as_deref() == Some(surviving)
         });
     }
-    split.merged();
+    split.wait_merged();
 
     // Resolve each file separately, each with a different policy.
     let spec = |host: &str| split.cluster.host(host).brick_spec("glusterfs/distributed");
-    let decide = |how: &str| split.heal(&format!("split-brain {how}"));
-    assert_eq!(decide("latest-mtime /a").trim(), "Healed /a.");
+    let resolve = |how: &str| split.heal(&format!("split-brain {how}"));
+    assert_eq!(resolve("latest-mtime /a").trim(), "Healed /a.");
     assert_eq!(
-        decide(&format!("source-brick {} /b", spec("gfs01"))).trim(),
+        resolve(&format!("source-brick {} /b", spec("gfs01"))).trim(),
         "Healed /b."
     );
-    assert_eq!(decide("bigger-file /c").trim(), "Healed /c.");
-    let rest = decide(&format!("source-brick {}", spec("gfs02")));
+    assert_eq!(resolve("bigger-file /c").trim(), "Healed /c.");
+    let rest = resolve(&format!("source-brick {}", spec("gfs02")));
     assert_eq!(rest.trim(), "Number of healed entries: 1");
     let again = split.cluster.mortar(
         "gfs01",
@@ -114,36 +114,37 @@ fn what_both_changed_gives_eio_until_it_is_decided() {
         ("c", "c of one, the longer"),
         ("new", "new of two"),
     ] {
-        split.both(&format!("{name} is resolved"), |root| {
+        split.wait_on_both_mounts(&format!("{name} is resolved"), |root| {
             read(root.join(name)).as_deref() == Some(text)
         });
     }
-    assert_eq!(split.versions(), Vec::new());
-    split.end();
+    assert_eq!(split.conflict_versions(), Vec::new());
+    split.finish();
 }
 
 #[test]
-fn a_policy_decides_without_asking() {
-    let (split, _) = conflict("cluster.favorite-child-policy mtime");
-    split.merged();
+fn favorite_child_policy_resolves_conflicts_automatically() {
+    let (split, _) = cause_conflicts("cluster.favorite-child-policy mtime");
+    split.wait_merged();
     for (name, text) in [("a", "a of two"), ("c", "c of two"), ("new", "new of two")] {
-        split.both(&format!("{name} has the version with the later mtime"), |root| {
-            read(root.join(name)).as_deref() == Some(text)
-        });
+        split.wait_on_both_mounts(
+            &format!("{name} has the version with the later mtime"),
+            |root| read(root.join(name)).as_deref() == Some(text),
+        );
     }
-    assert_eq!(split.versions(), Vec::new());
-    split.end();
+    assert_eq!(split.conflict_versions(), Vec::new());
+    split.finish();
 }
 
 /// Causes a split-brain that is not merged automatically. Returns it with the fenced side and the
 /// serving side, in that order.
 ///
 /// The registry usually commits the old primary's epoch, but the other side's can arrive first.
-fn unmerged() -> (Split, [Side; 2]) {
-    let (split, _) = conflict("cluster.split-unit volume");
+fn unmerged_split_brain() -> (SplitBrain, [Side; 2]) {
+    let (split, _) = cause_conflicts("cluster.split-unit volume");
     let mut sides =
         [("gfs02", "a of two"), ("gfs01", "a of one")].map(|(host, a)| Side { host, a });
-    wait_until(MERGED_WITHIN, "the registry has chosen a side", || {
+    wait_until(MERGE_TIMEOUT, "the registry has chosen a side", || {
         let volume = split.cluster.volume(VOLUME);
         let epoch = volume.sets[0].epoch.clone().unwrap();
         let is_chosen = epoch.in_sync.len() == 1;
@@ -152,7 +153,7 @@ fn unmerged() -> (Split, [Side; 2]) {
         }
         is_chosen
     });
-    wait_until_listed(&split, &sides[0]);
+    wait_until_changes_listed(&split, &sides[0]);
     (split, sides)
 }
 
@@ -162,39 +163,43 @@ struct Side {
     a: &'static str,
 }
 
-fn wait_until_listed(split: &Split, closed: &Side) {
-    wait_until(MERGED_WITHIN, "the fenced side lists its changes", || {
-        let report = split.cluster.host(closed.host).heal_info(VOLUME);
+fn wait_until_changes_listed(split: &SplitBrain, fenced: &Side) {
+    wait_until(MERGE_TIMEOUT, "the fenced side lists its changes", || {
+        let report = split.cluster.host(fenced.host).heal_info(VOLUME);
         let mut bricks = report.into_iter().flat_map(|report| report.bricks);
-        bricks.any(|it| it.host == closed.host && it.closed && it.split_brain > 0)
+        bricks.any(|it| it.host == fenced.host && it.closed && it.split_brain > 0)
     });
 }
 
 #[test]
-fn the_closed_side_serves_when_the_other_is_lost_for_good() {
-    let (split, [closed, serving]) = unmerged();
+fn fenced_side_can_serve_when_the_other_is_permanently_lost() {
+    let (split, [fenced, serving]) = unmerged_split_brain();
     split.cluster.host(serving.host).kill_brickd();
-    let left = split.cluster.host(closed.host);
-    let mut said = String::new();
-    wait_until(MERGED_WITHIN, "volume status suggests the recovery commands", || {
-        said = left.mortar("volume status v01").said();
-        said.contains("permanently lost, run 'mortar registry recover")
-    });
-    let (_, cure) = said.split_once("permanently lost, run").unwrap();
+    let left = split.cluster.host(fenced.host);
+    let mut output = String::new();
+    wait_until(
+        MERGE_TIMEOUT,
+        "volume status suggests the recovery commands",
+        || {
+            output = left.mortar("volume status v01").combined_output();
+            output.contains("permanently lost, run 'mortar registry recover")
+        },
+    );
+    let (_, cure) = output.split_once("permanently lost, run").unwrap();
     for command in cure.split("'mortar ").skip(1).take(2) {
         left.mortar(command.split('\'').next().unwrap()).ok();
     }
-    let mount = left.mount(&format!("{}:/v01", closed.host), "");
-    assert_eq!(read(mount.join("a")).unwrap(), closed.a);
+    let mount = left.mount(&format!("{}:/v01", fenced.host), "");
+    assert_eq!(read(mount.join("a")).unwrap(), fenced.a);
 }
 
 #[test]
-fn a_volume_that_is_one_unit_waits_for_the_operator() {
-    let (split, [closed, serving]) = unmerged();
-    let [host, other] = [&closed, &serving].map(|side| split.cluster.host(side.host));
+fn split_unit_volume_waits_for_the_administrator() {
+    let (split, [fenced, serving]) = unmerged_split_brain();
+    let [host, other] = [&fenced, &serving].map(|side| split.cluster.host(side.host));
     assert!(split.heal("info split-brain").contains("/new"));
     assert!(!split.cluster.brick("gfs01").join("of-two").exists());
-    for side in [&closed, &serving] {
+    for side in [&fenced, &serving] {
         assert_eq!(
             read(split.cluster.brick(side.host).join("a")).unwrap(),
             side.a
@@ -203,7 +208,7 @@ fn a_volume_that_is_one_unit_waits_for_the_operator() {
     // The fenced side's state survives a crash of its brickd.
     host.kill_brickd();
     host.start_brickd();
-    wait_until_listed(&split, &closed);
+    wait_until_changes_listed(&split, &fenced);
 
     let spec = host.brick_spec("glusterfs/distributed");
     // Forcing the fenced brick to start is rejected: it would stay fenced, and get the other one
@@ -212,22 +217,28 @@ fn a_volume_that_is_one_unit_waits_for_the_operator() {
     let refusal = host
         .mortar(&format!("volume start {VOLUME} force {spec}"))
         .refused();
-    assert!(refusal.contains("is fenced because of a split-brain"), "{refusal}");
+    assert!(
+        refusal.contains("is fenced because of a split-brain"),
+        "{refusal}"
+    );
     assert!(refusal.contains("source-brick"), "{refusal}");
     other.start_brickd();
-    wait_until_listed(&split, &closed);
-    let said = split.heal(&format!("split-brain source-brick {spec}"));
-    assert!(said.contains("the volume continues from this brick"), "{said}");
-    split.merged();
-    let of_two = (closed.host == "gfs02").then_some("two");
+    wait_until_changes_listed(&split, &fenced);
+    let output = split.heal(&format!("split-brain source-brick {spec}"));
+    assert!(
+        output.contains("the volume continues from this brick"),
+        "{output}"
+    );
+    split.wait_merged();
+    let of_two = (fenced.host == "gfs02").then_some("two");
     for (name, text) in [
-        ("a", Some(closed.a)),
+        ("a", Some(fenced.a)),
         ("of-two", of_two),
         ("quiet", Some("before")),
     ] {
-        split.both(&format!("{name} matches the chosen brick"), |root| {
+        split.wait_on_both_mounts(&format!("{name} matches the chosen brick"), |root| {
             read(root.join(name)).as_deref() == text
         });
     }
-    split.end_with(&[SPLIT_IS_LOGGED, UNSYNCED_MAY_BE_LOST]);
+    split.finish_allowing(&[FENCED_LOG, UNSYNCED_LOSS_LOG]);
 }

@@ -7,55 +7,55 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
-use tests::cluster::{Allowed, wait_until};
+use tests::cluster::{AllowedLogLine, wait_until};
 
 use super::{
-    ALONE_WITHIN, MERGED_WITHIN, SIDES, SPLIT_IS_LOGGED, Split, UNSYNCED_MAY_BE_LOST, read,
+    FENCED_LOG, MERGE_TIMEOUT, SIDES, STANDALONE_TIMEOUT, SplitBrain, UNSYNCED_LOSS_LOG, read,
 };
 
 /// The log line that may appear when the surviving replica is killed, because the merge applies its
 /// changes through a client session.
-const MERGER_IS_PUT_OUT: Allowed<'static> = Allowed {
+const MERGE_CLIENT_EVICTED_LOG: AllowedLogLine<'static> = AllowedLogLine {
     text: "a modification was in flight when this client timed out and was evicted",
     why: "the merge is a client of the surviving replica, which was killed; the merge restarts",
 };
 
 /// Sets a flag when dropped, also if the test panics.
-struct Sets<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Sets<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn what_one_side_changed_heals_without_asking() {
-    merge_what_each_changed(&[]);
+fn non_conflicting_changes_merge_automatically() {
+    merge_non_conflicting_changes(&[]);
 }
 
 /// A standalone host loses no state in a crash: data that both sides had before the partition is
 /// not mistaken for a change by the other side.
 #[test]
-fn so_it_does_after_brickd_was_killed_on_the_first_host() {
-    merge_what_each_changed(&["gfs01"]);
+fn changes_merge_after_brickd_was_killed_on_the_first_host() {
+    merge_non_conflicting_changes(&["gfs01"]);
 }
 
 #[test]
-fn so_it_does_after_brickd_was_killed_on_both_hosts() {
-    merge_what_each_changed(&SIDES);
+fn changes_merge_after_brickd_was_killed_on_both_hosts() {
+    merge_non_conflicting_changes(&SIDES);
 }
 
 /// Makes non-conflicting changes on both sides and asserts that all are merged. brickd is killed
 /// and restarted during the partition on the hosts in `killed`.
-fn merge_what_each_changed(killed: &[&str]) {
-    let restart = |split: &Split, host: &str| {
+fn merge_non_conflicting_changes(killed: &[&str]) {
+    let restart = |split: &SplitBrain, host: &str| {
         if killed.contains(&host) {
             split.cluster.host(host).kill_brickd();
             split.cluster.host(host).start_brickd();
         }
     };
-    let split = Split::new(|root| {
+    let split = SplitBrain::new(|root| {
         for name in [
             "of-one",
             "of-two",
@@ -68,7 +68,7 @@ fn merge_what_each_changed(killed: &[&str]) {
         fs::create_dir(root.join("dir")).unwrap();
         fs::write(root.join("dir/kept"), "before").unwrap();
     });
-    split.apart(
+    split.diverge(
         |root| {
             fs::write(root.join("of-one"), "after one").unwrap();
             fs::remove_file(root.join("removed-by-one")).unwrap();
@@ -93,9 +93,9 @@ fn merge_what_each_changed(killed: &[&str]) {
             restart(&split, "gfs02");
         },
     );
-    split.merged();
+    split.wait_merged();
     let after = |name: &str, text: &str| {
-        split.both(&format!("{name} is '{text}'"), |root| {
+        split.wait_on_both_mounts(&format!("{name} is '{text}'"), |root| {
             read(root.join(name)).as_deref() == Some(text)
         });
     };
@@ -107,13 +107,13 @@ fn merge_what_each_changed(killed: &[&str]) {
     after("dir/linked", "before");
     after("both/deep/one", "one");
     after("both/deep/two", "two");
-    split.both("the removed files are gone", |root| {
+    split.wait_on_both_mounts("the removed files are gone", |root| {
         ["removed-by-one", "removed-by-two", "moved-by-two"]
             .iter()
             .all(|name| !root.join(name).exists())
     });
-    assert_eq!(split.versions(), Vec::new());
-    split.end();
+    assert_eq!(split.conflict_versions(), Vec::new());
+    split.finish();
 }
 
 /// Each side creates one object of every special file type and a directory, with a non-default
@@ -143,36 +143,39 @@ fn every_kind_of_object_is_merged() {
             lchown(of(name), Some(1_000), Some(1_001)).unwrap();
         }
     }
-    let split = Split::new(|_| ());
-    split.apart(|root| make(root, "one"), |root| make(root, "two"));
-    split.merged();
+    let split = SplitBrain::new(|_| ());
+    split.diverge(|root| make(root, "one"), |root| make(root, "two"));
+    split.wait_merged();
     for side in ["one", "two"] {
-        split.both(&format!("the objects created on side {side} are merged"), |root| {
-            let of = |name: &str| root.join(format!("{name}-of-{side}"));
-            let is = |name: &str, mode: u32| {
-                let meta = fs::symlink_metadata(of(name));
-                meta.is_ok_and(|it| (it.mode(), it.uid(), it.gid()) == (mode, 1_000, 1_001))
-            };
-            let target = fs::read_link(of("link")).ok();
-            let rdev = fs::symlink_metadata(of("device")).map_or(0, |it| it.rdev());
-            target == Some(format!("target of {side}").into())
-                && rdev == makedev(1, 3)
-                && is("link", libc::S_IFLNK | 0o777)
-                && is("fifo", libc::S_IFIFO | 0o640)
-                && is("socket", libc::S_IFSOCK | 0o640)
-                && is("device", libc::S_IFCHR | 0o640)
-                && is("directory", libc::S_IFDIR | 0o755)
-                && fs::read_link(of("directory").join("up")).is_ok()
-        });
+        split.wait_on_both_mounts(
+            &format!("the objects created on side {side} are merged"),
+            |root| {
+                let of = |name: &str| root.join(format!("{name}-of-{side}"));
+                let is = |name: &str, mode: u32| {
+                    let meta = fs::symlink_metadata(of(name));
+                    meta.is_ok_and(|it| (it.mode(), it.uid(), it.gid()) == (mode, 1_000, 1_001))
+                };
+                let target = fs::read_link(of("link")).ok();
+                let rdev = fs::symlink_metadata(of("device")).map_or(0, |it| it.rdev());
+                target == Some(format!("target of {side}").into())
+                    && rdev == makedev(1, 3)
+                    && is("link", libc::S_IFLNK | 0o777)
+                    && is("fifo", libc::S_IFIFO | 0o640)
+                    && is("socket", libc::S_IFSOCK | 0o640)
+                    && is("device", libc::S_IFCHR | 0o640)
+                    && is("directory", libc::S_IFDIR | 0o755)
+                    && fs::read_link(of("directory").join("up")).is_ok()
+            },
+        );
     }
-    assert_eq!(split.versions(), Vec::new());
-    split.end();
+    assert_eq!(split.conflict_versions(), Vec::new());
+    split.finish();
 }
 
 /// During the partition each brickd is restarted twice: first cleanly, then after a kill.
 #[test]
-fn what_is_synced_after_a_restart_alone_is_not_lost() {
-    let split = Split::new(|root| fs::write(root.join("shared"), "before").unwrap());
+fn data_synced_after_a_standalone_restart_is_not_lost() {
+    let split = SplitBrain::new(|root| fs::write(root.join("shared"), "before").unwrap());
     let work = |host: &'static str, root: &Path| {
         let brickd = split.cluster.host(host);
         let sync = |name: &str| {
@@ -188,7 +191,7 @@ fn what_is_synced_after_a_restart_alone_is_not_lost() {
         brickd.start_brickd();
         sync("third");
     };
-    split.apart(
+    split.diverge(
         |root| {
             work("gfs01", root);
             // A change that the surviving replica made after its restarts must not be overwritten
@@ -200,15 +203,15 @@ fn what_is_synced_after_a_restart_alone_is_not_lost() {
             work("gfs02", root);
         },
     );
-    split.merged();
-    split.both("all synced files are present", |root| {
+    split.wait_merged();
+    split.wait_on_both_mounts("all synced files are present", |root| {
         SIDES.iter().all(|host| {
             ["first", "second", "third"]
                 .iter()
                 .all(|name| read(root.join(format!("{name}-{host}"))).as_deref() == Some(*name))
         })
     });
-    let versions = split.versions();
+    let versions = split.conflict_versions();
     let names: Vec<&str> = versions.iter().map(|(path, _)| path.as_str()).collect();
     assert_eq!(names, ["/shared"]);
     // Either side can survive.
@@ -217,7 +220,7 @@ fn what_is_synced_after_a_restart_alone_is_not_lost() {
     texts.sort();
     assert_eq!(texts, ["of one", "of two"]);
     split.heal("split-brain latest-mtime /shared");
-    split.end_with(&[SPLIT_IS_LOGGED, UNSYNCED_MAY_BE_LOST]);
+    split.finish_allowing(&[FENCED_LOG, UNSYNCED_LOSS_LOG]);
 }
 
 /// Applications write as the partition starts, while it lasts, and during the merge. A request that
@@ -225,55 +228,60 @@ fn what_is_synced_after_a_restart_alone_is_not_lost() {
 /// which is not a conflict. A client of the fenced side blocks until its changes are merged, and
 /// then continues with its open files.
 #[test(busy)]
-fn programs_that_write_all_the_time_notice_nothing() {
+fn continuous_writers_see_no_errors_across_split_brain_and_merge() {
     /// Minimum number of rounds before, during and after the partition.
     const ROUNDS: usize = 50;
-    let split = Split::new(|root| {
+    let split = SplitBrain::new(|root| {
         for side in SIDES {
             fs::create_dir(root.join(side)).unwrap();
         }
     });
     let rounds = SIDES.map(|_| AtomicUsize::new(0));
     let stop = SIDES.map(|_| AtomicBool::new(false));
-    let work = |folder: PathBuf, rounds: &AtomicUsize, stop: &AtomicBool| {
-        let mut log = File::create(folder.join("log")).unwrap();
-        let mut state = File::create(folder.join("state")).unwrap();
+    let work = |dir: PathBuf, rounds: &AtomicUsize, stop: &AtomicBool| {
+        let mut log = File::create(dir.join("log")).unwrap();
+        let mut state = File::create(dir.join("state")).unwrap();
         let mut logged = String::new();
         while !stop.load(Ordering::Relaxed) {
             let text = format!("{}\n", rounds.load(Ordering::Relaxed));
             log.write_all(text.as_bytes()).unwrap();
             logged += &text;
-            assert_eq!(read(folder.join("log")).as_ref(), Some(&logged));
+            assert_eq!(read(dir.join("log")).as_ref(), Some(&logged));
             state.set_len(0).unwrap();
             state.seek(SeekFrom::Start(0)).unwrap();
             state.write_all(text.as_bytes()).unwrap();
-            assert_eq!(read(folder.join("state")).as_ref(), Some(&text));
-            fs::write(folder.join("new"), &text).unwrap();
-            fs::rename(folder.join("new"), folder.join("saved")).unwrap();
-            assert_eq!(read(folder.join("saved")).as_ref(), Some(&text));
-            fs::create_dir(folder.join("passing")).unwrap();
-            fs::write(folder.join("passing/file"), &text).unwrap();
-            fs::remove_dir_all(folder.join("passing")).unwrap();
+            assert_eq!(read(dir.join("state")).as_ref(), Some(&text));
+            fs::write(dir.join("new"), &text).unwrap();
+            fs::rename(dir.join("new"), dir.join("saved")).unwrap();
+            assert_eq!(read(dir.join("saved")).as_ref(), Some(&text));
+            fs::create_dir(dir.join("passing")).unwrap();
+            fs::write(dir.join("passing/file"), &text).unwrap();
+            fs::remove_dir_all(dir.join("passing")).unwrap();
             rounds.fetch_add(1, Ordering::Relaxed);
         }
     };
     std::thread::scope(|scope| {
-        let _ends = stop.each_ref().map(Sets);
+        let _ends = stop.each_ref().map(SetOnDrop);
         let mut workers = Vec::new();
         for (at, side) in SIDES.into_iter().enumerate() {
             let (rounds, stop, work) = (&rounds[at], &stop[at], &work);
-            let folder = split.mounts[at].join(side);
-            workers.push(scope.spawn(move || work(folder, rounds, stop)));
+            let dir = split.mounts[at].join(side);
+            workers.push(scope.spawn(move || work(dir, rounds, stop)));
         }
         let some_more = |at: usize| {
             let before = rounds[at].load(Ordering::Relaxed);
-            wait_until(ALONE_WITHIN, &format!("the worker on {} makes progress", SIDES[at]), || {
-                rounds[at].load(Ordering::Relaxed) >= before + ROUNDS || workers[at].is_finished()
-            });
+            wait_until(
+                STANDALONE_TIMEOUT,
+                &format!("the worker on {} makes progress", SIDES[at]),
+                || {
+                    rounds[at].load(Ordering::Relaxed) >= before + ROUNDS
+                        || workers[at].is_finished()
+                },
+            );
         };
         (0..SIDES.len()).for_each(some_more);
-        split.apart(|_| some_more(0), |_| some_more(1));
-        split.merged();
+        split.diverge(|_| some_more(0), |_| some_more(1));
+        split.wait_merged();
         (0..SIDES.len()).for_each(some_more);
         for stop in &stop {
             stop.store(true, Ordering::Relaxed);
@@ -286,33 +294,33 @@ fn programs_that_write_all_the_time_notice_nothing() {
         let rounds = rounds[at].load(Ordering::Relaxed);
         let log: String = (0..rounds).map(|round| format!("{round}\n")).collect();
         let last = format!("{}\n", rounds - 1);
-        split.both(&format!("the data written on {side} is merged"), |root| {
-            let folder = root.join(side);
-            let mut names: Vec<_> = fs::read_dir(&folder)
+        split.wait_on_both_mounts(&format!("the data written on {side} is merged"), |root| {
+            let dir = root.join(side);
+            let mut names: Vec<_> = fs::read_dir(&dir)
                 .unwrap()
                 .map(|entry| entry.unwrap().file_name())
                 .collect();
             names.sort();
             names == ["log", "saved", "state"]
-                && read(folder.join("log")).as_ref() == Some(&log)
-                && read(folder.join("saved")).as_ref() == Some(&last)
-                && read(folder.join("state")).as_ref() == Some(&last)
+                && read(dir.join("log")).as_ref() == Some(&log)
+                && read(dir.join("saved")).as_ref() == Some(&last)
+                && read(dir.join("state")).as_ref() == Some(&last)
         });
     }
-    assert_eq!(split.versions(), Vec::new());
-    split.end();
+    assert_eq!(split.conflict_versions(), Vec::new());
+    split.finish();
 }
 
 /// Writes continue on the surviving replica during the merge, and both brickd processes are killed
 /// midway: first the fenced side's, which runs the merge, then the survivor's.
 #[test(busy, long)]
-fn a_merge_goes_on_after_kills_while_others_write() {
+fn merge_resumes_after_kills_under_write_load() {
     const FILES: usize = 400;
     const FEW: usize = 10;
     let file = |side: &str, number: usize| format!("{side}/{number}");
     let removed = |side: &str, number: usize| format!("{side}/removed-{number}");
     // Both sides do the same work, because either can survive.
-    let split = Split::new(|root| {
+    let split = SplitBrain::new(|root| {
         for side in SIDES {
             fs::create_dir(root.join(side)).unwrap();
             let names = (0..FILES).map(|number| file(side, number));
@@ -331,7 +339,7 @@ fn a_merge_goes_on_after_kills_while_others_write() {
             fs::remove_file(root.join(removed(side, number))).unwrap();
         }
     };
-    split.apart(|root| work(SIDES[0], root), |root| work(SIDES[1], root));
+    split.diverge(|root| work(SIDES[0], root), |root| work(SIDES[1], root));
     let merged_into = |at: usize| {
         let brick = cluster.brick(SIDES[at]);
         let is_there =
@@ -339,16 +347,16 @@ fn a_merge_goes_on_after_kills_while_others_write() {
         (0..FILES).filter(is_there).count()
     };
     let mut survivor = 0;
-    wait_until(MERGED_WITHIN, "the merge has started", || {
+    wait_until(MERGE_TIMEOUT, "the merge has started", || {
         let found = (0..SIDES.len()).find(|&at| merged_into(at) > 0);
         found.inspect(|&at| survivor = at).is_some()
     });
-    let brought = || merged_into(survivor);
+    let merged_count = || merged_into(survivor);
     let done = AtomicBool::new(false);
     let live = |number: usize| format!("live-{number}");
     let written = std::thread::scope(|scope| {
         let root = split.mounts[survivor].path();
-        let end = Sets(&done);
+        let end = SetOnDrop(&done);
         let writer = scope.spawn(|| {
             let mut written = Vec::new();
             for number in 0.. {
@@ -368,18 +376,21 @@ fn a_merge_goes_on_after_kills_while_others_write() {
         let mut before = 0;
         for host in [SIDES[1 - survivor], SIDES[survivor]] {
             let what = format!("the merge is in progress before {host} is killed");
-            wait_until(MERGED_WITHIN, &what, || brought() >= before + FEW);
+            wait_until(MERGE_TIMEOUT, &what, || merged_count() >= before + FEW);
             cluster.host(host).kill_brickd();
-            before = brought();
-            assert!(before < FILES, "the merge finished before {host} was killed");
+            before = merged_count();
+            assert!(
+                before < FILES,
+                "the merge finished before {host} was killed"
+            );
             cluster.host(host).start_brickd();
         }
-        split.merged();
+        split.wait_merged();
         drop(end);
         writer.join().expect("join the writer thread")
     });
     assert!(written.len() > FEW);
-    split.both("all changes are merged", |root| {
+    split.wait_on_both_mounts("all changes are merged", |root| {
         let has_work_of = |side: &&str| {
             (0..FILES).all(|number| read(root.join(file(side, number))) == Some(text(number)))
                 && (0..FEW).all(|number| !root.join(removed(side, number)).exists())
@@ -387,19 +398,19 @@ fn a_merge_goes_on_after_kills_while_others_write() {
         let is_written = |number: &usize| read(root.join(live(*number))) == Some(text(*number));
         SIDES.iter().all(has_work_of) && written.iter().all(is_written)
     });
-    assert_eq!(split.versions(), Vec::new());
-    split.end_with(&[SPLIT_IS_LOGGED, MERGER_IS_PUT_OUT]);
+    assert_eq!(split.conflict_versions(), Vec::new());
+    split.finish_allowing(&[FENCED_LOG, MERGE_CLIENT_EVICTED_LOG]);
 }
 
 #[test]
-fn reserved_space_survives_a_merge() {
+fn preallocated_space_survives_a_merge() {
     use std::os::unix::fs::MetadataExt;
 
     use rustix::fs::{FallocateFlags, fallocate};
 
     const RESERVED: u64 = 4 << 20;
     let names = |side: &str| ["new", "same", "longer", "other"].map(|how| format!("{side}-{how}"));
-    let split = Split::new(|root| {
+    let split = SplitBrain::new(|root| {
         for name in ["one", "two"]
             .iter()
             .flat_map(|side| names(side).into_iter().skip(1))
@@ -421,9 +432,9 @@ fn reserved_space_survives_a_merge() {
             }
         }
     };
-    split.apart(work("one"), work("two"));
+    split.diverge(work("one"), work("two"));
     for name in ["one", "two"].iter().flat_map(|side| names(side)) {
-        split.both(&format!("{name} keeps its preallocated space"), |root| {
+        split.wait_on_both_mounts(&format!("{name} keeps its preallocated space"), |root| {
             fs::metadata(root.join(&name)).is_ok_and(|file| file.blocks() * 512 >= RESERVED)
         });
     }

@@ -17,7 +17,7 @@ fn write_op(gfid: Gfid, offset: u64, len: usize) -> Write {
     }
 }
 
-fn bytes_of(set: &Set, gfid: Gfid) -> Vec<u8> {
+fn bytes_of(set: &TestSet, gfid: Gfid) -> Vec<u8> {
     set.read(OpKind::Read(Read {
         gfid: Some(gfid),
         offset: 0,
@@ -37,15 +37,15 @@ fn set_xattr(gfid: Gfid, name: &'static str, value: impl Into<Vec<u8>>) -> SetXa
 }
 
 #[test]
-fn appends_go_to_the_end_and_say_where() {
-    let mut set = Set::new();
+fn append_writes_at_eof_and_returns_the_offset() {
+    let mut set = TestSet::new();
     let file = set.file("f", b"abc");
     let append = Write {
         append: true,
         ..write_op(file, 77, 3)
     };
-    let answered = set.try_with(OpKind::Write(append), b"def").unwrap();
-    assert_eq!(answered.ok, Some(result::Ok::Offset(3)));
+    let reply = set.try_with(OpKind::Write(append), b"def").unwrap();
+    assert_eq!(reply.ok, Some(result::Ok::Offset(3)));
     assert_eq!(bytes_of(&set, file), b"abcdef");
     set.store.make_sparse(file, (1 << 20) - 2);
     assert_eq!(
@@ -56,33 +56,33 @@ fn appends_go_to_the_end_and_say_where() {
 
 #[test]
 fn a_mapped_page_never_extends_a_file() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let file = set.file("f", b"abc");
     let page = Write {
         from_page_cache: true,
         ..write_op(file, 0, 8)
     };
-    let answered = set.try_with(OpKind::Write(page), b"ABCDEFGH").unwrap();
-    assert_eq!(answered.ok, Some(result::Ok::Count(8)));
+    let reply = set.try_with(OpKind::Write(page), b"ABCDEFGH").unwrap();
+    assert_eq!(reply.ok, Some(result::Ok::Count(8)));
     assert_eq!(bytes_of(&set, file), b"ABC");
-    let behind = Write {
+    let past_eof = Write {
         from_page_cache: true,
         ..write_op(file, 4096, 8)
     };
-    let answered = set.try_with(OpKind::Write(behind), b"ABCDEFGH").unwrap();
+    let reply = set.try_with(OpKind::Write(past_eof), b"ABCDEFGH").unwrap();
     assert_eq!(
-        (answered.ok, set.last.take()),
+        (reply.ok, set.last.take()),
         (Some(result::Ok::Count(8)), None)
     );
 }
 
 #[test]
-fn writes_keep_the_limits() {
-    let mut set = Set::new();
-    let most = set.limits.file_bytes;
+fn writes_respect_size_and_space_limits() {
+    let mut set = TestSet::new();
+    let max = set.limits.file_bytes;
     let file = set.file("f", b"abc");
-    let directory = set.make(Gfid::ROOT, "d", DIR);
-    let link = set.make(Gfid::ROOT, "s", LINK);
+    let directory = set.create(Gfid::ROOT, "d", DIR);
+    let link = set.create(Gfid::ROOT, "s", LINK);
     let mut refused = |op: Write, error| {
         assert_eq!(
             set.try_with(OpKind::Write(op), b"12345678"),
@@ -92,15 +92,15 @@ fn writes_keep_the_limits() {
     };
     refused(write_op(directory, 0, 8), FsError::IsDirectory);
     refused(write_op(link, 0, 8), FsError::Invalid);
-    refused(write_op(file, most, 8), FsError::FileTooLarge);
+    refused(write_op(file, max, 8), FsError::FileTooLarge);
     refused(write_op(file, u64::MAX, 8), FsError::FileTooLarge);
     let clipped = set
         .plan(&Op {
-            op: Some(OpKind::Write(write_op(file, most - 4, 8))),
+            op: Some(OpKind::Write(write_op(file, max - 4, 8))),
         })
         .unwrap();
     assert_eq!(clipped.payload_bytes, 4);
-    set.done(OpKind::Write(write_op(file, most, 0)));
+    set.run_ok(OpKind::Write(write_op(file, max, 0)));
 
     set.space.bytes_left = 0;
     let grows = set.try_with(OpKind::Write(write_op(file, 1, 3)), b"xyz");
@@ -113,9 +113,9 @@ fn writes_keep_the_limits() {
 }
 
 /// Creates a setuid and setgid executable that has a file capability.
-fn program(set: &mut Set, name: &'static str) -> Gfid {
+fn setuid_file(set: &mut TestSet, name: &'static str) -> Gfid {
     let file = set.file(name, b"code");
-    set.done(OpKind::Setxattr(set_xattr(
+    set.run_ok(OpKind::Setxattr(set_xattr(
         file,
         "security.capability",
         "cap",
@@ -126,7 +126,7 @@ fn program(set: &mut Set, name: &'static str) -> Gfid {
 
 /// Returns one operation of each kind that clears privileges, with a name for its test file. The
 /// caller fills in the target gfid.
-fn changes_that_clear(source: Gfid) -> Vec<(&'static str, OpKind)> {
+fn privilege_clearing_ops(source: Gfid) -> Vec<(&'static str, OpKind)> {
     let gfid = None;
     vec![
         (
@@ -196,10 +196,10 @@ fn changes_that_clear(source: Gfid) -> Vec<(&'static str, OpKind)> {
 
 #[test]
 fn setuid_setgid_and_capabilities_are_cleared_with_the_change() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let source = set.file("source", b"xx");
-    for (name, mut op) in changes_that_clear(source) {
-        let file = program(&mut set, name);
+    for (name, mut op) in privilege_clearing_ops(source) {
+        let file = setuid_file(&mut set, name);
         match &mut op {
             OpKind::Write(op) => op.gfid = Some(file),
             OpKind::Setattr(op) => op.gfid = Some(file),
@@ -208,9 +208,9 @@ fn setuid_setgid_and_capabilities_are_cleared_with_the_change() {
             OpKind::Open(op) => op.gfid = Some(file),
             _ => unreachable!(),
         }
-        let answered = set.try_with(op, b"x").unwrap();
+        let reply = set.try_with(op, b"x").unwrap();
         assert_eq!(
-            (answered.objects[0].mode, answered.objects[0].presence),
+            (reply.objects[0].mode, reply.objects[0].presence),
             (FILE | 0o777, 0),
             "{name}"
         );
@@ -218,10 +218,10 @@ fn setuid_setgid_and_capabilities_are_cleared_with_the_change() {
 }
 
 #[test]
-fn what_is_not_cleared() {
-    let mut set = Set::new();
+fn privileges_are_kept_where_linux_keeps_them() {
+    let mut set = TestSet::new();
     // Setgid without group execute indicates mandatory locking and is preserved.
-    let file = program(&mut set, "9");
+    let file = setuid_file(&mut set, "9");
     set.store.edit(file, |object| object.mode = FILE | 0o2666);
     let kill = Write {
         kill_suidgid: true,
@@ -230,12 +230,12 @@ fn what_is_not_cleared() {
     set.try_with(OpKind::Write(kill), b"x").unwrap();
     assert_eq!(set.object(file).mode, FILE | 0o2666);
     // Without `kill_suidgid` (a privileged caller), nothing is cleared.
-    let root = program(&mut set, "10");
+    let root = setuid_file(&mut set, "10");
     set.try_with(OpKind::Write(write_op(root, 0, 1)), b"x")
         .unwrap();
     assert_eq!(set.object(root).mode, FILE | 0o6777);
     // Drop only the capability, as a write by root does.
-    set.done(OpKind::Setattr(SetAttr {
+    set.run_ok(OpKind::Setattr(SetAttr {
         gfid: Some(root),
         drop_capability: true,
         ..Default::default()
@@ -246,29 +246,29 @@ fn what_is_not_cleared() {
 
 #[test]
 fn attributes() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let file = set.file("f", b"abc");
-    let link = set.make(Gfid::ROOT, "s", LINK);
-    let directory = set.make(Gfid::ROOT, "d", DIR);
+    let link = set.create(Gfid::ROOT, "s", LINK);
+    let directory = set.create(Gfid::ROOT, "d", DIR);
     let op = |gfid| SetAttr {
         gfid: Some(gfid),
         ..Default::default()
     };
-    set.done(OpKind::Setattr(op(file)));
+    set.run_ok(OpKind::Setattr(op(file)));
     assert!(set.last.is_none());
     let chmod = SetAttr {
         mode: Some(0o100600),
         ..op(link)
     };
-    set.refused(OpKind::Setattr(chmod), FsError::NotSupported);
-    set.refused(
+    set.run_err(OpKind::Setattr(chmod), FsError::NotSupported);
+    set.run_err(
         OpKind::Setattr(SetAttr {
             size: Some(0),
             ..op(directory)
         }),
         FsError::IsDirectory,
     );
-    set.refused(
+    set.run_err(
         OpKind::Setattr(SetAttr {
             size: Some(0),
             ..op(link)
@@ -279,8 +279,8 @@ fn attributes() {
         size: Some(u64::MAX),
         ..op(file)
     };
-    set.refused(OpKind::Setattr(large), FsError::FileTooLarge);
-    set.done(OpKind::Setattr(SetAttr {
+    set.run_err(OpKind::Setattr(large), FsError::FileTooLarge);
+    set.run_ok(OpKind::Setattr(SetAttr {
         mode: Some(0o7707),
         ..op(directory)
     }));
@@ -289,14 +289,14 @@ fn attributes() {
 
 #[test]
 fn times() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let file = set.file("f", b"abc");
     let op = |gfid| SetAttr {
         gfid: Some(gfid),
         ..Default::default()
     };
     // A truncate updates mtime. "Now" is the time of the change, identical on every replica.
-    set.done(OpKind::Setattr(SetAttr {
+    set.run_ok(OpKind::Setattr(SetAttr {
         size: Some(3),
         ..op(file)
     }));
@@ -311,7 +311,7 @@ fn times() {
     let at = |secs, nanos| SetTime {
         when: Some(set_time::When::At(Time { secs, nanos })),
     };
-    set.done(OpKind::Setattr(SetAttr {
+    set.run_ok(OpKind::Setattr(SetAttr {
         atime: Some(SetTime {
             when: Some(set_time::When::Now(true)),
         }),
@@ -334,12 +334,12 @@ fn times() {
         mtime: Some(at(0, 1_000_000_000)),
         ..op(file)
     };
-    set.refused(OpKind::Setattr(bad), FsError::Invalid);
+    set.run_err(OpKind::Setattr(bad), FsError::Invalid);
 }
 
 #[test]
 fn ranges() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let (file, other) = (set.file("f", b"abcdef"), set.file("g", b""));
     let op = |mode: i32| Fallocate {
         gfid: Some(file),
@@ -347,22 +347,22 @@ fn ranges() {
         len: 9,
         ..Default::default()
     };
-    set.done(OpKind::Fallocate(op(0)));
-    set.done(OpKind::Fallocate(op(
+    set.run_ok(OpKind::Fallocate(op(0)));
+    set.run_ok(OpKind::Fallocate(op(
         libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE
     )));
-    set.done(OpKind::Fallocate(op(
+    set.run_ok(OpKind::Fallocate(op(
         libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE
     )));
-    set.refused(
+    set.run_err(
         OpKind::Fallocate(op(libc::FALLOC_FL_PUNCH_HOLE)),
         FsError::NotSupported,
     );
-    set.refused(
+    set.run_err(
         OpKind::Fallocate(op(libc::FALLOC_FL_COLLAPSE_RANGE)),
         FsError::NotSupported,
     );
-    set.refused(
+    set.run_err(
         OpKind::Fallocate(Fallocate { len: 0, ..op(0) }),
         FsError::Invalid,
     );
@@ -370,7 +370,7 @@ fn ranges() {
         offset: u64::MAX,
         ..op(0)
     };
-    set.refused(OpKind::Fallocate(far), FsError::FileTooLarge);
+    set.run_err(OpKind::Fallocate(far), FsError::FileTooLarge);
 
     let copy = |from, from_offset, to, to_offset, len| {
         let (from, to) = (Some(from), Some(to));
@@ -383,26 +383,26 @@ fn ranges() {
             kill_suidgid: false,
         })
     };
-    let answered = set.done(copy(file, 2, other, 1, 100));
-    assert_eq!(answered.ok, Some(result::Ok::Count(4)));
+    let reply = set.run_ok(copy(file, 2, other, 1, 100));
+    assert_eq!(reply.ok, Some(result::Ok::Count(4)));
     assert_eq!(bytes_of(&set, other), b"\0cdef");
-    let answered = set.done(copy(file, 6, other, 0, 100));
+    let reply = set.run_ok(copy(file, 6, other, 0, 100));
     assert_eq!(
-        (answered.ok, set.last.take()),
+        (reply.ok, set.last.take()),
         (Some(result::Ok::Count(0)), None)
     );
-    set.refused(copy(file, 0, file, 2, 4), FsError::Invalid);
-    set.refused(copy(file, u64::MAX, other, 2, 4), FsError::Overflow);
-    set.done(copy(file, 0, file, 3, 3));
+    set.run_err(copy(file, 0, file, 2, 4), FsError::Invalid);
+    set.run_err(copy(file, u64::MAX, other, 2, 4), FsError::Overflow);
+    set.run_ok(copy(file, 0, file, 3, 3));
     assert_eq!(bytes_of(&set, file), b"abcabc");
 }
 
 #[test]
 fn xattrs() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let file = set.file("f", b"");
-    let link = set.make(Gfid::ROOT, "s", LINK);
-    let mut refused = |op: SetXattr, error| set.refused(OpKind::Setxattr(op), error);
+    let link = set.create(Gfid::ROOT, "s", LINK);
+    let mut refused = |op: SetXattr, error| set.run_err(OpKind::Setxattr(op), error);
     for name in [
         "trusted.mortar",
         "trusted.mortar.lost",
@@ -423,11 +423,11 @@ fn xattrs() {
         },
         FsError::NoAttribute,
     );
-    set.done(OpKind::Setxattr(SetXattr {
+    set.run_ok(OpKind::Setxattr(SetXattr {
         flags: 1,
         ..set_xattr(file, "user.x", vec![0; 100])
     }));
-    set.refused(
+    set.run_err(
         OpKind::Setxattr(SetXattr {
             flags: 1,
             ..set_xattr(file, "user.x", "1")
@@ -435,8 +435,8 @@ fn xattrs() {
         FsError::Exists,
     );
     // The new value replaces the old one; a second xattr then exceeds the limit.
-    set.done(OpKind::Setxattr(set_xattr(file, "user.x", vec![0; 150])));
-    set.refused(
+    set.run_ok(OpKind::Setxattr(set_xattr(file, "user.x", vec![0; 150])));
+    set.run_err(
         OpKind::Setxattr(set_xattr(file, "user.y", vec![0; 50])),
         FsError::NoSpace,
     );
@@ -454,53 +454,53 @@ fn xattrs() {
             name: missing.into(),
             ..Default::default()
         };
-        set.refused(OpKind::Removexattr(remove), FsError::NoAttribute);
+        set.run_err(OpKind::Removexattr(remove), FsError::NoAttribute);
     }
-    set.done(OpKind::Removexattr(RemoveXattr {
+    set.run_ok(OpKind::Removexattr(RemoveXattr {
         gfid: Some(file),
         name: "user.x".into(),
         ..Default::default()
     }));
-    let (answered, _) = set
+    let (reply, _) = set
         .read(OpKind::Listxattr(ListXattr { gfid: Some(file) }))
         .unwrap();
-    assert_eq!(answered.ok, Some(result::Ok::Bytes("".into())));
+    assert_eq!(reply.ok, Some(result::Ok::Bytes("".into())));
 }
 
 #[test]
 fn acls_change_the_mode() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let file = set.file("f", b"");
     set.store.edit(file, |object| object.mode = FILE | 0o2644);
     let access = |value: Vec<u8>| set_xattr(file, "system.posix_acl_access", value);
-    set.done(OpKind::Setxattr(SetXattr {
+    set.run_ok(OpKind::Setxattr(SetXattr {
         kill_sgid: true,
         ..access(with_a_named_user())
     }));
     assert_eq!(set.object(file).mode, FILE | 0o770);
     let plain = value(&[(1, 6, 0), (4, 4, 0), (32, 0, 0)]);
-    set.done(OpKind::Setxattr(access(plain)));
+    set.run_ok(OpKind::Setxattr(access(plain)));
     assert_eq!(set.object(file).mode, FILE | 0o640);
-    set.refused(OpKind::Setxattr(access(vec![2, 0, 0])), FsError::Invalid);
+    set.run_err(OpKind::Setxattr(access(vec![2, 0, 0])), FsError::Invalid);
     let default = set_xattr(file, "system.posix_acl_default", with_a_named_user());
-    set.refused(OpKind::Setxattr(default), FsError::Access);
+    set.run_err(OpKind::Setxattr(default), FsError::Access);
     // Setting an empty ACL removes the ACL, and removing a missing ACL succeeds.
-    set.done(OpKind::Setxattr(access(vec![2, 0, 0, 0])));
+    set.run_ok(OpKind::Setxattr(access(vec![2, 0, 0, 0])));
     assert!(matches!(set.last, Some(Step::Removexattr(_))));
     let remove = RemoveXattr {
         gfid: Some(file),
         name: "system.posix_acl_access".into(),
         ..Default::default()
     };
-    set.done(OpKind::Removexattr(remove));
+    set.run_ok(OpKind::Removexattr(remove));
     assert!(set.last.is_none());
 }
 
 #[test]
 fn reads() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let file = set.file("f", b"abcdef");
-    let link = set.make(Gfid::ROOT, "s", LINK);
+    let link = set.create(Gfid::ROOT, "s", LINK);
     let read = |offset, len| {
         OpKind::Read(Read {
             gfid: Some(file),
@@ -508,9 +508,9 @@ fn reads() {
             len,
         })
     };
-    let (answered, payload) = set.read(read(2, 3)).unwrap();
+    let (reply, payload) = set.read(read(2, 3)).unwrap();
     assert_eq!(
-        (answered.ok, &payload[..]),
+        (reply.ok, &payload[..]),
         (Some(result::Ok::PayloadLen(3)), &b"cde"[..])
     );
     assert_eq!(set.read(read(100, 3)).unwrap().1, b"");
@@ -537,7 +537,7 @@ fn reads() {
     assert_eq!(set.read(seek(1)).unwrap().0.ok, Some(result::Ok::Offset(6)));
     assert_eq!(set.read(seek(6)).err(), Some(FsError::NoDevice));
     let gone = GetAttr {
-        gfid: Some(pick(Gfid::ROOT, b"x")),
+        gfid: Some(pick_gfid(Gfid::ROOT, b"x")),
         ..Default::default()
     };
     assert_eq!(set.read(OpKind::Getattr(gone)).err(), Some(FsError::Stale));
@@ -562,8 +562,8 @@ fn reads() {
 }
 
 #[test]
-fn more_room_on_the_disks_lifts_no_limit_of_the_volume() {
-    let mut set = Set::new();
+fn more_free_space_does_not_lift_volume_limits() {
+    let mut set = TestSet::new();
     let file = set.file("f", b"");
     set.space.bytes_left = 0;
     let would_help = |op| {
@@ -572,7 +572,7 @@ fn more_room_on_the_disks_lifts_no_limit_of_the_volume() {
         let context = set.context(&held, None);
         let refusal = plan(&op, &context).map(|_| ()).map_err(errno);
         assert_eq!(refusal, Err(FsError::NoSpace), "{op:?}");
-        room_would_help(&op, &context)
+        more_space_would_help(&op, &context)
     };
     assert!(would_help(OpKind::Write(write_op(file, 0, 8))));
     let value = |len| OpKind::Setxattr(set_xattr(file, "user.x", vec![0; len]));

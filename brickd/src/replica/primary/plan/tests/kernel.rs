@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
-use super::super::acl::{Acl, Says, tests::value};
+use super::super::acl::{Acl, AclKind, tests::value};
 use super::*;
 
 const ACCESS: &str = "system.posix_acl_access";
@@ -37,11 +37,11 @@ fn xattr(path: &Path, name: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_kernel_inherits_the_same() {
-    let folder = tempfile::tempdir().unwrap();
+fn acl_inheritance_matches_the_kernel() {
+    let dir = tempfile::tempdir().unwrap();
     let mut random = StdRng::seed_from_u64(1);
     for number in 0..200 {
-        let parent = folder.path().join(number.to_string());
+        let parent = dir.path().join(number.to_string());
         DirBuilder::new().mode(0o755).create(&parent).unwrap();
         let default = random_acl(&mut random);
         setxattr(&parent, DEFAULT, &default, XattrFlags::empty()).unwrap();
@@ -75,11 +75,11 @@ fn the_kernel_inherits_the_same() {
 }
 
 #[test]
-fn the_kernel_makes_the_same_mode_of_an_acl() {
-    let folder = tempfile::tempdir().unwrap();
+fn mode_derived_from_an_acl_matches_the_kernel() {
+    let dir = tempfile::tempdir().unwrap();
     let mut random = StdRng::seed_from_u64(2);
     for number in 0..200 {
-        let path = folder.path().join(number.to_string());
+        let path = dir.path().join(number.to_string());
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -89,10 +89,10 @@ fn the_kernel_makes_the_same_mode_of_an_acl() {
         let before = file.metadata().unwrap().mode();
         let access = random_acl(&mut random);
         setxattr(&path, ACCESS, &access, XattrFlags::empty()).unwrap();
-        let (mode, says) = Acl::parse(&access).unwrap().unwrap().mode_of(before);
+        let (mode, acl_kind) = Acl::parse(&access).unwrap().unwrap().mode_of(before);
         assert_eq!(mode, file.metadata().unwrap().mode(), "{access:?}");
         assert_eq!(
-            says == Says::More,
+            acl_kind == AclKind::Extended,
             !xattr(&path, ACCESS).is_empty(),
             "{access:?}"
         );

@@ -16,14 +16,14 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The maximum number of changes that the backup has received but not applied.
 const WINDOW: usize = 12;
 
-fn random_op(random: &mut StdRng, set: &Set) -> OpKind {
-    let there = set.store.gfids();
-    let directories: Vec<Gfid> = there
+fn random_op(random: &mut StdRng, set: &TestSet) -> OpKind {
+    let gfids = set.store.gfids();
+    let directories: Vec<Gfid> = gfids
         .iter()
         .copied()
         .filter(|gfid| set.object(*gfid).mode & DIR == DIR)
         .collect();
-    let any = |random: &mut StdRng| there.choose(random).copied();
+    let any = |random: &mut StdRng| gfids.choose(random).copied();
     let directory = |random: &mut StdRng| directories.choose(random).copied();
     let name = |random: &mut StdRng| NAMES[random.random_range(0..NAMES.len())];
     let parent = directory(random);
@@ -138,8 +138,8 @@ fn random_change(random: &mut StdRng, gfid: Option<Gfid>, other: Option<Gfid>) -
 }
 
 /// Returns a primary that has executed a few hundred random operations.
-fn primary(random: &mut StdRng) -> Set {
-    let mut set = Set::new();
+fn primary(random: &mut StdRng) -> TestSet {
+    let mut set = TestSet::new();
     set.limits = Limits::default();
     for _ in 0..300 {
         let op = random_op(random, &set);
@@ -164,12 +164,12 @@ fn primary(random: &mut StdRng) -> Set {
 }
 
 #[test]
-fn a_backup_that_keeps_the_order_of_keys_ends_up_the_same() {
+fn backup_that_respects_conflict_keys_reaches_the_same_state() {
     let mut overtaken = 0;
     for seed in 0..150 {
         let mut random = StdRng::seed_from_u64(seed);
         let primary = primary(&mut random);
-        let (store, mut memory) = (Double::new(), Memory::new());
+        let (store, mut memory) = (FakeStore::new(), SessionTable::new());
         let mut queue = KeyQueue::new();
         let mut running: Vec<usize> = Vec::new();
         // A client waits for the reply to its SessionOpen, so every replica applies that change

@@ -1,35 +1,37 @@
 //! Planner tests for the placement policy xattr of directories.
 
-use mortar_common::ids::GfidMaker;
-use mortar_common::placement::begin::Wish;
+use mortar_common::ids::GfidGenerator;
+use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::data::SetXattr;
 
 use super::*;
 
-fn say(of: Gfid, word: &'static str) -> OpKind {
+fn set_policy(gfid: Gfid, policy: &'static str) -> OpKind {
     OpKind::Setxattr(SetXattr {
-        gfid: Some(of),
-        name: Wish::XATTR.into(),
-        value: word.into(),
+        gfid: Some(gfid),
+        name: PlacementPolicy::XATTR.into(),
+        value: policy.into(),
         ..SetXattr::default()
     })
 }
 
-fn said(set: &Set, of: Gfid) -> Option<bytes::Bytes> {
-    set.store.get_xattr(of, Wish::XATTR.as_bytes()).ok()
+fn policy_of(set: &TestSet, gfid: Gfid) -> Option<bytes::Bytes> {
+    set.store
+        .get_xattr(gfid, PlacementPolicy::XATTR.as_bytes())
+        .ok()
 }
 
 #[test]
-fn only_directories_take_a_word_and_only_a_known_one() {
-    let mut set = Set::new();
-    let (folder, file) = (set.make(Gfid::ROOT, "d", DIR), set.file("f", b""));
-    set.done(say(folder, "spread"));
-    set.refused(say(folder, "apart"), FsError::Invalid);
-    set.refused(say(file, "spread"), FsError::Invalid);
-    assert_eq!(said(&set, folder).as_deref(), Some(&b"spread"[..]));
+fn only_directories_accept_a_policy_and_only_a_known_one() {
+    let mut set = TestSet::new();
+    let (dir, file) = (set.create(Gfid::ROOT, "d", DIR), set.file("f", b""));
+    set.run_ok(set_policy(dir, "spread"));
+    set.run_err(set_policy(dir, "apart"), FsError::Invalid);
+    set.run_err(set_policy(file, "spread"), FsError::Invalid);
+    assert_eq!(policy_of(&set, dir).as_deref(), Some(&b"spread"[..]));
     // A merge accepts any value, since another release may have allowed it.
     let op = Op {
-        op: Some(say(file, "anything")),
+        op: Some(set_policy(file, "anything")),
     };
     let held = keys_of_op(&op, set.session, None);
     let context = Context {
@@ -40,46 +42,47 @@ fn only_directories_take_a_word_and_only_a_known_one() {
 }
 
 #[test]
-fn new_folders_take_the_word_over_where_there_are_several_sets() {
-    let mut one = Set::new();
-    let parent = one.make(Gfid::ROOT, "d", DIR);
-    one.done(say(parent, "together"));
-    let below = one.make(parent, "below", DIR);
-    assert_eq!(said(&one, below), None);
+fn subdirectories_inherit_the_policy_in_multi_set_volumes() {
+    let mut one = TestSet::new();
+    let parent = one.create(Gfid::ROOT, "d", DIR);
+    one.run_ok(set_policy(parent, "together"));
+    let below = one.create(parent, "below", DIR);
+    assert_eq!(policy_of(&one, below), None);
 
-    let mut set = Set::new();
-    set.of_sets = Some((0, Layout::even(2)));
-    let maker = GfidMaker::default();
-    let make = |set: &mut Set, parent, name, mode| {
-        let gfid = maker.make_placed(Default::default());
+    let mut set = TestSet::new();
+    set.placement = Some((0, Layout::even(2)));
+    let generator = GfidGenerator::default();
+    let make = |set: &mut TestSet, parent, name, mode| {
+        let gfid = generator.generate_placed(Default::default());
         let create = Create {
             gfid: Some(gfid),
             ..create_op(parent, name, mode)
         };
-        set.done(OpKind::Create(create));
+        set.run_ok(OpKind::Create(create));
         gfid
     };
     let parent = make(&mut set, Gfid::ROOT, "d", DIR);
-    set.done(say(parent, "together"));
+    set.run_ok(set_policy(parent, "together"));
     let below = make(&mut set, parent, "below", DIR);
     let deeper = make(&mut set, below, "deeper", DIR);
     let file = make(&mut set, parent, "file", FILE);
-    for folder in [below, deeper] {
-        assert_eq!(said(&set, folder).as_deref(), Some(&b"together"[..]));
+    for dir in [below, deeper] {
+        assert_eq!(policy_of(&set, dir).as_deref(), Some(&b"together"[..]));
     }
-    assert_eq!(said(&set, file), None);
+    assert_eq!(policy_of(&set, file), None);
 
     // The policy is also sent along when the new directory is placed in another set.
-    let there = maker.make_placed(Layout::even(2).slots_of(SetIndex(1)).next().unwrap());
+    let remote = generator.generate_placed(Layout::even(2).slots_of(SetIndex(1)).next().unwrap());
     let create = Create {
-        gfid: Some(there),
+        gfid: Some(remote),
         ..create_op(parent, "there", DIR)
     };
     let op = Op {
         op: Some(OpKind::Create(create)),
     };
     let held = keys_of_op(&op, set.session, None);
-    let Ok(Plan::First(First::There(Ask::Make(make)))) = plan(&op, &set.context(&held, None))
+    let Ok(Plan::Prerequisite(Prerequisite::Remote(RemoteRequest::Create(make)))) =
+        plan(&op, &set.context(&held, None))
     else {
         panic!("no create request was sent to the other set");
     };

@@ -6,9 +6,9 @@ use mortar_proto::data::{
 };
 
 use super::*;
-use crate::replica::clients::memory::Seen;
+use crate::replica::clients::session_state::CacheLookup;
 
-fn lock(kind: LockKind, of: LockType, owner: u64, start: u64, end: u64) -> Lock {
+fn lock(kind: LockKind, lock_type: LockType, owner: u64, start: u64, end: u64) -> Lock {
     let mut lock = Lock {
         start,
         end,
@@ -17,7 +17,7 @@ fn lock(kind: LockKind, of: LockType, owner: u64, start: u64, end: u64) -> Lock 
         ..Default::default()
     };
     lock.set_kind(kind);
-    lock.set_type(of);
+    lock.set_type(lock_type);
     lock
 }
 
@@ -34,22 +34,22 @@ use LockType::{LockRead as Shared, LockUnlock as Unlock, LockWrite as Exclusive}
 
 #[test]
 fn posix_locks() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let file = set.file("f", b"");
-    set.done(set_lock(file, lock(Posix, Exclusive, 1, 0, 9), 0));
+    set.run_ok(set_lock(file, lock(Posix, Exclusive, 1, 0, 9), 0));
     // The lock is already held, so no step is ordered.
-    set.done(set_lock(file, lock(Posix, Exclusive, 1, 2, 5), 0));
+    set.run_ok(set_lock(file, lock(Posix, Exclusive, 1, 2, 5), 0));
     assert!(set.last.is_none());
-    set.refused(
+    set.run_err(
         set_lock(file, lock(Posix, Shared, 2, 9, 20), 0),
         FsError::Again,
     );
-    set.done(set_lock(file, lock(Posix, Shared, 2, 10, 20), 0));
-    let ask = GetLock {
+    set.run_ok(set_lock(file, lock(Posix, Shared, 2, 10, 20), 0));
+    let query = GetLock {
         gfid: Some(file),
         lock: Some(lock(Posix, Exclusive, 3, 15, 15)),
     };
-    let Some(result::Ok::Lock(found)) = set.read(OpKind::Getlock(ask)).unwrap().0.ok else {
+    let Some(result::Ok::Lock(found)) = set.read(OpKind::Getlock(query)).unwrap().0.ok else {
         panic!("the reply contains no lock")
     };
     assert_eq!(
@@ -65,82 +65,85 @@ fn posix_locks() {
     };
     assert_eq!(found.r#type(), Unlock);
     // POSIX locks and flocks do not conflict.
-    set.done(set_lock(file, lock(Flock, Exclusive, 9, 0, 0), 0));
-    set.refused(
+    set.run_ok(set_lock(file, lock(Flock, Exclusive, 9, 0, 0), 0));
+    set.run_err(
         set_lock(file, lock(Posix, Shared, 1, 9, 3), 0),
         FsError::Invalid,
     );
-    set.done(set_lock(file, lock(Posix, Unlock, 3, 0, 9), 0));
+    set.run_ok(set_lock(file, lock(Posix, Unlock, 3, 0, 9), 0));
     assert!(set.last.is_none());
-    set.done(set_lock(file, lock(Posix, Unlock, 1, 0, 9), 0));
-    set.done(set_lock(file, lock(Posix, Shared, 2, 0, 9), 0));
+    set.run_ok(set_lock(file, lock(Posix, Unlock, 1, 0, 9), 0));
+    set.run_ok(set_lock(file, lock(Posix, Shared, 2, 0, 9), 0));
 }
 
 #[test]
-fn a_circle_of_waiters_is_refused() {
-    let mut set = Set::new();
+fn lock_wait_cycle_fails_with_edeadlk() {
+    let mut set = TestSet::new();
     let (f, g) = (set.file("f", b""), set.file("g", b""));
-    set.done(set_lock(f, lock(Posix, Exclusive, 1, 0, 9), 0));
-    set.done(set_lock(g, lock(Posix, Exclusive, 2, 0, 9), 0));
+    set.run_ok(set_lock(f, lock(Posix, Exclusive, 1, 0, 9), 0));
+    set.run_ok(set_lock(g, lock(Posix, Exclusive, 2, 0, 9), 0));
     let wanted = Lock {
         session: 7,
         ..lock(Posix, Exclusive, 1, 0, 9)
     };
-    set.refused(set_lock(g, wanted, 100), FsError::Again);
+    set.run_err(set_lock(g, wanted, 100), FsError::Again);
     set.memory.wait_begin(g, &wanted).unwrap();
-    set.refused(
+    set.run_err(
         set_lock(f, lock(Posix, Exclusive, 2, 5, 5), 100),
         FsError::Deadlock,
     );
     // A non-blocking request cannot deadlock.
-    set.refused(
+    set.run_err(
         set_lock(f, lock(Posix, Exclusive, 2, 5, 5), 0),
         FsError::Again,
     );
     set.memory.wait_end(&wanted);
-    set.refused(
+    set.run_err(
         set_lock(f, lock(Posix, Exclusive, 2, 5, 5), 100),
         FsError::Again,
     );
 }
 
 #[test]
-fn a_flock_that_cannot_change_its_type_is_given_up() {
-    let mut set = Set::new();
+fn failed_flock_conversion_drops_the_old_lock() {
+    let mut set = TestSet::new();
     let file = set.file("f", b"");
-    set.done(set_lock(file, lock(Flock, Shared, 1, 0, 0), 0));
-    set.done(set_lock(file, lock(Flock, Shared, 2, 0, 0), 0));
-    set.refused(
+    set.run_ok(set_lock(file, lock(Flock, Shared, 1, 0, 0), 0));
+    set.run_ok(set_lock(file, lock(Flock, Shared, 2, 0, 0), 0));
+    set.run_err(
         set_lock(file, lock(Flock, Exclusive, 1, 0, 0), 100),
         FsError::Again,
     );
     assert!(matches!(set.last, Some(Step::Lock(_))));
     // The unlock must not enter the reply cache as if the lock had been granted.
-    assert_eq!(set.memory.find(set.session, 0, set.number, 0), Seen::New);
-    set.done(set_lock(file, lock(Flock, Exclusive, 2, 0, 0), 100));
-    set.refused(
+    assert_eq!(
+        set.memory.cached_result(set.session, 0, set.number, 0),
+        CacheLookup::New
+    );
+    set.run_ok(set_lock(file, lock(Flock, Exclusive, 2, 0, 0), 100));
+    set.run_err(
         set_lock(file, lock(Flock, Exclusive, 1, 0, 0), 100),
         FsError::Again,
     );
 }
 
 #[test]
-fn locks_go_with_their_owner_or_handle() {
-    let mut set = Set::new();
+fn locks_are_released_by_owner_or_by_handle() {
+    let mut set = TestSet::new();
     let file = set.file("f", b"");
     for kind in [Posix, Flock] {
-        set.done(set_lock(file, lock(kind, Exclusive, 1, 0, 9), 0));
+        set.run_ok(set_lock(file, lock(kind, Exclusive, 1, 0, 9), 0));
     }
     let flush = ReleaseOwner {
         gfid: Some(file),
         owner: 1,
         ..Default::default()
     };
-    set.done(OpKind::ReleaseOwner(flush));
-    set.done(OpKind::ReleaseOwner(flush));
+    set.run_ok(OpKind::ReleaseOwner(flush));
+    set.run_ok(OpKind::ReleaseOwner(flush));
     assert!(set.last.is_none());
-    set.done(set_lock(file, lock(Posix, Exclusive, 2, 0, 9), 0));
-    set.refused(
+    set.run_ok(set_lock(file, lock(Posix, Exclusive, 2, 0, 9), 0));
+    set.run_err(
         set_lock(file, lock(Flock, Exclusive, 2, 0, 9), 0),
         FsError::Again,
     );
@@ -149,23 +152,23 @@ fn locks_go_with_their_owner_or_handle() {
         whole_handle: true,
         ..flush
     };
-    set.done(OpKind::ReleaseOwner(close));
-    set.done(set_lock(file, lock(Flock, Exclusive, 2, 0, 9), 0));
+    set.run_ok(OpKind::ReleaseOwner(close));
+    set.run_ok(set_lock(file, lock(Flock, Exclusive, 2, 0, 9), 0));
     let unknown = ReleaseOwner {
         handle: 0,
         whole_handle: true,
         ..flush
     };
-    set.refused(OpKind::ReleaseOwner(unknown), FsError::Invalid);
+    set.run_err(OpKind::ReleaseOwner(unknown), FsError::Invalid);
 }
 
 #[test]
 fn opens() {
-    let mut set = Set::new();
+    let mut set = TestSet::new();
     let file = set.file("f", b"abc");
-    let directory = set.make(Gfid::ROOT, "d", DIR);
-    let link = set.make(Gfid::ROOT, "s", LINK);
-    let fifo = set.make(Gfid::ROOT, "p", libc::S_IFIFO);
+    let directory = set.create(Gfid::ROOT, "d", DIR);
+    let link = set.create(Gfid::ROOT, "s", LINK);
+    let fifo = set.create(Gfid::ROOT, "p", libc::S_IFIFO);
     let open = |gfid, truncate| {
         OpKind::Open(Open {
             gfid: Some(gfid),
@@ -173,40 +176,40 @@ fn opens() {
             ..Default::default()
         })
     };
-    set.done(open(directory, false));
+    set.run_ok(open(directory, false));
     assert!(set.last.is_none());
-    set.refused(open(directory, true), FsError::IsDirectory);
-    set.refused(open(link, false), FsError::Loop);
-    set.refused(open(fifo, false), FsError::NoDevice);
-    let answered = set.done(open(file, true));
-    assert_eq!(answered.objects[0].size, 0);
+    set.run_err(open(directory, true), FsError::IsDirectory);
+    set.run_err(open(link, false), FsError::Loop);
+    set.run_err(open(fifo, false), FsError::NoDevice);
+    let reply = set.run_ok(open(file, true));
+    assert_eq!(reply.objects[0].size, 0);
     assert!(set.memory.has_open(set.session, file));
-    set.done(open(file, false));
+    set.run_ok(open(file, false));
     assert!(set.last.is_none());
-    set.done(OpKind::Release(Release { gfid: Some(file) }));
+    set.run_ok(OpKind::Release(Release { gfid: Some(file) }));
     assert!(!set.memory.is_open(file));
-    set.done(OpKind::Release(Release { gfid: Some(file) }));
+    set.run_ok(OpKind::Release(Release { gfid: Some(file) }));
     assert!(set.last.is_none());
-    set.done(OpKind::Fsync(Fsync {
+    set.run_ok(OpKind::Fsync(Fsync {
         gfid: Some(file),
         data_only: true,
     }));
-    set.refused(
+    set.run_err(
         OpKind::Fsync(Fsync {
             gfid: Some(fifo),
             data_only: true,
         }),
         FsError::Invalid,
     );
-    set.done(OpKind::Keepalive(KeepAlive::default()));
+    set.run_ok(OpKind::Keepalive(KeepAlive::default()));
 }
 
 #[test]
-fn a_file_without_a_name_is_not_opened_by_one() {
-    let mut set = Set::new();
+fn unlinked_file_cannot_be_opened_by_name() {
+    let mut set = TestSet::new();
     let file = set.file("f", b"abc");
     set.open(file);
-    set.done(unlink_op("f", None));
+    set.run_ok(unlink_op("f", None));
     let open = |truncate, unnamed| {
         OpKind::Open(Open {
             gfid: Some(file),
@@ -215,25 +218,25 @@ fn a_file_without_a_name_is_not_opened_by_one() {
             ..Default::default()
         })
     };
-    set.refused(open(false, false), FsError::Stale);
-    set.refused(open(true, false), FsError::Stale);
-    set.done(open(false, true));
+    set.run_err(open(false, false), FsError::Stale);
+    set.run_err(open(true, false), FsError::Stale);
+    set.run_ok(open(false, true));
 }
 
 #[test]
-fn an_ended_session_holds_nothing_and_does_not_come_back() {
-    let mut set = Set::new();
+fn closed_session_holds_nothing_and_cannot_be_reopened() {
+    let mut set = TestSet::new();
     let file = set.file("f", b"");
     set.open(file);
-    set.done(set_lock(file, lock(Posix, Exclusive, 1, 0, 9), 0));
-    set.done(unlink_op("f", None));
-    set.done(OpKind::SessionClose(SessionClose {}));
+    set.run_ok(set_lock(file, lock(Posix, Exclusive, 1, 0, 9), 0));
+    set.run_ok(unlink_op("f", None));
+    set.run_ok(OpKind::SessionClose(SessionClose {}));
     assert_eq!(set.memory.freeable(), [file]);
-    set.refused(
+    set.run_err(
         OpKind::SessionOpen(SessionOpen::default()),
         FsError::NotConnected,
     );
-    set.refused(
+    set.run_err(
         set_lock(file, lock(Posix, Exclusive, 1, 0, 9), 0),
         FsError::NotConnected,
     );
@@ -241,5 +244,5 @@ fn an_ended_session_holds_nothing_and_does_not_come_back() {
         gfid: Some(file),
         ..Default::default()
     };
-    set.refused(OpKind::Open(open), FsError::NotConnected);
+    set.run_err(OpKind::Open(open), FsError::NotConnected);
 }

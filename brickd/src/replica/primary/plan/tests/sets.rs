@@ -16,8 +16,8 @@ use volume::{BUGS, Bug, Stop, Tree, Volume};
 
 /// A client action, expressed in paths.
 #[derive(Clone, Debug)]
-enum Act {
-    Make(String, u32),
+enum ClientAction {
+    Create(String, u32),
     Link(String, String),
     Remove(String),
     RemoveDirectory(String),
@@ -26,40 +26,40 @@ enum Act {
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-fn any_path(random: &mut StdRng, tree: &Tree) -> String {
-    let folders = tree.iter().filter(|(_, (kind, _))| *kind == DIR);
-    let mut folders: Vec<&str> = folders.map(|(path, _)| path.as_str()).collect();
-    folders.push("");
-    let folder = folders[random.random_range(0..folders.len())];
-    format!("{folder}/{}", NAMES[random.random_range(0..NAMES.len())])
+fn random_path(random: &mut StdRng, tree: &Tree) -> String {
+    let dirs = tree.iter().filter(|(_, (kind, _))| *kind == DIR);
+    let mut dirs: Vec<&str> = dirs.map(|(path, _)| path.as_str()).collect();
+    dirs.push("");
+    let dir = dirs[random.random_range(0..dirs.len())];
+    format!("{dir}/{}", NAMES[random.random_range(0..NAMES.len())])
 }
 
-fn any_act(random: &mut StdRng, tree: &Tree) -> Act {
-    let path = any_path(random, tree);
+fn random_action(random: &mut StdRng, tree: &Tree) -> ClientAction {
+    let path = random_path(random, tree);
     match random.random_range(0..12) {
-        0..3 => Act::Make(path, FILE),
-        3..5 => Act::Make(path, DIR),
-        5 => Act::Link(path, any_path(random, tree)),
-        6..8 => Act::Remove(path),
-        8 => Act::RemoveDirectory(path),
-        _ => Act::Rename(path, any_path(random, tree)),
+        0..3 => ClientAction::Create(path, FILE),
+        3..5 => ClientAction::Create(path, DIR),
+        5 => ClientAction::Link(path, random_path(random, tree)),
+        6..8 => ClientAction::Remove(path),
+        8 => ClientAction::RemoveDirectory(path),
+        _ => ClientAction::Rename(path, random_path(random, tree)),
     }
 }
 
 /// Converts `act` to an operation and returns it with the directory whose replica set executes it.
 /// Returns `None` if the kernel would reject the call itself.
-fn op_of(act: &Act, tree: &Tree, gfid: impl Fn() -> Gfid) -> Option<(Gfid, OpKind)> {
+fn op_of(act: &ClientAction, tree: &Tree, gfid: impl Fn() -> Gfid) -> Option<(Gfid, OpKind)> {
     let place = |path: &str| {
-        let (folder, name) = path.rsplit_once('/')?;
-        let parent = match folder {
+        let (dir, name) = path.rsplit_once('/')?;
+        let parent = match dir {
             "" => Gfid::ROOT,
-            folder => tree.get(folder).filter(|(kind, _)| *kind == DIR)?.1,
+            dir => tree.get(dir).filter(|(kind, _)| *kind == DIR)?.1,
         };
         Some((parent, bytes::Bytes::copy_from_slice(name.as_bytes())))
     };
     let there = |path: &String| tree.get(path).map(|(_, gfid)| *gfid);
     Some(match act {
-        Act::Make(path, mode) => {
+        ClientAction::Create(path, mode) => {
             let (parent, name) = place(path)?;
             let create = Create {
                 parent: Some(parent),
@@ -71,7 +71,7 @@ fn op_of(act: &Act, tree: &Tree, gfid: impl Fn() -> Gfid) -> Option<(Gfid, OpKin
             };
             (parent, OpKind::Create(create))
         }
-        Act::Link(from, to) => {
+        ClientAction::Link(from, to) => {
             let (parent, name) = place(to)?;
             let link = Link {
                 gfid: Some(there(from)?),
@@ -83,7 +83,7 @@ fn op_of(act: &Act, tree: &Tree, gfid: impl Fn() -> Gfid) -> Option<(Gfid, OpKin
             };
             (parent, OpKind::Link(link))
         }
-        Act::Remove(path) => {
+        ClientAction::Remove(path) => {
             let (parent, name) = place(path)?;
             let unlink = Unlink {
                 parent: Some(parent),
@@ -92,7 +92,7 @@ fn op_of(act: &Act, tree: &Tree, gfid: impl Fn() -> Gfid) -> Option<(Gfid, OpKin
             };
             (parent, OpKind::Unlink(unlink))
         }
-        Act::RemoveDirectory(path) => {
+        ClientAction::RemoveDirectory(path) => {
             let (parent, name) = place(path)?;
             let rmdir = RmDir {
                 parent: Some(parent),
@@ -101,7 +101,7 @@ fn op_of(act: &Act, tree: &Tree, gfid: impl Fn() -> Gfid) -> Option<(Gfid, OpKin
             };
             (parent, OpKind::Rmdir(rmdir))
         }
-        Act::Rename(from, to) => {
+        ClientAction::Rename(from, to) => {
             // The kernel rejects renames between a directory and its own subtree.
             if to.starts_with(&format!("{from}/")) || from.starts_with(&format!("{to}/")) {
                 return None;
@@ -136,7 +136,7 @@ fn links(tree: &Tree) -> Vec<Vec<&String>> {
 }
 
 #[test]
-fn several_sets_do_what_one_does() {
+fn multi_set_volume_behaves_like_a_single_set_volume() {
     for seed in 0..40 {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut one, mut many) = (
@@ -148,7 +148,7 @@ fn several_sets_do_what_one_does() {
             let (tree, twin) = (one.tree(), many.tree());
             assert_eq!(names(&tree), names(&twin), "seed {seed}: {last}");
             assert_eq!(links(&tree), links(&twin), "seed {seed}: {last}");
-            let act = any_act(&mut random, &tree);
+            let act = random_action(&mut random, &tree);
             let set = random.random_range(0..many.sets.len());
             let in_many = op_of(&act, &twin, || many.new_gfid(set, request));
             let Some((directory, op)) = in_many else {
@@ -160,21 +160,22 @@ fn several_sets_do_what_one_does() {
             if random.random_bool(0.3) {
                 // Run the client's operation in the middle of a file migration.
                 let (client, ops) = (&mut done, ops.clone());
-                moved = relocate_any(&mut many, &mut random, &twin, request, |many| {
+                moved = migrate_random_file(&mut many, &mut random, &twin, request, |many| {
                     *client = Some(many.run(home, ops, request));
                 });
             }
             let done = done.unwrap_or_else(|| many.run(home, ops, request));
             let name_in = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
             let picked = match &act {
-                Act::Make(path, _) => {
-                    let (folder, _) = path.rsplit_once('/').unwrap();
-                    let parent = tree.get(folder).map_or(Gfid::ROOT, |(_, gfid)| *gfid);
-                    pick(parent, name_in(path).as_bytes())
+                ClientAction::Create(path, _) => {
+                    let (dir, _) = path.rsplit_once('/').unwrap();
+                    let parent = tree.get(dir).map_or(Gfid::ROOT, |(_, gfid)| *gfid);
+                    pick_gfid(parent, name_in(path).as_bytes())
                 }
                 _ => Gfid::default(),
             };
-            let (_, op) = op_of(&act, &tree, || picked).expect("the action is valid in the multi-set volume");
+            let (_, op) =
+                op_of(&act, &tree, || picked).expect("the action is valid in the multi-set volume");
             let expected = one.run(0, vec![Op { op: Some(op) }], request);
             assert_eq!(
                 done.as_ref().err(),
@@ -184,7 +185,7 @@ fn several_sets_do_what_one_does() {
             last = format!("after request {request}: {act:?}, and {moved:?}");
             if random.random_bool(0.1) {
                 many.settle();
-                many.check_nothing_is_left(&last);
+                many.assert_no_leftovers(&last);
                 last += ", and after background work";
             }
         }
@@ -193,7 +194,7 @@ fn several_sets_do_what_one_does() {
 
 /// Migrates a random file to a random replica set, calling `meanwhile` after the copy. Returns the
 /// path, the target set and the outcome, or `None` if there are no files.
-fn relocate_any(
+fn migrate_random_file(
     volume: &mut Volume,
     random: &mut StdRng,
     tree: &Tree,
@@ -204,13 +205,13 @@ fn relocate_any(
     let files: Vec<&String> = files.map(|(path, _)| path).collect();
     let path = *files.get(random.random_range(0..files.len().max(1)))?;
     let to = random.random_range(0..volume.sets.len());
-    let moved = volume.relocate(path, tree, to, request, meanwhile);
+    let moved = volume.migrate(path, tree, to, request, meanwhile);
     Some((path.clone(), to, moved))
 }
 
 #[test]
-fn a_file_that_goes_to_another_set_keeps_its_name() {
-    let (moves, crashes) = go_to_other_sets(0..300, Bug::None);
+fn migrated_file_keeps_its_path() {
+    let (moves, crashes) = run_random_migrations(0..300, Bug::None);
     assert!(
         moves > 500 && crashes > 300,
         "{moves} migrations, {crashes} crashes"
@@ -219,14 +220,14 @@ fn a_file_that_goes_to_another_set_keeps_its_name() {
 
 /// Runs random migrations with injected crashes and checks that the tree is unchanged. Returns the
 /// numbers of completed and of crashed migrations.
-fn go_to_other_sets(seeds: std::ops::Range<u64>, bug: Bug) -> (u32, u32) {
+fn run_random_migrations(seeds: std::ops::Range<u64>, bug: Bug) -> (u32, u32) {
     let (mut moves, mut crashes) = (0, 0);
     for seed in seeds {
         let mut random = StdRng::seed_from_u64(seed);
         let mut volume = Volume::new(2 + seed as u32 % 2, bug);
         for request in 1..60 {
             let before = volume.tree();
-            let act = any_act(&mut random, &before);
+            let act = random_action(&mut random, &before);
             let set = random.random_range(0..volume.sets.len());
             let gfid = volume.new_gfid(set, request);
             if let Some((directory, op)) = op_of(&act, &before, || gfid) {
@@ -235,7 +236,7 @@ fn go_to_other_sets(seeds: std::ops::Range<u64>, bug: Bug) -> (u32, u32) {
             (0..volume.sets.len()).for_each(|set| volume.sync(set));
             let before = volume.tree();
             volume.steps_left = random.random_bool(0.5).then(|| random.random_range(0..5));
-            let moved = relocate_any(&mut volume, &mut random, &before, request, |_| ());
+            let moved = migrate_random_file(&mut volume, &mut random, &before, request, |_| ());
             volume.steps_left = None;
             let what = format!("seed {seed}, request {request}: {moved:?}");
             let cut = random
@@ -251,14 +252,14 @@ fn go_to_other_sets(seeds: std::ops::Range<u64>, bug: Bug) -> (u32, u32) {
             }
             volume.settle();
             assert_eq!(volume.tree(), before, "{what}, power loss in set {cut:?}");
-            volume.check_nothing_is_left(&what);
+            volume.assert_no_leftovers(&what);
         }
     }
     (moves, crashes)
 }
 
 #[test]
-fn a_crash_at_any_step_leaves_the_old_or_the_new() {
+fn crash_at_any_step_leaves_the_old_or_the_new_state() {
     let crashes = crash_at_any_step(0..300, Bug::None);
     assert!(crashes > 500, "{crashes} crashes");
 }
@@ -270,7 +271,7 @@ fn crash_at_any_step(seeds: std::ops::Range<u64>, bug: Bug) -> u32 {
         let mut volume = Volume::new(2 + seed as u32 % 2, bug);
         for request in 1..60 {
             let before = volume.tree();
-            let act = any_act(&mut random, &before);
+            let act = random_action(&mut random, &before);
             let set = random.random_range(0..volume.sets.len());
             let gfid = volume.new_gfid(set, request);
             let Some((directory, op)) = op_of(&act, &before, || gfid) else {
@@ -286,7 +287,7 @@ fn crash_at_any_step(seeds: std::ops::Range<u64>, bug: Bug) -> u32 {
             if done != Err(Stop::Crash) {
                 if random.random_bool(0.2) {
                     volume.settle();
-                    volume.check_nothing_is_left(&format!("seed {seed}, {request}: {act:?}"));
+                    volume.assert_no_leftovers(&format!("seed {seed}, {request}: {act:?}"));
                 }
                 continue;
             }
@@ -312,29 +313,37 @@ fn crash_at_any_step(seeds: std::ops::Range<u64>, bug: Bug) -> u32 {
                 .filter(|path| before.get(*path) != after.get(*path))
                 .collect();
             let named: Vec<&String> = match &act {
-                Act::Make(path, _) | Act::Remove(path) | Act::RemoveDirectory(path) => vec![path],
-                Act::Link(_, to) => vec![to],
-                Act::Rename(from, to) => vec![from, to],
+                ClientAction::Create(path, _)
+                | ClientAction::Remove(path)
+                | ClientAction::RemoveDirectory(path) => vec![path],
+                ClientAction::Link(_, to) => vec![to],
+                ClientAction::Rename(from, to) => vec![from, to],
             };
             for path in changed {
                 let is_meant = |it: &&String| path == *it || path.starts_with(&format!("{it}/"));
                 assert!(named.iter().any(is_meant), "{what} changed {path}");
             }
-            if let Act::Rename(from, to) = &act
+            if let ClientAction::Rename(from, to) = &act
                 && let Some(moved) = before.get(from)
             {
                 // A client crash may leave both names, but never neither.
                 let is_there = [from, to]
                     .iter()
                     .any(|path| after.get(*path) == Some(moved));
-                assert!(is_there, "{what}: the renamed object has no entry: {after:?}");
+                assert!(
+                    is_there,
+                    "{what}: the renamed object has no entry: {after:?}"
+                );
                 // A replaced empty directory is removed in its home set first, so its name may be
                 // missing.
                 let replaced = before.get(to).filter(|(kind, _)| *kind != DIR);
                 let replaced = replaced.is_none() || after.contains_key(to);
-                assert!(replaced, "{what}: the destination has neither the old nor the new object");
+                assert!(
+                    replaced,
+                    "{what}: the destination has neither the old nor the new object"
+                );
             }
-            volume.check_nothing_is_left(&what);
+            volume.assert_no_leftovers(&what);
         }
     }
     crashes
@@ -342,24 +351,27 @@ fn crash_at_any_step(seeds: std::ops::Range<u64>, bug: Bug) -> u32 {
 
 /// Picks a rename of one synced file over another in the same directory, like an editor's atomic
 /// save. Returns `None` if there is no such pair.
-fn a_save(random: &mut StdRng, synced: &BTreeMap<String, Gfid>) -> Option<Act> {
-    let folder = |path: &str| path.rsplit_once('/').map(|(folder, _)| folder.to_owned());
+fn random_atomic_save(
+    random: &mut StdRng,
+    synced: &BTreeMap<String, Gfid>,
+) -> Option<ClientAction> {
+    let dir = |path: &str| path.rsplit_once('/').map(|(dir, _)| dir.to_owned());
     let paths: Vec<&String> = synced.keys().collect();
     let pairs = paths
         .iter()
         .flat_map(|one| paths.iter().map(move |other| (*one, *other)));
     let pairs: Vec<_> = pairs
-        .filter(|(one, other)| one != other && folder(one) == folder(other))
+        .filter(|(one, other)| one != other && dir(one) == dir(other))
         .collect();
     let at = random.random_range(0..pairs.len().max(1));
     let (from, to) = pairs.get(at)?;
-    Some(Act::Rename((*from).clone(), (*to).clone()))
+    Some(ClientAction::Rename((*from).clone(), (*to).clone()))
 }
 
 /// Sets sync at random and lose power independently. A file whose fsync has returned must keep its
 /// path.
 #[test]
-fn what_was_synced_keeps_its_name_when_a_set_loses_power() {
+fn synced_files_keep_their_paths_after_a_power_loss() {
     let kept = lose_power(0..300, Bug::None);
     assert!(kept > 10_000, "{kept}");
 }
@@ -381,8 +393,8 @@ fn lose_power(seeds: std::ops::Range<u64>, bug: Bug) -> usize {
                 0 => volume.cut_power(random.random_range(0..volume.sets.len())),
                 1 => {
                     let set = random.random_range(0..volume.sets.len());
-                    volume.tidy(set);
-                    volume.let_go_what_was_never_named(set);
+                    volume.run_background_work(set);
+                    volume.remove_unreferenced(set);
                 }
                 2 => volume.sync(random.random_range(0..volume.sets.len())),
                 3..6 => {
@@ -397,10 +409,10 @@ fn lose_power(seeds: std::ops::Range<u64>, bug: Bug) -> usize {
                 }
                 _ => {
                     let act = match random.random_bool(0.3) {
-                        true => a_save(&mut random, &synced),
+                        true => random_atomic_save(&mut random, &synced),
                         false => None,
                     };
-                    let act = act.unwrap_or_else(|| any_act(&mut random, &before));
+                    let act = act.unwrap_or_else(|| random_action(&mut random, &before));
                     let set = random.random_range(0..volume.sets.len());
                     let gfid = volume.new_gfid(set, request);
                     let Some((directory, op)) = op_of(&act, &before, || gfid) else {
@@ -410,16 +422,18 @@ fn lose_power(seeds: std::ops::Range<u64>, bug: Bug) -> usize {
                     let done = volume.run(home, vec![Op { op: Some(op) }], request);
                     assert_ne!(done, Err(Stop::Crash));
                     let is_save = match &act {
-                        Act::Rename(from, to) if from != to && done.is_ok() => {
+                        ClientAction::Rename(from, to) if from != to && done.is_ok() => {
                             synced.contains_key(from) && synced.contains_key(to)
                         }
                         _ => false,
                     };
                     let touched: Vec<&String> = match &act {
-                        Act::Make(..) => Vec::new(),
-                        Act::Link(from, _) => vec![from],
-                        Act::Remove(path) | Act::RemoveDirectory(path) => vec![path],
-                        Act::Rename(from, to) => vec![from, to],
+                        ClientAction::Create(..) => Vec::new(),
+                        ClientAction::Link(from, _) => vec![from],
+                        ClientAction::Remove(path) | ClientAction::RemoveDirectory(path) => {
+                            vec![path]
+                        }
+                        ClientAction::Rename(from, to) => vec![from, to],
                     };
                     let is_touched = |path: &String| {
                         let in_it = |it: &&String| path.starts_with(&format!("{it}/"));
@@ -427,7 +441,7 @@ fn lose_power(seeds: std::ops::Range<u64>, bug: Bug) -> usize {
                     };
                     synced.retain(|path, _| !is_touched(path));
                     saved.retain(|path| !is_touched(path));
-                    if let (true, Act::Rename(_, to)) = (is_save, &act) {
+                    if let (true, ClientAction::Rename(_, to)) = (is_save, &act) {
                         saved.push(to.clone());
                     }
                 }
@@ -446,13 +460,13 @@ fn lose_power(seeds: std::ops::Range<u64>, bug: Bug) -> usize {
             kept += synced.len();
         }
         volume.settle();
-        volume.check_nothing_is_left(&format!("seed {seed}"));
+        volume.assert_no_leftovers(&format!("seed {seed}"));
     }
     kept
 }
 
 #[test]
-fn every_planted_fault_is_found() {
+fn every_injected_bug_is_detected() {
     let is_found = |run: &dyn Fn()| {
         let run = std::panic::AssertUnwindSafe(run);
         std::panic::catch_unwind(run).is_err()
@@ -460,7 +474,7 @@ fn every_planted_fault_is_found() {
     for bug in BUGS {
         let found = is_found(&|| assert!(lose_power(0..300, bug) > 0))
             || is_found(&|| assert!(crash_at_any_step(0..300, bug) > 0))
-            || is_found(&|| assert!(go_to_other_sets(0..300, bug).0 > 0));
+            || is_found(&|| assert!(run_random_migrations(0..300, bug).0 > 0));
         assert!(found, "injected bug {bug:?} was not detected");
     }
 }

@@ -1,12 +1,12 @@
 //! A simulated volume: replica sets with in-memory stores, and a driver that executes plans as
 //! primaries do.
 
-mod relocated;
+mod migrate;
 
 use std::collections::BTreeMap;
 
 use mortar_common::placement::SetIndex;
-use mortar_common::{ids::GfidMaker, pointer};
+use mortar_common::{ids::GfidGenerator, pointer};
 use mortar_proto::data::{
     CreateStep, EndMove, FreeStep, Lookup, MakeAway, ReadDir, Relocate, RmDir, result,
 };
@@ -26,57 +26,57 @@ pub(super) enum Stop {
 pub(super) enum Bug {
     None,
     /// A pointer's target is unlinked before the pointer's removal is durable.
-    LetGoEarly,
+    UnlinkTargetEarly,
     /// Deferred unlinks never run.
-    KeepDebts,
+    SkipDeferredUnlinks,
     /// Pending deferred unlinks are forgotten after a power loss.
-    ForgetDebts,
+    LoseDeferredUnlinks,
     /// An fsync of a file does not sync the pointers to it.
-    SyncFileAlone,
+    FsyncSkipsPointers,
     /// The pointer for a new directory or hard link is not durable before the reply.
-    PointLate,
+    UnsyncedPointer,
     /// A set replies to another set's request without making the change durable.
-    AnswerEarly,
+    ReplyBeforeSync,
     /// Pointers that a crash left hidden are never removed.
-    LeaveHidden,
+    KeepHiddenPointers,
     /// Objects whose pointer was never created are never removed.
-    LeaveUnnamed,
+    KeepUnreferenced,
     /// The rename intent is not durable before the request to the destination set.
-    NoteLate,
+    UnsyncedIntent,
     /// The removal of a cross-set rename's old entry is not durable before the reply.
-    LeaveLate,
+    UnsyncedSourceUnlink,
     /// Interrupted cross-set renames are never completed.
-    LeaveMoves,
+    SkipPendingRenames,
     /// A migrating file is unlinked before its copy in the target set is durable.
-    CopyLate,
+    UnsyncedCopy,
     /// Forwarding records are ignored.
-    ForgetGiven,
+    IgnoreForwarding,
 }
 
 pub(super) const BUGS: [Bug; 13] = [
-    Bug::LetGoEarly,
-    Bug::KeepDebts,
-    Bug::ForgetDebts,
-    Bug::SyncFileAlone,
-    Bug::PointLate,
-    Bug::AnswerEarly,
-    Bug::LeaveHidden,
-    Bug::LeaveUnnamed,
-    Bug::NoteLate,
-    Bug::LeaveLate,
-    Bug::LeaveMoves,
-    Bug::CopyLate,
-    Bug::ForgetGiven,
+    Bug::UnlinkTargetEarly,
+    Bug::SkipDeferredUnlinks,
+    Bug::LoseDeferredUnlinks,
+    Bug::FsyncSkipsPointers,
+    Bug::UnsyncedPointer,
+    Bug::ReplyBeforeSync,
+    Bug::KeepHiddenPointers,
+    Bug::KeepUnreferenced,
+    Bug::UnsyncedIntent,
+    Bug::UnsyncedSourceUnlink,
+    Bug::SkipPendingRenames,
+    Bug::UnsyncedCopy,
+    Bug::IgnoreForwarding,
 ];
 
 /// The replica sets of a volume. One store stands for all replicas of a set, since they are
 /// identical.
 pub(super) struct Volume {
-    pub(super) sets: Vec<Set>,
+    pub(super) sets: Vec<TestSet>,
     /// The state of each set that survives a power loss.
-    pub(super) durable: Vec<Double>,
+    pub(super) durable: Vec<FakeStore>,
     pub(super) layout: Layout,
-    pub(super) maker: GfidMaker,
+    pub(super) generator: GfidGenerator,
     /// The number of steps until an injected crash; `None` = no crash.
     pub(super) steps_left: Option<u32>,
     pub(super) bug: Bug,
@@ -93,17 +93,17 @@ impl Volume {
     pub(super) fn new(count: u32, bug: Bug) -> Volume {
         let layout = Layout::even(count);
         let sets = (0..count).map(|this| {
-            let mut set = Set::new();
-            set.of_sets = (count > 1).then(|| (this, layout.clone()));
+            let mut set = TestSet::new();
+            set.placement = (count > 1).then(|| (this, layout.clone()));
             set.limits = Limits::default();
             set
         });
-        let sets: Vec<Set> = sets.collect();
+        let sets: Vec<TestSet> = sets.collect();
         Volume {
-            durable: sets.iter().map(|set| set.store.copy()).collect(),
+            durable: sets.iter().map(|set| set.store.snapshot()).collect(),
             sets,
             layout,
-            maker: GfidMaker::default(),
+            generator: GfidGenerator::default(),
             steps_left: None,
             bug,
             depth: 0,
@@ -124,7 +124,7 @@ impl Volume {
 
     pub(super) fn new_gfid(&self, set: usize, number: u64) -> Gfid {
         let slot = self.layout.slot_in(SetIndex(set as u32), number);
-        self.maker.make_placed(slot.unwrap_or_default())
+        self.generator.generate_placed(slot.unwrap_or_default())
     }
 
     /// Executes `ops` on the replica set `set` as its primary would, and returns the first
@@ -150,7 +150,7 @@ impl Volume {
         match self.try_run(set, ops.clone(), request) {
             // Another client's interrupted rename is in the way.
             Err(Stop::Refused(FsError::Again)) if self.depth == 0 => {
-                self.end_moves();
+                self.complete_renames();
                 self.try_run(set, ops, request)
             }
             other => other,
@@ -160,9 +160,9 @@ impl Volume {
     fn try_run(&mut self, set: usize, ops: Vec<Op>, request: u64) -> Result<Answered, Stop> {
         let mut first = None;
         for op in ops {
-            let answered = match &op.op {
+            let reply = match &op.op {
                 Some(OpKind::Fsync(_)) => {
-                    if self.bug != Bug::AnswerEarly {
+                    if self.bug != Bug::ReplyBeforeSync {
                         self.sync(set);
                     }
                     Answered::default()
@@ -175,78 +175,78 @@ impl Volume {
                 }
                 _ => self.change(set, &op, request)?,
             };
-            first.get_or_insert(answered);
+            first.get_or_insert(reply);
         }
         Ok(first.unwrap_or_default())
     }
 
     pub(super) fn change(&mut self, set: usize, op: &Op, request: u64) -> Result<Answered, Stop> {
-        let mut told = Vec::new();
+        let mut replies = Vec::new();
         let mut held = keys_of_op(op, SessionId(7), None);
         for _ in 0..20 {
             let at = &mut self.sets[set];
-            (at.told, at.request) = (told.clone(), request);
+            (at.replies, at.request) = (replies.clone(), request);
             let planned = match plan(op, &at.context(&held, None)) {
                 Ok(Plan::Ready(planned)) => *planned,
                 Ok(Plan::MoreKeys(keys)) => {
                     held = keys;
                     continue;
                 }
-                Ok(Plan::First(First::Here(step))) => {
+                Ok(Plan::Prerequisite(Prerequisite::Local(step))) => {
                     self.order(set, *step)?;
                     continue;
                 }
-                Ok(Plan::First(First::EndMove(object))) => {
-                    self.end_move(set, object)?;
+                Ok(Plan::Prerequisite(Prerequisite::CompleteRename(object))) => {
+                    self.complete_rename(set, object)?;
                     continue;
                 }
-                Ok(Plan::First(First::There(ask))) => {
-                    let there = ask.set(&self.layout).0 as usize;
-                    if matches!(ask, Ask::Arrive(_)) && self.bug != Bug::NoteLate {
+                Ok(Plan::Prerequisite(Prerequisite::Remote(ask))) => {
+                    let there = ask.target_set(&self.layout).0 as usize;
+                    if matches!(ask, RemoteRequest::Rename(_)) && self.bug != Bug::UnsyncedIntent {
                         self.sync(set);
                     }
                     self.depth += 1;
                     let answer = self.run(there, ask.ops(), request);
                     self.depth -= 1;
                     let answer = match answer {
-                        Ok(answered) => Ok(answered),
+                        Ok(reply) => Ok(reply),
                         Err(Stop::Refused(FsError::Stale | FsError::NotFound))
-                            if self.has_given(there, &ask) =>
+                            if self.has_migrated(there, &ask) =>
                         {
                             // The client retries once this set has learned the new home.
-                            self.settle_given(there)?;
+                            self.resolve_forwarding(there)?;
                             continue;
                         }
                         Err(Stop::Refused(error)) => Err(error),
                         Err(Stop::Crash) => return Err(Stop::Crash),
                     };
-                    told.push((ask, answer));
+                    replies.push((ask, answer));
                     continue;
                 }
                 Err(error) => return Err(Stop::Refused(errno(error))),
             };
-            let then = planned.then.clone();
+            let then = planned.next_steps.clone();
             for step in planned.step().cloned().into_iter().chain(then) {
                 self.order(set, step)?;
             }
             let is_late = match planned.recorded_as {
-                Some(_) => self.bug == Bug::LeaveLate,
-                None => self.bug == Bug::PointLate,
+                Some(_) => self.bug == Bug::UnsyncedSourceUnlink,
+                None => self.bug == Bug::UnsyncedPointer,
             };
-            if planned.synced.is_some() && !is_late {
+            if planned.dir_to_sync.is_some() && !is_late {
                 self.sync(set);
             }
-            let answered = reply_of(&planned, &self.sets[set].store);
-            let answered = answered.map_err(|error| Stop::Refused(errno(error)))?;
-            return match answered.errno {
-                0 => Ok(answered),
+            let reply = build_reply(&planned, &self.sets[set].store);
+            let reply = reply.map_err(|error| Stop::Refused(errno(error)))?;
+            return match reply.errno {
+                0 => Ok(reply),
                 errno => Err(Stop::Refused(FsError::from_errno(errno))),
             };
         }
         panic!("planning of {op:?} does not terminate");
     }
 
-    fn end_move(&mut self, set: usize, object: Gfid) -> Result<(), Stop> {
+    fn complete_rename(&mut self, set: usize, object: Gfid) -> Result<(), Stop> {
         let end = EndMove { gfid: Some(object) };
         let op = Op {
             op: Some(OpKind::EndMove(end)),
@@ -259,14 +259,14 @@ impl Volume {
     }
 
     /// Completes the interrupted cross-set renames in all replica sets.
-    fn end_moves(&mut self) {
-        if self.bug == Bug::LeaveMoves {
+    fn complete_renames(&mut self) {
+        if self.bug == Bug::SkipPendingRenames {
             return;
         }
         for set in 0..self.sets.len() {
-            for (name, _) in self.listed(set, Gfid::LEAVING) {
+            for (name, _) in self.list_dir(set, Gfid::RENAME_INTENTS) {
                 let object = String::from_utf8(name).unwrap().parse().unwrap();
-                let _ = self.end_move(set, object);
+                let _ = self.complete_rename(set, object);
             }
         }
     }
@@ -282,13 +282,15 @@ impl Volume {
             step: Some(step),
             ..Change::default()
         };
-        at.store.apply(&change, &[]).expect("an ordered step cannot fail");
+        at.store
+            .apply(&change, &[])
+            .expect("an ordered step cannot fail");
         at.memory.apply(&change);
         Ok(())
     }
 
     pub(super) fn sync(&mut self, set: usize) {
-        self.durable[set] = self.sets[set].store.copy();
+        self.durable[set] = self.sets[set].store.snapshot();
     }
 
     /// Simulates an fsync of the file `gfid`: syncs its home set and every set that holds a pointer
@@ -296,8 +298,8 @@ impl Volume {
     pub(super) fn fsync(&mut self, gfid: Gfid) {
         let home = self.home(gfid);
         self.sync(home);
-        for (name, object) in self.away(home) {
-            if object == gfid && self.bug != Bug::SyncFileAlone {
+        for (name, object) in self.pointer_targets(home) {
+            if object == gfid && self.bug != Bug::FsyncSkipsPointers {
                 let (number, by) = pointer::pointer_to(gfid, &name).unwrap();
                 let fsync = Op {
                     op: Some(OpKind::Fsync(mortar_proto::data::Fsync {
@@ -319,43 +321,43 @@ impl Volume {
     /// Simulates a power loss on all replicas of `set`, reverting it to its last synced state.
     pub(super) fn cut_power(&mut self, set: usize) {
         let at = &mut self.sets[set];
-        at.store = self.durable[set].copy();
-        at.memory = Memory::new();
-        if self.bug != Bug::ForgetDebts {
+        at.store = self.durable[set].snapshot();
+        at.memory = SessionTable::new();
+        if self.bug != Bug::LoseDeferredUnlinks {
             at.memory.add_orphans(at.store.orphans());
         }
-        at.done(OpKind::SessionOpen(SessionOpen::default()));
+        at.run_ok(OpKind::SessionOpen(SessionOpen::default()));
         // Opening the session does not modify the store, so it still equals the synced state.
-        self.durable[set] = at.store.copy();
+        self.durable[set] = at.store.snapshot();
     }
 
     /// Runs all background work of all replica sets to completion.
     pub(super) fn settle(&mut self) {
         self.steps_left = None;
-        self.end_moves();
-        (0..self.sets.len()).for_each(|set| self.tidy(set));
+        self.complete_renames();
+        (0..self.sets.len()).for_each(|set| self.run_background_work(set));
         // This must wait until every set has run its deferred unlinks.
-        (0..self.sets.len()).for_each(|set| self.let_go_what_was_never_named(set));
+        (0..self.sets.len()).for_each(|set| self.remove_unreferenced(set));
     }
 
     /// Runs the background work of one replica set: removes hidden pointers and executes deferred
     /// unlinks.
-    pub(super) fn tidy(&mut self, set: usize) {
-        if self.bug != Bug::LeaveHidden {
-            self.take_hidden_pointers(set);
+    pub(super) fn run_background_work(&mut self, set: usize) {
+        if self.bug != Bug::KeepHiddenPointers {
+            self.remove_hidden_pointers(set);
         }
-        if self.bug != Bug::LetGoEarly {
+        if self.bug != Bug::UnlinkTargetEarly {
             self.sync(set);
         }
         let debts = match self.bug {
-            Bug::KeepDebts => Vec::new(),
-            _ => self.sets[set].memory.debts(),
+            Bug::SkipDeferredUnlinks => Vec::new(),
+            _ => self.sets[set].memory.deferred_unlinks(),
         };
         for number in debts {
             let pointer = read_pointer(&self.sets[set].store, number);
             let pointer = pointer.unwrap().unwrap();
-            let there = Target::of(&pointer).set(&self.layout).0 as usize;
-            let gone = self.run(there, Ask::LetGo(pointer).ops(), 0);
+            let there = RemoteObject::of(&pointer).home_set(&self.layout).0 as usize;
+            let gone = self.run(there, RemoteRequest::Unlink(pointer).ops(), 0);
             let is_gone = matches!(
                 gone,
                 Ok(_) | Err(Stop::Refused(FsError::NotFound | FsError::Stale))
@@ -366,16 +368,16 @@ impl Volume {
         }
     }
 
-    pub(super) fn take_hidden_pointers(&mut self, set: usize) {
-        self.settle_given(set).unwrap();
-        for (folder, _) in self.listed(set, Gfid::POINTERS) {
-            let Ok(parent) = String::from_utf8(folder).unwrap().parse::<Gfid>() else {
+    pub(super) fn remove_hidden_pointers(&mut self, set: usize) {
+        self.resolve_forwarding(set).unwrap();
+        for (dir, _) in self.list_dir(set, Gfid::POINTERS) {
+            let Ok(parent) = String::from_utf8(dir).unwrap().parse::<Gfid>() else {
                 continue;
             };
-            for (name, _) in self.listed(set, parent.pointer(0)) {
+            for (name, _) in self.list_dir(set, parent.pointer(0)) {
                 let keys = Keys::none();
                 let context = self.sets[set].context(&keys, None);
-                let hidden = hidden_pointer(parent, &name.into(), &context).unwrap();
+                let hidden = hidden_pointer_removal(parent, &name.into(), &context).unwrap();
                 if let Some(step) = hidden {
                     self.order(set, step).unwrap();
                 }
@@ -384,18 +386,18 @@ impl Volume {
     }
 
     /// Removes the objects in `set` whose pointer in another set was never created.
-    pub(super) fn let_go_what_was_never_named(&mut self, set: usize) {
-        if self.bug == Bug::LeaveUnnamed {
+    pub(super) fn remove_unreferenced(&mut self, set: usize) {
+        if self.bug == Bug::KeepUnreferenced {
             return;
         }
-        for (name, object) in self.away(set) {
+        for (name, object) in self.pointer_targets(set) {
             let (number, by) = pointer::pointer_to(object, &name).unwrap();
             let is_dir = self.sets[set].object(object).mode & libc::S_IFMT == DIR;
-            let has_pointer = |set: &Set| set.store.object(number).is_ok();
+            let has_pointer = |set: &TestSet| set.store.object(number).is_ok();
             if has_pointer(&self.sets[by as usize]) || is_dir && self.sets.iter().any(has_pointer) {
                 continue;
             }
-            let (parent, gfid) = (Some(Gfid::AWAY), Some(object));
+            let (parent, gfid) = (Some(Gfid::REMOTE), Some(object));
             let name = name.into();
             let op = match is_dir {
                 true => OpKind::Rmdir(RmDir { parent, name, gfid }),
@@ -413,11 +415,11 @@ impl Volume {
     }
 
     /// Returns the name and gfid of each object in `set` whose directory entry is in another set.
-    pub(super) fn away(&self, set: usize) -> Vec<(Vec<u8>, Gfid)> {
-        self.listed(set, Gfid::AWAY)
+    pub(super) fn pointer_targets(&self, set: usize) -> Vec<(Vec<u8>, Gfid)> {
+        self.list_dir(set, Gfid::REMOTE)
     }
 
-    pub(super) fn listed(&self, set: usize, directory: Gfid) -> Vec<(Vec<u8>, Gfid)> {
+    pub(super) fn list_dir(&self, set: usize, directory: Gfid) -> Vec<(Vec<u8>, Gfid)> {
         let page = ReadDir {
             gfid: Some(directory),
             ..ReadDir::default()
@@ -453,13 +455,13 @@ impl Volume {
                 assert_eq!(Some(gfid), entry.gfid, "{path}/{name}");
                 let there = match found.objects[0].elsewhere {
                     true => {
-                        let home = SetIndex::of_home(found.objects[0].home);
+                        let home = SetIndex::from_home(found.objects[0].home);
                         let home = home.unwrap_or_else(|| self.layout.home_of(gfid));
                         home.0 as usize
                     }
                     false => home,
                 };
-                let there = self.follow(gfid, there);
+                let there = self.follow_forwarding(gfid, there);
                 let Ok(object) = self.sets[there].store.object(gfid) else {
                     continue;
                 };
@@ -477,10 +479,10 @@ impl Volume {
 
     /// Asserts that no unreferenced objects, rename intents, staged pointers, forwarding records or
     /// deferred unlinks remain after background work. `what` prefixes failure messages.
-    pub(super) fn check_nothing_is_left(&mut self, what: &str) {
+    pub(super) fn assert_no_leftovers(&mut self, what: &str) {
         let tree = self.tree();
         for set in 0..self.sets.len() {
-            for (name, object) in self.away(set) {
+            for (name, object) in self.pointer_targets(set) {
                 let is_named = tree.values().any(|(_, gfid)| *gfid == object);
                 assert!(
                     is_named,
@@ -488,14 +490,26 @@ impl Volume {
                     String::from_utf8_lossy(&name)
                 );
             }
-            let moves = self.listed(set, Gfid::LEAVING);
-            assert!(moves.is_empty(), "{what}: leftover rename intents {moves:?}");
-            let moves = self.listed(set, Gfid::ARRIVING);
-            assert!(moves.is_empty(), "{what}: leftover staged pointers {moves:?}");
-            let given = self.listed(set, Gfid::GIVEN);
-            assert!(given.is_empty(), "{what}: leftover forwarding records {given:?}");
-            let debts = self.sets[set].memory.debts();
-            assert!(debts.is_empty(), "{what}: leftover deferred unlinks {debts:?}");
+            let moves = self.list_dir(set, Gfid::RENAME_INTENTS);
+            assert!(
+                moves.is_empty(),
+                "{what}: leftover rename intents {moves:?}"
+            );
+            let moves = self.list_dir(set, Gfid::STAGED_POINTERS);
+            assert!(
+                moves.is_empty(),
+                "{what}: leftover staged pointers {moves:?}"
+            );
+            let given = self.list_dir(set, Gfid::FORWARDING);
+            assert!(
+                given.is_empty(),
+                "{what}: leftover forwarding records {given:?}"
+            );
+            let debts = self.sets[set].memory.deferred_unlinks();
+            assert!(
+                debts.is_empty(),
+                "{what}: leftover deferred unlinks {debts:?}"
+            );
         }
     }
 }

@@ -1,0 +1,274 @@
+//! Acquires and renews claims (leased names in the registry), failing over between peers.
+
+use std::time::Duration;
+
+use mortar_proto::control::claims_client::ClaimsClient;
+use mortar_proto::control::{ClaimId, ClaimList, ClaimReply, Empty};
+use mortar_proto::registry::Claim;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::watch;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use super::super::Failure;
+use super::super::connect::{BrickdAddress, unreachable};
+use super::super::grammar::Global;
+
+/// Timeout for connecting to a peer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a peer's reply. The peer may first have to find the registry leader.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for the reply to a renewal. A peer needs one second to detect that no other peer
+/// responds.
+const RENEWAL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Delay before retrying a failed renewal.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Number of renewals per TTL.
+const RENEWALS_PER_TTL: u32 = 5;
+
+/// Returns the time since boot, including suspend (`CLOCK_BOOTTIME`), because a lease keeps
+/// expiring on other hosts while this one is suspended.
+pub fn now() -> Duration {
+    let now = clock_gettime(ClockId::Boottime);
+    Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
+}
+
+/// A claim that the registry has granted.
+pub struct GrantedClaim {
+    pub id: u64,
+    /// Time just before the request was sent; the TTL counts from here.
+    requested_at: Duration,
+}
+
+/// A client for the claims service that fails over between the known peers.
+#[derive(Clone)]
+pub struct PoolClient {
+    /// Peer addresses, starting with those given on the command line.
+    addresses: Vec<BrickdAddress>,
+    /// Index of the peer that replied last.
+    current: usize,
+    client: Option<ClaimsClient<Channel>>,
+    /// ID of a requested claim whose outcome is still unknown.
+    pending_claim: Option<u64>,
+    timeout: Duration,
+}
+
+impl PoolClient {
+    /// Creates a client for the peers in `--host` (comma-separated), or for the local admin socket.
+    /// Does not connect yet.
+    pub fn new(global: &Global) -> Self {
+        let places = match BrickdAddress::from_flags(global) {
+            BrickdAddress::Host(hosts) => hosts
+                .split(',')
+                .map(|it| BrickdAddress::Host(it.to_owned()))
+                .collect(),
+            socket @ BrickdAddress::Socket(_) => vec![socket],
+        };
+        PoolClient {
+            addresses: places,
+            current: 0,
+            client: None,
+            pending_claim: None,
+            timeout: REPLY_TIMEOUT,
+        }
+    }
+
+    /// Tries to acquire `claim` in the registry. The inner `Err` means that someone else holds it,
+    /// and names the holder; the outer `Err` is any other failure.
+    pub async fn acquire(&mut self, claim: Claim) -> Result<Result<GrantedClaim, String>, Failure> {
+        let (id, requested_at) = (claim.id, now());
+        self.pending_claim = Some(id);
+        let take = async |client: &mut ClaimsClient<Channel>| client.take(claim.clone()).await;
+        let reply = self.call_with_failover(take).await?;
+        self.pending_claim = None;
+        match reply {
+            ClaimReply { held: true, .. } => Ok(Ok(GrantedClaim { id, requested_at })),
+            ClaimReply { is_taken: true, .. } => Ok(Err(reply.why)),
+            ClaimReply { .. } => Err(Failure(reply.why)),
+        }
+    }
+
+    /// Releases the claim of an interrupted acquire request, if any, since the registry may have
+    /// granted it.
+    pub async fn release_pending(&mut self) {
+        if let Some(id) = self.pending_claim.take() {
+            self.release(id).await;
+        }
+    }
+
+    /// Releases the claim `id`. Errors are ignored, because an unreleased claim expires after its
+    /// TTL.
+    pub async fn release(&mut self, id: u64) {
+        let release =
+            async |client: &mut ClaimsClient<Channel>| client.release(ClaimId { id }).await;
+        drop(self.call_with_failover(release).await);
+    }
+
+    /// Lists all claims in the registry, and adds the peers named in the reply to the failover
+    /// list.
+    pub async fn list(&mut self) -> Result<ClaimList, Failure> {
+        let list = async |client: &mut ClaimsClient<Channel>| client.list(Empty {}).await;
+        let list = self.call_with_failover(list).await?;
+        for peer in &list.peers {
+            let address = BrickdAddress::Host(peer.clone());
+            if !self.addresses.contains(&address) {
+                self.addresses.push(address);
+            }
+        }
+        Ok(list)
+    }
+
+    async fn renew(&mut self, id: u64) -> Result<ClaimReply, Failure> {
+        let renew = async |client: &mut ClaimsClient<Channel>| client.renew(ClaimId { id }).await;
+        self.call_with_failover(renew).await
+    }
+
+    /// Sends a request to each known peer in turn, starting with the one that replied last, until
+    /// one succeeds or returns a non-retryable error. If all peers fail, returns the first error.
+    async fn call_with_failover<T>(
+        &mut self,
+        request: impl AsyncFn(&mut ClaimsClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T, Failure> {
+        let mut first = None;
+        for _ in 0..self.addresses.len() {
+            match self.call_current_peer(&request).await {
+                Ok(response) => return Ok(response),
+                Err((failure, IsFinal::Yes)) => return Err(failure),
+                Err((failure, IsFinal::No)) => first = first.or(Some(failure)),
+            }
+            self.client = None;
+            self.current = (self.current + 1) % self.addresses.len();
+        }
+        Err(first.unwrap_or_else(|| Failure("no peer address is known".to_owned())))
+    }
+
+    async fn call_current_peer<T>(
+        &mut self,
+        request: &impl AsyncFn(&mut ClaimsClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T, (Failure, IsFinal)> {
+        let address = &self.addresses[self.current];
+        let lost = |why: &str| (unreachable(address, why), IsFinal::No);
+        let client = match &mut self.client {
+            Some(client) => client,
+            none => {
+                let channel = address
+                    .connect(CONNECT_TIMEOUT.min(self.timeout))
+                    .await
+                    .map_err(|why| lost(&why))?;
+                none.insert(ClaimsClient::new(channel))
+            }
+        };
+        match tokio::time::timeout(self.timeout, request(client)).await {
+            Err(_) => Err(lost("the request timed out")),
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => Err(match status.code() {
+                Code::Unimplemented => (
+                    Failure(
+                        "brickd does not support this command: it runs a different version"
+                            .to_owned(),
+                    ),
+                    IsFinal::Yes,
+                ),
+                Code::PermissionDenied => (Failure(status.message().to_owned()), IsFinal::Yes),
+                _ if std::error::Error::source(&status).is_some() => {
+                    lost("the connection was lost")
+                }
+                _ => (Failure(status.message().to_owned()), IsFinal::No),
+            }),
+        }
+    }
+}
+
+/// Whether an error is final, meaning that other peers would return it too.
+enum IsFinal {
+    Yes,
+    No,
+}
+
+/// Renews a claim in the background until dropped.
+pub struct ClaimRenewer {
+    id: u64,
+    ttl: Duration,
+    pool: PoolClient,
+    state: watch::Receiver<State>,
+    task: tokio::task::JoinHandle<()>,
+}
+
+#[derive(Clone)]
+enum State {
+    /// The claim is held; contains the send time of the last successful request.
+    Held(Duration),
+    /// The registry has ended the claim; contains the reason.
+    Lost(String),
+}
+
+impl ClaimRenewer {
+    /// Spawns a local task that periodically renews the acquired claim.
+    pub fn start(pool: PoolClient, taken: GrantedClaim, ttl: Duration) -> Self {
+        let (state_sender, state) = watch::channel(State::Held(taken.requested_at));
+        let task = tokio::task::spawn_local(renew(pool.clone(), taken.id, ttl, state_sender));
+        ClaimRenewer {
+            id: taken.id,
+            ttl,
+            pool,
+            state,
+            task,
+        }
+    }
+
+    /// Returns the percentage of the claim's TTL that has elapsed since the last successful
+    /// renewal, or 100 if the claim is lost.
+    pub fn ttl_elapsed_percent(&self) -> u128 {
+        match &*self.state.borrow() {
+            State::Held(last) => {
+                let elapsed = now().saturating_sub(*last);
+                elapsed.as_millis() * 100 / self.ttl.as_millis().max(1)
+            }
+            State::Lost(_) => 100,
+        }
+    }
+
+    /// Waits until the registry reports that the claim has ended, and returns the reason.
+    pub async fn lost(&mut self) -> String {
+        let lost = self.state.wait_for(|state| matches!(state, State::Lost(_)));
+        match lost.await.as_deref() {
+            Ok(State::Lost(why)) => why.clone(),
+            Ok(State::Held(_)) | Err(_) => "the claim is no longer being renewed".to_owned(),
+        }
+    }
+
+    /// Stops renewing the claim and releases it in the registry.
+    pub async fn release(&mut self) {
+        self.task.abort();
+        self.pool.release(self.id).await;
+    }
+}
+
+impl Drop for ClaimRenewer {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn renew(mut pool: PoolClient, id: u64, ttl: Duration, state_sender: watch::Sender<State>) {
+    // Learn all peer addresses now, in case the peer given on the command line fails.
+    drop(pool.list().await);
+    pool.timeout = RENEWAL_TIMEOUT;
+    loop {
+        tokio::time::sleep(ttl / RENEWALS_PER_TTL).await;
+        loop {
+            let requested_at = now();
+            match pool.renew(id).await {
+                Ok(reply) if reply.held => {
+                    state_sender.send_replace(State::Held(requested_at));
+                    break;
+                }
+                Ok(reply) => {
+                    state_sender.send_replace(State::Lost(reply.why));
+                    return;
+                }
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+}

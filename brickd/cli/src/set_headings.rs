@@ -1,0 +1,31 @@
+//! Replica set headings in reports. Bricks are listed in `volume create` order, so each set's
+//! bricks are contiguous.
+
+use std::fmt::Write;
+
+/// Writes a heading before the first brick of each replica set, if the volume has several sets.
+pub struct SetHeadings {
+    enabled: bool,
+    last: Option<u32>,
+}
+
+impl SetHeadings {
+    /// Creates the heading writer for a report; `sets` yields each listed brick's replica set
+    /// index. Headings are omitted if there is only one set, or if every set has a single brick.
+    pub fn new(sets: impl Iterator<Item = u32>) -> Self {
+        let sets: Vec<u32> = sets.collect();
+        let is_replicated = sets.windows(2).any(|pair| pair[0] == pair[1]);
+        SetHeadings {
+            enabled: is_replicated && sets.first() != sets.last(),
+            last: None,
+        }
+    }
+
+    /// Appends a "Replica set N:" heading to `text` if headings are enabled and the next brick,
+    /// which belongs to `set`, is the first of that set.
+    pub fn write_if_new_set(&mut self, text: &mut String, set: u32) {
+        if self.enabled && self.last.replace(set) != Some(set) {
+            let _ = writeln!(text, "Replica set {set}:");
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Checks that the disk of a new brick is large enough for the data of its replica set.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use mortar_common::BrickId;
+use mortar_proto::control::{
+    BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickRequest, PrepareStep,
+};
+use mortar_proto::data::DiskSpace;
+use mortar_proto::registry::{Peer, Volume};
+
+use super::{AdminService, Refusal};
+
+/// Time limit for summing the space used by a volume's objects. After it, the partial sum decides.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl AdminService {
+    /// Fails if the data of a replica set does not fit on the disk of the new brick that the
+    /// request `new` describes on `peer`. Passes if the sizes are unknown. `error_prefix` builds the start
+    /// of the error message.
+    pub(super) async fn check_capacity(
+        &self,
+        volume: &Volume,
+        peer: &Peer,
+        new: PrepareBrickRequest,
+        error_prefix: impl FnOnce() -> String,
+    ) -> Result<(), Refusal> {
+        let set = new.set;
+        // The directory's suitability is checked elsewhere. An older release reports no free space.
+        let check = PrepareBrickRequest {
+            step: PrepareStep::PrepareCheck.into(),
+            force: true,
+            ..new
+        };
+        let Some(available) = self.send_prepare(peer, check).await?.room else {
+            return Ok(());
+        };
+        let view = self.registry.view();
+        let mut sets = view
+            .volumes
+            .get(&volume.name)
+            .into_iter()
+            .flat_map(|it| &it.sets);
+        let in_sync = sets
+            .find(|it| it.index == set)
+            .and_then(|it| it.epoch.as_ref());
+        let in_sync: HashSet<u64> = in_sync.map_or_else(HashSet::new, |epoch| {
+            epoch.in_sync.iter().map(|replica| replica.brick).collect()
+        });
+        let states = self.brick_states(&view, &volume.name).await;
+        let replicas = states
+            .values()
+            .filter(|state| state.online && in_sync.contains(&state.id));
+        // A disk may hold other data besides its brick, so count the objects only if the whole
+        // disk's usage does not fit.
+        if replicas
+            .clone()
+            .any(|replica| shortfall(available, disk_usage(replica)).is_none())
+        {
+            return Ok(());
+        }
+        for replica in replicas {
+            if let Some(needed) = self.measure_brick_usage(volume, replica, available).await {
+                return match shortfall(available, needed) {
+                    None => Ok(()),
+                    Some(what) => Err(Refusal(format!(
+                        "{}: volume {} {what}: use a larger disk, or remove files first",
+                        error_prefix(),
+                        volume.name
+                    ))),
+                };
+            }
+        }
+        Ok(())
+    }
+
+    /// Sums the bytes and inodes that the volume's objects use on the replica `replica`. Returns
+    /// `None` if the brick does not report them. On timeout, returns the partial sum if it already
+    /// exceeds `available`, else `None`.
+    async fn measure_brick_usage(
+        &self,
+        volume: &Volume,
+        replica: &BrickState,
+        available: DiskSpace,
+    ) -> Option<DiskSpace> {
+        let view = self.registry.view();
+        let brick = volume.bricks.iter().find(|it| it.id == replica.id)?;
+        let peer = view.peers.get(&brick.peer)?;
+        let mut needed = DiskSpace::default();
+        let mut request = CheckRequest {
+            volume: volume.name.clone(),
+            brick: replica.id,
+            ask: CheckAsk::CheckProgress.into(),
+            taken: true,
+            ..CheckRequest::default()
+        };
+        let started = Instant::now();
+        loop {
+            let page: CheckPage = match self.check_page_on(peer, request.clone()).await {
+                Ok(page) => page,
+                Err(refusal) => {
+                    let brick = BrickId(replica.id);
+                    tracing::info!(%brick, %refusal, "cannot determine the space used by the brick for the capacity check");
+                    return None;
+                }
+            };
+            let more = page.taken?;
+            needed.bytes += more.bytes;
+            needed.objects += more.objects;
+            request.after = page.next;
+            if request.after.is_none() {
+                return Some(needed);
+            }
+            if started.elapsed() > COUNT_TIMEOUT {
+                // A partial sum that does not fit is conclusive.
+                return shortfall(available, needed).map(|_| needed);
+            }
+        }
+    }
+}
+
+/// Returns the bytes and inodes in use on a replica's whole disk, including data outside the brick.
+fn disk_usage(replica: &BrickState) -> DiskSpace {
+    DiskSpace {
+        bytes: replica.bytes_total.saturating_sub(replica.bytes_free),
+        objects: replica.inodes.saturating_sub(replica.inodes_free),
+    }
+}
+
+/// Returns a message with both sizes if the bytes or inodes in `needed` exceed those in `available`, or
+/// `None` if they fit.
+fn shortfall(available: DiskSpace, needed: DiskSpace) -> Option<String> {
+    if needed.bytes > available.bytes {
+        return Some(format!(
+            "holds {} MiB, but the new disk has only {} MiB available, excluding reserved space",
+            needed.bytes.div_ceil(1 << 20),
+            available.bytes >> 20
+        ));
+    }
+    (needed.objects > available.objects).then(|| {
+        format!(
+            "needs {} inodes, but the new disk has only {} available, excluding reserved inodes",
+            needed.objects, available.objects
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortfall_reports_both_sizes() {
+        let space = |bytes: u64, objects| DiskSpace {
+            bytes: bytes << 20,
+            objects,
+        };
+        let available = space(300, 1000);
+        assert_eq!(shortfall(available, space(300, 1000)), None);
+        let message =
+            "holds 301 MiB, but the new disk has only 300 MiB available, excluding reserved space";
+        assert_eq!(
+            shortfall(available, space(301, 2000)).as_deref(),
+            Some(message)
+        );
+        let message = "needs 1001 inodes, but the new disk has only 1000 available, excluding reserved \
+             inodes";
+        assert_eq!(
+            shortfall(available, space(300, 1001)).as_deref(),
+            Some(message)
+        );
+        let uncounted = space(300, u64::MAX);
+        assert_eq!(shortfall(uncounted, space(300, 1 << 40)), None);
+    }
+}

@@ -1,0 +1,334 @@
+//! Checks the references between replica sets: every pointer has a target, and every remote object
+//! is reachable from the root directory.
+
+use mortar_common::Gfid;
+use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_proto::control::{
+    CheckAsk, CheckCursor, CheckFinding, CheckOrder, CheckPage, CheckRequest, VolumeCheckReply,
+};
+use mortar_proto::registry::Peer;
+
+use super::{AdminService, BrickScan, Findings, RECHECK_INTERVAL, Refusal};
+use crate::check::{
+    NestedPointer, NestingGraph, PointerKey, PointerMatcher, PointerSums, enclosing_remote_dir,
+};
+
+/// Number of passes that match pointers to objects individually. An entry that is unmatched in
+/// every pass and in the final recheck is reported.
+const MATCH_PASSES: usize = 2;
+
+/// The state of the cross-set check, which queries one brick per replica set.
+pub(super) struct CrossSetCheck<'a> {
+    admin: &'a AdminService,
+    volume: &'a str,
+    layout: &'a Layout,
+    sets: Vec<SetBrick>,
+    sums: PointerSums,
+    nesting: NestingGraph,
+}
+
+struct SetBrick {
+    set: SetIndex,
+    brick: u64,
+    peer: Peer,
+    /// HOST:/PATH.
+    name: String,
+}
+
+impl<'a> CrossSetCheck<'a> {
+    pub fn new(admin: &'a AdminService, volume: &'a str, layout: &'a Layout) -> Self {
+        CrossSetCheck {
+            admin,
+            volume,
+            layout,
+            sets: Vec::new(),
+            sums: PointerSums::default(),
+            nesting: NestingGraph::default(),
+        }
+    }
+
+    /// Adds a scanned replica set to the cross-set check, represented by the scan results of one of
+    /// its bricks.
+    pub fn add(&mut self, side: &BrickScan) {
+        self.sums.join(&side.pointers);
+        self.nesting.join(&side.nesting);
+        self.sets.push(SetBrick {
+            set: SetIndex(side.counted.set),
+            brick: side.brick,
+            peer: side.peer.clone(),
+            name: side.name.clone(),
+        });
+    }
+
+    /// Returns the number of replica sets added so far.
+    pub fn sets(&self) -> usize {
+        self.sets.len()
+    }
+
+    /// Adds cross-set inconsistencies to `report`: stray root entries, directory cycles,
+    /// unreferenced objects and dangling pointers. Call after all replica sets have been added.
+    pub async fn run(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
+        self.report_stray_root_entries(report).await?;
+        self.report_cycles(report).await?;
+        let Some(mut unmatched) = self.sums.suspects() else {
+            return Ok(());
+        };
+        for left in (0..MATCH_PASSES).rev() {
+            self.walk(&mut unmatched).await?;
+            let Some(again) = unmatched.next_pass() else {
+                return Ok(());
+            };
+            if left > 0 {
+                unmatched = again;
+                tokio::time::sleep(RECHECK_INTERVAL).await;
+            }
+        }
+        self.report_unreferenced_objects(&unmatched, report).await?;
+        self.report_dangling_pointers(&unmatched, report).await
+    }
+
+    fn member(&self, set: SetIndex) -> Result<&SetBrick, Refusal> {
+        let found = self.sets.iter().find(|it| it.set == set);
+        found.ok_or_else(|| Refusal(format!("the volume has no replica set {}", set.0)))
+    }
+
+    async fn report_cycles(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
+        if self.nesting.is_partial {
+            report.add([CheckFinding {
+                what: "the volume has too many remote directories (stored in another replica set \
+                     than their parent) to check for directory cycles"
+                    .to_owned(),
+                ..CheckFinding::default()
+            }]);
+        }
+        for cycle in self.nesting.cycles() {
+            report.add(self.confirm_cycle(&cycle).await?);
+        }
+        Ok(())
+    }
+
+    /// Rechecks a suspected directory cycle and returns one finding per directory in it. Returns no
+    /// findings if a directory was merely renamed during the scan.
+    async fn confirm_cycle(&self, cycle: &[NestedPointer]) -> Result<Vec<CheckFinding>, Refusal> {
+        let mut findings = Vec::new();
+        for nested in cycle {
+            let member = self.member(nested.set)?;
+            let pointer = [nested.pointer];
+            let page = self
+                .query_objects(member, CheckAsk::CheckExplain, &pointer)
+                .await?;
+            let Some(checked) = page.objects.into_iter().find(|it| it.object.is_some()) else {
+                return Ok(Vec::new());
+            };
+            // On a large brick the path may not be found.
+            if !checked.path.is_empty() && enclosing_remote_dir(&checked.path) != Some(nested.below)
+            {
+                return Ok(Vec::new());
+            }
+            findings.push(CheckFinding {
+                gfid: nested.pointer.to_string(),
+                what: format!(
+                    "this directory is its own ancestor, so it is unreachable from any mount: \
+                     copy its files from {REMOTE_DIR}N on the bricks into the volume"
+                ),
+                path: checked.path,
+                brick: member.name.clone(),
+            });
+        }
+        Ok(findings)
+    }
+
+    /// Reports remote objects that no pointer refers to. Empty ones are ignored, because an
+    /// interrupted create leaves them behind.
+    async fn report_unreferenced_objects(
+        &self,
+        unmatched: &PointerMatcher,
+        report: &mut VolumeCheckReply,
+    ) -> Result<(), Refusal> {
+        for name in unmatched.unreferenced_objects() {
+            let member = self.member(name.home)?;
+            let both = [name.object, name.object.pointer(0)];
+            let page = self
+                .query_objects(member, CheckAsk::CheckExplain, &both)
+                .await?;
+            let has_content = page.objects.iter().any(|checked| {
+                let has_bytes = checked.object.is_some_and(|it| it.size > 0 && it.nlink > 0);
+                has_bytes || !checked.names.is_empty()
+            });
+            if has_content {
+                let (set, away) = (name.home.0, String::from_utf8_lossy(&name.away));
+                report.add([CheckFinding {
+                    path: format!("/{REMOTE_DIR}{set}/{away}"),
+                    gfid: name.object.to_string(),
+                    what: format!(
+                        "no directory entry refers to this object: copy it from the brick, or \
+                         wait until it appears in /{QUARANTINE_DIR}{set} on the mount"
+                    ),
+                    brick: member.name.clone(),
+                }]);
+            }
+        }
+        Ok(())
+    }
+
+    async fn walk(&self, unmatched: &mut PointerMatcher) -> Result<(), Refusal> {
+        for member in &self.sets {
+            let mut after: Option<CheckCursor> = None;
+            loop {
+                let ask = CheckRequest {
+                    ask: CheckAsk::CheckNames.into(),
+                    order: CheckOrder::CheckByAge.into(),
+                    after,
+                    ..CheckRequest::default()
+                };
+                let page = self.request_page(member, ask).await?;
+                unmatched.add(&page, member.set, self.layout);
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports dangling pointers. A pointer is read again after its target was not found, because a
+    /// migration may have updated it in between.
+    async fn report_dangling_pointers(
+        &self,
+        unmatched: &PointerMatcher,
+        report: &mut VolumeCheckReply,
+    ) -> Result<(), Refusal> {
+        for (name, set, id) in unmatched.dangling_pointers() {
+            let member = self.member(set)?;
+            let is_visible = async || {
+                let page = self
+                    .query_objects(member, CheckAsk::CheckPointers, &[id])
+                    .await?;
+                let mut visible = page.pointers.iter().filter(|it| !it.is_unseen);
+                Ok::<_, Refusal>(visible.any(|it| PointerKey::of_pointer(it, self.layout) == *name))
+            };
+            if !is_visible().await? || self.is_reachable(name).await? || !is_visible().await? {
+                continue;
+            }
+            report.add([CheckFinding {
+                path: self.path(member, id).await?,
+                gfid: name.object.to_string(),
+                what: format!(
+                    "dangling directory entry: it points to replica set {}, which does not have \
+                     the object",
+                    name.home.0
+                ),
+                brick: String::new(),
+            }]);
+        }
+        Ok(())
+    }
+
+    /// Returns whether a pointer's target exists in the replica set that the pointer names, or in
+    /// the set given by a forwarding record there. One hop suffices: an object does not migrate
+    /// again until its pointer is updated.
+    async fn is_reachable(&self, name: &PointerKey) -> Result<bool, Refusal> {
+        let Ok(home) = self.member(name.home) else {
+            return Ok(false);
+        };
+        // In this order: the forwarding record is written before the object is unlinked.
+        if self.stores(home, name.object).await? {
+            return Ok(true);
+        }
+        let page = self
+            .query_objects(home, CheckAsk::CheckExplain, &[Gfid::FORWARDING])
+            .await?;
+        let mut records = page.objects.into_iter().flat_map(|it| it.names);
+        let record = records.find(|it| it.name == name.object.to_string());
+        let Some(record) = record.and_then(|it| it.gfid) else {
+            return Ok(false);
+        };
+        let page = self
+            .query_objects(home, CheckAsk::CheckPointers, &[record])
+            .await?;
+        let target = page
+            .pointers
+            .first()
+            .map(|it| PointerKey::of_pointer(it, self.layout));
+        match target.map(|target| self.member(target.home)) {
+            Some(Ok(target)) => self.stores(target, name.object).await,
+            Some(Err(_)) | None => Ok(false),
+        }
+    }
+
+    async fn stores(&self, member: &SetBrick, object: Gfid) -> Result<bool, Refusal> {
+        let page = self
+            .query_objects(member, CheckAsk::CheckExplain, &[object])
+            .await?;
+        Ok(page.objects.iter().any(|it| it.object.is_some()))
+    }
+
+    /// Reports stray entries in the root directory of replica sets other than the one that stores
+    /// the volume's root. An earlier release could create them if a mount lost its connection at a
+    /// particular moment.
+    async fn report_stray_root_entries(
+        &self,
+        report: &mut VolumeCheckReply,
+    ) -> Result<(), Refusal> {
+        let home = self.layout.home_of(Gfid::ROOT);
+        for member in self.sets.iter().filter(|it| it.set != home) {
+            let page = self
+                .query_objects(member, CheckAsk::CheckExplain, &[Gfid::ROOT])
+                .await?;
+            let names = page.objects.into_iter().flat_map(|root| root.names);
+            let is_stray = |gfid: &Gfid| !gfid.is_in_every_set();
+            for name in names.filter(|name| name.gfid.as_ref().is_some_and(is_stray)) {
+                let path = format!("/{}", name.name);
+                report.add([CheckFinding {
+                    gfid: name.gfid.unwrap_or_default().to_string(),
+                    what: format!(
+                        "this entry is not visible on any mount: it is in the unused top-level \
+                         directory of replica set {}. If you need it, copy {}{path} into the \
+                         volume",
+                        member.set.0, member.name
+                    ),
+                    path,
+                    brick: member.name.clone(),
+                }]);
+            }
+        }
+        Ok(())
+    }
+
+    async fn path(&self, member: &SetBrick, gfid: Gfid) -> Result<String, Refusal> {
+        let page = self
+            .query_objects(member, CheckAsk::CheckExplain, &[gfid])
+            .await?;
+        let object = page.objects.into_iter().next();
+        Ok(object.map_or_else(String::new, |object| object.path))
+    }
+
+    async fn query_objects(
+        &self,
+        member: &SetBrick,
+        ask: CheckAsk,
+        gfids: &[Gfid],
+    ) -> Result<CheckPage, Refusal> {
+        let ask = CheckRequest {
+            ask: ask.into(),
+            gfids: gfids.to_vec(),
+            ..CheckRequest::default()
+        };
+        self.request_page(member, ask).await
+    }
+
+    async fn request_page(
+        &self,
+        member: &SetBrick,
+        ask: CheckRequest,
+    ) -> Result<CheckPage, Refusal> {
+        let request = CheckRequest {
+            volume: self.volume.to_owned(),
+            brick: member.brick,
+            ..ask
+        };
+        self.admin.check_page_on(&member.peer, request).await
+    }
+}

@@ -1,0 +1,203 @@
+//! `volume add-brick V BRICK…`: expands a volume with more replica sets.
+//!
+//! New files and directories are placed in the new sets immediately. Existing data is not moved.
+
+use mortar_common::BrickId;
+use mortar_common::placement::Layout;
+use mortar_proto::INTER_SET_MOUNT_POINT;
+use mortar_proto::control::{
+    BrickState, ClientState, CopyReason, HealAction, PrepareStep, VolumeAddBrickRequest,
+    VolumeHealRequest,
+};
+use mortar_proto::layout::to_ranges;
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{AddSets, Volume, VolumeStatus};
+use mortar_proto::wire::LEVEL_SETS;
+
+use super::bricks::{self, BrickSpec};
+use super::provisioning::{PlannedBrick, Provisioning, new_sets};
+use super::state_reason::reason_of;
+use super::volumes::{resolve_brick_hosts, shares_a_host_in_its_set};
+use super::{AdminService, Refusal, START_WAIT_MAX};
+
+impl AdminService {
+    pub(super) async fn add_sets(&self, request: VolumeAddBrickRequest) -> Result<String, Refusal> {
+        let volume = self.volume(&request.volume)?;
+        let replica = volume.replica.max(1);
+        let specs = bricks::check_request(replica, "", &request.bricks)?;
+        let view = self.registry.view();
+        let placed = resolve_brick_hosts(&self.known_peers(&view), specs).await?;
+        bricks::check_no_overlap(&view, &placed)?;
+        if !request.force && shares_a_host_in_its_set(&placed, replica) {
+            return Err(Refusal::new(bricks::SAME_HOST));
+        }
+        let states = self.brick_states(&view, &volume.name).await;
+        check_expandable(&volume, states.values())?;
+        self.check_no_split_brain_files(&volume).await?;
+        let first = volume.sets.len() as u32;
+        let planned = |(at, (peer, spec)): (usize, (_, BrickSpec))| PlannedBrick {
+            peer,
+            spec,
+            id: BrickId::random(),
+            set: first + at as u32 / replica,
+        };
+        let planned = placed.into_iter().enumerate().map(planned).collect();
+        let provisioning = Provisioning::for_volume(&volume, planned, request.force)?;
+        self.provision_sets(&volume, provisioning).await
+    }
+
+    /// Fails if a replicated volume with a single replica set has files in split-brain. Resolving
+    /// them needs both versions, and a volume with several sets does not merge diverged replicas.
+    async fn check_no_split_brain_files(&self, volume: &Volume) -> Result<(), Refusal> {
+        if volume.sets.len() > 1 || volume.replica < 2 {
+            return Ok(());
+        }
+        let request = VolumeHealRequest {
+            volume: volume.name.clone(),
+            action: HealAction::HealInfoSplitBrain.into(),
+            ..VolumeHealRequest::default()
+        };
+        let report = self.heal_volume(request).await;
+        match report.bricks.iter().any(|brick| brick.split_brain > 0) {
+            true => Err(Refusal(format!(
+                "volume {0} has files in split-brain: resolve them first ('mortar volume heal \
+                 {0} info split-brain')",
+                volume.name
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    async fn provision_sets(
+        &self,
+        volume: &Volume,
+        provisioning: Provisioning,
+    ) -> Result<String, Refusal> {
+        let limits = self
+            .run_prepare_step(&provisioning, PrepareStep::PrepareCheck)
+            .await?;
+        let sets = new_sets(&provisioning.planned);
+        let (old, more) = (volume.sets.len() as u32, sets.len() as u32);
+        let layout: Layout = volume
+            .layout()
+            .map_err(|error| Refusal(format!("volume {}: {error}", volume.name)))?;
+        let command = async {
+            let cut_over = self.choose_cut_over(volume).await?;
+            Ok(What::AddSets(AddSets {
+                volume: volume.name.clone(),
+                expect_layout_version: cut_over.layout_version,
+                bricks: provisioning
+                    .planned
+                    .iter()
+                    .map(PlannedBrick::brick)
+                    .collect(),
+                sets,
+                layout: to_ranges(&layout.with_more_sets(old, more)),
+                limits: Some(limits),
+                from_us: cut_over.from_us,
+            }))
+        };
+        self.provision_bricks_with(&provisioning, command).await?;
+        tracing::info!(
+            volume = volume.name,
+            sets = old + more,
+            "replica sets added"
+        );
+        if volume.status() == VolumeStatus::VolumeStarted {
+            // Only a convenience for the next command of a script.
+            let _ = tokio::time::timeout(START_WAIT_MAX, self.wait_online(&volume.name)).await;
+        }
+        let peers = self.registry.view().peers.len();
+        let warning = match old {
+            1 => bricks::two_peer_warning(old + more, volume.replica, peers),
+            _ => "",
+        };
+        Ok(format!(
+            "new files and directories in the root directory are now also placed on the new \
+             bricks. Existing data is not moved.{warning}"
+        ))
+    }
+}
+
+/// Checks from the brick `states` that replica sets can be added to `volume`: no replica is in
+/// split-brain, and no mounted client is too old.
+fn check_expandable<'a>(
+    volume: &Volume,
+    states: impl Iterator<Item = &'a BrickState> + Clone,
+) -> Result<(), Refusal> {
+    let name = &volume.name;
+    let is_split = |it: &BrickState| reason_of(it) == CopyReason::ReasonSplit;
+    if states.clone().any(is_split) {
+        // Objects created in the new sets would lose their directory entries if the other replica
+        // were chosen later. Also, only a volume with a single set is merged file by file.
+        return Err(Refusal(format!(
+            "volume {name} is in split-brain: resolve it first ('mortar volume heal {name} info \
+             split-brain')"
+        )));
+    }
+    check_client_releases(states)
+}
+
+/// Fails if any brick in `states` reports a mounted client whose release is too old for `add-brick`
+/// and rebalance.
+pub(super) fn check_client_releases<'a>(
+    states: impl Iterator<Item = &'a BrickState>,
+) -> Result<(), Refusal> {
+    // A replica that a client never connected to does not know the client's release. The primary
+    // does.
+    let known =
+        |it: &&ClientState| it.mount_point != INTER_SET_MOUNT_POINT && !it.release.is_empty();
+    let clients = states.flat_map(|it| &it.clients).filter(known);
+    let mut old = clients.filter(|it| it.level < LEVEL_SETS);
+    match old.next() {
+        Some(client) => Err(Refusal(format!(
+            "{}:{} is mounted by a client that does not support volume expansion (Mortar {}): \
+             unmount it, upgrade Mortar on {}, and mount it again",
+            client.host, client.mount_point, client.release, client.host
+        ))),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mortar_proto::registry::ReplicaSet;
+
+    #[test]
+    fn expansion_needs_current_clients_and_no_split_brain() {
+        let volume = |sets| Volume {
+            name: "v01".to_owned(),
+            sets: vec![ReplicaSet::default(); sets],
+            ..Volume::default()
+        };
+        let state = |level, mount_point: &str| BrickState {
+            clients: vec![ClientState {
+                host: "gfs05".to_owned(),
+                mount_point: mount_point.to_owned(),
+                level,
+                release: "0.1.0".to_owned(),
+                ..ClientState::default()
+            }],
+            ..BrickState::default()
+        };
+        let check = |sets, state: BrickState| {
+            check_expandable(&volume(sets), [state].iter()).map_err(|refusal| refusal.0)
+        };
+        assert_eq!(check(1, state(LEVEL_SETS, "/mnt")), Ok(()));
+        assert_eq!(check(1, state(0, INTER_SET_MOUNT_POINT)), Ok(()));
+        let mut unknown = state(0, "/mnt");
+        unknown.clients[0].release.clear();
+        assert_eq!(check(1, unknown), Ok(()));
+        let old = check(1, state(0, "/mnt")).unwrap_err();
+        assert!(old.contains("gfs05:/mnt") && old.contains("0.1.0"), "{old}");
+        let mut split = state(LEVEL_SETS, "/mnt");
+        split.set_reason(CopyReason::ReasonSplit);
+        assert!(
+            check(1, split.clone())
+                .unwrap_err()
+                .contains("is in split-brain")
+        );
+        assert!(check(2, split).unwrap_err().contains("is in split-brain"));
+    }
+}

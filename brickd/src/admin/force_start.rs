@@ -1,0 +1,276 @@
+//! Handles a replica set in which no replica can safely become primary: adds recovery advice to the
+//! status, and makes a brick primary on the administrator's command.
+
+use std::time::Duration;
+
+use mortar_common::ids::random_id;
+use mortar_proto::control::{BrickState, CopyReason, CopyRole};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{ChangeEpoch, Copy, Epoch, Peer, ReplicaSet, Volume, VolumeStatus};
+
+use super::state_reason::reason_of;
+use super::status::mask_other_generations;
+use super::volumes::POLL_INTERVAL;
+use super::{AdminService, Refusal, START_WAIT_MAX};
+
+/// Maximum wait for running bricks to elect a primary. Replicas that started together take over one
+/// after another, and the registry may need to elect a leader first.
+const SERVE_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Whether a majority of the registry's voters is reachable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Quorum {
+    Reachable,
+    Missing,
+}
+
+/// Returns the replica sets of `volume` that have no primary among `bricks`.
+fn sets_without_primary<'v, 'b>(
+    volume: &'v Volume,
+    bricks: impl Iterator<Item = &'b BrickState>,
+) -> Vec<&'v ReplicaSet> {
+    let serves = |brick: &&BrickState| brick.role() == CopyRole::CopyPrimary;
+    let serving: Vec<u64> = bricks.filter(serves).map(|brick| brick.id).collect();
+    let is_served = |set: &&ReplicaSet| set.bricks.iter().any(|brick| serving.contains(brick));
+    let sets = volume.sets.iter();
+    sets.filter(|set| !is_served(set)).collect()
+}
+
+/// Returns the name of a replica set for messages: "replica set N of volume V", or "volume V" if it
+/// is the only set.
+fn set_display_name(set: &ReplicaSet, volume: &Volume) -> String {
+    match volume.sets.len() {
+        0 | 1 => format!("volume {}", volume.name),
+        _ => format!("replica set {} of volume {}", set.index, volume.name),
+    }
+}
+
+/// Appends recovery commands to the `detail` text of each waiting or split-brain brick whose
+/// replica set has no primary.
+pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quorum) {
+    if volume.status() != VolumeStatus::VolumeStarted {
+        return;
+    }
+    let unserved = sets_without_primary(volume, bricks.iter());
+    let ids: Vec<u64> = unserved
+        .iter()
+        .flat_map(|set| &set.bricks)
+        .copied()
+        .collect();
+    let is_unserved = |brick: &&mut BrickState| ids.contains(&brick.id);
+    let waits = |brick: &&mut BrickState| {
+        brick.role() == CopyRole::CopyWaiting
+            && !is_left_behind(brick)
+            && reason_of(brick) != CopyReason::ReasonUnknownBrick
+    };
+    let split = bricks.iter_mut().filter(is_unserved);
+    for brick in split.filter(|brick| is_split(brick)) {
+        let recover = match quorum {
+            Quorum::Reachable => String::new(),
+            Quorum::Missing => format!(
+                "run 'mortar registry recover --force' on {}, then ",
+                brick.host
+            ),
+        };
+        let choice = source_brick_advice(&volume.name, &brick.host, &brick.path);
+        brick.detail += &format!(". If the other replica is permanently lost, {recover}{choice}");
+    }
+    for brick in bricks.iter_mut().filter(is_unserved).filter(waits) {
+        let (name, host, path) = (&volume.name, &brick.host, &brick.path);
+        let force_command = format!("'mortar volume start {name} force {host}:{path}'");
+        let advice = match quorum {
+            Quorum::Reachable => format!("{force_command} resumes service with this brick's data"),
+            Quorum::Missing => format!(
+                "run 'mortar registry recover --force' on {host}, then {force_command} to resume service \
+                 with this host's data"
+            ),
+        };
+        brick.detail += &format!(". If the awaited brick or peer is permanently lost, {advice}");
+        if was_never_in_sync(volume, brick.id) {
+            brick.detail += ". This brick was never fully healed: files that were not yet copied to it would \
+                 be lost";
+        }
+    }
+}
+
+/// Returns whether `brick` has never been in sync although other bricks of its set have, according
+/// to the epoch history in the registry.
+fn was_never_in_sync(volume: &Volume, brick: u64) -> bool {
+    let set = volume.set_with(brick);
+    let mut epochs = set
+        .into_iter()
+        .flat_map(|set| set.history.iter().chain(&set.epoch));
+    let served = set.is_some_and(|set| set.epoch.as_ref().is_some_and(|it| !it.in_sync.is_empty()));
+    served && !epochs.any(|epoch| epoch.lists(brick))
+}
+
+/// Returns whether the brick is fenced because of a split-brain.
+fn is_split(brick: &BrickState) -> bool {
+    reason_of(brick) == CopyReason::ReasonSplit
+}
+
+/// Returns the advice on resolving a split-brain in favor of the brick `host:path`: the command,
+/// and a warning that the other replica's changes are discarded.
+fn source_brick_advice(volume: &str, host: &str, path: &str) -> String {
+    format!(
+        "'mortar volume heal {volume} split-brain source-brick {host}:{path}' resumes service \
+         with this brick and discards the other replica's diverging changes"
+    )
+}
+
+/// Returns whether the brick's host refuses to start it because the pool has moved on without that
+/// host. Such a brick is waiting and has no incarnation.
+pub(super) fn is_left_behind(brick: &BrickState) -> bool {
+    brick.role() == CopyRole::CopyWaiting && brick.incarnation == 0
+}
+
+/// Returns a message that explains why `set` has no primary, with the status detail of each of its
+/// bricks.
+fn explain_no_primary(set: &ReplicaSet, volume: &Volume, bricks: &[BrickState]) -> String {
+    let of_set = bricks.iter().filter(|brick| set.bricks.contains(&brick.id));
+    let describe = |brick: &BrickState| format!("{}:{}: {}", brick.host, brick.path, brick.detail);
+    let messages: Vec<String> = of_set.map(describe).collect();
+    let what = match volume.sets.len() {
+        0 | 1 => "the volume".to_owned(),
+        _ => format!("replica set {}", set.index),
+    };
+    format!(
+        "no replica of {what} can become primary: {}",
+        messages.join("; ")
+    )
+}
+
+impl AdminService {
+    /// Waits briefly until every replica set of the started volume `name` has a primary. Fails with
+    /// each brick's reason if a set still has none.
+    pub(super) async fn wait_for_primaries(&self, name: &str) -> Result<(), Refusal> {
+        let began = tokio::time::Instant::now();
+        loop {
+            let view = self.registry.view();
+            let volume = self.volume(name)?;
+            let states = self.brick_states(&view, name).await;
+            let states =
+                mask_other_generations(&view, states, &self.registry.peers_in_other_generation());
+            let unserved = sets_without_primary(&volume, states.values());
+            if unserved.is_empty() {
+                return Ok(());
+            }
+            let mut bricks = unserved.iter().flat_map(|set| &set.bricks);
+            let is_down = |brick: &u64| {
+                let state = states.get(brick);
+                state.is_none_or(|state| state.role() == CopyRole::CopyDown)
+            };
+            let timeout = match bricks.all(is_down) {
+                true => START_WAIT_MAX,
+                false => SERVE_WAIT_MAX,
+            };
+            if began.elapsed() >= timeout {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let status = self.volume_status(name).await;
+        let volume = status.volume.unwrap_or_default();
+        let messages: Vec<String> = sets_without_primary(&volume, status.bricks.iter())
+            .into_iter()
+            .map(|set| explain_no_primary(set, &volume, &status.bricks))
+            .collect();
+        match messages.is_empty() {
+            true => Ok(()),
+            false => Err(Refusal(format!(
+                "the volume is started, but {}",
+                messages.join("; and ")
+            ))),
+        }
+    }
+
+    /// Forces `brick` to become the primary and only in-sync replica of its set, by committing a
+    /// new epoch on the administrator's command. Fails if the set already has a primary.
+    pub(super) async fn force_primary(&self, volume: &Volume, brick: u64) -> Result<(), Refusal> {
+        let name = &volume.name;
+        let view = self.registry.view();
+        let states = self.brick_states(&view, name).await;
+        let states =
+            mask_other_generations(&view, states, &self.registry.peers_in_other_generation());
+        let set = volume.set_with(brick);
+        let unserved = sets_without_primary(volume, states.values());
+        if let Some(set) = set.filter(|set| !unserved.contains(set)) {
+            return Err(Refusal(format!(
+                "{} already has a primary: there is no need to force a brick",
+                set_display_name(set, volume)
+            )));
+        }
+        let left_behind = states.get(&brick).filter(|state| is_left_behind(state));
+        if let Some(state) = left_behind {
+            return Err(Refusal(state.detail.clone()));
+        }
+        let not_running = || {
+            Refusal(format!(
+                "the specified brick is not running: 'mortar volume status {name}' shows why"
+            ))
+        };
+        let place = volume.bricks.iter().find(|of_volume| of_volume.id == brick);
+        let peer = place
+            .and_then(|place| view.peers.get(&place.peer))
+            .ok_or_else(not_running)?;
+        if let Some(place) = place.filter(|_| states.get(&brick).is_some_and(is_split)) {
+            // A forced epoch would not descend from this replica's history, so the replica would
+            // stay fenced.
+            return Err(Refusal(format!(
+                "{}:{} is fenced because of a split-brain: start the other replica. If that one \
+                 is permanently lost, {}",
+                peer.host,
+                place.path,
+                source_brick_advice(name, &peer.host, &place.path)
+            )));
+        }
+        if let Err(why) = self.registry.current_view().await {
+            let host = &peer.host;
+            return Err(Refusal(format!(
+                "{why}. If the other peers are permanently lost, run 'mortar registry recover \
+                 --force' on {host}, then repeat this command"
+            )));
+        }
+        let waited =
+            tokio::time::timeout(START_WAIT_MAX, self.wait_incarnation(peer, name, brick)).await;
+        let incarnation = waited.map_err(|_| not_running())?;
+        let volume = self.volume(name)?;
+        let set = volume.set_with(brick);
+        let set = set.ok_or_else(|| Refusal(format!("volume {name} has no such brick")))?;
+        let epoch = set.epoch.clone().unwrap_or_default();
+        let next = Epoch {
+            number: epoch.number + 1,
+            id: random_id(),
+            in_sync: vec![Copy { brick, incarnation }],
+            primary: brick,
+        };
+        let command = ChangeEpoch {
+            volume: name.clone(),
+            set: set.index,
+            expect_number: epoch.number,
+            expect_id: epoch.id,
+            next: Some(next),
+            lone: Vec::new(),
+        };
+        self.propose(What::ChangeEpoch(command)).await?;
+        tracing::info!(
+            volume = name,
+            host = peer.host,
+            "administrator forced this host's brick to become primary and the only in-sync replica"
+        );
+        Ok(())
+    }
+
+    /// Polls `peer` until its `brick` of volume `name` is running, and returns the brick's
+    /// incarnation. Other hosts are not queried, because a frozen one would use up the caller's
+    /// timeout.
+    async fn wait_incarnation(&self, peer: &Peer, name: &str, brick: u64) -> u64 {
+        loop {
+            let states = self.brick_states_on(peer, name).await.unwrap_or_default();
+            match states.iter().find(|state| state.id == brick) {
+                Some(state) if state.incarnation != 0 => return state.incarnation,
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+}

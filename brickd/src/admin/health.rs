@@ -1,0 +1,194 @@
+//! The health problem messages shared by `volume status --check`, the status page and `doctor`.
+
+use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
+use mortar_proto::control::{BrickHeal, BrickState, CopyRole, PeerState, VolumeStatusReply};
+
+/// A disk with less than this percentage of its space or inodes free is reported.
+const FREE_PERCENT_MIN: u64 = 10;
+
+/// Formats a brick's name as `HOST:/PATH`.
+pub fn brick_name(host: &str, path: &str) -> String {
+    format!("{host}:{path}")
+}
+
+/// Returns the status word for a replica's role, such as "primary" or "syncing".
+pub fn role_name(role: CopyRole) -> &'static str {
+    match role {
+        CopyRole::CopyDown => "down",
+        CopyRole::CopyStarting => "starting",
+        CopyRole::CopyWaiting => "waiting",
+        CopyRole::CopySyncing => "syncing",
+        CopyRole::CopyBackup => "backup",
+        CopyRole::CopyPrimary => "primary",
+        CopyRole::CopyOut => "out",
+    }
+}
+
+/// Returns the free bytes on the brick's disk that users can write to, excluding reserved space.
+pub fn bytes_usable(brick: &BrickState) -> u64 {
+    brick.bytes_free.saturating_sub(brick.bytes_reserved)
+}
+
+/// Returns a problem message if `peer` is unreachable or has recently refused connections. This
+/// includes a witness: without it, the next failure costs the registry its quorum.
+pub fn peer_problem(peer: &PeerState) -> Option<String> {
+    let host = peer.peer.as_ref().map_or("?", |peer| peer.host.as_str());
+    match (peer.connected, peer.overloaded) {
+        (false, _) => Some(format!("{host} does not respond")),
+        (true, true) => Some(format!("{host} has refused connections in the last minute")),
+        (true, false) => None,
+    }
+}
+
+/// Returns a problem message for each replica set of a started volume that has no primary.
+pub fn sets_without_primary(status: &VolumeStatusReply) -> Vec<String> {
+    let is_primary = |id: &u64| {
+        let mut bricks = status.bricks.iter();
+        bricks.any(|brick| brick.id == *id && brick.online && brick.role() == CopyRole::CopyPrimary)
+    };
+    let sets = status.volume.iter().flat_map(|volume| &volume.sets);
+    let unserved = sets.filter(|set| !set.bricks.iter().any(is_primary));
+    unserved
+        .map(|set| {
+            format!(
+                "replica set {} has no primary, so its files are unavailable",
+                set.index
+            )
+        })
+        .collect()
+}
+
+/// Returns a (problem, suggested fix) pair for each brick that reports quarantined objects, which
+/// are objects that no directory entry refers to.
+pub fn quarantine_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
+    let bricks = status.bricks.iter().filter(|brick| brick.quarantined > 0);
+    let of_brick = |brick: &BrickState| {
+        let set = status.volume.as_ref().map_or(0, |it| it.set_of(brick.id));
+        let (count, name) = (brick.quarantined, brick_name(&brick.host, &brick.path));
+        (
+            format!(
+                "replica set {set} has quarantined {count} files or directories that lost their \
+                 directory entries"
+            ),
+            format!(
+                "as root, move them out of /{QUARANTINE_DIR}{set} on the mount, or remove them; \
+                 any that are missing there are in {name}/{REMOTE_DIR}{set} and are listed in the \
+                 log"
+            ),
+        )
+    };
+    bricks.map(of_brick).collect()
+}
+
+/// Returns all problem messages for a started volume, each prefixed with the volume name.
+pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
+    let name = status.volume.as_ref().map_or("?", |it| it.name.as_str());
+    let found = status.bricks.iter().flat_map(brick_problems);
+    let found = found.chain(sets_without_primary(status));
+    let found = found.chain(
+        quarantine_problems(status)
+            .into_iter()
+            .map(|(message, _)| message),
+    );
+    let found = found.chain(heals.iter().flat_map(heal_problems));
+    found.map(|problem| format!("{name}: {problem}")).collect()
+}
+
+/// Returns the problem messages for a brick of a started volume: why it is not serving normally,
+/// and whether its disk is low on space or inodes.
+pub fn brick_problems(brick: &BrickState) -> Vec<String> {
+    let name = brick_name(&brick.host, &brick.path);
+    let serves = matches!(brick.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup);
+    let mut problems = Vec::new();
+    if !(brick.online && serves && brick.detail.is_empty()) {
+        let why = match brick.detail.is_empty() {
+            true => String::new(),
+            false => format!(": {}", brick.detail),
+        };
+        problems.push(format!("{name} is {}{why}", role_name(brick.role())));
+    }
+    let left = |free: u64, of: u64| (of > 0).then(|| free.saturating_mul(100) / of);
+    for (left, what) in [
+        (left(bytes_usable(brick), brick.bytes_total), "space"),
+        (left(brick.inodes_free, brick.inodes), "inodes"),
+    ] {
+        if let Some(left) = left.filter(|left| *left < FREE_PERCENT_MIN) {
+            problems.push(format!(
+                "the disk of {name} has {left} % of its {what} left"
+            ));
+        }
+    }
+    problems
+}
+
+/// Returns the problem messages in a brick's heal report: split-brain files, mismatches found by
+/// `heal full`, and files with bad blocks or checksums.
+pub fn heal_problems(heal: &BrickHeal) -> Vec<String> {
+    let name = brick_name(&heal.host, &heal.path);
+    let conflicts = format!(
+        "split-brain: {name} has {} files or directories in conflict",
+        heal.split_brain
+    );
+    let differing = format!(
+        "{name} and the other copies differ in {} places",
+        heal.differing
+    );
+    let conflicts = (heal.split_brain > 0).then_some(conflicts);
+    let differing = (heal.differing > 0).then_some(differing);
+    let unreadable = format!(
+        "{name} has {} files with unreadable blocks or checksum mismatches",
+        heal.unreadable
+    );
+    let unreadable = (heal.unreadable > 0).then_some(unreadable);
+    [conflicts, differing, unreadable]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mismatches_and_split_brain_are_problems() {
+        let mut heal = BrickHeal::default();
+        assert!(heal_problems(&heal).is_empty());
+        (heal.total, heal.differing) = (55, 55);
+        let messages = heal_problems(&heal);
+        assert!(messages.len() == 1 && messages[0].contains("differ in 55 places"));
+        heal.split_brain = 1;
+        assert_eq!(heal_problems(&heal).len(), 2);
+    }
+
+    #[test]
+    fn out_of_sync_or_nearly_full_brick_is_a_problem() {
+        let mut brick = BrickState {
+            host: "gfs01".to_owned(),
+            path: "/b".to_owned(),
+            online: true,
+            bytes_free: 50,
+            bytes_total: 100,
+            ..BrickState::default()
+        };
+        brick.set_role(CopyRole::CopyBackup);
+        assert!(brick_problems(&brick).is_empty());
+        brick.bytes_free = 9;
+        assert_eq!(
+            brick_problems(&brick),
+            ["the disk of gfs01:/b has 9 % of its space left"]
+        );
+        (brick.bytes_free, brick.bytes_reserved) = (50, 45);
+        assert_eq!(
+            brick_problems(&brick),
+            ["the disk of gfs01:/b has 5 % of its space left"]
+        );
+        brick.bytes_reserved = 0;
+        brick.set_role(CopyRole::CopySyncing);
+        brick.detail = "heal in progress".to_owned();
+        assert_eq!(
+            brick_problems(&brick),
+            ["gfs01:/b is syncing: heal in progress"]
+        );
+    }
+}

@@ -1,0 +1,259 @@
+//! Detects files that were deleted directly from the brick directory, bypassing Mortar.
+//!
+//! Every file has a directory entry and a handle. An unlink through the volume also removes the
+//! handle or marks the file as an orphan. A file with a handle but no entry and no orphan marker
+//! was therefore deleted externally, for example by an administrator who emptied the wrong
+//! directory. A replica that kept serving would report those files as missing to applications, and
+//! would even make the other replicas delete theirs.
+//!
+//! A small sample of files of all ages is checked every second, which keeps their inodes in the
+//! kernel's cache.
+
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use mortar_common::Gfid;
+use rustix::fs::{Mode, RawDir, Stat};
+use rustix::io::Errno;
+
+use super::ballast::BallastUse;
+use super::disk_format::HandleName;
+use super::durable::OPEN_DIR;
+use super::handle::DIR_BUFFER_BYTES;
+use super::inner::{Inner, is_disk_failure};
+use super::inode_cache::lock;
+use super::read::gfid_of_name;
+use super::store::{BrickError, DeletionCheck};
+
+/// Number of files in the sample.
+const SAMPLE_FILES_MAX: usize = 64;
+/// Interval between resamplings.
+const RESAMPLE_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval between resamplings while the sample has fewer than [`SAMPLE_FILES_MAX`] files.
+const SMALL_RESAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// The resampling interval is at least this multiple of the time that the last resampling took.
+const RESAMPLE_BACKOFF_FACTOR: u32 = 100;
+/// Maximum time between the removal of a file's last entry and of its handle in a regular unlink.
+const HANDLE_REMOVAL_GRACE: Duration = Duration::from_millis(500);
+/// Number of sampled files without an entry that indicates external deletion. In a smaller sample,
+/// all files must lack one.
+const NAMELESS_MIN: usize = 2;
+
+/// The sample of files that is monitored for external deletion.
+#[derive(Default)]
+pub(super) struct FileSample {
+    sampled_at: Option<Instant>,
+    /// Duration of the last resampling.
+    took: Duration,
+    files: Vec<Gfid>,
+    /// Sampled files that had no directory entry at the last check.
+    nameless: Vec<Gfid>,
+}
+
+impl FileSample {
+    fn needs_resampling(&self) -> bool {
+        let every = match self.files.len() < SAMPLE_FILES_MAX {
+            true => SMALL_RESAMPLE_INTERVAL,
+            false => RESAMPLE_INTERVAL,
+        };
+        let every = every.max(self.took * RESAMPLE_BACKOFF_FACTOR);
+        self.sampled_at.is_none_or(|at| at.elapsed() >= every)
+    }
+}
+
+/// Returns whether `nameless` files without a directory entry, out of `sampled` sampled files,
+/// are enough to conclude that files were deleted externally.
+fn indicates_deletion(nameless: usize, sampled: usize) -> bool {
+    sampled > 0 && nameless >= NAMELESS_MIN.min(sampled)
+}
+
+fn is_file(stat: &Stat) -> bool {
+    stat.st_mode & libc::S_IFMT == libc::S_IFREG
+}
+
+impl Inner {
+    /// Checks a sample of files and fails with `BrickError::Emptied` if files were deleted directly
+    /// from the brick directory. The finding is persisted, and recovery runs when the brick is next
+    /// opened.
+    pub fn check_external_deletion(&self, mode: DeletionCheck) -> Result<(), BrickError> {
+        let mut sample = std::mem::take(&mut *lock(&self.file_sample));
+        let lost = self.detect_deletion(&mut sample, mode);
+        *lock(&self.file_sample) = sample;
+        match lost {
+            Ok(true) => {}
+            Err(error) if is_disk_failure(error) => {
+                return Err(
+                    self.error(error, || "checking for externally deleted files".to_owned())
+                );
+            }
+            // Other errors come from concurrent creates and unlinks, and prove nothing.
+            Ok(false) | Err(_) => return Ok(()),
+        }
+        let noted = self.retry_with_ballast(BallastUse::Metadata, || {
+            lock(&self.state).record_external_deletion(self.private.as_fd())
+        });
+        noted.map_err(|error| self.error(error, || "writing .mortar/volume".to_owned()))?;
+        Err(BrickError::Emptied(self.path.clone()))
+    }
+
+    fn detect_deletion(&self, sample: &mut FileSample, mode: DeletionCheck) -> Result<bool, Errno> {
+        if mode == DeletionCheck::Immediate {
+            let files = self.sample_linked_files()?;
+            let nameless = self.files_without_entry(&files)?;
+            if !indicates_deletion(nameless.len(), files.len()) {
+                return Ok(false);
+            }
+            std::thread::sleep(HANDLE_REMOVAL_GRACE);
+            return Ok(indicates_deletion(
+                self.files_without_entry(&nameless)?.len(),
+                files.len(),
+            ));
+        }
+        // The sample includes files that have already lost their entries, and a suspicious sample
+        // is kept for the second check. Otherwise a deletion just before resampling would go
+        // unnoticed.
+        if sample.needs_resampling()
+            && !indicates_deletion(sample.nameless.len(), sample.files.len())
+        {
+            let began = Instant::now();
+            sample.files = self.sample_linked_files()?;
+            if self.creating.try_write().is_err() {
+                // A file that is being created has no entry yet either, and a slow disk can prolong
+                // that.
+                let nameless = self.files_without_entry(&sample.files)?;
+                sample.files.retain(|gfid| !nameless.contains(gfid));
+            }
+            (sample.sampled_at, sample.took) = (Some(began), began.elapsed());
+        }
+        let before = std::mem::take(&mut sample.nameless);
+        sample.nameless = self.files_without_entry(&sample.files)?;
+        let still = sample.nameless.iter().filter(|gfid| before.contains(gfid));
+        Ok(indicates_deletion(still.count(), sample.files.len()))
+    }
+
+    /// Detects external deletion while the brick is being opened and, if found, flags the brick for
+    /// a full heal.
+    ///
+    /// Files without a directory entry become orphans, which the heal relinks or frees. Handles of
+    /// deleted directories are removed, because each would trigger a walk of all directories.
+    pub fn recover_external_deletion(&self) -> Result<(), Errno> {
+        if !lock(&self.state).is_emptied() && !self.was_emptied()? {
+            return Ok(());
+        }
+        let mut nameless = 0;
+        for bucket in self.buckets()? {
+            for gfid in self.handles_in(bucket, usize::MAX)? {
+                let name = HandleName::of(gfid);
+                if self.lacks_entry(gfid)? {
+                    self.mark_orphan(&name)?;
+                    nameless += 1;
+                } else if self.is_dir_handle(&name)?
+                    && matches!(self.open_dir_once(gfid), Err(Errno::STALE))
+                {
+                    self.drop_handle(gfid)?;
+                }
+            }
+        }
+        tracing::warn!(
+            brick = %self.path.display(),
+            nameless,
+            "files were deleted from the brick directory outside of Mortar: the brick needs a \
+             full heal"
+        );
+        self.retry_with_ballast(BallastUse::Metadata, || {
+            lock(&self.state).record_external_deletion(self.private.as_fd())
+        })
+    }
+
+    fn was_emptied(&self) -> Result<bool, Errno> {
+        let files = self.sample_linked_files()?;
+        Ok(indicates_deletion(
+            self.files_without_entry(&files)?.len(),
+            files.len(),
+        ))
+    }
+
+    /// Samples about [`SAMPLE_FILES_MAX`] regular files that are not orphans and so should have a
+    /// directory entry.
+    fn sample_linked_files(&self) -> Result<Vec<Gfid>, Errno> {
+        let mut files = self.sample_files()?;
+        files.retain(|gfid| !self.is_orphan(*gfid));
+        Ok(files)
+    }
+
+    /// Samples about [`SAMPLE_FILES_MAX`] regular files, spread over the handle buckets so that all ages
+    /// are covered.
+    fn sample_files(&self) -> Result<Vec<Gfid>, Errno> {
+        let buckets = self.buckets()?;
+        let step = buckets.len().div_ceil(SAMPLE_FILES_MAX).max(1);
+        let first = rand::random_range(0..step);
+        let of_each = SAMPLE_FILES_MAX.div_ceil(buckets.len().max(1));
+        let mut files = Vec::new();
+        for bucket in buckets.into_iter().skip(first).step_by(step) {
+            let mut of_this = 0;
+            for gfid in self.handles_in(bucket, 4 * of_each)? {
+                let stat = match self.stat_handle(&HandleName::of(gfid)) {
+                    Err(Errno::NOENT) => continue,
+                    other => other?,
+                };
+                if of_this < of_each && is_file(&stat) {
+                    files.push(gfid);
+                    of_this += 1;
+                }
+            }
+        }
+        Ok(files)
+    }
+
+    /// Returns up to `max` gfids from the handle directory `bucket`, in readdir order.
+    fn handles_in(&self, bucket: u32, max: usize) -> Result<Vec<Gfid>, Errno> {
+        let dir = format!("{bucket:06x}");
+        let dir = match rustix::fs::openat(&self.handle, &*dir, OPEN_DIR, Mode::empty()) {
+            Err(Errno::NOENT) => return Ok(Vec::new()),
+            other => other?,
+        };
+        let mut buffer = Vec::with_capacity(DIR_BUFFER_BYTES);
+        let mut entries = RawDir::new(dir, buffer.spare_capacity_mut());
+        let mut gfids = Vec::new();
+        while gfids.len() < max
+            && let Some(entry) = entries.next()
+        {
+            gfids.extend(gfid_of_name(entry?.file_name()));
+        }
+        Ok(gfids)
+    }
+
+    fn files_without_entry(&self, files: &[Gfid]) -> Result<Vec<Gfid>, Errno> {
+        let mut without = Vec::new();
+        for &gfid in files {
+            if self.lacks_entry(gfid)? {
+                without.push(gfid);
+            }
+        }
+        Ok(without)
+    }
+
+    /// Returns whether the handle is the object's only link although the object is not marked as an
+    /// orphan. Always false for a directory, whose handle is not a hard link.
+    fn lacks_entry(&self, gfid: Gfid) -> Result<bool, Errno> {
+        let name = HandleName::of(gfid);
+        let _names = self.link_locks.of(gfid);
+        let result = self.stat_handle(&name).and_then(|stat| {
+            let has_none = stat.st_nlink == 1 && !self.is_orphan(gfid);
+            Ok(has_none && !self.is_dir_handle(&name)?)
+        });
+        match result {
+            // The object was removed in the meantime.
+            Err(Errno::NOENT) => Ok(false),
+            other => other,
+        }
+    }
+
+    /// Returns whether `name` is a directory's handle: a symlink that, unlike a user's symlink, has
+    /// no gfid xattr.
+    fn is_dir_handle(&self, name: &HandleName) -> Result<bool, Errno> {
+        let stat = self.stat_handle(name)?;
+        let is_symlink = stat.st_mode & libc::S_IFMT == libc::S_IFLNK;
+        Ok(is_symlink && self.gfid_at(self.handle.as_fd(), name.c_str())?.is_none())
+    }
+}

@@ -1,0 +1,563 @@
+//! Write-back inode cache: timestamps, change counters, xattr presence bits and open descriptors.
+//! Dirty inodes are written back on fsync, after one idle second, and when the brick closes.
+//!
+//! Lock order: inode state, then shard. A thread that holds a shard may only try-lock an inode.
+
+use std::collections::{HashMap, HashSet};
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use mortar_common::Gfid;
+use mortar_proto::data::Time;
+
+use super::disk_format::{ObjectXattr, WriteBackFields, clamp_time};
+use super::write_behind::SequentialWrites;
+
+/// Maximum cached inodes per brick (about 300 bytes each).
+pub(super) const CACHED_INODES_MAX: usize = 65_536;
+/// Maximum cached descriptors per brick; lower if RLIMIT_NOFILE is low.
+pub(super) const CACHED_DESCRIPTORS_MAX: usize = 4_096;
+/// Lower bound of the descriptor cache size, regardless of RLIMIT_NOFILE.
+const CACHED_DESCRIPTORS_MIN: usize = 64;
+/// A brick caches at most RLIMIT_NOFILE divided by this many descriptors.
+const DESCRIPTORS_SHARE: u64 = 8;
+/// Maximum dirty inodes that one eviction pass returns for write-back.
+const EVICT_DIRTY_MAX: usize = 32;
+const SHARDS: usize = 64;
+const SHARD_OBJECTS_MAX: usize = CACHED_INODES_MAX / SHARDS;
+
+/// Which parts of a cached inode have yet to be written back.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Dirty {
+    Clean,
+    /// ctime and change counters, which are stored in `trusted.mortar`.
+    Attributes,
+    /// mtime as well.
+    Times,
+}
+
+/// A cached inode.
+pub(super) struct CachedInode {
+    pub gfid: Gfid,
+    /// S_IFMT bits of the mode; immutable.
+    pub file_type: u32,
+    state: Mutex<InodeState>,
+    descriptor: Mutex<Option<Arc<OwnedFd>>>,
+    recent: AtomicBool,
+    descriptor_recent: AtomicBool,
+    /// End offset of the last read, for detecting sequential reads.
+    read_end: AtomicU64,
+    pub stream: SequentialWrites,
+    pub losses: super::lost_ranges::LossCounter,
+}
+
+/// The mutable metadata of a cached inode, which may be newer than on disk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct InodeState {
+    pub ctime: Time,
+    pub mtime: Time,
+    /// Number of the change that set mtime. Changes to one directory may be applied in any order.
+    mtime_change_number: u64,
+    pub data_counter: u64,
+    pub attr_counter: u64,
+    pub rdev: Option<u64>,
+    /// Cached only for symlinks, because readlink updates the on-disk atime.
+    pub atime: Option<Time>,
+    pub presence: u32,
+    pub dirty: Dirty,
+    /// Time of the last update, in milliseconds since the brick was opened.
+    pub touched_ms: u64,
+    /// The inode is on its shard's dirty list.
+    pub on_dirty_list: bool,
+    /// The object was freed and must not be written back.
+    pub freed: bool,
+    /// The object was created, linked or had a metadata change since its last known fsync.
+    pub unsynced: bool,
+    /// Bytes currently charged to the usage of the object's placement slot.
+    pub charged_bytes: u64,
+}
+
+/// Which timestamps and change counters a change updates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Touch {
+    /// Metadata change: updates ctime.
+    Attributes,
+    /// Preallocation: updates mtime and ctime although the data is unchanged. The kernel updates
+    /// the on-disk mtime too.
+    Allocation,
+    /// Data change: updates mtime and ctime.
+    Content,
+}
+
+impl InodeState {
+    pub fn new(ctime: Time, mtime: Time, data_counter: u64, attr_counter: u64) -> Self {
+        InodeState {
+            ctime,
+            mtime,
+            mtime_change_number: attr_counter,
+            data_counter,
+            attr_counter,
+            rdev: None,
+            atime: None,
+            presence: 0,
+            dirty: Dirty::Clean,
+            touched_ms: 0,
+            on_dirty_list: false,
+            freed: false,
+            unsynced: true,
+            charged_bytes: 0,
+        }
+    }
+
+    /// Updates the timestamps and change counters selected by `what` from a change's `time` and
+    /// `number`, and marks the inode dirty.
+    pub fn touch(&mut self, what: Touch, time: Time, number: u64) {
+        let time = clamp_time(time);
+        if (time.secs, time.nanos) > (self.ctime.secs, self.ctime.nanos) {
+            self.ctime = time;
+        }
+        self.attr_counter = self.attr_counter.max(number);
+        self.mark_dirty(Dirty::Attributes);
+        if what == Touch::Content {
+            self.data_counter = self.data_counter.max(number);
+        } else {
+            self.unsynced = true;
+        }
+        if what != Touch::Attributes {
+            self.set_mtime(time, number);
+        }
+    }
+
+    /// Sets mtime to `time`, unless a change later than `number` has already set it.
+    pub fn set_mtime(&mut self, time: Time, number: u64) {
+        if number >= self.mtime_change_number {
+            self.mtime = clamp_time(time);
+            self.mtime_change_number = number;
+        }
+        self.mark_dirty(Dirty::Times);
+    }
+
+    /// Raises the inode's dirty level to at least `level`.
+    pub fn mark_dirty(&mut self, level: Dirty) {
+        self.dirty = self.dirty.max(level);
+    }
+
+    /// Builds the value of the `trusted.mortar` xattr from this state. `at_ms` is the time of the
+    /// write-back.
+    pub fn stored(&self, gfid: Gfid, at_ms: u64) -> ObjectXattr {
+        let written = WriteBackFields {
+            ctime: self.ctime,
+            data_counter: self.data_counter,
+            attr_counter: self.attr_counter,
+            at_ms,
+        };
+        ObjectXattr {
+            gfid,
+            written: Some(written),
+            rdev: self.rdev,
+            atime: self.atime,
+        }
+    }
+}
+
+impl CachedInode {
+    pub fn new(gfid: Gfid, file_type: u32, state: InodeState, descriptor: Option<OwnedFd>) -> Self {
+        CachedInode {
+            gfid,
+            file_type,
+            state: Mutex::new(state),
+            descriptor: Mutex::new(descriptor.map(Arc::new)),
+            recent: AtomicBool::new(true),
+            descriptor_recent: AtomicBool::new(true),
+            read_end: AtomicU64::new(0),
+            stream: SequentialWrites::default(),
+            losses: Default::default(),
+        }
+    }
+
+    /// Records a read of `len` bytes at `offset` and returns whether it starts where the previous
+    /// read ended.
+    pub fn record_read(&self, offset: u64, len: u64) -> bool {
+        let end = offset.saturating_add(len);
+        self.read_end.swap(end, Ordering::Relaxed) == offset
+    }
+
+    pub fn is_dir(&self) -> bool {
+        self.file_type == libc::S_IFDIR
+    }
+
+    pub fn is_file(&self) -> bool {
+        self.file_type == libc::S_IFREG
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, InodeState> {
+        lock(&self.state)
+    }
+
+    /// Returns the cached descriptor, if any, and marks it as recently used.
+    pub fn descriptor(&self) -> Option<Arc<OwnedFd>> {
+        let descriptor = lock(&self.descriptor).clone();
+        if descriptor.is_some() {
+            self.descriptor_recent.store(true, Ordering::Relaxed);
+        }
+        descriptor
+    }
+}
+
+#[derive(Default)]
+struct Shard {
+    objects: HashMap<Gfid, Arc<CachedInode>>,
+    /// Incremented whenever an inode is removed or replaced. A disk read that started before may be
+    /// stale.
+    generation: u64,
+    dirty: Vec<Gfid>,
+    /// The cached inodes that have an open descriptor.
+    open: HashSet<Gfid>,
+}
+
+impl Shard {
+    /// Detaches and returns the descriptors that have not been used since the previous sweep.
+    fn take_idle_descriptors(&mut self) -> Vec<Arc<OwnedFd>> {
+        let mut spare = Vec::new();
+        let objects = &self.objects;
+        self.open.retain(|gfid| {
+            let Some(inode) = objects.get(gfid) else {
+                return true;
+            };
+            if inode.descriptor_recent.swap(false, Ordering::Relaxed) {
+                return true;
+            }
+            let taken = inode
+                .descriptor
+                .try_lock()
+                .ok()
+                .and_then(|mut it| it.take());
+            let is_open = taken.is_none();
+            spare.extend(taken);
+            is_open
+        });
+        spare
+    }
+}
+
+/// The sharded inode cache of a brick.
+pub(super) struct InodeCache {
+    shards: Vec<Mutex<Shard>>,
+    /// Total number of cached descriptors in all shards.
+    descriptors: AtomicUsize,
+    descriptors_max: usize,
+    sweep_from: AtomicUsize,
+}
+
+/// The result of inserting a loaded inode into the cache.
+pub(super) enum InsertOutcome {
+    /// The inode that is now cached: the new one, or one that was already present.
+    Cached(Arc<CachedInode>),
+    /// The shard's generation changed during the load: read the inode from disk again.
+    Retry,
+}
+
+impl InodeCache {
+    pub fn new() -> Self {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        let share = limit.map_or(CACHED_DESCRIPTORS_MAX, |limit| {
+            (limit / DESCRIPTORS_SHARE) as usize
+        });
+        InodeCache {
+            shards: (0..SHARDS).map(|_| Mutex::new(Shard::default())).collect(),
+            descriptors: AtomicUsize::new(0),
+            descriptors_max: share.clamp(CACHED_DESCRIPTORS_MIN, CACHED_DESCRIPTORS_MAX),
+            sweep_from: AtomicUsize::new(0),
+        }
+    }
+
+    /// Looks up `gfid` in the cache. On a miss, returns the shard's generation as the error, to be
+    /// passed to [`InodeCache::insert`].
+    pub fn find(&self, gfid: Gfid) -> Result<Arc<CachedInode>, u64> {
+        let shard = self.shard(gfid);
+        match shard.objects.get(&gfid) {
+            Some(inode) => {
+                inode.recent.store(true, Ordering::Relaxed);
+                Ok(Arc::clone(inode))
+            }
+            None => Err(shard.generation),
+        }
+    }
+
+    /// Inserts an inode loaded from disk, unless it is already cached or the shard's generation has
+    /// changed since the cache miss. The caller must write back the dirty eviction candidates added
+    /// to `to_write`.
+    pub fn insert(
+        &self,
+        inode: CachedInode,
+        generation: u64,
+        to_write: &mut Vec<Arc<CachedInode>>,
+    ) -> InsertOutcome {
+        let mut shard = self.shard(inode.gfid);
+        if let Some(there) = shard.objects.get(&inode.gfid) {
+            return InsertOutcome::Cached(Arc::clone(there));
+        }
+        if shard.generation != generation {
+            return InsertOutcome::Retry;
+        }
+        InsertOutcome::Cached(self.put(&mut shard, inode, to_write))
+    }
+
+    /// Inserts the inode of a newly created object, replacing any cached one. The caller must write
+    /// back the dirty eviction candidates added to `to_write`.
+    pub fn insert_new(
+        &self,
+        inode: CachedInode,
+        to_write: &mut Vec<Arc<CachedInode>>,
+    ) -> Arc<CachedInode> {
+        let mut shard = self.shard(inode.gfid);
+        shard.generation += 1;
+        self.take(&mut shard, inode.gfid);
+        self.put(&mut shard, inode, to_write)
+    }
+
+    fn put(
+        &self,
+        shard: &mut Shard,
+        inode: CachedInode,
+        to_write: &mut Vec<Arc<CachedInode>>,
+    ) -> Arc<CachedInode> {
+        if shard.objects.len() >= SHARD_OBJECTS_MAX {
+            self.evict(shard, to_write);
+        }
+        let has_descriptor = inode.descriptor().is_some();
+        if has_descriptor && shard.open.insert(inode.gfid) {
+            self.descriptors.fetch_add(1, Ordering::Relaxed);
+        }
+        let inode = Arc::new(inode);
+        shard.objects.insert(inode.gfid, Arc::clone(&inode));
+        inode
+    }
+
+    /// Removes a freed object from the cache and cancels its write-back. Returns the bytes charged
+    /// to its placement slot, or `None` if it was not cached.
+    pub fn remove(&self, gfid: Gfid) -> Option<u64> {
+        let removed = {
+            let mut shard = self.shard(gfid);
+            shard.generation += 1;
+            self.take(&mut shard, gfid)
+        };
+        let inode = removed?;
+        // Close the descriptor, so that remaining references to the inode do not keep the file
+        // allocated.
+        let descriptor = lock(&inode.descriptor).take();
+        drop(descriptor);
+        let counted = {
+            let mut state = inode.state();
+            state.freed = true;
+            state.charged_bytes
+        };
+        Some(counted)
+    }
+
+    /// Caches the descriptor `opened` in the inode and returns it, or returns the descriptor that
+    /// another thread cached first.
+    pub fn cache_descriptor(&self, inode: &CachedInode, opened: OwnedFd) -> Arc<OwnedFd> {
+        let kept = {
+            let mut descriptor = lock(&inode.descriptor);
+            if let Some(there) = &*descriptor {
+                return Arc::clone(there);
+            }
+            let opened = Arc::new(opened);
+            *descriptor = Some(Arc::clone(&opened));
+            opened
+        };
+        inode.descriptor_recent.store(true, Ordering::Relaxed);
+        {
+            let mut shard = self.shard(inode.gfid);
+            let there = shard.objects.get(&inode.gfid);
+            // The descriptor of an inode that is no longer cached is closed when the inode is
+            // dropped.
+            let is_there = there.is_some_and(|there| std::ptr::eq(&raw const **there, inode));
+            if is_there && shard.open.insert(inode.gfid) {
+                self.descriptors.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        self.close_idle_descriptors();
+        kept
+    }
+
+    /// Closes descriptors that have not been used recently, if the cache holds more than its limit.
+    pub fn close_idle_descriptors(&self) {
+        if self.descriptors.load(Ordering::Relaxed) <= self.descriptors_max {
+            return;
+        }
+        let enough = self.descriptors_max * 3 / 4;
+        let from = self.sweep_from.fetch_add(7, Ordering::Relaxed);
+        for step in 0..2 * SHARDS {
+            // The descriptors are closed after the shard lock is released.
+            let spare = lock(&self.shards[(from + step) % SHARDS]).take_idle_descriptors();
+            self.descriptors.fetch_sub(spare.len(), Ordering::Relaxed);
+            drop(spare);
+            if self.descriptors.load(Ordering::Relaxed) <= enough {
+                return;
+            }
+        }
+    }
+
+    /// Adds an inode to its shard's dirty list unless it is already on it. The caller holds the
+    /// inode's state lock.
+    pub fn add_to_dirty_list(&self, gfid: Gfid, state: &mut InodeState) {
+        if !state.on_dirty_list {
+            state.on_dirty_list = true;
+            self.shard(gfid).dirty.push(gfid);
+        }
+    }
+
+    /// Drains the dirty lists of all shards. The caller must write back or requeue each returned
+    /// inode.
+    pub fn take_dirty(&self) -> Vec<Arc<CachedInode>> {
+        let mut all = Vec::new();
+        for shard in &self.shards {
+            let mut shard = lock(shard);
+            let listed = std::mem::take(&mut shard.dirty);
+            all.extend(
+                listed
+                    .iter()
+                    .filter_map(|gfid| shard.objects.get(gfid).cloned()),
+            );
+        }
+        all
+    }
+
+    /// Evicts clean, unreferenced inodes from `shard` with the second-chance algorithm. Dirty
+    /// candidates stay cached and are added to `to_write`.
+    fn evict(&self, shard: &mut Shard, to_write: &mut Vec<Arc<CachedInode>>) {
+        let mut spare = SHARD_OBJECTS_MAX / 8;
+        let mut left = Vec::new();
+        for (gfid, inode) in &shard.objects {
+            if spare == 0 {
+                break;
+            }
+            if inode.recent.swap(false, Ordering::Relaxed) || Arc::strong_count(inode) > 1 {
+                continue;
+            }
+            let Ok(state) = inode.state.try_lock() else {
+                continue;
+            };
+            if state.dirty == Dirty::Clean && !state.on_dirty_list {
+                left.push(*gfid);
+                spare -= 1;
+            } else if to_write.len() < EVICT_DIRTY_MAX {
+                to_write.push(Arc::clone(inode));
+            }
+        }
+        for gfid in left {
+            shard.generation += 1;
+            self.take(shard, gfid);
+        }
+    }
+
+    fn take(&self, shard: &mut Shard, gfid: Gfid) -> Option<Arc<CachedInode>> {
+        if shard.open.remove(&gfid) {
+            self.descriptors.fetch_sub(1, Ordering::Relaxed);
+        }
+        shard.objects.remove(&gfid)
+    }
+
+    fn shard(&self, gfid: Gfid) -> MutexGuard<'_, Shard> {
+        lock(&self.shards[(gfid.lo ^ gfid.hi) as usize % SHARDS])
+    }
+}
+
+/// Locks `mutex`, ignoring poisoning. This is safe because every update under these locks is a
+/// series of assignments that cannot fail midway.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hot(lo: u64, dirty: Dirty) -> CachedInode {
+        let time = Time { secs: 1, nanos: 0 };
+        let mut state = InodeState::new(time, time, 1, 1);
+        state.dirty = dirty;
+        CachedInode::new(Gfid { hi: 0, lo }, libc::S_IFREG, state, None)
+    }
+
+    #[test]
+    fn times_follow_change_numbers_not_apply_order() {
+        let at = |secs| Time { secs, nanos: 0 };
+        let mut state = InodeState::new(at(10), at(10), 5, 5);
+        state.touch(Touch::Content, at(20), 8);
+        state.touch(Touch::Content, at(15), 7);
+        assert_eq!((state.mtime, state.ctime), (at(20), at(20)));
+        assert_eq!((state.data_counter, state.attr_counter), (8, 8));
+        state.set_mtime(at(3), 9);
+        assert_eq!(state.mtime, at(3));
+        assert_eq!(state.dirty, Dirty::Times);
+    }
+
+    #[test]
+    fn memory_is_bounded_and_dirty_objects_are_never_dropped() {
+        let table = InodeCache::new();
+        let mut to_write = Vec::new();
+        for lo in 0..4 * CACHED_INODES_MAX as u64 {
+            let dirty = if lo % 5000 == 0 {
+                Dirty::Attributes
+            } else {
+                Dirty::Clean
+            };
+            table.insert_new(hot(lo, dirty), &mut to_write);
+            to_write.clear();
+        }
+        let len: usize = table
+            .shards
+            .iter()
+            .map(|shard| lock(shard).objects.len())
+            .sum();
+        assert!(len <= CACHED_INODES_MAX, "{len}");
+        for lo in (0..4 * CACHED_INODES_MAX as u64).step_by(5000) {
+            assert!(table.find(Gfid { hi: 0, lo }).is_ok(), "{lo}");
+        }
+    }
+
+    #[test]
+    fn descriptors_are_bounded_and_those_in_use_stay_open() {
+        let mut table = InodeCache::new();
+        table.descriptors_max = CACHED_DESCRIPTORS_MIN;
+        let mut to_write = Vec::new();
+        let open = || OwnedFd::from(std::fs::File::open("/dev/null").unwrap());
+        let mut used = None;
+        for lo in 0..1000 {
+            let inode = table.insert_new(hot(lo, Dirty::Clean), &mut to_write);
+            let descriptor = table.cache_descriptor(&inode, open());
+            used.get_or_insert(descriptor);
+            assert!(table.descriptors.load(Ordering::Relaxed) <= CACHED_DESCRIPTORS_MIN);
+        }
+        assert!(rustix::fs::fstat(used.unwrap()).is_ok());
+        let open = table.shards.iter().map(|shard| {
+            let shard = lock(shard);
+            shard
+                .objects
+                .values()
+                .filter(|inode| inode.descriptor().is_some())
+                .count()
+        });
+        assert_eq!(
+            open.sum::<usize>(),
+            table.descriptors.load(Ordering::Relaxed)
+        );
+    }
+
+    #[test]
+    fn load_that_races_with_a_removal_is_retried() {
+        let table = InodeCache::new();
+        let gfid = Gfid { hi: 0, lo: 9 };
+        let Err(generation) = table.find(gfid) else {
+            panic!("the inode should not be cached yet")
+        };
+        table.remove(gfid);
+        let mut to_write = Vec::new();
+        let inserted = table.insert(hot(9, Dirty::Clean), generation, &mut to_write);
+        assert!(matches!(inserted, InsertOutcome::Retry));
+    }
+}

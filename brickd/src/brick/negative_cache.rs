@@ -1,0 +1,87 @@
+//! Negative cache of handles, which avoids repeated disk lookups.
+//!
+//! In a volume with several replica sets, every name is also looked up in its parent's pointer
+//! directory, and most directories have none.
+
+use std::collections::HashSet;
+use std::sync::Mutex;
+
+use super::disk_format::HandleName;
+use super::inode_cache::lock;
+
+/// Maximum number of entries. The cache is cleared when it is full.
+const ENTRIES_MAX: usize = 16_384;
+
+#[derive(Default)]
+pub(super) struct MissingHandles(Mutex<NegativeEntries>);
+
+#[derive(Default)]
+struct NegativeEntries {
+    missing: HashSet<HandleName>,
+    /// Incremented whenever a handle is created.
+    generation: u64,
+}
+
+/// The cache generation at the start of a disk lookup.
+#[derive(Clone, Copy)]
+pub(super) struct LookupGeneration(u64);
+
+impl MissingHandles {
+    /// Returns `None` if the handle is cached as missing. Otherwise returns the current generation,
+    /// and the caller must look on disk.
+    pub fn begin_lookup(&self, name: &HandleName) -> Option<LookupGeneration> {
+        let entries = lock(&self.0);
+        (!entries.missing.contains(name)).then_some(LookupGeneration(entries.generation))
+    }
+
+    /// Caches the handle `name` as missing, unless any handle was created since the disk lookup
+    /// began.
+    pub fn insert(&self, name: &HandleName, generation: LookupGeneration) {
+        let mut entries = lock(&self.0);
+        if entries.generation != generation.0 {
+            return;
+        }
+        if entries.missing.len() >= ENTRIES_MAX {
+            entries.missing.clear();
+        }
+        entries.missing.insert(*name);
+    }
+
+    /// Removes the newly created handle `name` from the negative cache and invalidates lookups in
+    /// flight.
+    pub fn invalidate(&self, name: &HandleName) {
+        let mut entries = lock(&self.0);
+        entries.generation += 1;
+        entries.missing.remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mortar_common::Gfid;
+
+    #[test]
+    fn handle_created_during_a_lookup_is_not_cached_as_missing() {
+        let missing = MissingHandles::default();
+        let name = HandleName::of(Gfid::ROOT.pointer(0));
+        let generation = missing.begin_lookup(&name).unwrap();
+        missing.invalidate(&name);
+        missing.insert(&name, generation);
+        let generation = missing.begin_lookup(&name).unwrap();
+        missing.insert(&name, generation);
+        assert!(missing.begin_lookup(&name).is_none());
+        missing.invalidate(&name);
+        assert!(missing.begin_lookup(&name).is_some());
+    }
+
+    #[test]
+    fn cache_size_is_bounded() {
+        let missing = MissingHandles::default();
+        for number in 0..=ENTRIES_MAX as u64 {
+            let name = HandleName::of(Gfid::ROOT.pointer(number));
+            missing.insert(&name, missing.begin_lookup(&name).unwrap());
+        }
+        assert_eq!(lock(&missing.0).missing.len(), 1);
+    }
+}

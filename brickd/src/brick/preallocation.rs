@@ -1,0 +1,116 @@
+//! Finds and recreates the space that fallocate(2) has preallocated in a file. SEEK_HOLE reports it
+//! as a hole, so a plain copy would lose it.
+
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use mortar_proto::data::Extent;
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
+
+/// Maximum ranges reported per file. The last one is extended to cover all the rest.
+const RANGES_MAX: usize = 1024;
+/// Extents fetched per FIEMAP call.
+const BATCH: usize = 64;
+
+// From <linux/fiemap.h> and <linux/fs.h>.
+const FS_IOC_FIEMAP: u32 = 0xc020_660b;
+const FS_IOC_FSGETXATTR: u32 = 0x801c_581f;
+const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
+const FS_XFLAG_PREALLOC: u32 = 2;
+
+#[repr(C)]
+struct Fiemap {
+    start: u64,
+    length: u64,
+    flags: u32,
+    mapped: u32,
+    count: u32,
+    reserved: u32,
+    extents: [FiemapExtent; BATCH],
+}
+
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct FiemapExtent {
+    logical: u64,
+    physical: u64,
+    length: u64,
+    reserved64: [u64; 2],
+    flags: u32,
+    reserved: [u32; 3],
+}
+
+/// Returns the preallocated ranges of a file: its unwritten extents, merged within each run of
+/// allocated blocks. The result is empty if the file system does not support FIEMAP.
+pub(super) fn ranges(fd: &OwnedFd) -> Result<Vec<Extent>, Errno> {
+    if super::prepare::is_xfs(fd)? && !has_prealloc_flag(fd) {
+        // Without the flag, unwritten extents come from XFS's speculative preallocation.
+        return Ok(Vec::new());
+    }
+    let mut ranges: Vec<Extent> = Vec::new();
+    let (mut run_start, mut end) = (0, 0);
+    loop {
+        let extents = match fiemap(fd, end) {
+            Ok(extents) if !extents.is_empty() => extents,
+            // EFBIG or EINVAL: the last extent ends at the maximum file offset.
+            Ok(_) | Err(Errno::OPNOTSUPP | Errno::NOTTY | Errno::FBIG | Errno::INVAL) => {
+                return Ok(ranges);
+            }
+            Err(error) => return Err(error),
+        };
+        for extent in extents {
+            if extent.logical > end {
+                run_start = extent.logical;
+            }
+            end = (extent.logical + extent.length).max(end + 1);
+            if extent.flags & FIEMAP_EXTENT_UNWRITTEN == 0 {
+                continue;
+            }
+            let is_full = ranges.len() == RANGES_MAX;
+            match ranges.last_mut() {
+                Some(last) if is_full || last.offset >= run_start => last.len = end - last.offset,
+                _ => ranges.push(Extent {
+                    offset: extent.logical,
+                    len: end - extent.logical,
+                }),
+            }
+        }
+    }
+}
+
+/// Preallocates `ranges` in the file `fd` without changing its size or content. Ranges that the
+/// file system cannot preallocate (EOPNOTSUPP, EFBIG) are skipped.
+pub(super) fn preallocate(fd: &OwnedFd, ranges: &[Extent]) -> Result<(), Errno> {
+    for range in ranges {
+        match rustix::fs::fallocate(fd, FallocateFlags::KEEP_SIZE, range.offset, range.len) {
+            // The source's file system may allow larger offsets than this one.
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::FBIG) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+fn fiemap(fd: &OwnedFd, start: u64) -> Result<Vec<FiemapExtent>, Errno> {
+    let mut map = Fiemap {
+        start,
+        length: u64::MAX - start,
+        flags: 0,
+        mapped: 0,
+        count: BATCH as u32,
+        reserved: 0,
+        extents: [FiemapExtent::default(); BATCH],
+    };
+    // SAFETY: `map` has the kernel's layout, and space for the `count` extents that it announces.
+    if unsafe { libc::ioctl(fd.as_raw_fd(), FS_IOC_FIEMAP as _, &raw mut map) } != 0 {
+        return Err(Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO));
+    }
+    Ok(map.extents.into_iter().take(map.mapped as usize).collect())
+}
+
+fn has_prealloc_flag(fd: &OwnedFd) -> bool {
+    let mut fsxattr = [0u32; 7];
+    // SAFETY: `struct fsxattr` has 28 bytes, and begins with the flags.
+    let done = unsafe { libc::ioctl(fd.as_raw_fd(), FS_IOC_FSGETXATTR as _, &raw mut fsxattr) };
+    done == 0 && fsxattr[0] & FS_XFLAG_PREALLOC != 0
+}

@@ -1,0 +1,206 @@
+//! Reclaims the space of removed objects in the background.
+//!
+//! The file system frees an inode when its last descriptor is closed. That may involve reading
+//! allocation bitmaps and issuing discards (`mount -o discard`): 100 µs for a small file on such a
+//! disk, 30 µs on others. An unlink therefore queues a descriptor here, and a thread closes it. The
+//! object has no entry and no handle by then, so after a crash the file system frees it on its own.
+//!
+//! Queued space counts as free. An operation that still hits ENOSPC waits for the queue to drain.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mortar_common::{Gfid, Signal};
+use mortar_proto::data::DiskSpace;
+use rustix::fs::{Mode, OFlags, Stat};
+
+use super::disk_format::HandleName;
+use super::inner::Inner;
+use super::inode_cache::lock;
+
+/// Maximum queue length. Beyond it, the unlinking thread frees the object itself.
+const QUEUE_MAX: usize = 256;
+/// Time that the thread waits after its wakeup, to batch further objects.
+const BATCH_DELAY: Duration = Duration::from_millis(2);
+
+/// An unlinked object that an open descriptor keeps allocated.
+pub(super) struct PinnedInode {
+    descriptor: Arc<OwnedFd>,
+    bytes: u64,
+}
+
+/// Queue of unlinked objects whose space has yet to be reclaimed.
+#[derive(Default)]
+pub(super) struct ReclaimQueue {
+    state: Mutex<State>,
+    enqueued: Signal,
+    freed: Signal,
+}
+
+#[derive(Default)]
+struct State {
+    waiting: Vec<PinnedInode>,
+    /// Number of threads that are currently freeing objects.
+    freeing: usize,
+    /// Disk space used by the objects that are queued or being freed.
+    pending: DiskSpace,
+}
+
+impl ReclaimQueue {
+    fn enqueue(&self, removed: PinnedInode) {
+        let mut state = lock(&self.state);
+        if state.waiting.len() >= QUEUE_MAX {
+            drop(state);
+            drop(removed);
+            return;
+        }
+        state.pending.bytes += removed.bytes;
+        state.pending.objects += 1;
+        state.waiting.push(removed);
+        if state.waiting.len() == 1 {
+            self.enqueued.notify_one();
+        }
+    }
+
+    /// Returns the bytes and inodes of unlinked objects that are queued but not yet freed.
+    pub fn pending_space(&self) -> DiskSpace {
+        lock(&self.state).pending
+    }
+
+    /// Frees all queued objects and waits for concurrent frees to finish. Returns whether anything
+    /// was freed.
+    pub fn drain(&self) -> bool {
+        let freed_any = self.free_queued();
+        let state = lock(&self.state);
+        let others_free = state.freeing > 0;
+        drop(self.freed.wait_while(state, |state| state.freeing > 0));
+        freed_any || others_free
+    }
+
+    fn free_queued(&self) -> bool {
+        let mut state = lock(&self.state);
+        let waiting = std::mem::take(&mut state.waiting);
+        if waiting.is_empty() {
+            return false;
+        }
+        state.freeing += 1;
+        drop(state);
+        for removed in waiting {
+            drop(removed.descriptor);
+            let mut state = lock(&self.state);
+            state.pending.bytes -= removed.bytes;
+            state.pending.objects -= 1;
+        }
+        lock(&self.state).freeing -= 1;
+        self.freed.notify_all();
+        true
+    }
+
+    /// Wakes the reclaim thread so that it notices that the brick is closing.
+    pub fn wake(&self) {
+        let _state = lock(&self.state);
+        self.enqueued.notify_all();
+    }
+}
+
+impl Inner {
+    /// Pins a non-directory with an open descriptor, so that its blocks are freed in the background
+    /// after its last link is removed. Returns `None` if it has no open descriptor and is not worth
+    /// opening, or cannot be opened.
+    pub(super) fn pin_for_reclaim(&self, gfid: Gfid, stat: &Stat) -> Option<PinnedInode> {
+        let bytes = stat.st_blocks.max(0).cast_unsigned() * 512;
+        if let Some(descriptor) = self
+            .inode_cache
+            .find(gfid)
+            .ok()
+            .and_then(|inode| inode.descriptor())
+        {
+            return Some(PinnedInode { descriptor, bytes });
+        }
+        if stat.st_mode & libc::S_IFMT != libc::S_IFREG || bytes == 0 {
+            return None;
+        }
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let handle = HandleName::of(gfid);
+        let opened = rustix::fs::openat(self.handle.as_fd(), handle.c_str(), flags, Mode::empty());
+        let descriptor = Arc::new(opened.ok()?);
+        Some(PinnedInode { descriptor, bytes })
+    }
+
+    /// Pins an already removed directory with its cached descriptor, so that its blocks are freed
+    /// in the background. Returns `None` if no descriptor is cached.
+    pub(super) fn pin_dir_for_reclaim(&self, gfid: Gfid) -> Option<PinnedInode> {
+        let descriptor = self.inode_cache.find(gfid).ok()?.descriptor()?;
+        let stat = rustix::fs::fstat(&descriptor).ok()?;
+        let bytes = stat.st_blocks.max(0).cast_unsigned() * 512;
+        Some(PinnedInode { descriptor, bytes })
+    }
+
+    /// Queues an unlinked object's descriptor for the reclaim thread, which frees the object by
+    /// closing it.
+    pub(super) fn queue_reclaim(&self, removed: Option<PinnedInode>) {
+        if let Some(removed) = removed {
+            self.reclaim.enqueue(removed);
+        }
+    }
+
+    /// Runs the background thread that frees small unlinked objects by closing their descriptors,
+    /// until the brick closes.
+    pub(super) fn run_reclaim(&self) {
+        loop {
+            {
+                let state = lock(&self.reclaim.state);
+                let is_idle = |state: &mut State| state.waiting.is_empty() && !self.is_stopped();
+                drop(self.reclaim.enqueued.wait_while(state, is_idle));
+            }
+            if !self.is_stopped() {
+                std::thread::sleep(BATCH_DELAY);
+            }
+            if !self.reclaim.free_queued() && self.is_stopped() {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queued_space_is_counted_until_it_is_freed() {
+        let freeing = ReclaimQueue::default();
+        let removed = |bytes| {
+            let descriptor: OwnedFd = tempfile::tempfile().unwrap().into();
+            let descriptor = Arc::new(descriptor);
+            let seen = Arc::downgrade(&descriptor);
+            (PinnedInode { descriptor, bytes }, seen)
+        };
+        let (one, seen) = removed(4096);
+        freeing.enqueue(one);
+        freeing.enqueue(removed(100).0);
+        let taken = |bytes, objects| DiskSpace { bytes, objects };
+        assert_eq!(freeing.pending_space(), taken(4196, 2));
+        assert!(seen.upgrade().is_some());
+        assert!(freeing.drain());
+        assert_eq!(freeing.pending_space(), taken(0, 0));
+        assert!(seen.upgrade().is_none());
+        assert!(!freeing.drain());
+    }
+
+    #[test]
+    fn queue_length_is_bounded() {
+        let freeing = ReclaimQueue::default();
+        let descriptor: Arc<OwnedFd> = Arc::new(tempfile::tempfile().unwrap().into());
+        for _ in 0..2 * QUEUE_MAX {
+            let descriptor = Arc::clone(&descriptor);
+            freeing.enqueue(PinnedInode {
+                descriptor,
+                bytes: 1,
+            });
+        }
+        assert_eq!(freeing.pending_space().objects, QUEUE_MAX as u64);
+        assert_eq!(Arc::strong_count(&descriptor), QUEUE_MAX + 1);
+    }
+}

@@ -1,0 +1,413 @@
+//! `.mortar/volume`: the brick's identity, the epoch history of its replica set, and crash recovery
+//! state.
+//!
+//! Format: `MORTARBK`, the format version and the message length (4 bytes each, little-endian), the
+//! xxh3_64 of the message (8 bytes), and the message. The file is replaced atomically.
+//!
+//! The format version applies to the whole brick. Version 1 is that of release 0.1.0. In version 2,
+//! `trusted.mortar` may be of version 2 ([`super::layout`]); 0.1.0 would treat such files as
+//! strays, and therefore rejects the brick. The file is rewritten before the first change of each
+//! incarnation, which upgrades a version 1 brick automatically.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use mortar_common::{BrickId, VolumeId};
+use mortar_proto::data::{CopySynced, EpochRef};
+use mortar_proto::registry::Epoch;
+use prost::Message;
+use rustix::fs::Mode;
+use rustix::io::Errno;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::BrickIdentity;
+use super::durable;
+use super::store::StoredState;
+
+const MAGIC: &[u8; 8] = b"MORTARBK";
+/// Format version that this release writes.
+const VERSION: u32 = 2;
+/// Oldest format version that this release reads.
+const VERSION_OLDEST: u32 = 1;
+const HEADER_BYTES: usize = 24;
+/// Maximum valid file size. The registry bounds the length of the epoch history.
+const STATE_BYTES_MAX: usize = 1 << 20;
+/// Change numbers reserved at a time, at the cost of one fsync.
+const NUMBERS_RESERVED: u64 = 1 << 20;
+/// Maximum number of crash windows recorded. Older ones are merged.
+const CRASHES_MAX: usize = 64;
+/// Maximum difference between file timestamps and the clock that the brick reads.
+const CRASH_SLACK_MS: u64 = 2_000;
+
+/// The content of `.mortar/volume`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct VolumeFile {
+    #[prost(bytes = "vec", tag = "1")]
+    pub volume: Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub volume_name: String,
+    #[prost(fixed64, tag = "3")]
+    pub brick: u64,
+    #[prost(uint32, tag = "4")]
+    pub set: u32,
+    #[prost(message, optional, tag = "5")]
+    pub epoch: Option<Epoch>,
+    #[prost(message, repeated, tag = "6")]
+    pub history: Vec<EpochRef>,
+    #[prost(message, optional, tag = "7")]
+    pub alone: Option<EpochRef>,
+    #[prost(uint64, tag = "8")]
+    pub synced: u64,
+    #[prost(uint64, tag = "9")]
+    pub last_number: u64,
+    /// Upper bound on the change numbers applied by the incarnation that wrote the file.
+    #[prost(uint64, tag = "10")]
+    pub number_ceiling: u64,
+    /// That incarnation is still running, or crashed.
+    #[prost(bool, tag = "11")]
+    pub running: bool,
+    /// Start of the last full sync, by the file system's clock.
+    #[prost(uint64, tag = "12")]
+    pub synced_at_ms: u64,
+    /// The brick directory was created with the brick and may be removed with it.
+    #[prost(bool, tag = "13")]
+    pub made_folder: bool,
+    /// Kernel file handle of the root directory. A mismatch means that the brick was copied or
+    /// restored and its handles are invalid.
+    #[prost(string, tag = "15")]
+    pub root_handle: String,
+    /// Time windows in which a crash may have lost cached change counters, oldest first.
+    #[prost(message, repeated, tag = "14")]
+    pub crashes: Vec<CrashWindow>,
+    /// See [`StoredState::recorded`].
+    #[prost(message, repeated, tag = "16")]
+    pub recorded: Vec<CopySynced>,
+    /// See [`StoredState::emptied`].
+    #[prost(bool, tag = "17")]
+    pub emptied: bool,
+    /// Kernel file handle of `.mortar` when the brick was last known to be consistent. A mismatch
+    /// sets [`StoredState::copied`].
+    #[prost(string, tag = "18")]
+    pub private_handle: String,
+}
+
+/// A crash window: objects modified on disk within it may have lost their cached metadata.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(super) struct CrashWindow {
+    /// Start of the last full sync before the crash, by the file system's clock.
+    #[prost(uint64, tag = "1")]
+    pub from_ms: u64,
+    /// Time at which the brick was reopened.
+    #[prost(uint64, tag = "2")]
+    pub to_ms: u64,
+    /// Upper bound on the change numbers used before the crash. The counters of affected objects
+    /// are raised to it.
+    #[prost(uint64, tag = "3")]
+    pub number_floor: u64,
+}
+
+impl VolumeFile {
+    /// Returns the initial content for a new brick. `made_folder` records that the brick directory
+    /// was created along with it.
+    pub fn new(identity: &BrickIdentity, made_folder: bool, now_ms: u64) -> Self {
+        VolumeFile {
+            volume: identity.volume.0.to_vec(),
+            volume_name: identity.volume_name.clone(),
+            brick: identity.brick.0,
+            set: identity.set,
+            synced_at_ms: now_ms,
+            made_folder,
+            ..VolumeFile::default()
+        }
+    }
+
+    /// Returns whether the volume ID, brick ID and replica set index match `identity`. The volume
+    /// name is ignored because it may change.
+    pub fn matches_identity(&self, identity: &BrickIdentity) -> bool {
+        VolumeId::from_slice(&self.volume) == Some(identity.volume)
+            && BrickId(self.brick) == identity.brick
+            && self.set == identity.set
+    }
+
+    /// Records a crash window ending at `now_ms` and advances the last change number past all
+    /// reserved ones. Does nothing if the brick was shut down cleanly.
+    pub fn recover(&mut self, now_ms: u64) {
+        if !self.running {
+            return;
+        }
+        let number_floor = self.last_number.max(self.number_ceiling);
+        let from_ms = self.synced_at_ms.saturating_sub(CRASH_SLACK_MS);
+        self.crashes.push(CrashWindow {
+            from_ms,
+            // The slack is harmless: changes from now on have numbers above the floor.
+            to_ms: now_ms + CRASH_SLACK_MS,
+            number_floor,
+        });
+        if self.crashes.len() > CRASHES_MAX {
+            let oldest = self.crashes.remove(0);
+            self.crashes[0].from_ms = self.crashes[0].from_ms.min(oldest.from_ms);
+        }
+        self.last_number = number_floor;
+        self.number_ceiling = 0;
+        self.running = false;
+    }
+
+    pub fn write(&self, private: BorrowedFd<'_>) -> Result<(), Errno> {
+        let message = self.encode_to_vec();
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + message.len());
+        bytes.extend_from_slice(MAGIC);
+        bytes.extend_from_slice(&VERSION.to_le_bytes());
+        bytes.extend_from_slice(&(message.len() as u32).to_le_bytes());
+        bytes.extend_from_slice(&xxh3_64(&message).to_le_bytes());
+        bytes.extend_from_slice(&message);
+        durable::replace_file(private, c"volume", c"volume.new", &bytes)
+    }
+
+    /// Reads and validates `.mortar/volume`. The error is a message for the administrator, without
+    /// the brick's path.
+    pub fn read(private: BorrowedFd<'_>) -> Result<Self, String> {
+        let flags = durable::OPEN | rustix::fs::OFlags::RDONLY;
+        let file = match rustix::fs::openat(private, c"volume", flags, Mode::empty()) {
+            Ok(file) => file,
+            Err(Errno::NOENT) => return Err("it has no .mortar/volume".to_owned()),
+            Err(error) => return Err(format!("cannot open .mortar/volume: {error}")),
+        };
+        let bytes =
+            read_whole(&file).map_err(|error| format!("cannot read .mortar/volume: {error}"))?;
+        Self::parse(&bytes).ok_or_else(|| {
+            ".mortar/volume is corrupt or was written by an incompatible version of Mortar"
+                .to_owned()
+        })
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let (header, message) = bytes.split_at_checked(HEADER_BYTES)?;
+        let number = |at: usize| {
+            header
+                .get(at..at + 4)?
+                .try_into()
+                .ok()
+                .map(u32::from_le_bytes)
+        };
+        let sum = u64::from_le_bytes(header.get(16..24)?.try_into().ok()?);
+        let whole = header.starts_with(MAGIC)
+            && (VERSION_OLDEST..=VERSION).contains(&number(8)?)
+            && number(12)? as usize == message.len()
+            && sum == xxh3_64(message);
+        whole.then(|| VolumeFile::decode(message).ok()).flatten()
+    }
+}
+
+fn read_whole(file: &OwnedFd) -> Result<Vec<u8>, Errno> {
+    let size = rustix::fs::fstat(file)?.st_size.max(0) as usize;
+    if size > STATE_BYTES_MAX {
+        return Err(Errno::FBIG);
+    }
+    let mut bytes = vec![0; size];
+    let mut done = 0;
+    while done < size {
+        match rustix::io::pread(file.as_fd(), &mut bytes[done..], done as u64)? {
+            0 => break,
+            count => done += count,
+        }
+    }
+    bytes.truncate(done);
+    Ok(bytes)
+}
+
+/// The in-memory copy of `.mortar/volume`. A failed write leaves it unchanged.
+pub(super) struct StateFile {
+    file: VolumeFile,
+    /// The current kernel file handle of `.mortar`.
+    private_handle: String,
+}
+
+impl StateFile {
+    pub fn new(file: VolumeFile, private_handle: String) -> Self {
+        StateFile {
+            file,
+            private_handle,
+        }
+    }
+
+    /// Returns the replication state stored in `.mortar/volume`, with `last_number` raised to at
+    /// least `last_applied`. After a crash, `last_number` covers every number that may have been
+    /// applied.
+    pub fn stored(&self, last_applied: u64) -> StoredState {
+        StoredState {
+            epoch: self.file.epoch.clone(),
+            history: self.file.history.clone(),
+            alone: self.file.alone,
+            synced: self.file.synced,
+            last_number: self.file.last_number.max(last_applied),
+            recorded: self.file.recorded.clone(),
+            emptied: self.file.emptied,
+            copied: !["", &self.private_handle].contains(&&*self.file.private_handle),
+            ..StoredState::default()
+        }
+    }
+
+    pub fn store(&mut self, private: BorrowedFd<'_>, state: &StoredState) -> Result<(), Errno> {
+        let next = VolumeFile {
+            epoch: state.epoch.clone(),
+            history: state.history.clone(),
+            alone: state.alone,
+            synced: state.synced,
+            last_number: state.last_number,
+            recorded: state.recorded.clone(),
+            emptied: state.emptied && state.synced == 0,
+            private_handle: match state.copied {
+                true => self.file.private_handle.clone(),
+                false => self.private_handle.clone(),
+            },
+            ..self.file.clone()
+        };
+        self.replace(private, next)
+    }
+
+    /// Durably reserves a batch of change numbers beyond `number` and marks the brick as running.
+    /// Returns the highest reserved number.
+    pub fn reserve_numbers(&mut self, private: BorrowedFd<'_>, number: u64) -> Result<u64, Errno> {
+        let number_ceiling = number.saturating_add(NUMBERS_RESERVED);
+        let next = VolumeFile {
+            number_ceiling,
+            running: true,
+            ..self.file.clone()
+        };
+        self.replace(private, next)?;
+        Ok(number_ceiling)
+    }
+
+    /// Persists the root directory's kernel file handle, to record that all handles are valid for
+    /// this file system.
+    pub fn set_root_handle(
+        &mut self,
+        private: BorrowedFd<'_>,
+        root_handle: String,
+    ) -> Result<(), Errno> {
+        let next = VolumeFile {
+            root_handle,
+            ..self.file.clone()
+        };
+        self.replace(private, next)
+    }
+
+    /// Returns whether files were deleted externally from the brick directory and the brick has not
+    /// been healed since.
+    pub fn is_emptied(&self) -> bool {
+        self.file.emptied
+    }
+
+    /// Durably records that files were deleted externally from the brick directory, and resets the
+    /// synced change number to 0.
+    pub fn record_external_deletion(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
+        let next = VolumeFile {
+            emptied: true,
+            synced: 0,
+            ..self.file.clone()
+        };
+        self.replace(private, next)
+    }
+
+    /// Records the start time of a completed full sync in memory. It is persisted with the next
+    /// write of the file; until then, crash recovery uses the previous value.
+    pub fn record_sync(&mut self, begun_ms: u64) {
+        self.file.synced_at_ms = begun_ms;
+    }
+
+    /// Records a clean shutdown and the last applied change number. The caller must have synced
+    /// everything first.
+    pub fn close(&mut self, private: BorrowedFd<'_>, last_applied: u64) -> Result<(), Errno> {
+        if !self.file.running {
+            return Ok(());
+        }
+        let last_number = self.file.last_number.max(last_applied);
+        let next = VolumeFile {
+            last_number,
+            number_ceiling: 0,
+            running: false,
+            ..self.file.clone()
+        };
+        self.replace(private, next)
+    }
+
+    fn replace(&mut self, private: BorrowedFd<'_>, next: VolumeFile) -> Result<(), Errno> {
+        next.write(private)?;
+        self.file = next;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corruption_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        let fd = std::fs::File::open(dir.path()).unwrap();
+        let identity = BrickIdentity {
+            volume: VolumeId([7; 16]),
+            volume_name: "v".to_owned(),
+            brick: BrickId(3),
+            set: 1,
+        };
+        assert!(
+            VolumeFile::read(fd.as_fd())
+                .unwrap_err()
+                .contains("no .mortar/volume")
+        );
+        let file = VolumeFile::new(&identity, true, 5);
+        file.write(fd.as_fd()).unwrap();
+        let read = VolumeFile::read(fd.as_fd()).unwrap();
+        assert_eq!(read, file);
+        assert!(read.matches_identity(&identity));
+        assert!(!read.matches_identity(&BrickIdentity { set: 2, ..identity }));
+        let path = dir.path().join("volume");
+        let whole = std::fs::read(&path).unwrap();
+        for at in 0..whole.len() {
+            let mut bytes = whole.clone();
+            bytes[at] ^= 1;
+            assert_eq!(VolumeFile::parse(&bytes), None, "byte {at}");
+        }
+    }
+
+    #[test]
+    fn crash_windows_are_recorded_and_bounded() {
+        let mut file = VolumeFile {
+            running: true,
+            number_ceiling: 50,
+            ..VolumeFile::default()
+        };
+        file.synced_at_ms = 10_000;
+        file.recover(20_000);
+        assert_eq!(
+            file.crashes,
+            [CrashWindow {
+                from_ms: 8_000,
+                to_ms: 22_000,
+                number_floor: 50
+            }]
+        );
+        assert_eq!((file.last_number, file.running), (50, false));
+        for incarnation in 0..2 * CRASHES_MAX as u64 {
+            file.running = true;
+            file.recover(30_000 + incarnation);
+        }
+        assert_eq!(file.crashes.len(), CRASHES_MAX);
+        assert_eq!(file.crashes[0].from_ms, 8_000);
+    }
+
+    #[test]
+    fn change_numbers_are_reserved_durably_until_a_clean_shutdown() {
+        let dir = tempfile::tempdir().unwrap();
+        let fd = std::fs::File::open(dir.path()).unwrap();
+        let mut state = StateFile::new(VolumeFile::default(), String::new());
+        let ceiling = state.reserve_numbers(fd.as_fd(), 10).unwrap();
+        assert!(ceiling > 10);
+        let after = VolumeFile::read(fd.as_fd()).unwrap();
+        assert!(after.running && after.number_ceiling == ceiling);
+        state.close(fd.as_fd(), 12).unwrap();
+        let after = VolumeFile::read(fd.as_fd()).unwrap();
+        assert!(!after.running && after.last_number == 12);
+    }
+}

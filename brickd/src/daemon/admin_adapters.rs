@@ -1,0 +1,136 @@
+//! Adapters that connect the admin service to the registry.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use mortar_common::PeerId;
+use mortar_proto::control::{Examined, RegistryStatusReply};
+use mortar_proto::registry::{Command, Outcome, Peer, View};
+use tonic::transport::Channel;
+
+use crate::admin::{self, BoxFuture, Peers, ProbeOutcome, ProposeError, Refusal};
+use crate::registry::{self, GenerationStatus, Registry, RegistryError};
+
+/// Implements the admin service's registry interface on the local registry.
+pub(super) struct AdminRegistry(pub(super) Registry);
+
+impl AdminRegistry {
+    fn propose_error(&self, error: &RegistryError) -> ProposeError {
+        match error {
+            RegistryError::Unknown { .. } => ProposeError::Unknown(error.to_string()),
+            RegistryError::NoQuorum { .. } => {
+                ProposeError::NotApplied(match self.0.generation_status() {
+                    GenerationStatus::Superseded(newer) => newer.advice(&self.0.local().host),
+                    GenerationStatus::Current | GenerationStatus::Unknown => format!(
+                        "{error}. If the other peers are permanently lost, 'mortar registry recover \
+                     --force' continues without them"
+                    ),
+                })
+            }
+            RegistryError::NoLeader { .. }
+            | RegistryError::Cancelled
+            | RegistryError::Refused(_)
+            | RegistryError::Storage { .. }
+            | RegistryError::Stopped(_) => ProposeError::NotApplied(error.to_string()),
+        }
+    }
+}
+
+impl admin::Registry for AdminRegistry {
+    fn view(&self) -> Arc<View> {
+        self.0.view()
+    }
+
+    fn current_view(&self) -> BoxFuture<'_, Result<Arc<View>, String>> {
+        Box::pin(async move { self.0.barrier().await.map_err(|error| error.to_string()) })
+    }
+
+    fn peers_in_other_generation(&self) -> BTreeSet<u64> {
+        self.0.peers_in_other_generations()
+    }
+
+    fn local(&self) -> Peer {
+        self.0.local()
+    }
+
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            let proposed = self.0.propose(command).await;
+            proposed.map_err(|error| self.propose_error(&error))
+        })
+    }
+
+    fn test_connectivity(&self) -> BoxFuture<'_, Examined> {
+        Box::pin(self.0.examine())
+    }
+
+    fn status(&self) -> BoxFuture<'_, RegistryStatusReply> {
+        Box::pin(async move {
+            self.0
+                .status()
+                .await
+                .unwrap_or_else(|error| RegistryStatusReply {
+                    state: error.to_string(),
+                    ..RegistryStatusReply::default()
+                })
+        })
+    }
+
+    fn invite(&self, host: String) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>> {
+        Box::pin(async move {
+            let (host, port) = split_port(&host)?;
+            let invited = self.0.invite(&host, port).await.map_err(Refusal::new)?;
+            match &invited {
+                registry::ProbeOutcome::Joined(_) => Ok(ProbeOutcome::Joined),
+                registry::ProbeOutcome::Reinstalled(_)
+                | registry::ProbeOutcome::JoinedWithNotice(..) => {
+                    Ok(ProbeOutcome::Rejoined(invited.to_string()))
+                }
+                registry::ProbeOutcome::Localhost => Ok(ProbeOutcome::Localhost),
+                registry::ProbeOutcome::AlreadyMember { port, .. } => {
+                    Ok(ProbeOutcome::AlreadyMember(u32::from(*port)))
+                }
+            }
+        })
+    }
+
+    fn remove(&self, peer: PeerId, force: bool) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async move { self.0.remove(peer, force).await.map_err(Refusal::new) })
+    }
+
+    fn restore(&self, view: View) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async move { self.0.restore(view).await.map_err(Refusal::new) })
+    }
+
+    fn recover(&self) -> BoxFuture<'_, Result<String, Refusal>> {
+        Box::pin(async move {
+            self.0.recover(true).await.map_err(Refusal::new)?;
+            Ok(
+                "registry recovered as a new pool generation with only this peer; probe the \
+                 other peers again"
+                    .to_owned(),
+            )
+        })
+    }
+}
+
+/// Provides the admin service with the registry's gRPC channels to other peers.
+pub(super) struct AdminPeers(pub(super) Registry);
+
+impl Peers for AdminPeers {
+    fn channel(&self, peer: &Peer) -> Result<Channel, Refusal> {
+        self.0.connections().channel(peer).map_err(Refusal)
+    }
+}
+
+fn split_port(host: &str) -> Result<(String, u16), Refusal> {
+    match host.rsplit_once(':') {
+        Some((name, port)) if !name.contains(':') => {
+            let port = port
+                .parse()
+                .map_err(|_| Refusal(format!("'{port}' in '{host}' is not a port")))?;
+            Ok((name.to_owned(), port))
+        }
+        _ => Ok((host.to_owned(), super::DEFAULT_PORT)),
+    }
+}

@@ -1,0 +1,131 @@
+//! Limits incoming connections, so that file descriptors remain available for the bricks.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep};
+use tonic::transport::server::{Connected, TcpConnectInfo};
+
+/// Maximum number of connections that have a dedicated thread.
+const THREADS_MAX: usize = 4096;
+/// Maximum number of HTTP/1 connections (browsers and Prometheus).
+const HTTP_CONNECTIONS_MAX: usize = 128;
+/// Idle timeout of an HTTP/1 connection.
+const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Counts open connections by the resource they use.
+#[derive(Default)]
+pub struct ConnectionLimits {
+    all: Arc<AtomicUsize>,
+    threads: Arc<AtomicUsize>,
+    http: Arc<AtomicUsize>,
+}
+
+impl ConnectionLimits {
+    /// Reserves a file descriptor for a new connection. Returns `None` if connections already use
+    /// three quarters of the process's descriptor limit.
+    pub fn try_acquire_descriptor(&self) -> Option<Permit> {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        Permit::try_acquire(&self.all, (limit / 4 * 3) as usize)
+    }
+
+    pub fn try_acquire_thread(&self) -> Option<Permit> {
+        Permit::try_acquire(&self.threads, THREADS_MAX)
+    }
+
+    pub fn try_acquire_http(&self) -> Option<Permit> {
+        Permit::try_acquire(&self.http, HTTP_CONNECTIONS_MAX)
+    }
+}
+
+/// One unit of a connection limit, released on drop.
+pub struct Permit(Arc<AtomicUsize>);
+
+impl Permit {
+    fn try_acquire(count: &Arc<AtomicUsize>, max: usize) -> Option<Self> {
+        let is_free = count.fetch_add(1, Ordering::Relaxed) < max;
+        is_free.then_some(Permit(Arc::clone(count)))
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A gRPC or HTTP/1 connection together with the permits it holds.
+pub struct ControlConnection {
+    stream: TcpStream,
+    _descriptor: Permit,
+    /// Permit and idle timer of an HTTP/1 connection; `None` for gRPC.
+    page: Option<(Permit, Pin<Box<Sleep>>)>,
+}
+
+impl ControlConnection {
+    /// Wraps an accepted socket for async I/O. `page` is the permit of an HTTP/1 connection and
+    /// enables the idle timeout; it is `None` for gRPC. Must be called in a tokio runtime context.
+    pub fn new(
+        stream: std::net::TcpStream,
+        descriptor: Permit,
+        page: Option<Permit>,
+    ) -> io::Result<Self> {
+        Ok(ControlConnection {
+            stream: TcpStream::from_std(stream)?,
+            _descriptor: descriptor,
+            page: page.map(|permit| (permit, Box::pin(tokio::time::sleep(HTTP_IDLE_TIMEOUT)))),
+        })
+    }
+}
+
+impl Connected for ControlConnection {
+    type ConnectInfo = TcpConnectInfo;
+
+    fn connect_info(&self) -> TcpConnectInfo {
+        self.stream.connect_info()
+    }
+}
+
+impl AsyncRead for ControlConnection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        let Some((_, idle)) = &mut self.page else {
+            return read;
+        };
+        if read.is_ready() {
+            idle.as_mut().reset(Instant::now() + HTTP_IDLE_TIMEOUT);
+            return read;
+        }
+        let timed_out = idle.as_mut().poll(context);
+        timed_out.map(|()| Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl AsyncWrite for ControlConnection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,133 @@
+//! The life cycle of dirty records: sent in heal changes, dropped when a confirmed sync covers
+//! them, or pending again if the target is lost first.
+
+use std::ops::Range;
+
+use mortar_common::Gfid;
+
+use super::super::links::{EntryBinding, PendingLinks};
+use super::{DirScan, DirtyRecords, DirtyState, ObjectRecords, StaleMetadata};
+
+impl DirtyRecords {
+    /// Resets every dirty record that was sent but not confirmed to pending. Called when the target
+    /// is lost during a heal.
+    pub fn reset(&mut self) {
+        self.links = PendingLinks::default();
+        for object in self.objects.values_mut() {
+            if let Some((state, lacks)) = &mut object.attributes {
+                (*state, *lacks) = (DirtyState::Pending, StaleMetadata::Attributes);
+            }
+            if let Some(listing) = &mut object.listing {
+                *listing = DirScan::Pending;
+            }
+            for mark in object.names.values_mut() {
+                (mark.state, mark.binding) = (DirtyState::Pending, EntryBinding::Unknown);
+                self.links.add(EntryBinding::Unknown);
+            }
+            object.names_pending = object.names.len();
+            object.ranges.each_mut(|state| *state = DirtyState::Pending);
+        }
+    }
+
+    /// Drops the dirty records sent in heal changes up to number `up_to`, which the target has
+    /// synced. Returns the number of records dropped.
+    pub fn drop_synced(&mut self, up_to: u64) -> usize {
+        let is_synced = |state: DirtyState| matches!(state, DirtyState::Sent(at) if at <= up_to);
+        let before = self.count;
+        self.objects.retain(|_, object| {
+            object.attributes = object.attributes.filter(|(state, _)| !is_synced(*state));
+            object.names.retain(|_, mark| !is_synced(mark.state));
+            object.ranges.retain(|state| !is_synced(state));
+            object.len() > 0
+        });
+        self.count = self.objects.values().map(ObjectRecords::len).sum();
+        before - self.count
+    }
+
+    /// Sets all dirty records of an object to "sent" in heal change `number` or earlier, so that a
+    /// sync covering `number` drops them.
+    pub fn set_all_sent(&mut self, gfid: Gfid, number: u64) {
+        let Some(object) = self.objects.get_mut(&gfid) else {
+            return;
+        };
+        let before = object.len();
+        object.set_entries_sent(&mut self.links, number);
+        object
+            .ranges
+            .each_mut(|state| *state = DirtyState::Sent(number));
+        object.attributes = Some((DirtyState::Sent(number), StaleMetadata::Times));
+        self.listings -= usize::from(object.listing.take().is_some());
+        let after = object.len();
+        self.count = self.count + after - before;
+    }
+
+    /// Records that a heal change sent an object's attributes, by setting their dirty record to
+    /// `state`. With [`DirtyState::NeedsResend`] they must be sent once more, and the record is created if
+    /// missing.
+    pub fn set_attributes_sent(&mut self, gfid: Gfid, state: DirtyState) {
+        match self.objects.get_mut(&gfid) {
+            Some(object) => {
+                let before = object.attributes.replace((state, StaleMetadata::Times));
+                self.count += usize::from(before.is_none());
+            }
+            None if state == DirtyState::NeedsResend => {
+                self.pending_object(gfid).attributes = Some((state, StaleMetadata::Times));
+                self.count += 1;
+            }
+            None => {}
+        }
+    }
+
+    /// Records that heal change `number` sent the directory entry `name` in `parent`.
+    pub fn set_entry_sent(&mut self, parent: Gfid, name: &[u8], number: u64) {
+        if let Some(object) = self.objects.get_mut(&parent)
+            && let Some(mark) = object.names.get_mut(name)
+        {
+            if mark.state == DirtyState::Pending {
+                object.names_pending -= 1;
+                self.links.remove(mark.binding);
+            }
+            mark.state = DirtyState::Sent(number);
+        }
+    }
+
+    /// Records that heal change `number` sent the pending parts of the file's byte range `range`.
+    pub fn set_range_sent(&mut self, gfid: Gfid, range: Range<u64>, number: u64) {
+        let Some(object) = self.objects.get_mut(&gfid) else {
+            return;
+        };
+        let before = object.ranges.len();
+        let pending: Vec<Range<u64>> = object
+            .ranges
+            .overlapping(&range)
+            .filter(|(_, state)| *state == DirtyState::Pending)
+            .map(|(span, _)| span.start.max(range.start)..span.end.min(range.end))
+            .collect();
+        for span in pending {
+            object.ranges.set(span, DirtyState::Sent(number));
+        }
+        self.count = self.count + object.ranges.len() - before;
+    }
+
+    /// Starts the comparison of a directory that is dirty as a whole. From now on its entries are
+    /// marked dirty individually.
+    pub fn begin_dir_scan(&mut self, gfid: Gfid) {
+        if let Some(object) = self.objects.get_mut(&gfid)
+            && object.listing.is_some()
+        {
+            object.listing = Some(DirScan::Comparing);
+        }
+    }
+
+    /// Drops a directory's whole-directory dirty record after its comparison, unless the directory
+    /// was marked dirty as a whole again in the meantime.
+    pub fn finish_dir_scan(&mut self, gfid: Gfid) {
+        if let Some(object) = self.objects.get_mut(&gfid)
+            && object.listing == Some(DirScan::Comparing)
+        {
+            object.listing = None;
+            self.count -= 1;
+            self.listings -= 1;
+        }
+    }
+}

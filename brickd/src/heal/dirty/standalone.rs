@@ -1,0 +1,374 @@
+//! Dirty records as the log of a replica's standalone changes: the state that a split-brain merge
+//! must not overwrite, and that the replica hands to the one that heals it.
+
+use mortar_common::Gfid;
+use mortar_proto::data::change::Step;
+
+use super::super::footprint::{Footprint, StaleMetadata};
+use super::super::record::{DirtyBatch, DirtyEntry, DirtyRange};
+use super::{CompareScope, DirtyRecords, EntryBinding, RECORDS_PER_BATCH, Span};
+use crate::brick::store::handle_bucket;
+use crate::steps::{Effect, step_info};
+
+/// A directory with more dirty entries than this is exported as dirty as a whole.
+const ENTRIES_EXPORTED_MAX: usize = 16_384;
+
+/// Whether an unlink removes the last link of an object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Link {
+    /// The last link: the object is deleted with it.
+    Last,
+    /// Other links remain.
+    OneOfMany,
+}
+
+impl DirtyRecords {
+    /// Returns whether the dirty records are incomplete and the replica's dirty time spans, which
+    /// bound the unrecorded changes, still have to be supplied through [`DirtyRecords::set_dirty_spans`].
+    pub fn needs_dirty_spans(&self) -> bool {
+        self.comparison_generation.is_some()
+            && self.scope == CompareScope::DirtySpans
+            && self.within.is_none()
+    }
+
+    /// Sets the dirty time spans that bound the unrecorded changes: this replica has modified no
+    /// object outside `spans` since all replicas were last identical.
+    pub fn set_dirty_spans(&mut self, spans: Vec<Span>) {
+        self.within = Some(spans);
+    }
+
+    /// Returns whether the object, or one of its entries, may have changed without a dirty record
+    /// of its own because the records are incomplete.
+    fn may_have_changed(&self, gfid: Gfid) -> bool {
+        let holds = |spans: &Vec<Span>| {
+            let bucket = handle_bucket(gfid);
+            spans.iter().any(|span| span.contains(bucket))
+        };
+        self.comparison_generation.is_some() && self.within.as_ref().is_none_or(holds)
+    }
+
+    /// Returns whether the object's content, owner, mode or xattrs are dirty, or may be because the
+    /// records are incomplete. Timestamp-only changes do not count.
+    pub fn has_changed(&self, gfid: Gfid) -> bool {
+        self.may_have_changed(gfid)
+            || self.objects.get(&gfid).is_some_and(|object| {
+                !object.ranges.is_empty()
+                    || matches!(object.attributes, Some((_, StaleMetadata::Attributes)))
+            })
+    }
+
+    /// Returns whether the entry `name` in directory `parent` is dirty, or may be because the whole
+    /// directory is dirty or the records are incomplete.
+    pub fn is_entry_dirty(&self, parent: Gfid, name: &[u8]) -> bool {
+        self.may_have_changed(parent)
+            || self
+                .objects
+                .get(&parent)
+                .is_some_and(|object| object.listing.is_some() || object.names.contains_key(name))
+    }
+
+    /// Returns every individually recorded dirty directory entry as (parent, name).
+    pub fn dirty_entries(&self) -> Vec<(Gfid, Vec<u8>)> {
+        let of_object = |(parent, object): (&Gfid, &super::ObjectRecords)| {
+            let parent = *parent;
+            let names = object.names.keys();
+            names
+                .map(|name| (parent, name.to_vec()))
+                .collect::<Vec<_>>()
+        };
+        self.objects.iter().flat_map(of_object).collect()
+    }
+
+    /// Returns whether applying `step` would replace, remove or modify an entry or object that this
+    /// replica changed while standalone. `link` says whether an unlink in the step removes the
+    /// object's last link.
+    pub fn would_lose(&self, step: &Step, link: Link) -> bool {
+        let facts = step_info(step);
+        // The merge itself put the entries in the split-brain versions directory. Moving one into
+        // place loses nothing, even if everything counts as changed.
+        let is_brought = facts.moves_out_of(Gfid::SPLIT);
+        facts.effects().any(|effect| match effect {
+            Effect::Name {
+                parent,
+                name,
+                before: Some(_),
+                ..
+            } => !(is_brought && *parent == Gfid::SPLIT) && self.is_entry_dirty(*parent, name),
+            Effect::Unlinks(gfid) => link == Link::Last && self.has_changed(*gfid),
+            Effect::Changes(gfid) | Effect::Removes(gfid) | Effect::Writes(gfid, _) => {
+                self.has_changed(*gfid)
+            }
+            // These effects only add state or leave it intact.
+            Effect::Name { before: None, .. }
+            | Effect::Creates(_)
+            | Effect::Renames(_)
+            | Effect::Reads(..)
+            | Effect::Syncs(_)
+            | Effect::Needs(_)
+            | Effect::TouchesVisibleParent(_)
+            | Effect::MovesDirectory => false,
+            // The object is already unlinked.
+            Effect::Frees(_) => false,
+            Effect::Opens(..)
+            | Effect::OpensForRequester
+            | Effect::Closes(..)
+            | Effect::Locks(..)
+            | Effect::Session(_) => false,
+        })
+    }
+
+    /// Exports one batch of dirty records for the objects after `after`, and returns it with the
+    /// gfid to continue from. Returns `None` when no records remain. Only the first batch carries
+    /// the "comparison required" flag.
+    pub fn batch_after(&self, after: Option<Gfid>) -> Option<(DirtyBatch, Gfid)> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let everything = after.is_none() && self.comparison_generation.is_some();
+        let mut record = DirtyBatch {
+            everything,
+            touched_only: everything && self.scope == CompareScope::DirtySpans,
+            ..Default::default()
+        };
+        let from = after.map_or(Unbounded, Excluded);
+        let mut last = None;
+        for (gfid, object) in self.objects.range((from, Unbounded)) {
+            if record.len() >= RECORDS_PER_BATCH {
+                break;
+            }
+            last = Some(*gfid);
+            record.objects.extend(object.attributes.map(|_| *gfid));
+            let whole = object.listing.is_some() || object.names.len() > ENTRIES_EXPORTED_MAX;
+            record.listings.extend(whole.then_some(*gfid));
+            record
+                .ranges
+                .extend(object.ranges.iter().map(|(range, _)| DirtyRange {
+                    gfid: Some(*gfid),
+                    start: range.start,
+                    end: range.end,
+                }));
+            let names = object.names.keys().filter(|_| !whole);
+            record.names.extend(names.map(|name| DirtyEntry {
+                parent: Some(*gfid),
+                name: name.to_vec(),
+            }));
+        }
+        match last {
+            Some(last) => Some((record, last)),
+            None if record.everything => Some((record, Gfid::ROOT)),
+            None => None,
+        }
+    }
+
+    /// Merges the dirty records of the batch `from` into this set. Records that did not exist
+    /// before are also added to `new`, for the journal.
+    pub fn merge_batch(&mut self, from: &DirtyBatch, new: &mut DirtyBatch) {
+        if from.everything {
+            let scope = if from.touched_only {
+                CompareScope::DirtySpans
+            } else {
+                CompareScope::All
+            };
+            self.require_comparison(scope, new);
+        }
+        for gfid in &from.objects {
+            self.mark(Footprint::Object(*gfid, StaleMetadata::Attributes), new);
+        }
+        for gfid in &from.listings {
+            self.mark_whole_dir(*gfid, new);
+        }
+        for DirtyEntry { parent, name } in &from.names {
+            if let Some(parent) = parent {
+                self.mark(Footprint::Name(*parent, name, EntryBinding::Unknown), new);
+            }
+        }
+        for DirtyRange { gfid, start, end } in &from.ranges {
+            if let Some(gfid) = gfid
+                && start < end
+            {
+                self.mark(Footprint::Bytes(*gfid, *start..*end), new);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mortar_proto::data::{RenameStep, RmDirStep, SetAttrStep, UnlinkStep};
+
+    /// A surviving replica whose process was restarted may not know in detail what it changed.
+    /// Everything then counts as changed, and the merge must still complete.
+    #[test]
+    fn merge_can_add_new_files_when_everything_counts_as_changed() {
+        let mut marks = DirtyRecords::new();
+        marks.require_comparison(CompareScope::All, &mut DirtyBatch::default());
+        let rename = |from, replaced| {
+            Step::Rename(RenameStep {
+                from_parent: Some(from),
+                from_name: b"name".as_slice().into(),
+                gfid: Some(Gfid { hi: 1, lo: 1 }),
+                to_parent: Some(Gfid::ROOT),
+                to_name: b"place".as_slice().into(),
+                replaced,
+                ..Default::default()
+            })
+        };
+        let there = Some(Gfid { hi: 1, lo: 2 });
+        assert!(!marks.would_lose(&rename(Gfid::SPLIT, None), Link::OneOfMany));
+        assert!(marks.would_lose(&rename(Gfid::SPLIT, there), Link::OneOfMany));
+        assert!(marks.would_lose(&rename(Gfid::ROOT, None), Link::OneOfMany));
+    }
+
+    fn gfid(lo: u64) -> Option<Gfid> {
+        Some(Gfid { hi: 0, lo })
+    }
+
+    /// Returns records with one dirty entry, and with dirty attributes, times and data for objects
+    /// 5, 6 and 7 respectively.
+    fn local_changes() -> DirtyRecords {
+        let (mut marks, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
+        let [object, times, bytes] = [5, 6, 7].map(|lo| Gfid { hi: 0, lo });
+        marks.mark(
+            Footprint::Name(Gfid::ROOT, b"mine", EntryBinding::Unknown),
+            new,
+        );
+        marks.mark(Footprint::Object(object, StaleMetadata::Attributes), new);
+        marks.mark(Footprint::Object(times, StaleMetadata::Times), new);
+        marks.mark(Footprint::Bytes(bytes, 0..9), new);
+        marks
+    }
+
+    #[test]
+    fn steps_that_would_lose_local_changes_are_detected() {
+        let marks = local_changes();
+        let name = |name: &'static str| (Some(Gfid::ROOT), name.into());
+        for (place, lo, link, loses) in [
+            ("mine", 6, Link::OneOfMany, true),
+            ("theirs", 5, Link::Last, true),
+            ("theirs", 5, Link::OneOfMany, false),
+            ("theirs", 6, Link::Last, false),
+            ("theirs", 7, Link::Last, true),
+        ] {
+            let (parent, name) = name(place);
+            let step = Step::Unlink(UnlinkStep {
+                parent,
+                name,
+                gfid: gfid(lo),
+                orphan: false,
+                ..Default::default()
+            });
+            assert_eq!(marks.would_lose(&step, link), loses, "{step:?}");
+        }
+        for (place, lo, loses) in [("mine", 6, true), ("theirs", 5, true), ("theirs", 6, false)] {
+            let (parent, name) = name(place);
+            let gfid = gfid(lo);
+            let step = Step::Rmdir(RmDirStep { parent, name, gfid });
+            assert_eq!(marks.would_lose(&step, Link::Last), loses, "{step:?}");
+        }
+        for (from, to, replaced, loses) in [
+            ("mine", "theirs", None, true),
+            ("theirs", "mine", None, false),
+            ("theirs", "mine", gfid(6), true),
+            ("theirs", "other", gfid(5), true),
+            ("theirs", "other", gfid(6), false),
+        ] {
+            let ((from_parent, from_name), (to_parent, to_name)) = (name(from), name(to));
+            let step = Step::Rename(RenameStep {
+                from_parent,
+                from_name,
+                gfid: gfid(9),
+                to_parent,
+                to_name,
+                replaced,
+                ..Default::default()
+            });
+            assert_eq!(marks.would_lose(&step, Link::Last), loses, "{step:?}");
+        }
+        for (lo, loses) in [(5, true), (6, false), (7, true)] {
+            let step = SetAttrStep {
+                gfid: gfid(lo),
+                ..Default::default()
+            };
+            let step = Step::Setattr(step);
+            assert_eq!(marks.would_lose(&step, Link::Last), loses, "{step:?}");
+        }
+        assert_eq!(marks.dirty_entries(), [(Gfid::ROOT, b"mine".to_vec())]);
+        let mut whole = local_changes();
+        whole.mark_whole_dir(Gfid::ROOT, &mut DirtyBatch::default());
+        assert!(
+            whole.is_entry_dirty(Gfid::ROOT, b"theirs")
+                && !marks.is_entry_dirty(Gfid::ROOT, b"theirs")
+        );
+    }
+
+    #[test]
+    fn dirty_spans_are_needed_only_for_a_span_scoped_comparison() {
+        let (mut marks, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
+        assert!(!marks.needs_dirty_spans());
+        marks.require_comparison(CompareScope::DirtySpans, new);
+        assert!(marks.needs_dirty_spans());
+        marks.set_dirty_spans(Vec::new());
+        assert!(!marks.needs_dirty_spans());
+        marks.require_comparison(CompareScope::All, new);
+        assert!(!marks.needs_dirty_spans());
+    }
+
+    #[test]
+    fn export_in_batches_loses_no_record() {
+        for scope in [
+            None,
+            Some(CompareScope::DirtySpans),
+            Some(CompareScope::All),
+        ] {
+            let (mut marks, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
+            if let Some(scope) = scope {
+                marks.require_comparison(scope, new);
+            }
+            for lo in 10..2_500 {
+                marks.mark(
+                    Footprint::Object(Gfid { hi: 0, lo }, StaleMetadata::Times),
+                    new,
+                );
+            }
+            for (lo, names) in [
+                (3, 5),
+                (4, ENTRIES_EXPORTED_MAX),
+                (5, ENTRIES_EXPORTED_MAX + 1),
+            ] {
+                for name in 0..names {
+                    let (parent, name) = (Gfid { hi: 0, lo }, name.to_string());
+                    marks.mark(
+                        Footprint::Name(parent, name.as_bytes(), EntryBinding::Unknown),
+                        new,
+                    );
+                }
+            }
+            let (mut got, mut after, mut parts) = (DirtyRecords::new(), None, 0);
+            while let Some((record, last)) = marks.batch_after(after) {
+                assert_eq!(record.everything, after.is_none() && scope.is_some());
+                assert_eq!(
+                    record.touched_only,
+                    record.everything && scope == Some(CompareScope::DirtySpans)
+                );
+                got.merge_batch(&record, &mut DirtyBatch::default());
+                (after, parts) = (Some(last), parts + 1);
+            }
+            assert!((3..10).contains(&parts), "{parts} parts");
+            assert_eq!(got.objects(), marks.objects());
+            assert_eq!(got.comparison_generation().is_some(), scope.is_some());
+            // A directory with very many dirty entries is exported as dirty as a whole.
+            let whole = [3, 4, 5].map(|lo| got.pending_parts(Gfid { hi: 0, lo }).listing);
+            assert_eq!(whole, [false, false, true]);
+            assert_eq!(
+                got.pending_entry_count(Gfid { hi: 0, lo: 4 }),
+                ENTRIES_EXPORTED_MAX
+            );
+        }
+        assert_eq!(DirtyRecords::new().batch_after(None), None);
+        let mut all = DirtyRecords::new();
+        all.require_comparison(CompareScope::All, &mut DirtyBatch::default());
+        let (record, last) = all
+            .batch_after(None)
+            .expect("the first batch carries the comparison flag");
+        assert!(record.everything && all.batch_after(Some(last)).is_none());
+    }
+}

@@ -1,0 +1,474 @@
+//! Dirty time spans: a coarse, durable record of which objects changed since all replicas were last
+//! known to be identical and durable. Every replica keeps them for its own brick in
+//! `.mortar/touched`.
+//!
+//! A span is a range of the creation timestamps in gfids, at its finest the 268 seconds that share
+//! one handle directory. Newly created objects thus share one span whatever their names, and a
+//! comparison reads only the handle directories of dirty spans. Grouping by slot, which is a hash
+//! of the name, would let one unpacked archive dirty everything.
+//!
+//! A span is made durable before the first change in it is applied. It is dropped when all replicas
+//! are in sync, have confirmed a sync that covers its last change, and it has been idle for a
+//! minute. Two replicas can therefore differ only in objects within the spans of one or the other:
+//! every difference stems from a change that one of them applied after it last dropped that span.
+//!
+//! A full comparison is needed only for a replica that was never in sync, has no span file, or was
+//! rolled back.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use mortar_common::Gfid;
+use mortar_proto::data::Change;
+use tracing::info;
+
+use crate::brick::store::{DIRTY_SPANS_MAX, HANDLE_BUCKET_BITS, handle_bucket};
+use crate::brick::{BrickError, Store};
+use crate::steps::{Effect, step_info};
+
+/// The span widths, as log2 of the number of handle directories covered: 268 seconds, 5 hours, 13
+/// days, everything.
+const WIDTHS: [u32; 4] = [0, 6, 12, HANDLE_BUCKET_BITS];
+/// Maximum number of spans of one width created within [`WINDOW_MS`]. After that, wider spans are
+/// created.
+const CREATED_PER_WINDOW_MAX: usize = 16;
+/// The rate limit window for [`CREATED_PER_WINDOW_MAX`].
+const WINDOW_MS: u64 = 10_000;
+/// A span may be dropped after this long without a change.
+const IDLE_MS: u64 = 60_000;
+/// Placeholder for the last change number of a span that an earlier incarnation recorded.
+const UNKNOWN: u64 = u64::MAX;
+
+/// A range of the creation timestamps in gfids.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Span(u32);
+
+impl Span {
+    /// The span that covers all objects.
+    pub const ALL: Span = Span(3 << HANDLE_BUCKET_BITS);
+
+    fn of(bucket: u32, width: usize) -> Self {
+        Span((width as u32) << HANDLE_BUCKET_BITS | bucket >> WIDTHS[width])
+    }
+
+    fn width(self) -> usize {
+        (self.0 >> HANDLE_BUCKET_BITS) as usize
+    }
+
+    /// Returns whether this time span covers the objects in the handle directory `bucket`.
+    pub fn contains(self, bucket: u32) -> bool {
+        Span::of(bucket, self.width()) == self
+    }
+
+    /// Returns the next wider time span that contains this one. The widest span returns itself.
+    fn widened(self) -> Self {
+        let width = self.width();
+        let wider = (width + 1).min(WIDTHS.len() - 1);
+        let first = (self.0 & ((1 << HANDLE_BUCKET_BITS) - 1)) << WIDTHS[width];
+        Span::of(first, wider)
+    }
+
+    /// Returns the span's on-disk encoding.
+    pub fn code(self) -> u32 {
+        self.0
+    }
+
+    /// Decodes a value from [`Span::code`]. An invalid code yields the span that covers all
+    /// objects.
+    pub fn from_code(code: u32) -> Self {
+        if code >> HANDLE_BUCKET_BITS < WIDTHS.len() as u32 {
+            Span(code)
+        } else {
+            Span::ALL
+        }
+    }
+}
+
+/// Reads a brick's dirty time spans from disk. Returns `None` if the brick has no valid span file.
+///
+/// # Errors
+/// Fails on a disk error.
+pub fn read_dirty_spans(store: &dyn Store) -> Result<Option<Vec<Span>>, BrickError> {
+    let codes = store.read_dirty_spans()?;
+    Ok(codes.map(|codes| {
+        codes
+            .into_iter()
+            .map(|(_, code)| Span::from_code(code))
+            .collect()
+    }))
+}
+
+/// The in-memory state of one dirty span.
+struct SpanState {
+    /// The span's slot in the brick's span file.
+    slot: u32,
+    last_number: u64,
+    last_ms: u64,
+}
+
+/// The dirty time spans of the local brick. Thread-safe.
+pub struct DirtySpans {
+    store: Arc<dyn Store>,
+    inner: Mutex<Option<Spans>>,
+}
+
+#[derive(Default)]
+struct Spans {
+    spans: HashMap<Span, SpanState>,
+    /// Recent creation times of spans, per width.
+    created_ms: [VecDeque<u64>; WIDTHS.len()],
+}
+
+impl DirtySpans {
+    /// Creates the dirty time span tracker for a brick. The span file is loaded on first use.
+    pub fn new(store: Arc<dyn Store>) -> Self {
+        DirtySpans {
+            store,
+            inner: Mutex::new(None),
+        }
+    }
+
+    /// Durably marks dirty the time spans of all objects that `change` modifies. Must be called
+    /// before the change is applied.
+    ///
+    /// # Errors
+    /// Fails on a disk error, in which case the change must not be applied.
+    pub fn mark_before_apply(&self, change: &Change, now_ms: u64) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let spans = self.loaded(&mut inner)?;
+        let mut new = Vec::new();
+        each_gfid(change, &mut |gfid| {
+            let bucket = handle_bucket(gfid);
+            if !spans.touch(bucket, change.number, now_ms) && !new.contains(&bucket) {
+                new.push(bucket);
+            }
+        });
+        for bucket in new {
+            if !spans.touch(bucket, change.number, now_ms) {
+                spans.add(&*self.store, bucket, change.number, now_ms)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the dirty time spans that have been idle for a minute and whose last change is at most
+    /// `number`. Call this when all replicas are in sync and have confirmed a sync up to `number`.
+    ///
+    /// Spans from an earlier incarnation count as last changed at `in_sync_from`, the latest change
+    /// number when this replica came in sync.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn drop_synced(
+        &self,
+        number: u64,
+        in_sync_from: u64,
+        now_ms: u64,
+    ) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let spans = self.loaded(&mut inner)?;
+        spans.resolve_unknown(in_sync_from);
+        let is_droppable =
+            |state: &SpanState| state.last_number <= number && now_ms >= state.last_ms + IDLE_MS;
+        let mut failed = Ok(());
+        spans.spans.retain(|_, state| {
+            if failed.is_err() || !is_droppable(state) {
+                return true;
+            }
+            // Not synced: a span that reappears after a power failure only costs a comparison.
+            failed = self.store.write_dirty_span(state.slot, None);
+            failed.is_err()
+        });
+        failed
+    }
+
+    /// Returns all dirty time spans of the local brick.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn spans(&self) -> Result<Vec<Span>, BrickError> {
+        let mut inner = self.lock();
+        Ok(self.loaded(&mut inner)?.spans.keys().copied().collect())
+    }
+
+    fn loaded<'a>(&self, inner: &'a mut Option<Spans>) -> Result<&'a mut Spans, BrickError> {
+        if inner.is_none() {
+            let mut spans = Spans::default();
+            match self.store.read_dirty_spans()? {
+                Some(codes) => {
+                    for (slot, code) in codes {
+                        spans.insert(Span::from_code(code), slot, UNKNOWN, 0);
+                    }
+                }
+                // The brick predates span files, or was copied or damaged.
+                None => spans.replace(&*self.store, &[(Span::ALL, UNKNOWN, 0)])?,
+            }
+            *inner = Some(spans);
+        }
+        Ok(inner.get_or_insert_default())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Spans>> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Spans {
+    /// Records change `number` in every dirty span that covers the handle directory `bucket`.
+    /// Returns `false` if no span covers it.
+    fn touch(&mut self, bucket: u32, number: u64, now_ms: u64) -> bool {
+        let mut found = false;
+        for width in 0..WIDTHS.len() {
+            if let Some(state) = self.spans.get_mut(&Span::of(bucket, width)) {
+                if state.last_number != UNKNOWN {
+                    state.last_number = state.last_number.max(number);
+                }
+                state.last_ms = now_ms;
+                found = true;
+            }
+        }
+        found
+    }
+
+    /// Sets `number` as the last change of the spans loaded from an earlier incarnation, whose last
+    /// change is unknown.
+    fn resolve_unknown(&mut self, number: u64) {
+        for state in self.spans.values_mut() {
+            if state.last_number == UNKNOWN {
+                state.last_number = number;
+            }
+        }
+    }
+
+    fn add(
+        &mut self,
+        store: &dyn Store,
+        bucket: u32,
+        number: u64,
+        now_ms: u64,
+    ) -> Result<(), BrickError> {
+        let span = Span::of(bucket, self.next_width(now_ms));
+        if self.spans.len() >= DIRTY_SPANS_MAX as usize {
+            self.widen(store)?;
+        }
+        let slot = (0..DIRTY_SPANS_MAX)
+            .find(|slot| !self.spans.values().any(|state| state.slot == *slot))
+            .unwrap_or(0);
+        store.write_dirty_span(slot, Some(span.code()))?;
+        self.insert(span, slot, number, now_ms);
+        Ok(())
+    }
+
+    fn insert(&mut self, span: Span, slot: u32, last_number: u64, last_ms: u64) {
+        let state = SpanState {
+            slot,
+            last_number,
+            last_ms,
+        };
+        self.spans.insert(span, state);
+    }
+
+    /// Returns the narrowest span width that is within its creation rate limit, and counts one
+    /// creation against it. Changes scattered over the volume thus cost a few syncs, not one per
+    /// handle directory.
+    fn next_width(&mut self, now_ms: u64) -> usize {
+        for (width, made_ms) in self.created_ms.iter_mut().enumerate() {
+            while made_ms.front().is_some_and(|at| now_ms >= at + WINDOW_MS) {
+                made_ms.pop_front();
+            }
+            if made_ms.len() < CREATED_PER_WINDOW_MAX {
+                made_ms.push_back(now_ms);
+                return width;
+            }
+        }
+        WIDTHS.len() - 1
+    }
+
+    /// Merges dirty spans into wider ones until the span file is at most half full, and rewrites
+    /// the file. Called when the file is full.
+    fn widen(&mut self, store: &dyn Store) -> Result<(), BrickError> {
+        let mut spans: HashMap<Span, (u64, u64)> = HashMap::new();
+        let mut from: Vec<(Span, u64, u64)> = self
+            .spans
+            .iter()
+            .map(|(span, state)| (*span, state.last_number, state.last_ms))
+            .collect();
+        while from.len() > DIRTY_SPANS_MAX as usize / 2 {
+            spans.clear();
+            for (span, number, ms) in from {
+                let last = spans.entry(span.widened()).or_default();
+                *last = (last.0.max(number), last.1.max(ms));
+            }
+            from = spans
+                .iter()
+                .map(|(span, (number, ms))| (*span, *number, *ms))
+                .collect();
+        }
+        info!(
+            spans = from.len(),
+            "the dirty time span file is full; merged its spans into wider ones"
+        );
+        self.replace(store, &from)
+    }
+
+    fn replace(&mut self, store: &dyn Store, with: &[(Span, u64, u64)]) -> Result<(), BrickError> {
+        let codes: Vec<u32> = with.iter().map(|(span, ..)| span.code()).collect();
+        store.replace_dirty_spans(&codes)?;
+        self.spans.clear();
+        for (slot, (span, number, ms)) in (0..).zip(with) {
+            self.insert(*span, slot, *number, *ms);
+        }
+        Ok(())
+    }
+}
+
+/// Calls `each` for every object that `change` modifies. A modified directory entry counts as a
+/// change to its parent.
+fn each_gfid(change: &Change, each: &mut dyn FnMut(Gfid)) {
+    let Some(step) = &change.step else { return };
+    for effect in step_info(step).effects() {
+        match effect {
+            Effect::Name { parent, .. } => each(*parent),
+            Effect::TouchesVisibleParent(directory) => each(*directory),
+            Effect::Creates(gfid)
+            | Effect::Changes(gfid)
+            | Effect::Renames(gfid)
+            | Effect::Unlinks(gfid)
+            | Effect::Removes(gfid)
+            | Effect::Frees(gfid)
+            | Effect::Writes(gfid, _) => each(*gfid),
+            Effect::Reads(..)
+            | Effect::Syncs(_)
+            | Effect::Needs(_)
+            | Effect::MovesDirectory
+            | Effect::Opens(..)
+            | Effect::OpensForRequester
+            | Effect::Closes(..)
+            | Effect::Locks(..)
+            | Effect::Session(_) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::heal::tests::mem_brick::MemBrick;
+    use crate::heal::tests::tree::Tree;
+    use mortar_common::placement::Slot;
+    use mortar_proto::data::WriteStep;
+    use mortar_proto::data::change::Step;
+
+    fn gfid(bucket: u64) -> Gfid {
+        Gfid::new(Slot::new(5), bucket << 28, 7)
+    }
+
+    fn write(number: u64, bucket: u64) -> Change {
+        let step = WriteStep {
+            gfid: Some(gfid(bucket)),
+            len: 1,
+            ..Default::default()
+        };
+        Change {
+            number,
+            step: Some(Step::Write(step)),
+            ..Default::default()
+        }
+    }
+
+    fn fresh() -> (Arc<MemBrick>, DirtySpans) {
+        let store = Arc::new(MemBrick::new(Tree::new()));
+        let touched = DirtySpans::new(store.clone());
+        (store, touched)
+    }
+
+    fn holds(store: &MemBrick, bucket: u64) -> bool {
+        let spans = read_dirty_spans(store).unwrap().unwrap();
+        spans.iter().any(|span| span.contains(bucket as u32))
+    }
+
+    #[test]
+    fn span_is_written_once_and_dropped_when_synced_everywhere_and_idle() {
+        let (store, touched) = fresh();
+        for number in 1..100 {
+            touched
+                .mark_before_apply(&write(number, 77), 1_000)
+                .unwrap();
+        }
+        assert_eq!(store.span_file_writes(), 1);
+        assert!(holds(&store, 77) && !holds(&store, 78) && !holds(&store, 0));
+        let later_ms = 1_000 + IDLE_MS;
+        touched.drop_synced(98, 0, later_ms).unwrap();
+        assert!(
+            holds(&store, 77),
+            "the span's last change is not synced everywhere"
+        );
+        touched.drop_synced(99, 0, later_ms - 1).unwrap();
+        assert!(holds(&store, 77), "the span has not been idle long enough");
+        touched.drop_synced(99, 0, later_ms).unwrap();
+        assert!(!holds(&store, 77));
+        touched
+            .mark_before_apply(&write(100, 77), later_ms)
+            .unwrap();
+        assert!(holds(&store, 77));
+    }
+
+    #[test]
+    fn spans_of_an_earlier_incarnation_stay_until_a_sync_after_rejoining() {
+        let (store, touched) = fresh();
+        touched.mark_before_apply(&write(5, 3), 0).unwrap();
+        let next = DirtySpans::new(store.clone());
+        next.mark_before_apply(&write(6, 9), 0).unwrap();
+        next.drop_synced(6, 50, IDLE_MS).unwrap();
+        assert!(holds(&store, 3) && !holds(&store, 9));
+        next.drop_synced(50, 50, IDLE_MS).unwrap();
+        assert!(!holds(&store, 3));
+    }
+
+    #[test]
+    fn everything_is_dirty_without_a_span_file() {
+        let (store, touched) = fresh();
+        store.remove_span_file();
+        assert_eq!(read_dirty_spans(&*store).unwrap(), None);
+        touched.mark_before_apply(&write(1, 3), 0).unwrap();
+        assert_eq!(read_dirty_spans(&*store).unwrap(), Some(vec![Span::ALL]));
+        assert!(holds(&store, 1 << 21));
+    }
+
+    #[test]
+    fn scattered_changes_cost_a_bounded_number_of_syncs() {
+        let (store, touched) = fresh();
+        let buckets = (0..20_000u64).map(|number| number * 7919 % (1 << 22));
+        for (number, bucket) in (1..).zip(buckets.clone()) {
+            touched
+                .mark_before_apply(&write(number, bucket), 1)
+                .unwrap();
+        }
+        let writes = store.span_file_writes();
+        assert!(writes <= 3 * CREATED_PER_WINDOW_MAX + 1, "{writes} syncs");
+        assert!(buckets.clone().all(|bucket| holds(&store, bucket)));
+        // Slow changes scattered over the volume: the file stays within its size limit.
+        let (store, touched) = fresh();
+        for (number, bucket) in (1..).zip(buckets.clone().take(5_000)) {
+            touched
+                .mark_before_apply(&write(number, bucket), number * 1_000)
+                .unwrap();
+        }
+        assert!(read_dirty_spans(&*store).unwrap().unwrap().len() <= DIRTY_SPANS_MAX as usize);
+        assert!(buckets.take(5_000).all(|bucket| holds(&store, bucket)));
+    }
+
+    #[test]
+    fn widened_span_contains_the_original() {
+        for bucket in [0, 1, 63, 64, 4_095, 4_096, (1 << 22) - 1] {
+            let mut span = Span::of(bucket, 0);
+            for _ in 0..WIDTHS.len() + 1 {
+                assert!(span.contains(bucket), "{span:?} {bucket}");
+                assert_eq!(Span::from_code(span.code()), span);
+                span = span.widened();
+            }
+            assert_eq!(span, Span::ALL);
+        }
+        assert_eq!(Span::from_code(u32::MAX), Span::ALL);
+    }
+}

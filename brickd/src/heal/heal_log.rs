@@ -1,0 +1,409 @@
+//! The heal log of one offline or syncing partner replica: its in-memory dirty records and their
+//! journal, kept consistent.
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mortar_common::{BrickId, Incarnation};
+use mortar_proto::data::{Change, EpochRef};
+
+use super::dirty::{CompareScope, DirtyRecords};
+use super::journal::{EvictionInfo, Journal, LogTrust, PageCacheId};
+use super::record::DirtyBatch;
+use crate::brick::{BrickError, Store};
+
+/// Whether a client change is forwarded to a syncing replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// Send the change; the replica can apply it.
+    Send,
+    /// Do not send the change, because it touches state that is not healed yet. It has been logged
+    /// as dirty.
+    Logged,
+}
+
+struct Inner {
+    marks: DirtyRecords,
+    /// Changes sent to the partner during its heal that may not have arrived. They block nothing,
+    /// and are journaled in case this process exits before the partner confirms them. In a log of
+    /// standalone changes: changes that the partner may have applied too.
+    sent: DirtyRecords,
+    /// In a log of standalone changes: changes received from the partner around its eviction, which
+    /// it may not have applied itself.
+    received: DirtyRecords,
+    journal: Journal,
+    /// Set if the journal may lack records that are in memory, because a write failed (disk full).
+    is_behind: bool,
+}
+
+impl Inner {
+    /// Appends new dirty records to the journal. After an earlier write failure, rewrites the whole
+    /// journal instead, because memory is ahead of it.
+    fn persist(&mut self, record: &DirtyBatch) -> Result<(), BrickError> {
+        let done = match self.is_behind {
+            false => self.journal.append(record),
+            true => self.rewrite(),
+        };
+        self.is_behind = done.is_err();
+        done
+    }
+
+    fn rewrite(&mut self) -> Result<(), BrickError> {
+        self.journal
+            .rewrite(&[&self.marks, &self.sent, &self.received])
+    }
+}
+
+/// Whether a partner applied the changes that it sent before its eviction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PartnerApplied {
+    /// The same incarnation is still running and has applied them.
+    All,
+    /// The partner restarted, possibly before applying them.
+    Uncertain,
+}
+
+/// The heal log of one offline or syncing partner replica: everything that it may be missing.
+///
+/// Thread-safe. Methods write only to the page cache unless they are documented as durable.
+pub struct HealLog {
+    partner: BrickId,
+    inner: Mutex<Inner>,
+    marked: Condvar,
+}
+
+impl HealLog {
+    /// Durably creates the heal log of a partner replica that is being evicted, with `marks` as its
+    /// initial dirty records.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn create(
+        store: Arc<dyn Store>,
+        partner: BrickId,
+        eviction: impl Into<EvictionInfo>,
+        writer: &PageCacheId,
+        marks: DirtyRecords,
+    ) -> Result<Self, BrickError> {
+        let journal = Journal::create(store, partner, eviction.into(), writer, &marks)?;
+        Ok(Self::from_parts(partner, marks, journal))
+    }
+
+    /// Returns the name of the file in `.mortar/heal` that stores the partner replica's heal log.
+    pub fn file_name(partner: BrickId) -> String {
+        Journal::file_name(partner)
+    }
+
+    /// Loads the partner replica's heal log from disk and reports whether it is known to be
+    /// complete. Returns `None` if there is no log.
+    ///
+    /// `last_in_sync` is the epoch in which the partner was last in sync, according to the epoch
+    /// histories. If the log may be incomplete, a comparison of scope `in_doubt` is scheduled.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn load(
+        store: Arc<dyn Store>,
+        partner: BrickId,
+        writer: &PageCacheId,
+        last_in_sync: Option<EpochRef>,
+        in_doubt: CompareScope,
+    ) -> Result<Option<(Self, LogTrust)>, BrickError> {
+        let loaded = Journal::load(store, partner, writer, last_in_sync, in_doubt)?;
+        Ok(
+            loaded
+                .map(|(journal, marks, trust)| (Self::from_parts(partner, marks, journal), trust)),
+        )
+    }
+
+    fn from_parts(partner: BrickId, marks: DirtyRecords, journal: Journal) -> Self {
+        let inner = Inner {
+            marks,
+            sent: DirtyRecords::new(),
+            received: DirtyRecords::new(),
+            journal,
+            is_behind: false,
+        };
+        HealLog {
+            partner,
+            inner: Mutex::new(inner),
+            marked: Condvar::new(),
+        }
+    }
+
+    /// Returns the brick whose missing changes this log tracks.
+    pub fn partner(&self) -> BrickId {
+        self.partner
+    }
+
+    /// Returns the partner replica's incarnation at the time of its eviction, if recorded.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.lock().journal.incarnation()
+    }
+
+    /// Returns the partner replica's page cache id (a hash of its boot and mount ids) as of the
+    /// last contact; 0 if not recorded.
+    pub fn page_cache(&self) -> u64 {
+        self.lock().journal.page_cache()
+    }
+
+    /// Durably records the page cache id (a hash of its boot and mount ids) that the partner
+    /// replica reported on contact.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn record_page_cache(&self, page_cache: u64) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        inner.journal.set_page_cache(page_cache);
+        let done = inner.rewrite();
+        inner.is_behind = done.is_err();
+        done
+    }
+
+    /// Logs as dirty a change that the partner replica does not receive (it is offline) or did not
+    /// apply (it replied `skipped`). Every in-sync replica must call this before the change is
+    /// acknowledged.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn mark(&self, change: &Change) -> Result<(), BrickError> {
+        self.edit(|marks, record| {
+            let new = marks.add(change);
+            *record = new;
+        })
+    }
+
+    /// Logs an in-flight change that the partner replica may or may not have received. It is
+    /// journaled, but kept apart from the dirty records until that is resolved.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn mark_sent(&self, change: &Change) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let record = inner.sent.add(change);
+        inner.persist(&record)
+    }
+
+    /// Logs a change that was received from the partner replica, which may not have applied it
+    /// itself. It is journaled, but kept apart from the dirty records until that is resolved.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn mark_received(&self, change: &Change) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let record = inner.received.add(change);
+        inner.persist(&record)
+    }
+
+    /// Durably resolves the changes logged by [`HealLog::mark_received`]: discards them if the
+    /// partner replica applied them, and otherwise turns them into dirty records.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn resolve_received(&self, applied: PartnerApplied) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let received = std::mem::take(&mut inner.received);
+        if received.is_empty() {
+            return Ok(());
+        }
+        if applied == PartnerApplied::Uncertain {
+            for record in received.to_batches() {
+                inner.marks.restore(&record);
+            }
+        }
+        let done = inner.rewrite();
+        inner.is_behind = done.is_err();
+        done
+    }
+
+    /// Durably resolves the in-flight changes logged by [`HealLog::mark_sent`]: marks dirty
+    /// those in `missed`, which the partner replica did not receive, and discards the rest.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn resolve_sent(&self, missed: &[Change]) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        for change in missed {
+            inner.marks.add(change);
+        }
+        inner.sent = DirtyRecords::new();
+        let done = inner.rewrite();
+        inner.is_behind = done.is_err();
+        done
+    }
+
+    /// Turns all unresolved in-flight changes into dirty records, assuming that the partner replica
+    /// received none of them.
+    pub fn assume_sent_lost(&self) {
+        let mut inner = self.lock();
+        for record in std::mem::take(&mut inner.sent).to_batches() {
+            inner.marks.restore(&record); // Already in the journal.
+        }
+    }
+
+    /// Returns whether the log has neither dirty records nor unresolved changes sent to the partner
+    /// replica.
+    pub fn has_no_dirty_or_sent(&self) -> bool {
+        let inner = self.lock();
+        inner.marks.is_empty() && inner.sent.is_empty()
+    }
+
+    /// Decides whether a client change can be sent to the syncing partner replica. A change that
+    /// touches unhealed state is logged as dirty instead; any other is logged as in flight. Call
+    /// this when the change is assigned its number.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn route_change(&self, change: &Change) -> Result<Verdict, BrickError> {
+        let mut inner = self.lock();
+        if !inner.marks.blocks_change(change) {
+            let record = inner.sent.add(change);
+            inner.persist(&record)?;
+            return Ok(Verdict::Send);
+        }
+        let record = inner.marks.add(change);
+        inner.persist(&record)?;
+        drop(inner);
+        self.marked.notify_all();
+        Ok(Verdict::Logged)
+    }
+
+    /// Handles the loss of the partner replica during its heal: resets all unconfirmed records to
+    /// pending and adds `recent`, the changes since its last confirmed sync.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn on_target_lost(&self, recent: &DirtyRecords) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        inner.marks.reset();
+        inner.sent = DirtyRecords::new(); // `recent` covers all of it.
+        for record in recent.to_batches() {
+            inner.marks.restore(&record);
+            inner.persist(&record)?;
+        }
+        Ok(())
+    }
+
+    /// Schedules a comparison of all objects in `scope` with the partner replica. Used for `volume
+    /// heal V full` and when the heal log may be incomplete.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn require_comparison(&self, scope: CompareScope) -> Result<(), BrickError> {
+        self.edit(|marks, record| marks.require_comparison(scope, record))
+    }
+
+    /// Merges all dirty records of `marks` into this heal log and journals the new ones.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn merge_all(&self, marks: &DirtyRecords) -> Result<(), BrickError> {
+        let records = marks.to_batches();
+        records
+            .iter()
+            .try_for_each(|record| self.merge_batch(record))
+    }
+
+    /// Merges a batch of dirty records, such as a replica's report of its standalone changes, into
+    /// this heal log and journals the new ones.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn merge_batch(&self, record: &DirtyBatch) -> Result<(), BrickError> {
+        self.edit(|marks, new| marks.merge_batch(record, new))
+    }
+
+    /// Makes all dirty records durable. Must be called before an fsync is acknowledged.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn make_durable(&self) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        inner.persist(&DirtyBatch::default())?;
+        inner.journal.make_durable()
+    }
+
+    /// Discards the dirty records and deletes the journal file, once the partner replica is in
+    /// sync.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn discard(&self) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        (inner.marks, inner.sent) = (DirtyRecords::new(), DirtyRecords::new());
+        inner.journal.remove()
+    }
+
+    /// Returns whether no dirty records remain: the partner replica is missing nothing and has
+    /// synced all heal changes.
+    pub fn is_empty(&self) -> bool {
+        self.lock().marks.is_empty()
+    }
+
+    /// Runs `look` on the dirty records under the lock and returns its result. The closure must be
+    /// brief, because client changes wait for the lock.
+    pub fn with_records<T>(&self, look: impl FnOnce(&DirtyRecords) -> T) -> T {
+        look(&self.lock().marks)
+    }
+
+    /// Runs `change` on the in-memory dirty records under the lock, without journaling. Used for
+    /// updates that need not persist, such as heal progress.
+    pub fn edit_in_memory<T>(&self, change: impl FnOnce(&mut DirtyRecords) -> T) -> T {
+        change(&mut self.lock().marks)
+    }
+
+    /// Runs `change` on the dirty records under the lock, journals the records that it adds to the
+    /// batch, and wakes the healer.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn edit(
+        &self,
+        change: impl FnOnce(&mut DirtyRecords, &mut DirtyBatch),
+    ) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let mut record = DirtyBatch::default();
+        change(&mut inner.marks, &mut record);
+        inner.persist(&record)?;
+        drop(inner);
+        self.marked.notify_all();
+        Ok(())
+    }
+
+    /// Drops the dirty records covered by the partner replica's confirmed sync up to change
+    /// `up_to`, and compacts the journal if due. Returns the number of records dropped.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn drop_synced(&self, up_to: u64) -> Result<usize, BrickError> {
+        let mut inner = self.lock();
+        let gone = inner.marks.drop_synced(up_to);
+        let left = inner.marks.len() + inner.sent.len();
+        if inner.journal.is_rewrite_due(left) {
+            inner.rewrite()?;
+        }
+        Ok(gone)
+    }
+
+    /// Durably records that the comparison `generation` with the partner replica has finished. A
+    /// comparison requested since then remains outstanding.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn finish_comparison(&self, generation: u64) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        inner.marks.finish_comparison(generation);
+        inner.rewrite()
+    }
+
+    /// Blocks until dirty records are added or `timeout` elapses.
+    pub(super) fn wait(&self, timeout: Duration) {
+        let inner = self.lock();
+        let waited = self.marked.wait_timeout(inner, timeout);
+        drop(waited.unwrap_or_else(PoisonError::into_inner));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

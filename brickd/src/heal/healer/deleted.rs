@@ -1,0 +1,124 @@
+//! Removes objects from the heal target that no longer exist on the source.
+
+use mortar_common::Gfid;
+use mortar_proto::data::FreeStep;
+use mortar_proto::data::change::Step;
+
+use super::super::dirty::{CompareScope, DirtyState};
+use super::super::footprint::END_OF_FILE;
+use super::super::port::{HealError, Key};
+use super::super::query::file_type;
+use super::entries::first_page;
+use super::{Healer, SMALL_CHANGE, STATS_PER_REQUEST, TargetStat, with_keys};
+
+impl Healer<'_> {
+    /// Heals an object that was deleted on the source: unlinks its dirty entries on the target, if
+    /// it is a directory, and queues it to be freed once all other entries are healed.
+    pub(super) fn heal_deleted(&mut self, gfid: Gfid) -> Result<(), HealError> {
+        if self.stat_on_target(&[gfid])?.pop().flatten().is_none() {
+            self.finish_object(gfid);
+            return Ok(());
+        }
+        if self
+            .heal_log()
+            .with_records(|marks| marks.pending_parts(gfid))
+            .listing
+        {
+            self.resolve_dirty_directory(gfid)?;
+        }
+        self.heal_entries(gfid)?;
+        self.heal_log().edit_in_memory(|marks| {
+            marks.set_range_sent(gfid, 0..END_OF_FILE, 0);
+            marks.set_attributes_sent(gfid, DirtyState::NeedsResend);
+        });
+        self.to_free.insert(gfid);
+        Ok(())
+    }
+
+    /// Frees on the heal target a batch of the objects that were deleted on the source. A directory
+    /// that is not yet empty has its entries marked dirty instead. Called when no entry is pending.
+    pub(super) fn free_deleted(&mut self) -> Result<(), HealError> {
+        let doomed: Vec<Gfid> = self
+            .to_free
+            .iter()
+            .copied()
+            .take(STATS_PER_REQUEST)
+            .collect();
+        for (gfid, stat) in doomed.iter().zip(self.stat_on_target(&doomed)?) {
+            self.check_stopped()?;
+            let Some(stat) = stat else {
+                self.finish_object(*gfid);
+                continue;
+            };
+            let directory = file_type(&stat.object) == libc::S_IFDIR;
+            if is_linked(&stat) {
+                self.handle_unexplained_link(*gfid)?;
+            } else if !directory || !self.mark_remaining_entries(*gfid)? {
+                self.free(*gfid)?;
+            } else {
+                return Ok(()); // Entries are pending again.
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks dirty the first page of entries that directory `gfid` still has on the heal target, so
+    /// that they are unlinked. Returns whether there were any.
+    pub(super) fn mark_remaining_entries(&mut self, gfid: Gfid) -> Result<bool, HealError> {
+        let page = self.read_dir_on_target(&first_page(gfid))?;
+        for entry in &page.entries {
+            self.mark_differing_entry(gfid, &entry.name, entry.gfid, None)?;
+        }
+        Ok(!page.entries.is_empty())
+    }
+
+    pub(super) fn free(&mut self, gfid: Gfid) -> Result<(), HealError> {
+        let (port, marks) = (self.port, self.heal_log());
+        port.wait_for_window(SMALL_CHANGE)?;
+        let number = with_keys(port, &[Key::Object(gfid)], || {
+            let number = port.send(Step::Free(FreeStep { gfid: Some(gfid) }), Vec::new())?;
+            marks.edit_in_memory(|marks| marks.set_attributes_sent(gfid, DirtyState::Sent(number)));
+            Ok(number)
+        })?;
+        self.count_sent(number, 0);
+        self.target_cache.remove(&gfid);
+        self.to_free.remove(&gfid);
+        Ok(())
+    }
+
+    /// Records that an object needs no more healing. Its dirty records are dropped at the target's
+    /// next sync.
+    fn finish_object(&mut self, gfid: Gfid) {
+        let number = self.last_sent;
+        self.heal_log()
+            .edit_in_memory(|marks| marks.set_all_sent(gfid, number));
+        self.to_free.remove(&gfid);
+    }
+
+    /// Handles an object that is deleted on the source but still linked on the target, with no
+    /// dirty record to explain it. A linked object is never freed: the first such case starts a
+    /// full comparison, and later ones are only logged.
+    fn handle_unexplained_link(&mut self, gfid: Gfid) -> Result<(), HealError> {
+        self.finish_object(gfid);
+        if self.comparisons_left > 0 {
+            self.comparisons_left -= 1;
+            tracing::info!(%gfid, "heal: the target replica has a directory entry for an object that does not \
+                 exist on the source; comparing everything");
+            self.heal_log()
+                .edit(|marks, record| marks.require_comparison(CompareScope::All, record))?;
+        } else {
+            tracing::info!(%gfid, "heal: the target replica still has a directory entry for an object that does \
+                 not exist on the source; leaving it in place");
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a directory entry on the heal target refers to the object.
+pub(super) fn is_linked(stat: &TargetStat) -> bool {
+    if file_type(&stat.object) == libc::S_IFDIR {
+        stat.parent.is_some()
+    } else {
+        stat.object.nlink > 0
+    }
+}

@@ -1,0 +1,402 @@
+//! Heals directory entries.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use mortar_common::Gfid;
+use mortar_proto::data::change::Step;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::{HealNameStep, Object, ReadDir, ReadDirPage};
+
+use super::super::footprint::Footprint;
+use super::super::links::EntryBinding;
+use super::super::port::{HealError, Key};
+use super::super::query::{file_type, if_exists, read_dir_query};
+use super::super::record::DirtyBatch;
+use super::{Healer, Origin, SMALL_CHANGE, STATS_PER_REQUEST, TransferOutcome, with_keys};
+
+/// Number of a directory's entries processed per batch.
+const NAMES_BATCH: usize = 256;
+/// Maximum number of attempts for an entry that keeps changing while it is healed.
+const ATTEMPTS_MAX: u32 = 4;
+/// Maximum recursion depth when directories are moved to avoid a cycle.
+const DETOURS_MAX: u32 = 16;
+/// Maximum number of ancestors followed up from a directory.
+const DEPTH_MAX: usize = 4_096;
+/// Size of one readdir page, in bytes.
+pub(super) const PAGE_BYTES: u32 = 64 * 1024;
+
+/// A snapshot of a dirty directory entry that is about to be healed.
+#[derive(Clone)]
+struct PendingEntry {
+    parent: Gfid,
+    name: Bytes,
+    counter: u64,
+    /// The object that the entry refers to on the source.
+    object: Option<Object>,
+}
+
+impl PendingEntry {
+    fn gfid(&self) -> Option<Gfid> {
+        self.object.and_then(|object| object.gfid)
+    }
+
+    fn directory(&self) -> Option<Gfid> {
+        self.gfid().filter(|_| {
+            self.object
+                .is_some_and(|held| file_type(&held) == libc::S_IFDIR)
+        })
+    }
+}
+
+/// Whether linking a directory under its new parent is known not to create a cycle on the target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CycleCheck {
+    /// The directory is empty, so its new parent cannot be a descendant of it.
+    Safe,
+    Unknown,
+}
+
+/// The result of trying to send one directory entry.
+enum EntrySend {
+    Sent(u64),
+    /// The entry was marked dirty again and may now refer to another object.
+    Changed(Box<PendingEntry>),
+    /// The entry is no longer pending.
+    NotPending,
+}
+
+impl Healer<'_> {
+    /// Sends the pending entries of directory `parent` to the heal target, once each, in name
+    /// order. The directory must exist on the target. If it is gone on the source, its entries are
+    /// removed.
+    ///
+    /// Applications may change entries as fast as they are healed. Entries dirtied again wait until
+    /// other objects have had their turn. Otherwise a busy directory would occupy the healer
+    /// forever, while the changes wait for those objects.
+    pub(super) fn heal_entries(&mut self, parent: Gfid) -> Result<TransferOutcome, HealError> {
+        let mut done = TransferOutcome::Done;
+        let mut after = Vec::new();
+        loop {
+            self.check_stopped()?;
+            let names = self
+                .heal_log()
+                .with_records(|marks| marks.pending_entries(parent, &after, NAMES_BATCH));
+            let Some((last, _)) = names.last() else {
+                return Ok(done);
+            };
+            let last = last.clone();
+            let mut pending = Vec::with_capacity(names.len());
+            for (name, counter) in names {
+                let held = if_exists(self.port.source().lookup(parent, &name))?;
+                pending.push(PendingEntry {
+                    parent,
+                    name: Bytes::from(name),
+                    counter,
+                    object: held,
+                });
+            }
+            let gfids: Vec<Gfid> = pending.iter().filter_map(PendingEntry::gfid).collect();
+            self.ensure_on_target(&gfids)?;
+            let empty = self.new_empty_dirs_on_target(&pending)?;
+            for pending in pending {
+                // Keep going: later entries may be removals that free space.
+                if self.lacks_inode(&pending) {
+                    done = TransferOutcome::WaitsForSpace;
+                    continue;
+                }
+                let cycle_check = match pending.gfid() {
+                    Some(gfid) if empty.contains(&gfid) => CycleCheck::Safe,
+                    _ => CycleCheck::Unknown,
+                };
+                self.heal_entry(pending, cycle_check, DETOURS_MAX)?;
+            }
+            self.sync_if_due()?;
+            self.trim_target_cache();
+            after = last;
+        }
+    }
+
+    /// Sends one directory entry to the heal target, retrying if it changes concurrently. Returns
+    /// `false` if the entry is still pending. `detours` limits how many other directories may be
+    /// moved first to avoid a cycle.
+    fn heal_entry(
+        &mut self,
+        mut pending: PendingEntry,
+        mut cycle_check: CycleCheck,
+        detours: u32,
+    ) -> Result<bool, HealError> {
+        for _ in 0..ATTEMPTS_MAX {
+            if self.lacks_inode(&pending) {
+                return Ok(false);
+            }
+            if let Some(directory) = pending.directory()
+                && cycle_check == CycleCheck::Unknown
+                && !self.avoid_cycle(pending.parent, directory, detours)?
+            {
+                return Ok(false);
+            }
+            self.port.wait_for_window(SMALL_CHANGE)?;
+            match self.send_entry(&pending)? {
+                EntrySend::Sent(number) => {
+                    self.count_sent(number, 0);
+                    for gfid in pending.gfid().into_iter().chain([pending.parent]) {
+                        if let Some(seen) = self.target_cache.get_mut(&gfid) {
+                            seen.origin = Origin::Existing;
+                        }
+                    }
+                    return Ok(true);
+                }
+                EntrySend::NotPending => return Ok(true),
+                EntrySend::Changed(now) => {
+                    pending = *now;
+                    cycle_check = CycleCheck::Unknown;
+                    let gfids: Vec<Gfid> = pending.gfid().into_iter().collect();
+                    self.ensure_on_target(&gfids)?;
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether the object that the entry refers to could not be created on the heal target
+    /// for lack of a free inode.
+    fn lacks_inode(&self, pending: &PendingEntry) -> bool {
+        pending
+            .gfid()
+            .is_some_and(|gfid| self.lacking_inode.contains(&gfid))
+    }
+
+    /// Returns the directories that the `pending` entries refer to which this healer created and
+    /// which are still empty on the target. Linking them cannot create a cycle.
+    fn new_empty_dirs_on_target(
+        &self,
+        pending: &[PendingEntry],
+    ) -> Result<HashSet<Gfid>, HealError> {
+        let made: Vec<Gfid> = pending
+            .iter()
+            .filter_map(PendingEntry::directory)
+            .filter(|gfid| {
+                self.target_cache
+                    .get(gfid)
+                    .is_some_and(|seen| seen.origin == Origin::Created)
+            })
+            .collect();
+        let mut empty = HashSet::new();
+        for some in made.chunks(STATS_PER_REQUEST) {
+            let page = |gfid: &Gfid| ReadDir {
+                max_bytes: 1,
+                ..first_page(*gfid)
+            };
+            let asks = some
+                .iter()
+                .map(|gfid| read_dir_query(&page(gfid)))
+                .collect();
+            // An error truncates the replies. A directory without a reply is not known to be empty.
+            for (gfid, answer) in some.iter().zip(self.port.query_target(asks)?) {
+                if matches!(&answer.ok, Some(Answer::Readdir(page)) if page.entries.is_empty()) {
+                    empty.insert(*gfid);
+                }
+            }
+        }
+        Ok(empty)
+    }
+
+    fn send_entry(&self, pending: &PendingEntry) -> Result<EntrySend, HealError> {
+        let (port, marks) = (self.port, self.heal_log());
+        let PendingEntry {
+            parent,
+            name,
+            counter,
+            ..
+        } = pending;
+        let gfid = pending.gfid();
+        let mut keys = vec![Key::Name(*parent, name.clone())];
+        keys.extend(gfid.map(Key::Object));
+        with_keys(port, &keys, || {
+            let Some(now) = marks.with_records(|marks| marks.pending_entry_version(*parent, name))
+            else {
+                return Ok(EntrySend::NotPending);
+            };
+            let held = if_exists(port.source().lookup(*parent, name))?;
+            let again = PendingEntry {
+                counter: now,
+                object: held,
+                ..pending.clone()
+            };
+            // Dirtied again: the entry may refer to the same object although surrounding
+            // directories have moved.
+            if now != *counter || again.gfid() != gfid {
+                return Ok(EntrySend::Changed(Box::new(again)));
+            }
+            let step = HealNameStep {
+                parent: Some(*parent),
+                name: name.clone(),
+                gfid,
+                directory: again.directory().is_some(),
+            };
+            let number = port.send(Step::HealName(step), Vec::new())?;
+            marks.edit_in_memory(|marks| marks.set_entry_sent(*parent, name, number));
+            Ok(EntrySend::Sent(number))
+        })
+    }
+
+    /// Ensures that `parent` is not a descendant of `directory` on the heal target, so that linking
+    /// `directory` into `parent` creates no cycle. Returns whether that was achieved.
+    ///
+    /// If it is a descendant, some directory between the two has a different parent on the source.
+    /// That directory's entry on the target is healed first, which moves it out.
+    fn avoid_cycle(
+        &mut self,
+        parent: Gfid,
+        directory: Gfid,
+        detours: u32,
+    ) -> Result<bool, HealError> {
+        if parent == Gfid::ROOT {
+            return Ok(true);
+        }
+        let mut edges = Vec::new();
+        let mut at = parent;
+        while at != Gfid::ROOT && at != directory && edges.len() < DEPTH_MAX {
+            let stat = self.stat_on_target(&[at])?.pop().flatten();
+            let Some(above) = stat.and_then(|stat| stat.parent) else {
+                return Ok(true);
+            };
+            edges.push((at, above));
+            at = above;
+        }
+        if at != directory {
+            return Ok(true);
+        }
+        if detours == 0 {
+            return Ok(false);
+        }
+        for (child, above) in edges {
+            if if_exists(self.port.source().parent_of_dir(child))? == Some(above) {
+                continue;
+            }
+            let Some(name) = self.entry_name_on_target(above, child)? else {
+                return Ok(false);
+            };
+            self.heal_log().edit(|marks, record| {
+                marks.mark(Footprint::Name(above, &name, EntryBinding::Unknown), record);
+            })?;
+            let counter = self
+                .heal_log()
+                .with_records(|marks| marks.pending_entry_version(above, &name));
+            let held = if_exists(self.port.source().lookup(above, &name))?;
+            let name = Bytes::from(name);
+            let pending = PendingEntry {
+                parent: above,
+                name,
+                counter: counter.unwrap_or(0),
+                object: held,
+            };
+            let gfids: Vec<Gfid> = pending.gfid().into_iter().collect();
+            self.ensure_on_target(&gfids)?;
+            return self.heal_entry(pending, CycleCheck::Unknown, detours - 1);
+        }
+        Ok(false)
+    }
+
+    /// Returns the name under which `child` is linked in `parent` on the heal target, or `None` if
+    /// it is not linked there.
+    fn entry_name_on_target(
+        &self,
+        parent: Gfid,
+        child: Gfid,
+    ) -> Result<Option<Vec<u8>>, HealError> {
+        let mut page = first_page(parent);
+        loop {
+            let answer = self.read_dir_on_target(&page)?;
+            let hit = answer
+                .entries
+                .iter()
+                .find(|entry| entry.gfid == Some(child));
+            if let Some(entry) = hit {
+                return Ok(Some(entry.name.to_vec()));
+            }
+            let Some(last) = answer.entries.last().filter(|_| !answer.end) else {
+                return Ok(None);
+            };
+            (page.after_hash, page.after_name) = (last.hash, last.name.clone());
+        }
+    }
+
+    /// Reads one page of a directory from the heal target. Returns an empty final page if the
+    /// target has no such directory.
+    pub(super) fn read_dir_on_target(&self, page: &ReadDir) -> Result<ReadDirPage, HealError> {
+        let answer = self
+            .port
+            .query_target(vec![read_dir_query(page)])?
+            .pop()
+            .unwrap_or_default();
+        match answer.errno {
+            0 => {}
+            libc::ENOENT | libc::ESTALE | libc::ENOTDIR => {
+                return Ok(ReadDirPage {
+                    end: true,
+                    ..Default::default()
+                });
+            }
+            errno => {
+                return Err(HealError::InvalidReply(format!(
+                    "readdir failed with errno {errno}"
+                )));
+            }
+        }
+        match answer.ok {
+            Some(Answer::Readdir(page)) => Ok(page),
+            _ => Err(HealError::InvalidReply(
+                "the readdir reply has no page of entries".to_owned(),
+            )),
+        }
+    }
+
+    /// Compares a directory that is dirty as a whole with the heal target, and replaces its
+    /// whole-directory record with dirty records for the entries that differ.
+    pub(super) fn resolve_dirty_directory(&mut self, gfid: Gfid) -> Result<(), HealError> {
+        self.heal_log()
+            .edit_in_memory(|marks| marks.begin_dir_scan(gfid));
+        self.compare_entries(gfid)?;
+        self.heal_log()
+            .edit_in_memory(|marks| marks.finish_dir_scan(gfid));
+        Ok(())
+    }
+
+    /// Marks dirty a directory entry that refers to `theirs` on the heal target but to `ours` on
+    /// the source (`None`: no entry). Also marks `theirs` dirty if that object does not exist on
+    /// the source.
+    pub(super) fn mark_differing_entry(
+        &self,
+        parent: Gfid,
+        name: &[u8],
+        theirs: Option<Gfid>,
+        ours: Option<Gfid>,
+    ) -> Result<(), HealError> {
+        let lost = match theirs {
+            Some(gfid) if if_exists(self.port.source().object(gfid))?.is_none() => Some(gfid),
+            _ => None,
+        };
+        self.heal_log().edit(|marks, record: &mut DirtyBatch| {
+            let held = EntryBinding::Known {
+                before: theirs,
+                after: ours,
+            };
+            marks.mark(Footprint::Name(parent, name, held), record);
+            if let Some(gfid) = lost {
+                marks.mark(Footprint::Object(gfid, super::StaleMetadata::Times), record);
+            }
+        })?;
+        Ok(())
+    }
+}
+
+/// Builds the readdir request for the first page of directory `gfid`.
+pub(super) fn first_page(gfid: Gfid) -> ReadDir {
+    ReadDir {
+        gfid: Some(gfid),
+        max_bytes: PAGE_BYTES,
+        ..Default::default()
+    }
+}

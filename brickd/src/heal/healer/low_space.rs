@@ -1,0 +1,61 @@
+//! Healing a target that is low on disk space: work that frees space goes first, the rest waits,
+//! and `volume status` reports the wait.
+//!
+//! Directory entries and object attributes are sent even to a full disk. The objects that they
+//! replace are thus unlinked and can be freed before the new data arrives.
+
+use mortar_common::Gfid;
+
+use super::super::port::HealError;
+use super::super::query::{file_type, if_exists};
+use super::deleted::is_linked;
+use super::{Healer, STATS_PER_REQUEST};
+use crate::steps::INODES_PER_OBJECT;
+
+impl Healer<'_> {
+    /// Moves an object to the back of the heal queue and records that the target is short of space.
+    pub(super) fn postpone_for_space(&mut self, gfid: Gfid) -> Result<(), HealError> {
+        self.short_of_space = true;
+        self.heal_log().edit_in_memory(|marks| marks.postpone(gfid));
+        Ok(())
+    }
+
+    /// Reserves inodes on the heal target for one new object, and returns whether enough were free.
+    /// The target refuses to create an object with fewer than [`INODES_PER_OBJECT`] free inodes.
+    pub(super) fn try_reserve_inode(&self) -> bool {
+        self.port.try_reserve_space(0, INODES_PER_OBJECT)
+    }
+
+    /// Reserves space on the heal target for a file's preallocated (`fallocate`) ranges, and
+    /// returns whether there was enough. Returns `true` if the file has no such ranges.
+    pub(super) fn try_reserve_preallocation(&self, gfid: Gfid) -> Result<bool, HealError> {
+        let source = self.port.source();
+        if if_exists(source.preallocated_ranges(gfid))?.is_none_or(|ranges| ranges.is_empty()) {
+            return Ok(true);
+        }
+        let wanted = if_exists(source.object(gfid))?.map_or(0, |object| object.blocks);
+        let there = self.stat_on_target(&[gfid])?.pop().flatten();
+        let lacking = wanted.saturating_sub(there.map_or(0, |stat| stat.object.blocks));
+        Ok(self.port.try_reserve_space(lacking * 512, 0))
+    }
+
+    /// Reclaims space early by freeing objects that were deleted on the source and are already
+    /// unlinked on the heal target. Objects that are still linked there are skipped until their
+    /// entries are healed.
+    pub(super) fn free_unlinked(&mut self) -> Result<(), HealError> {
+        let doomed: Vec<Gfid> = self.to_free.iter().copied().collect();
+        for some in doomed.chunks(STATS_PER_REQUEST) {
+            for (gfid, stat) in some.iter().zip(self.stat_on_target(some)?) {
+                self.check_stopped()?;
+                let Some(stat) = stat.filter(|stat| !is_linked(stat)) else {
+                    continue;
+                };
+                let directory = file_type(&stat.object) == libc::S_IFDIR;
+                if !directory || !self.mark_remaining_entries(*gfid)? {
+                    self.free(*gfid)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

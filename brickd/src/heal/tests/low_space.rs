@@ -1,0 +1,101 @@
+//! Tests of healing a target that is low on disk space.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use mortar_common::Gfid;
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Change, SetAttrStep};
+
+use super::mem_brick::MemBrick;
+use super::rig::{EPOCH, PARTNER, Rig, WAITS, writer};
+use super::tree::Tree;
+use crate::heal::{CompareScope, DirtyRecords, HealLog};
+
+/// Returns the extra bytes and objects that a target needs during a heal, because a new file is
+/// written before the old one is freed.
+fn slack(tree: &Tree) -> (u64, u64) {
+    let largest = tree.nodes.values().map(|node| node.data.len()).max();
+    (largest.unwrap_or(0) as u64, 2)
+}
+
+/// Creates a rig in which both replicas hold random files and the source then changes while the
+/// target is offline.
+fn rig_after_outage(seed: u64) -> Rig {
+    let rig = Rig::new(Tree::new(), seed);
+    rig.random_changes(150);
+    let tree = rig.source.tree.lock().unwrap().clone();
+    rig.set_target_tree(tree);
+    rig.random_changes(300);
+    rig
+}
+
+/// The target's disk is full of files that were deleted on the source. They must be freed before
+/// new data is sent, or the heal would deadlock.
+#[test]
+fn full_target_is_healed_with_minimal_extra_space() {
+    for seed in 0..20 {
+        let rig = rig_after_outage(seed);
+        let (source, target) = (
+            rig.source.tree.lock().unwrap().clone(),
+            rig.target.tree.lock().unwrap().clone(),
+        );
+        let (taken, before) = (source.space_used(), target.space_used());
+        let slack = slack(&source);
+        rig.line.lock().unwrap().capacity = Some((
+            taken.0.max(before.0) + slack.0,
+            taken.1.max(before.1) + slack.1,
+        ));
+        rig.heal();
+        rig.assert_equal();
+        let waited = rig.line.lock().unwrap().waited;
+        assert!(
+            waited < WAITS,
+            "seed {seed}: the heal waited although the target had enough space"
+        );
+    }
+}
+
+#[test]
+fn heal_waits_for_space_and_resumes_automatically() {
+    for seed in 100..110 {
+        let rig = rig_after_outage(seed);
+        let taken = rig.source.tree.lock().unwrap().space_used();
+        let before = rig.target.tree.lock().unwrap().space_used();
+        rig.line.lock().unwrap().capacity = Some((taken.0 / 2, taken.1.max(before.1) + 2));
+        rig.heal();
+        rig.assert_equal();
+        let line = rig.line.lock().unwrap();
+        assert!(line.waited >= WAITS || taken.0 == 0, "seed {seed}");
+    }
+}
+
+/// A dirty record is in memory but its journal write failed with ENOSPC. Marking it again must not
+/// treat it as journaled.
+#[test]
+fn dirty_records_are_journaled_after_enospc_clears() {
+    let store = Arc::new(MemBrick::new(Tree::new()));
+    let begun = HealLog::create(
+        store.clone(),
+        PARTNER,
+        EPOCH,
+        &writer(),
+        DirtyRecords::new(),
+    );
+    let marks = begun.unwrap();
+    let change = Change {
+        number: 1,
+        step: Some(Step::Setattr(SetAttrStep {
+            gfid: Some(Gfid::ROOT),
+            ..SetAttrStep::default()
+        })),
+        ..Change::default()
+    };
+    store.is_full.store(true, Ordering::Relaxed);
+    assert!(marks.mark(&change).unwrap_err().is_out_of_resources());
+    store.is_full.store(false, Ordering::Relaxed);
+    marks.mark(&change).unwrap();
+    let written = HealLog::load(store, PARTNER, &writer(), None, CompareScope::All);
+    let (written, _) = written.unwrap().expect("the dirty records are journaled");
+    assert!(written.with_records(|written| written.blocks_change(&change)));
+}

@@ -1,0 +1,486 @@
+//! Tracks the changes since each partner replica's last confirmed sync, which a partner may be
+//! missing if it is evicted now. No disk, clock or network access.
+
+use std::collections::{BTreeMap, HashMap};
+
+use mortar_common::{BrickId, Gfid};
+use mortar_proto::data::{Change, FsyncStep};
+
+use super::dirty::{CompareScope, DirtyRecords};
+use super::footprint::{Footprint, StaleMetadata, for_each_footprint};
+use super::links::EntryBinding;
+use super::ranges::{RangeValue, Ranges};
+use super::record::DirtyBatch;
+
+/// Maximum number of entries (about 100 bytes each). Beyond it they are coarsened like dirty
+/// records.
+pub const UNSYNCED_MAX: usize = 200_000;
+/// At this many entries all replicas should be asked to sync, so that the list never overflows.
+pub const SYNC_THRESHOLD: usize = 100_000;
+/// When coarsening, a directory with more entries than this is tracked as a whole.
+const NAMES_KEPT: usize = 16;
+/// Maximum number of fsyncs tracked until all partners have completed them.
+const FSYNCS_MAX: usize = 1_024;
+
+impl RangeValue for u64 {
+    fn joined(self, other: Self) -> Self {
+        self.max(other)
+    }
+    fn joins_neighbour(self, _: Self) -> bool {
+        true
+    }
+}
+
+/// The numbers of the last changes to one object's attributes, entries and byte ranges.
+#[derive(Debug, Default)]
+struct UnsyncedObject {
+    attributes: u64,
+    lacks: Option<StaleMetadata>,
+    listing: u64,
+    names: HashMap<Box<[u8]>, u64>,
+    ranges: Ranges<u64>,
+}
+
+impl UnsyncedObject {
+    fn len(&self) -> usize {
+        1 + self.names.len() + self.ranges.len()
+    }
+
+    /// Drops the state whose last change has a number of at most `floor`. Returns whether any
+    /// unsynced state remains.
+    fn trim(&mut self, floor: u64) -> bool {
+        self.names.retain(|_, number| *number > floor);
+        if self.names.capacity() > 4 * self.names.len() + NAMES_KEPT {
+            self.names.shrink_to_fit();
+        }
+        self.ranges.retain(|number| number > floor);
+        if self.attributes <= floor {
+            self.lacks = None;
+        }
+        if self.listing <= floor {
+            self.listing = 0;
+        }
+        self.is_needed()
+    }
+
+    /// Returns whether the object still has any unsynced attributes, entries or byte ranges.
+    fn is_needed(&self) -> bool {
+        self.listing > 0
+            || self.lacks.is_some()
+            || !self.names.is_empty()
+            || !self.ranges.is_empty()
+    }
+}
+
+/// An fsync in flight to the partners.
+#[derive(Debug)]
+struct Fsync {
+    gfid: Gfid,
+    data_only: bool,
+    done_by: Vec<BrickId>,
+}
+
+/// Everything that changed on this replica since the oldest confirmed sync of any tracked partner,
+/// each item with the number of its last change.
+#[derive(Debug, Default)]
+pub struct UnsyncedChanges {
+    partners: BTreeMap<BrickId, u64>,
+    objects: HashMap<Gfid, UnsyncedObject>,
+    count: usize,
+    /// The fsyncs that not all partners have confirmed, by change number.
+    fsyncs: BTreeMap<u64, Fsync>,
+    /// Changes up to this number are no longer tracked in detail.
+    untracked_up_to: u64,
+}
+
+impl UnsyncedChanges {
+    /// Creates an empty list that tracks no partner replicas.
+    pub fn new() -> Self {
+        UnsyncedChanges::default()
+    }
+
+    /// Starts tracking a partner replica that has synced all changes up to number `confirmed`. Call
+    /// this when changes start being sent to it; every later change must be recorded.
+    pub fn track_partner(&mut self, partner: BrickId, confirmed: u64) {
+        self.partners.insert(partner, confirmed);
+    }
+
+    /// Stops tracking a partner replica, because it is gone permanently or [`UnsyncedChanges::dirty_records_for`] has
+    /// been merged into its heal log.
+    pub fn untrack_partner(&mut self, partner: BrickId) {
+        self.partners.remove(&partner);
+        self.trim();
+    }
+
+    /// Records the objects, entries and byte ranges that an ordered change modifies. Does nothing
+    /// while no partner replica is tracked.
+    pub fn record_change(&mut self, change: &Change) {
+        if self.partners.is_empty() {
+            return;
+        }
+        let number = change.number;
+        for_each_footprint(change, &mut |touch| self.record_access(touch, number));
+        if self.count > UNSYNCED_MAX {
+            self.coarsen();
+        }
+    }
+
+    /// Records that a partner replica has synced every change up to `number`, and drops the changes
+    /// that all partners have synced.
+    pub fn confirm_sync(&mut self, partner: BrickId, number: u64) {
+        if let Some(confirmed) = self.partners.get_mut(&partner)
+            && *confirmed < number
+        {
+            *confirmed = number;
+            self.trim();
+        }
+    }
+
+    /// Starts tracking an fsync that was sent or received as change `number`, until all partner
+    /// replicas have completed it.
+    pub fn fsync_ordered(&mut self, number: u64, step: &FsyncStep) {
+        if self.partners.is_empty() {
+            return;
+        }
+        let Some(gfid) = step.gfid else { return };
+        if self.fsyncs.len() >= FSYNCS_MAX {
+            self.fsyncs.pop_first(); // Its changes stay listed until the next sync.
+        }
+        let fsync = Fsync {
+            gfid,
+            data_only: step.data_only,
+            done_by: Vec::new(),
+        };
+        self.fsyncs.insert(number, fsync);
+    }
+
+    /// Records that a partner replica has completed the fsync with change number `number`. Once all
+    /// partners have, the file's changes that it covers are durable everywhere and are dropped.
+    pub fn fsync_done(&mut self, partner: BrickId, number: u64) {
+        let Some(fsync) = self.fsyncs.get_mut(&number) else {
+            return;
+        };
+        if !fsync.done_by.contains(&partner) {
+            fsync.done_by.push(partner);
+        }
+        let by_all = self.partners.keys().all(|one| fsync.done_by.contains(one));
+        if by_all && let Some(fsync) = self.fsyncs.remove(&number) {
+            self.trim_object(&fsync, number);
+        }
+    }
+
+    /// Records that a partner replica has completed every fsync up to change number `up_to`.
+    pub fn fsyncs_done(&mut self, partner: BrickId, up_to: u64) {
+        let numbers: Vec<u64> = self.fsyncs.range(..=up_to).map(|(at, _)| *at).collect();
+        for number in numbers {
+            self.fsync_done(partner, number);
+        }
+    }
+
+    /// Returns dirty records for all changes since the partner replica's last confirmed sync, which
+    /// it may be missing if evicted now. The result requires a comparison if the partner is
+    /// untracked or the details were dropped.
+    pub fn dirty_records_for(&self, partner: BrickId) -> DirtyRecords {
+        let (mut marks, mut record) = (DirtyRecords::new(), DirtyBatch::default());
+        let confirmed = self.partners.get(&partner).copied();
+        if confirmed.is_none_or(|confirmed| confirmed < self.untracked_up_to) {
+            marks.require_comparison(CompareScope::DirtySpans, &mut record);
+        }
+        let confirmed = confirmed.unwrap_or(0);
+        // Insert in order of last change, so that the oldest is healed first.
+        let mut objects: Vec<(&Gfid, &UnsyncedObject)> = self.objects.iter().collect();
+        objects.sort_unstable_by_key(|(gfid, object)| (object.attributes, **gfid));
+        for (gfid, object) in objects {
+            if let Some(lacks) = object.lacks
+                && object.attributes > confirmed
+            {
+                marks.mark(Footprint::Object(*gfid, lacks), &mut record);
+            }
+            if object.listing > confirmed {
+                marks.mark_whole_dir(*gfid, &mut record);
+            }
+            for (name, _) in object
+                .names
+                .iter()
+                .filter(|(_, number)| **number > confirmed)
+            {
+                marks.mark(
+                    Footprint::Name(*gfid, name, EntryBinding::Unknown),
+                    &mut record,
+                );
+            }
+            for (range, _) in object
+                .ranges
+                .iter()
+                .filter(|(_, number)| *number > confirmed)
+            {
+                marks.mark(Footprint::Bytes(*gfid, range.clone()), &mut record);
+            }
+            record = DirtyBatch::default();
+        }
+        marks
+    }
+
+    /// Returns the number of tracked entries. At [`SYNC_THRESHOLD`] or more, all replicas
+    /// should sync.
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Returns whether no unsynced changes are tracked.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    fn record_access(&mut self, touch: Footprint<'_>, number: u64) {
+        let gfid = match &touch {
+            Footprint::Object(gfid, _) | Footprint::Name(gfid, ..) | Footprint::Bytes(gfid, _) => {
+                *gfid
+            }
+            Footprint::Reads(..) | Footprint::Requires(_) | Footprint::Unlinks(_) => return,
+        };
+        let count = &mut self.count;
+        let object = self.objects.entry(gfid).or_insert_with(|| {
+            *count += 1;
+            UnsyncedObject::default()
+        });
+        match touch {
+            Footprint::Object(_, lacks) => {
+                object.attributes = object.attributes.max(number);
+                object.lacks = object.lacks.max(Some(lacks));
+            }
+            Footprint::Name(_, name, _) => match object.names.get_mut(name) {
+                Some(last) => *last = (*last).max(number),
+                None => {
+                    object.names.insert(name.into(), number);
+                    *count += 1;
+                }
+            },
+            Footprint::Bytes(_, range) => {
+                let before = object.ranges.len();
+                object.ranges.set(range, number);
+                *count = *count + object.ranges.len() - before;
+            }
+            Footprint::Reads(..) | Footprint::Requires(_) | Footprint::Unlinks(_) => {}
+        }
+    }
+
+    fn trim(&mut self) {
+        let Some(floor) = self.partners.values().min().copied() else {
+            self.objects = HashMap::new();
+            self.fsyncs = BTreeMap::new();
+            self.count = 0;
+            return;
+        };
+        self.objects.retain(|_, object| object.trim(floor));
+        if self.objects.capacity() > 4 * self.objects.len() + NAMES_KEPT {
+            self.objects.shrink_to_fit();
+        }
+        self.count = self.objects.values().map(UnsyncedObject::len).sum();
+    }
+
+    fn trim_object(&mut self, fsync: &Fsync, number: u64) {
+        let Some(object) = self.objects.get_mut(&fsync.gfid) else {
+            return;
+        };
+        let before = object.len();
+        object.ranges.retain(|last| last > number);
+        if object.attributes <= number && !fsync.data_only {
+            object.lacks = None;
+        }
+        if object.is_needed() {
+            self.count = self.count + object.len() - before;
+        } else {
+            self.objects.remove(&fsync.gfid);
+            self.count -= before;
+        }
+    }
+
+    fn coarsen(&mut self) {
+        let enough = UNSYNCED_MAX / 4 * 3;
+        for object in self.objects.values_mut() {
+            object.ranges.flatten();
+            if object.names.len() > NAMES_KEPT {
+                object.listing = object
+                    .names
+                    .values()
+                    .copied()
+                    .fold(object.listing, u64::max);
+                object.names = HashMap::new();
+            }
+        }
+        self.count = self.objects.values().map(UnsyncedObject::len).sum();
+        if self.count > enough {
+            let last = |object: &UnsyncedObject| {
+                let names = object.names.values().copied().max().unwrap_or(0);
+                let ranges = object
+                    .ranges
+                    .iter()
+                    .map(|(_, number)| number)
+                    .max()
+                    .unwrap_or(0);
+                object.attributes.max(object.listing).max(names).max(ranges)
+            };
+            self.untracked_up_to = self
+                .objects
+                .values()
+                .map(last)
+                .fold(self.untracked_up_to, u64::max);
+            self.objects = HashMap::new();
+            self.count = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use mortar_proto::data::change::Step;
+    use mortar_proto::data::{CreateStep, WriteStep};
+
+    const PARTNER: BrickId = BrickId(1);
+    const OTHER: BrickId = BrickId(2);
+
+    fn gfid(lo: u64) -> Gfid {
+        Gfid { hi: 0, lo }
+    }
+
+    fn create(number: u64, parent: u64, name: &str, id: u64) -> Change {
+        let step = CreateStep {
+            parent: Some(gfid(parent)),
+            name: Bytes::copy_from_slice(name.as_bytes()),
+            gfid: Some(gfid(id)),
+            ..Default::default()
+        };
+        Change {
+            number,
+            step: Some(Step::Create(step)),
+            ..Default::default()
+        }
+    }
+
+    fn write(number: u64, id: u64, offset: u64) -> Change {
+        let step = WriteStep {
+            gfid: Some(gfid(id)),
+            offset,
+            len: 10,
+            ..Default::default()
+        };
+        Change {
+            number,
+            step: Some(Step::Write(step)),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn partner_is_missing_the_changes_since_its_own_sync() {
+        let mut recent = UnsyncedChanges::new();
+        recent.record_change(&create(1, 1, "before anybody is followed", 9));
+        assert!(recent.is_empty());
+        recent.track_partner(PARTNER, 1);
+        recent.track_partner(OTHER, 1);
+        recent.record_change(&create(2, 1, "a", 10));
+        recent.record_change(&write(3, 10, 0));
+        recent.confirm_sync(PARTNER, 2);
+        recent.record_change(&write(4, 11, 100));
+        let marks = recent.dirty_records_for(PARTNER);
+        assert!(marks.blocks_change(&write(9, 10, 5)) && marks.blocks_change(&write(9, 11, 0)));
+        assert!(
+            !marks.blocks_change(&create(9, 1, "a", 12)),
+            "the entry was synced"
+        );
+        assert!(
+            recent
+                .dirty_records_for(OTHER)
+                .blocks_change(&create(9, 1, "a", 12))
+        );
+        recent.confirm_sync(PARTNER, 4);
+        recent.confirm_sync(OTHER, 4);
+        assert!(recent.is_empty() && recent.dirty_records_for(PARTNER).is_empty());
+        assert!(
+            recent
+                .dirty_records_for(BrickId(3))
+                .comparison_generation()
+                .is_some(),
+            "an untracked partner needs a comparison"
+        );
+    }
+
+    #[test]
+    fn changes_fsynced_by_all_partners_are_dropped() {
+        let fsync = |id: u64, data_only| FsyncStep {
+            gfid: Some(gfid(id)),
+            data_only,
+        };
+        let mut recent = UnsyncedChanges::new();
+        recent.track_partner(PARTNER, 0);
+        recent.track_partner(OTHER, 0);
+        recent.record_change(&create(1, 1, "a", 10));
+        recent.record_change(&write(2, 10, 0));
+        recent.record_change(&write(3, 11, 0));
+        recent.fsync_ordered(4, &fsync(10, false));
+        recent.record_change(&write(5, 10, 500));
+        recent.fsync_done(PARTNER, 4);
+        let marks = recent.dirty_records_for(PARTNER);
+        assert!(
+            marks.blocks_change(&write(9, 10, 0)),
+            "the list is shared, so the range stays until all partners have fsynced"
+        );
+        recent.fsync_done(OTHER, 4);
+        let marks = recent.dirty_records_for(PARTNER);
+        assert!(marks.pending_parts(gfid(10)).bytes && marks.pending_parts(gfid(11)).bytes);
+        assert_eq!(marks.pending_range(gfid(10), 0), Some(500..510));
+        assert!(
+            marks.pending_parts(gfid(1)).names,
+            "a file's fsync does not cover directory entries"
+        );
+
+        recent.fsync_ordered(6, &fsync(10, true));
+        recent.fsync_ordered(7, &fsync(11, false));
+        recent.fsyncs_done(PARTNER, 6);
+        recent.fsyncs_done(OTHER, 7);
+        let marks = recent.dirty_records_for(OTHER);
+        assert!(!marks.pending_parts(gfid(10)).bytes && marks.pending_parts(gfid(10)).attributes);
+        assert!(
+            marks.pending_parts(gfid(11)).bytes,
+            "the other partner has not completed the fsync"
+        );
+        recent.fsyncs_done(PARTNER, 7);
+        assert!(
+            !recent
+                .dirty_records_for(OTHER)
+                .pending_parts(gfid(11))
+                .any()
+        );
+        let counted = recent.len();
+        recent.confirm_sync(PARTNER, 0);
+        recent.trim();
+        assert_eq!(
+            recent.len(),
+            counted,
+            "the incremental count matches a recount"
+        );
+    }
+
+    #[test]
+    fn coarsening_a_full_list_loses_no_change() {
+        let mut recent = UnsyncedChanges::new();
+        recent.track_partner(PARTNER, 0);
+        for number in 1..UNSYNCED_MAX as u64 {
+            recent.record_change(&create(
+                number,
+                1 + number % 7,
+                &format!("n{number}"),
+                100 + number,
+            ));
+            assert!(recent.len() <= UNSYNCED_MAX + 4);
+        }
+        let marks = recent.dirty_records_for(PARTNER);
+        for number in (1..UNSYNCED_MAX as u64).step_by(997) {
+            assert!(marks.blocks_change(&write(0, 100 + number, 0)));
+            assert!(marks.blocks_change(&create(0, 1 + number % 7, &format!("n{number}"), 5)));
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Requests between the replica sets of a volume. Each host keeps client sessions with the volume's
+//! sets, opened when a local replica first sends such a request.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use mortar_client::router::Router;
+use mortar_client::session::{Call, Idempotency, MountInfo, Requester, WaitPolicy};
+use mortar_client::view::{Host, ViewWatch};
+use mortar_common::VolumeId;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::{self, Caller, Op, SplitWork};
+use mortar_proto::registry::View;
+use tracing::warn;
+
+use super::{BrickHost, lock};
+
+/// This host's client routers for volumes with several replica sets.
+#[derive(Default)]
+pub(super) struct Routers(Mutex<HashMap<VolumeId, Arc<Router>>>);
+
+impl Routers {
+    /// Closes, in the background, the sessions of all volumes that are not in `view`. An empty view
+    /// closes all sessions.
+    pub fn close_stale(&self, view: &View) {
+        let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
+        let mut routers = lock(&self.0);
+        let gone: Vec<VolumeId> = routers.keys().filter(|id| !is_there(id)).copied().collect();
+        for id in gone {
+            if let Some(router) = routers.remove(&id) {
+                let closer = std::thread::Builder::new().name("closer".to_owned());
+                // If the thread cannot be spawned, the sessions expire by timeout.
+                let _ = closer.spawn(move || router.close());
+            }
+        }
+    }
+}
+
+impl BrickHost {
+    /// Sends idempotent operations to another replica set of a volume and returns their results, or
+    /// `None` if the set does not reply within the timeout. Implements
+    /// [`crate::replica::Ports::ask`].
+    pub(super) fn call_replica_set(
+        &self,
+        (volume, name): (VolumeId, &str),
+        set: SetIndex,
+        (ops, payload): (Vec<Op>, &[u8]),
+        timeout: Duration,
+    ) -> Option<Vec<data::Result>> {
+        let router = match self.router(volume, name) {
+            Ok(router) => router,
+            Err(problem) => {
+                warn!(
+                    volume = name,
+                    problem, "cannot open sessions to the volume's other replica sets"
+                );
+                return None;
+            }
+        };
+        let waiting = WaitPolicy::until(Instant::now() + timeout);
+        let session = router.session_with(set).ok()?;
+        let call = Call {
+            caller: Caller::default(),
+            ops,
+            payload,
+            // Each operation is idempotent.
+            idempotency: Idempotency::Repeatable,
+            split_work: SplitWork::SplitNone,
+            requester: Requester::ReplicaSet,
+            precondition: None,
+        };
+        Some(session.call_with_policy(call, &waiting).ok()?.results)
+    }
+
+    fn router(&self, volume: VolumeId, name: &str) -> Result<Arc<Router>, String> {
+        let mut routers = lock(&self.routers.0);
+        if let Some(router) = routers.get(&volume) {
+            return Ok(router.clone());
+        }
+        let local = self.registry.local();
+        let own = Host {
+            name: local.host.clone(),
+            port: local.port as u16,
+        };
+        let view = ViewWatch::start(name, vec![own]).map_err(|error| error.to_string())?;
+        view.wait_first()?;
+        let mounted = MountInfo {
+            host: local.host,
+            mount_point: mortar_proto::INTER_SET_MOUNT_POINT.to_owned(),
+            io_timeout: None,
+            open_table: Arc::default(),
+            latencies: Arc::default(),
+        };
+        let router = Arc::new(Router::new(Arc::new(view), mounted));
+        routers.insert(volume, router.clone());
+        Ok(router)
+    }
+}

@@ -1,0 +1,84 @@
+//! Host side of layout fencing: reports a brick's newest gfid timestamp, and lifts fences left by
+//! interrupted commands.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use mortar_common::BrickId;
+use mortar_common::ids::later;
+use mortar_proto::control::PrepareBrickRequest;
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Command, FenceLayout, View};
+
+use super::{BrickHost, lock};
+use crate::brick::Brick;
+use crate::replica::core::Role;
+
+/// Age at which a fence is considered abandoned and lifted. The registry then rejects the original
+/// command's change, so safety does not depend on this value.
+const ABANDONED_AFTER: Duration = Duration::from_secs(10);
+/// Maximum time that a query waits for the fence to appear in the local registry view.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time at which each fence was first seen, by volume name and layout version.
+#[derive(Default)]
+pub(super) struct Fences(Mutex<HashMap<(String, u64), Instant>>);
+
+impl BrickHost {
+    /// Returns the newest gfid timestamp (µs) among the objects that a brick stores or is still
+    /// creating under a layout older than the requested one, or `None` if there are none.
+    pub(super) fn newest_gfid_us(
+        &self,
+        request: &PrepareBrickRequest,
+    ) -> Result<Option<u64>, String> {
+        let mut views = self.registry.subscribe();
+        let shows_fence = views.wait_for(|view| {
+            let volume = view.volumes.get(&request.volume);
+            volume.is_some_and(|volume| volume.layout_version >= request.layout_version)
+        });
+        let waited = self.control.block_on(async {
+            matches!(
+                tokio::time::timeout(VIEW_TIMEOUT, shows_fence).await,
+                Ok(Ok(_))
+            )
+        });
+        if !waited {
+            return Err("the registry view on the brick's host is out of date".to_owned());
+        }
+        let running = self.lock_running().get(&BrickId(request.brick)).cloned();
+        let mut in_flight_us = None;
+        if let Some(replica) = running {
+            in_flight_us = replica.newest_create_us(request.layout_version)?;
+            // A replica that is taking over holds changes that are not yet on any disk.
+            if matches!(replica.role().0, Role::Recovering) {
+                return Err("the brick is still taking over as primary".to_owned());
+            }
+        }
+        let stored_us = Brick::newest_clock_us(Path::new(&request.path));
+        let stored_us = stored_us.map_err(|error| error.to_string())?;
+        Ok(in_flight_us.into_iter().chain(stored_us).reduce(later))
+    }
+
+    pub(super) fn lift_abandoned_fences(&self, view: &View) {
+        let mut seen = lock(&self.fences.0);
+        let before = std::mem::take(&mut *seen);
+        for volume in view.volumes.values().filter(|volume| volume.layout_fenced) {
+            let key = (volume.name.clone(), volume.layout_version);
+            let since = before.get(&key).copied().unwrap_or_else(Instant::now);
+            seen.insert(key, since);
+            if since.elapsed() >= ABANDONED_AFTER {
+                let what = Some(What::FenceLayout(FenceLayout {
+                    volume: volume.name.clone(),
+                    expect_layout_version: volume.layout_version,
+                    fenced: false,
+                }));
+                let registry = self.registry.clone();
+                // Retried on every reconciliation until some host succeeds.
+                self.control
+                    .spawn(async move { registry.propose(Command { what }).await });
+            }
+        }
+    }
+}

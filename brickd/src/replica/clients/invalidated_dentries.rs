@@ -1,0 +1,188 @@
+//! Tracks files that recently lost a directory entry through unlink or rename.
+//!
+//! The kernel of another mount may still cache that dentry and open or modify the file through it,
+//! so that its writes would go to a file that was renamed. Such a request is refused once with
+//! ESTALE, which makes the kernel repeat the lookup.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Mutex;
+
+use mortar_client::cached_dentry_target;
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::{Change, Op};
+
+use crate::replica::lock;
+use crate::steps::{Effect, step_info};
+
+/// How long a removed dentry may still be in use. Clients rely on a dentry for 1 s; with a longer
+/// entry timeout they revalidate an older dentry first.
+pub const DENTRY_TTL_MS: u64 = 1_500;
+/// Maximum number of files tracked; the oldest are dropped first.
+const FILES_MAX: usize = 1 << 16;
+/// Placeholder for removals by several sessions. It matches no client, so every client may hold a
+/// stale dentry.
+const SEVERAL: SessionId = SessionId(0);
+
+/// The files that lost a directory entry within the dentry TTL.
+#[derive(Default)]
+pub struct InvalidatedDentries {
+    invalidated: Mutex<Invalidations>,
+}
+
+#[derive(Default)]
+struct Invalidations {
+    files: HashMap<Gfid, Invalidation>,
+    /// The time and file of each invalidation, oldest first.
+    order: VecDeque<(u64, Gfid)>,
+}
+
+#[derive(Clone, Copy)]
+struct Invalidation {
+    at_ms: u64,
+    /// The session that removed the entry, whose own kernel therefore has no stale dentry.
+    by: SessionId,
+}
+
+impl InvalidatedDentries {
+    /// Records each file that loses a directory entry through `change`, which is about to be
+    /// applied.
+    pub fn record_change(&self, change: &Change, now_ms: u64) {
+        let Some(step) = &change.step else { return };
+        for effect in step_info(step).effects() {
+            if let Effect::Name {
+                parent,
+                before: Some(file),
+                after,
+                ..
+            } = effect
+                && *after != Some(*file)
+                // For a remote object, the set that holds the directory entry has already reported
+                // the removal and its session.
+                && *parent != Gfid::REMOTE
+            {
+                self.invalidated(*file, SessionId(change.session), now_ms);
+            }
+        }
+    }
+
+    /// Records that session `by` removed a directory entry of `file` at `now_ms`.
+    pub fn invalidated(&self, file: Gfid, by: SessionId, now_ms: u64) {
+        let mut lost = lock(&self.invalidated);
+        lost.expire(now_ms);
+        let others = lost.files.get(&file).is_some_and(|loss| loss.by != by);
+        let by = if others { SEVERAL } else { by };
+        let loss = Invalidation { at_ms: now_ms, by };
+        lost.files.insert(file, loss);
+        lost.order.push_back((now_ms, file));
+    }
+
+    /// Returns whether `op` from `session` may have reached its file through a stale dentry,
+    /// because another session removed an entry of that file within the dentry TTL.
+    pub fn may_be_stale(&self, op: &Op, session: SessionId, now_ms: u64) -> bool {
+        let file = op.op.as_ref().and_then(cached_dentry_target);
+        let Some(file) = file else { return false };
+        let lost = lock(&self.invalidated);
+        let loss = lost.files.get(&file);
+        loss.is_some_and(|loss| loss.by != session && now_ms < loss.at_ms + DENTRY_TTL_MS)
+    }
+}
+
+impl Invalidations {
+    fn expire(&mut self, now_ms: u64) {
+        while let Some((at_ms, file)) = self.order.front().copied()
+            && (self.order.len() >= FILES_MAX || at_ms + DENTRY_TTL_MS <= now_ms)
+        {
+            self.order.pop_front();
+            if self
+                .files
+                .get(&file)
+                .is_some_and(|loss| loss.at_ms == at_ms)
+            {
+                self.files.remove(&file);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::data::change::Step;
+    use mortar_proto::data::op::Op as OpKind;
+    use mortar_proto::data::{GetAttr, Open, UnlinkStep};
+
+    use super::*;
+
+    const FILE: Gfid = Gfid { hi: 9, lo: 4 };
+
+    fn open(unnamed: bool) -> Op {
+        let open = Open {
+            gfid: Some(FILE),
+            unnamed,
+            ..Open::default()
+        };
+        Op {
+            op: Some(OpKind::Open(open)),
+        }
+    }
+
+    #[test]
+    fn dentry_is_stale_only_for_other_sessions_and_within_the_ttl() {
+        let names = InvalidatedDentries::default();
+        let (one, two) = (SessionId(1), SessionId(2));
+        let unlink = UnlinkStep {
+            parent: Some(Gfid::ROOT),
+            name: "name".into(),
+            gfid: Some(FILE),
+            orphan: false,
+            ..Default::default()
+        };
+        let change = Change {
+            session: one.0,
+            step: Some(Step::Unlink(unlink)),
+            ..Change::default()
+        };
+        assert!(!names.may_be_stale(&open(false), two, 100));
+        names.record_change(&change, 100);
+        assert!(names.may_be_stale(&open(false), two, 100));
+        assert!(
+            !names.may_be_stale(&open(true), two, 100),
+            "the client has revalidated the dentry"
+        );
+        assert!(
+            !names.may_be_stale(&open(false), one, 100),
+            "the session removed the entry itself"
+        );
+        let later = 100 + DENTRY_TTL_MS;
+        assert!(!names.may_be_stale(&open(false), two, later));
+        let get = |by_name| Op {
+            op: Some(OpKind::Getattr(GetAttr {
+                gfid: Some(FILE),
+                for_open: true,
+                by_name,
+                held: false,
+            })),
+        };
+        assert!(names.may_be_stale(&get(true), two, 100));
+        assert!(
+            !names.may_be_stale(&get(false), two, 100),
+            "an old client does not set by_name"
+        );
+        names.invalidated(FILE, two, 200);
+        assert!(
+            names.may_be_stale(&open(false), one, 200),
+            "both sessions removed an entry"
+        );
+        assert!(names.may_be_stale(&open(false), two, 200));
+    }
+
+    #[test]
+    fn number_of_tracked_files_is_bounded() {
+        let names = InvalidatedDentries::default();
+        for lo in 0..2 * FILES_MAX as u64 {
+            names.invalidated(Gfid { hi: 9, lo }, SessionId(1), lo / 1_000);
+        }
+        assert!(lock(&names.invalidated).files.len() <= FILES_MAX);
+        names.invalidated(FILE, SessionId(1), 1_000_000);
+        assert_eq!(lock(&names.invalidated).files.len(), 1);
+    }
+}

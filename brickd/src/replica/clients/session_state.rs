@@ -1,0 +1,564 @@
+//! The in-memory state that every replica of a set updates in the same order: sessions, their reply
+//! caches, opens, locks and orphans.
+//!
+//! This is plain data without synchronization, clock or disk access. The replicated part changes
+//! only through [`SessionTable::apply`]; a joining replica receives it through [`SessionTable::export`] and
+//! [`SessionTable::import`]. The rest (each session's last activity, the requests seen, lock waiters) is
+//! local to the primary and starts empty on the next one.
+
+mod locks;
+mod opens;
+mod pointers;
+mod reply_cache;
+mod sessions;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use mortar_common::placement::SetIndex;
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::INTER_SET_MOUNT_POINT;
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Change, HeldLock, Lock, LockKind, Recorded, SessionOpen, SessionState};
+
+pub use locks::{Deadlock, LOCKS_PER_OBJECT_MAX, LockOwner, LockScope};
+pub use opens::OPENS_PER_SESSION_MAX;
+pub use reply_cache::{CacheLookup, OPS_PER_REQUEST_MAX, RequestDisposition, cache_entry_of};
+pub use sessions::{FENCES_MAX, SESSIONS_MAX, SessionStatus};
+
+/// State of the grace period in which sessions reclaim their opens on a new primary.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Reclaim {
+    /// Any object may be open, so nothing is freed and every removed object becomes an orphan.
+    Running,
+    /// All opens are known: an object that is not recorded as open is not open.
+    #[default]
+    Over,
+}
+
+/// The sessions that have an object open, and their locks on it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Holders {
+    /// The sessions that have the object open.
+    pub sessions: Vec<SessionId>,
+    /// The locks held on the object.
+    pub locks: Vec<Lock>,
+}
+
+/// One replica's view of the replicated session state: sessions, reply caches, opens, locks and
+/// orphans.
+#[derive(Debug, Default)]
+pub struct SessionTable {
+    sessions: sessions::Sessions,
+    opens: opens::Opens,
+    locks: locks::Locks,
+    orphans: BTreeSet<Gfid>,
+    pointers: pointers::Pointers,
+    reclaim: Reclaim,
+}
+
+impl SessionTable {
+    /// Creates an empty session state.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Applies the effects of an ordered change to sessions, opens, locks and orphans, and caches
+    /// its result for retried requests. Called for every change, after it is applied to the disk.
+    ///
+    /// Opens, locks and results for an unknown or ended session are ignored.
+    pub fn apply(&mut self, change: &Change) {
+        let session = SessionId(change.session);
+        match &change.step {
+            Some(Step::SessionOpen(step)) => {
+                self.sessions.open(
+                    SessionId(step.session),
+                    &step.host,
+                    step.pid,
+                    &step.mount_point,
+                );
+            }
+            Some(Step::SessionEnd(step)) => self.end(SessionId(step.session)),
+            Some(Step::Open(step)) => self.open(SessionId(step.session), step.gfid),
+            Some(Step::Release(step)) => {
+                if let Some(gfid) = step.gfid {
+                    self.opens.remove(SessionId(step.session), gfid);
+                    // The session has no handle left, so any remaining lock is one whose unlock was
+                    // lost.
+                    self.locks.release_all(SessionId(step.session), gfid);
+                }
+            }
+            Some(Step::Create(step)) => {
+                if step.open {
+                    self.open(session, step.gfid);
+                }
+                if step.opened_by != 0 {
+                    self.open(SessionId(step.opened_by), step.gfid);
+                }
+                if step.name.is_empty() {
+                    self.orphans.extend(step.gfid);
+                }
+            }
+            Some(Step::Link(step)) if step.orphan => {
+                if let Some(gfid) = step.gfid {
+                    self.orphans.remove(&gfid);
+                }
+            }
+            Some(Step::Setattr(step)) if step.open => self.open(session, step.gfid),
+            Some(Step::Lock(step)) => {
+                if let (Some(gfid), Some(lock)) = (step.gfid, &step.lock)
+                    && self.session_status(SessionId(lock.session)) == SessionStatus::Known
+                {
+                    let scope = LockScope::of(step);
+                    self.locks.apply(gfid, lock, scope);
+                }
+            }
+            Some(Step::Unlink(step)) if step.orphan => self.orphans.extend(step.gfid),
+            Some(Step::Rename(step)) if step.replaced_orphan => self.orphans.extend(step.replaced),
+            Some(Step::Free(step)) => {
+                if let Some(gfid) = step.gfid {
+                    self.orphans.remove(&gfid);
+                    self.locks.forget(gfid);
+                }
+            }
+            Some(
+                Step::Link(_)
+                | Step::Unlink(_)
+                | Step::Rmdir(_)
+                | Step::Rename(_)
+                | Step::Setattr(_)
+                | Step::Write(_)
+                | Step::Fallocate(_)
+                | Step::CopyRange(_)
+                | Step::Setxattr(_)
+                | Step::Removexattr(_)
+                | Step::Fsync(_)
+                | Step::Settled(_)
+                | Step::TakeOver(_)
+                | Step::HealObject(_)
+                | Step::HealData(_)
+                | Step::HealName(_)
+                | Step::Sync(_),
+            )
+            | None => {}
+        }
+        self.pointers.apply(change);
+        if let Some(recorded) = cache_entry_of(change) {
+            self.cache_result(recorded);
+        }
+    }
+
+    fn open(&mut self, session: SessionId, gfid: Option<Gfid>) {
+        if let Some(gfid) = gfid
+            && self.session_status(session) == SessionStatus::Known
+        {
+            self.opens.insert(session, gfid);
+        }
+    }
+
+    fn end(&mut self, session: SessionId) {
+        self.sessions.end(session);
+        self.opens.end_session(session);
+        self.locks.end_session(session);
+    }
+
+    // ------------------------------------------------------------ reply cache
+
+    /// Stores an operation's result in the reply cache until the next sequence number arrives on
+    /// its slot. Idempotent. Ignores a result that is older than the slot's sequence number, out of
+    /// bounds, or for an unknown session.
+    pub fn cache_result(&mut self, recorded: Recorded) {
+        if let Some(session) = self.sessions.get_mut(SessionId(recorded.session)) {
+            session.reply_cache.record(recorded);
+        }
+    }
+
+    /// Registers the arrival of request `seq` on a session's `slot`, and returns whether to execute
+    /// it, replay its earlier failure or drop it as stale. A higher `seq` discards the slot's
+    /// cached results.
+    pub fn begin_request(&mut self, session: SessionId, slot: u32, seq: u64) -> RequestDisposition {
+        match self.sessions.get_mut(session) {
+            Some(session) => session.reply_cache.begin(slot, seq),
+            None => RequestDisposition::Proceed,
+        }
+    }
+
+    /// Looks up operation `index` of request `seq` in the reply cache of a session's `slot`, to
+    /// detect whether it was already executed.
+    pub fn cached_result(
+        &self,
+        session: SessionId,
+        slot: u32,
+        seq: u64,
+        index: u32,
+    ) -> CacheLookup {
+        match self.sessions.get(session) {
+            Some(session) => session.reply_cache.find(slot, seq, index),
+            None => CacheLookup::New,
+        }
+    }
+
+    // ------------------------------------------------------------ sessions
+
+    /// Returns whether `session` is open, fenced or unknown.
+    pub fn session_status(&self, session: SessionId) -> SessionStatus {
+        self.sessions.status(session)
+    }
+
+    /// Returns whether the number of open sessions is below the limit.
+    pub fn can_add_session(&self) -> bool {
+        self.sessions.len() < SESSIONS_MAX
+    }
+
+    /// Returns the ids of all open sessions.
+    pub fn sessions(&self) -> Vec<SessionId> {
+        self.sessions.ids()
+    }
+
+    /// Returns whether exactly one client has a session.
+    ///
+    /// Sessions of other replica sets are not counted: they act for clients that have a session
+    /// here too, or take longer for a change than a directory listing takes.
+    pub fn has_single_client(&self) -> bool {
+        let clients = self.sessions.iter();
+        let clients = clients.filter(|(_, session)| session.mount_point != INTER_SET_MOUNT_POINT);
+        clients.take(2).count() == 1
+    }
+
+    /// Returns whether `session` was opened by another replica set rather than by a client.
+    pub fn is_inter_set_session(&self, session: SessionId) -> bool {
+        let known = self.sessions.get(session);
+        known.is_some_and(|known| known.mount_point == INTER_SET_MOUNT_POINT)
+    }
+
+    /// Returns a snapshot of `session` (host, pid, mount point, opens, locks and slots), or `None`
+    /// if it is not open.
+    pub fn session_state(&self, session: SessionId) -> Option<SessionState> {
+        let known = self.sessions.get(session)?;
+        Some(self.state_of(session, known))
+    }
+
+    /// Records activity of `session` at `now_ms`, which postpones its expiry.
+    pub fn record_activity(&mut self, session: SessionId, now_ms: u64) {
+        if let Some(session) = self.sessions.get_mut(session) {
+            session.last_activity_ms = Some(session.last_activity_ms.unwrap_or(0).max(now_ms));
+        }
+    }
+
+    /// Starts the expiry timers of all sessions at `now_ms`. Called when this replica becomes
+    /// primary.
+    pub fn start_expiry_timers(&mut self, now_ms: u64) {
+        self.sessions.start_expiry_timers(now_ms);
+    }
+
+    /// Excludes the time before `now_ms` from every session's idle time, because this replica was
+    /// unable to serve requests until then.
+    pub fn reset_idle_time(&mut self, now_ms: u64) {
+        self.sessions.reset_idle_time(now_ms);
+    }
+
+    /// Returns the time of the latest activity of any open session, or `None` if none is recorded.
+    pub fn last_activity_ms(&self) -> Option<u64> {
+        self.sessions.last_activity_ms()
+    }
+
+    /// Returns the sessions that have been idle for longer than `limit_ms`. A session without
+    /// recorded activity cannot expire until [`SessionTable::start_expiry_timers`] starts its timer.
+    pub fn idle_sessions(&self, now_ms: u64, limit_ms: u64) -> Vec<SessionId> {
+        self.sessions.idle(now_ms, limit_ms)
+    }
+
+    // ------------------------------------------------------------ opens and orphans
+
+    /// Returns whether any session has object `gfid` open. Always `true` while sessions are still
+    /// reclaiming their opens.
+    pub fn is_open(&self, gfid: Gfid) -> bool {
+        self.reclaim == Reclaim::Running || self.opens.is_open(gfid)
+    }
+
+    /// Returns whether `session` has object `gfid` open. There is at most one open per session and
+    /// object: a client counts its own handles, opens with the first and releases with the last.
+    pub fn has_open(&self, session: SessionId, gfid: Gfid) -> bool {
+        self.opens.has(session, gfid)
+    }
+
+    /// Returns the sessions that have object `gfid` open and the locks on it, or `None` while
+    /// sessions are still reclaiming their opens.
+    pub fn holders(&self, gfid: Gfid) -> Option<Holders> {
+        (self.reclaim == Reclaim::Over).then(|| Holders {
+            sessions: self.opens.sessions_of(gfid),
+            locks: self.locks.on(gfid).to_vec(),
+        })
+    }
+
+    /// Returns whether `session` is below its limit of open objects.
+    pub fn can_add_open(&self, session: SessionId) -> bool {
+        self.opens.count(session) < OPENS_PER_SESSION_MAX
+    }
+
+    /// Starts or ends the grace period in which sessions reclaim their opens on a new primary.
+    pub fn set_reclaim(&mut self, reclaim: Reclaim) {
+        self.reclaim = reclaim;
+    }
+
+    /// Registers orphans (unlinked objects not yet freed) that were found on disk at startup or
+    /// created by a heal.
+    pub fn add_orphans(&mut self, orphans: impl IntoIterator<Item = Gfid>) {
+        self.orphans.extend(orphans);
+    }
+
+    /// Returns whether object `gfid` has no directory entry left and is waiting to be freed.
+    pub fn is_orphan(&self, gfid: Gfid) -> bool {
+        self.orphans.contains(&gfid)
+    }
+
+    /// Returns the host, pid and mount point with which `session` was opened, or `None` if it is
+    /// not open.
+    pub fn mount_of(&self, session: SessionId) -> Option<SessionOpen> {
+        self.sessions.mount_of(session)
+    }
+
+    /// Returns the open session with the same host, pid and mount point as `mount`. Used to find
+    /// this set's session of a mount that another replica set refers to.
+    pub fn session_of(&self, mount: &SessionOpen) -> Option<SessionId> {
+        self.sessions.session_of(mount)
+    }
+
+    /// Records a pending deferred unlink of the local entry `name` of file `gfid`, whose pointer in
+    /// another replica set has been removed.
+    pub fn add_pending_unlink(&mut self, gfid: Gfid, name: &[u8], now_ms: u64) {
+        self.pointers.add_pending_unlink(gfid, name, now_ms);
+    }
+
+    /// Returns the replica set to which `file` was migrated, if its directory entry is in this set
+    /// and the migration is still remembered.
+    pub fn migrated_to(&self, file: Gfid) -> Option<SetIndex> {
+        self.pointers.migrated_to(file)
+    }
+
+    /// Returns the number of links of `object` with a pending deferred unlink, which are subtracted
+    /// from the link count reported to clients.
+    pub fn pending_unlink_count(&self, object: Gfid, now_ms: u64) -> u32 {
+        self.pointers.pending_unlinks(object, now_ms)
+    }
+
+    /// Returns the total number of completed deferred unlinks, as a snapshot to pass to
+    /// [`Self::unlink_completed_since`].
+    pub fn completed_unlink_count(&self) -> u64 {
+        self.pointers.completed_count()
+    }
+
+    /// Returns whether a deferred unlink of `object` may have completed since [`Self::completed_unlink_count`]
+    /// returned `count`.
+    pub fn unlink_completed_since(&self, object: Gfid, count: u64) -> bool {
+        self.pointers.completed_since(object, count)
+    }
+
+    /// Returns the recently created pointers to file `gfid` that may not be durable yet, each with
+    /// the replica set that holds it.
+    pub fn unsynced_pointers(&self, gfid: Gfid) -> Vec<(Gfid, SetIndex)> {
+        self.pointers.unsynced_of(gfid)
+    }
+
+    /// Records that all pointers to file `gfid` are durable, so that an fsync of the file need not
+    /// sync them.
+    pub fn mark_pointers_synced(&mut self, gfid: Gfid) {
+        self.pointers.mark_synced(gfid);
+    }
+
+    /// Returns the deferred unlinks: removed pointers whose remote targets still have to be
+    /// unlinked.
+    pub fn deferred_unlinks(&self) -> Vec<Gfid> {
+        let orphans = self.orphans.iter().copied();
+        orphans.filter(|gfid| gfid.is_pointer()).collect()
+    }
+
+    /// Returns the orphans, other than pointers, that no session has open. The primary orders a
+    /// `FreeStep` for each, after acquiring the step's conflict keys and rechecking
+    /// [`SessionTable::may_free`].
+    pub fn freeable(&self) -> Vec<Gfid> {
+        self.orphans
+            .iter()
+            .copied()
+            .filter(|gfid| !gfid.is_pointer() && !self.is_open(*gfid))
+            .collect()
+    }
+
+    /// Returns whether any orphan is expected to be freed without a client closing it first: one
+    /// that no session has open, or any orphan while sessions are still reclaiming their opens.
+    pub fn frees_soon(&self) -> bool {
+        let mut orphans = self.orphans.iter();
+        orphans.any(|gfid| self.reclaim == Reclaim::Running || !self.opens.is_open(*gfid))
+    }
+
+    /// Returns whether object `gfid` is an orphan that no session can have open.
+    pub fn may_free(&self, gfid: Gfid) -> bool {
+        self.is_orphan(gfid) && !self.is_open(gfid)
+    }
+
+    // ------------------------------------------------------------ locks
+
+    /// Returns the first lock on object `gfid`, by start offset, that conflicts with `lock`, or
+    /// `None` if `lock` can be granted.
+    pub fn conflicting_lock(&self, gfid: Gfid, lock: &Lock) -> Option<Lock> {
+        self.locks.conflicting(gfid, lock)
+    }
+
+    /// Returns whether the owner of `lock` already holds its whole range on object `gfid`, with the
+    /// same lock type and through the same handle.
+    pub fn holds_lock(&self, gfid: Gfid, lock: &Lock) -> bool {
+        self.locks.holds(gfid, lock)
+    }
+
+    /// Returns whether the owner of `lock` holds a lock of the same kind (POSIX or flock) on object
+    /// `gfid` that overlaps its range.
+    pub fn holds_overlapping_lock(&self, gfid: Gfid, lock: &Lock) -> bool {
+        self.locks.holds_overlapping(gfid, lock)
+    }
+
+    /// Returns whether an unlock would release any lock on object `gfid`. `scope` selects whether
+    /// the unlock covers the range, the owner or the handle of `lock`.
+    pub fn holds_any(&self, gfid: Gfid, lock: &Lock, scope: LockScope) -> bool {
+        self.locks.holds_any(gfid, lock, scope)
+    }
+
+    /// Returns whether object `gfid` can take two more lock ranges within the limit. One request
+    /// can split a range into three.
+    pub fn can_add_lock(&self, gfid: Gfid) -> bool {
+        self.locks.count(gfid) + 2 <= LOCKS_PER_OBJECT_MAX
+    }
+
+    /// Returns whether waiting for `lock` on object `gfid` would create a cycle of waiters. Always
+    /// `false` for flock locks.
+    pub fn would_deadlock(&self, gfid: Gfid, lock: &Lock) -> bool {
+        self.locks.would_deadlock(gfid, lock)
+    }
+
+    /// Registers the owner of `lock` as waiting for it on object `gfid`, for POSIX deadlock
+    /// detection.
+    ///
+    /// # Errors
+    /// [`Deadlock`] if waiting would create a cycle; the waiter is not registered then.
+    pub fn wait_begin(&mut self, gfid: Gfid, lock: &Lock) -> Result<(), Deadlock> {
+        self.locks.wait_begin(gfid, lock)
+    }
+
+    /// Unregisters the waiter for `lock` after its request was granted, refused, interrupted or
+    /// timed out.
+    pub fn wait_end(&mut self, lock: &Lock) {
+        self.locks.wait_end(lock);
+    }
+
+    // ------------------------------------------------------------ state transfer
+
+    /// Exports the reply caches and all open and ended sessions for a joining replica. Orphans are
+    /// left out because they are on-disk objects.
+    pub fn export(&self) -> (Vec<Recorded>, Vec<SessionState>) {
+        let mut table = Vec::new();
+        let mut states = Vec::new();
+        for (id, session) in self.sessions.iter() {
+            table.extend(session.reply_cache.all());
+            states.push(self.state_of(id, session));
+        }
+        states.extend(self.sessions.ended().map(|id| SessionState {
+            session: id.0,
+            ended: true,
+            ..Default::default()
+        }));
+        (table, states)
+    }
+
+    /// Merges cached results (`table`) and sessions (`states`) exported by another replica into
+    /// this state. The export may arrive in parts, provided that no result precedes its session.
+    pub fn import(&mut self, table: &[Recorded], states: &[SessionState]) {
+        for state in states {
+            let session = SessionId(state.session);
+            if state.ended {
+                self.end(session);
+                continue;
+            }
+            self.sessions
+                .open(session, &state.host, state.pid, &state.mount_point);
+            for gfid in &state.opens {
+                self.opens.insert(session, *gfid);
+            }
+            for HeldLock { gfid, lock } in &state.locks {
+                if let (Some(gfid), Some(lock)) = (gfid, lock) {
+                    self.locks.apply(*gfid, lock, LockScope::Range);
+                }
+            }
+            for slot in &state.slots {
+                self.begin_request(session, slot.slot, slot.seq);
+            }
+        }
+        for recorded in table {
+            self.cache_result(*recorded);
+        }
+    }
+
+    /// Resets everything except the orphans and the reclaim state, in preparation for
+    /// [`SessionTable::import`].
+    pub fn clear(&mut self) {
+        let orphans = std::mem::take(&mut self.orphans);
+        *self = SessionTable {
+            orphans,
+            reclaim: self.reclaim,
+            ..SessionTable::default()
+        };
+    }
+
+    fn state_of(&self, id: SessionId, session: &sessions::Session) -> SessionState {
+        SessionState {
+            session: id.0,
+            host: session.host.clone(),
+            pid: session.pid,
+            mount_point: session.mount_point.clone(),
+            opens: self.opens.of_session(id),
+            locks: self
+                .locks
+                .of_session(id)
+                .into_iter()
+                .map(|(gfid, lock)| HeldLock {
+                    gfid: Some(gfid),
+                    lock: Some(lock),
+                })
+                .collect(),
+            ended: false,
+            slots: session.reply_cache.without_results().collect(),
+        }
+    }
+}
+
+/// Gives the planner short-lived access to the [`SessionTable`], so that it need not stay locked during
+/// disk reads.
+pub trait SessionAccess {
+    /// Calls `f` exactly once with the session state.
+    fn with_state(&self, f: &mut dyn FnMut(&SessionTable));
+}
+
+impl SessionAccess for SessionTable {
+    fn with_state(&self, f: &mut dyn FnMut(&SessionTable)) {
+        f(self);
+    }
+}
+
+impl SessionAccess for Mutex<SessionTable> {
+    fn with_state(&self, f: &mut dyn FnMut(&SessionTable)) {
+        f(&self.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+}
+
+/// Returns the lock from a client request with `session` filled in, and with the range set to the
+/// whole file if it is a flock lock.
+pub(in crate::replica) fn normalize_lock(lock: &Lock, session: SessionId) -> Lock {
+    let mut lock = Lock {
+        session: session.0,
+        ..*lock
+    };
+    if lock.kind() == LockKind::LockFlock {
+        (lock.start, lock.end) = (0, locks::END_OF_FILE);
+    }
+    lock
+}

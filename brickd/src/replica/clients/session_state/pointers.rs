@@ -1,0 +1,333 @@
+//! Tracks recent activity of pointers: directory entries whose object is in another replica set.
+//!
+//! A recently created pointer to a local file may not be durable yet, so an fsync of the file also
+//! syncs that pointer. Older pointers are covered by their set's periodic sync.
+//!
+//! The module also tracks pending deferred unlinks, and files that were migrated to another set
+//! while their directory entry stays here.
+
+use std::collections::{HashMap, VecDeque};
+
+use mortar_common::placement::SetIndex;
+use mortar_common::{Gfid, Pointer, pointer};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Change, CreateStep};
+
+use crate::steps::{Effect, step_info};
+
+/// Age after which a pointer is assumed durable. Replicas sync every 30 s, so by then each replica
+/// of its set has either synced it or been evicted.
+const UNSYNCED_SECS: i64 = 300;
+/// Maximum number of unsynced pointers tracked; the oldest are dropped first. A set that creates
+/// more within that time has synced in between.
+const UNSYNCED_MAX: usize = 1 << 17;
+
+/// A link whose deferred unlink has not completed after this time is counted again: the set that
+/// removed the pointer may have lost power and got the pointer back.
+const PENDING_UNLINK_TTL_MS: u64 = 120_000;
+
+/// Number of completed deferred unlinks remembered. A reply that predates all of them has its link
+/// counts recomputed.
+const COMPLETED_UNLINKS_MAX: usize = 256;
+
+/// A pointer in another replica set to a local object, which may not be durable yet.
+#[derive(Clone, Copy, Debug)]
+struct UnsyncedPointer {
+    since_secs: i64,
+    object: Gfid,
+    pointer: Gfid,
+    set: SetIndex,
+}
+
+/// Maximum number of migrated files tracked. At the limit all are forgotten, and clients that
+/// expected them here repeat the lookup.
+const MIGRATED_MAX: usize = 1 << 17;
+
+/// The new home sets of migrated files whose directory entries are in this set.
+#[derive(Debug, Default)]
+struct MigratedFiles {
+    /// Maps a pointer's gfid to the file and its home set.
+    pointers: HashMap<Gfid, (Gfid, SetIndex)>,
+    files: HashMap<Gfid, Gfid>,
+}
+
+impl MigratedFiles {
+    fn apply(&mut self, step: &Step) {
+        if let Step::Create(step) = step {
+            self.on_pointer_created(step);
+        } else if self.pointers.is_empty() {
+            // No tracked pointer can be affected.
+        } else if let Step::Setxattr(step) = step {
+            let home = (step.name == pointer::HOME_XATTR)
+                .then(|| Pointer::default().with_home_xattr(&step.value)?.home)
+                .flatten();
+            let known = self.pointers.get_mut(&step.gfid.unwrap_or_default());
+            if let (Some(home), Some((_, known))) = (home, known) {
+                *known = home;
+            }
+        } else {
+            for effect in step_info(step).effects() {
+                if let Effect::Unlinks(number) | Effect::Removes(number) = effect
+                    && let Some((file, _)) = self.pointers.remove(number)
+                {
+                    self.files.remove(&file);
+                }
+            }
+        }
+    }
+
+    fn on_pointer_created(&mut self, step: &CreateStep) {
+        if let Some(number) = step.gfid.filter(|gfid| gfid.is_pointer())
+            && let Some(leads_to) = Pointer::from_text(&step.target)
+            && let Some(home) = leads_to.home
+        {
+            if self.files.len() >= MIGRATED_MAX {
+                *self = MigratedFiles::default();
+            }
+            self.files.insert(leads_to.object, number);
+            self.pointers.insert(number, (leads_to.object, home));
+        }
+    }
+}
+
+/// Unsynced pointers, pending and completed deferred unlinks, and migrated files.
+#[derive(Debug, Default)]
+pub(super) struct Pointers {
+    /// Pointers that may not be durable yet, oldest first.
+    unsynced: VecDeque<UnsyncedPointer>,
+    /// For each file, the local entries whose pointer was removed, with the time at which this
+    /// replica learned of it.
+    pending_unlinks: HashMap<Gfid, HashMap<Vec<u8>, u64>>,
+    /// The objects of the most recently completed deferred unlinks, oldest first.
+    completed: VecDeque<Gfid>,
+    /// The total number of completed deferred unlinks.
+    completed_count: u64,
+    migrated: MigratedFiles,
+}
+
+impl Pointers {
+    /// Updates the unsynced pointers, pending deferred unlinks and migrated files from an applied
+    /// `change`, and expires old unsynced pointers.
+    pub fn apply(&mut self, change: &Change) {
+        let since_secs = change.time.map_or(0, |time| time.secs);
+        let Some(step) = &change.step else { return };
+        self.migrated.apply(step);
+        for effect in step_info(step).effects() {
+            if let Effect::Name {
+                parent: Gfid::REMOTE,
+                name,
+                before: Some(object),
+                ..
+            } = effect
+                && let Some(leaving) = self.pending_unlinks.get_mut(object)
+            {
+                let went = leaving.remove(*name).is_some();
+                if leaving.is_empty() {
+                    self.pending_unlinks.remove(object);
+                }
+                if went {
+                    self.completed_count += 1;
+                    self.completed.push_back(*object);
+                    if self.completed.len() > COMPLETED_UNLINKS_MAX {
+                        self.completed.pop_front();
+                    }
+                }
+            }
+            if let Effect::Name {
+                parent: Gfid::REMOTE,
+                name,
+                after: Some(object),
+                ..
+            } = effect
+                && let Some((pointer, set)) = pointer::pointer_to(*object, name)
+            {
+                self.unsynced.push_back(UnsyncedPointer {
+                    since_secs,
+                    object: *object,
+                    pointer,
+                    set: SetIndex(set),
+                });
+            }
+        }
+        while self.unsynced.front().is_some_and(|first| {
+            self.unsynced.len() > UNSYNCED_MAX || first.since_secs + UNSYNCED_SECS < since_secs
+        }) {
+            self.unsynced.pop_front();
+        }
+    }
+
+    /// Returns the replica set to which `file` was migrated, if its directory entry is in this set
+    /// and the migration is still remembered.
+    pub fn migrated_to(&self, file: Gfid) -> Option<SetIndex> {
+        let number = self.migrated.files.get(&file)?;
+        self.migrated.pointers.get(number).map(|(_, home)| *home)
+    }
+
+    pub fn add_pending_unlink(&mut self, object: Gfid, name: &[u8], now_ms: u64) {
+        let leaving = self.pending_unlinks.entry(object).or_default();
+        leaving.insert(name.to_vec(), now_ms);
+    }
+
+    /// Returns the number of links of `object` with a pending deferred unlink that has not timed
+    /// out.
+    pub fn pending_unlinks(&self, object: Gfid, now_ms: u64) -> u32 {
+        let leaving = self.pending_unlinks.get(&object);
+        let leaves = |since_ms: &&u64| now_ms < *since_ms + PENDING_UNLINK_TTL_MS;
+        leaving.map_or(0, |names| names.values().filter(leaves).count() as u32)
+    }
+
+    /// Returns the total number of completed deferred unlinks, as a snapshot to pass to
+    /// [`Self::completed_since`].
+    pub fn completed_count(&self) -> u64 {
+        self.completed_count
+    }
+
+    /// Returns whether a deferred unlink of `object` may have completed since the total was
+    /// `count`. Also `true` if the history does not reach back that far.
+    pub fn completed_since(&self, object: Gfid, count: u64) -> bool {
+        // A replica that has rejoined counts from 0 again; the difference then wraps and the result
+        // is `true`.
+        let since = self.completed_count.wrapping_sub(count) as usize;
+        since > self.completed.len()
+            || self
+                .completed
+                .iter()
+                .rev()
+                .take(since)
+                .any(|it| *it == object)
+    }
+
+    pub fn unsynced_of(&self, object: Gfid) -> Vec<(Gfid, SetIndex)> {
+        let young = self.unsynced.iter().filter(|young| young.object == object);
+        young.map(|young| (young.pointer, young.set)).collect()
+    }
+
+    pub fn mark_synced(&mut self, object: Gfid) {
+        self.unsynced.retain(|young| young.object != object);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mortar_proto::data::{SetXattrStep, Time, UnlinkStep};
+
+    #[test]
+    fn home_set_of_a_migrated_file_is_known_while_its_pointer_exists() {
+        let mut pointers = Pointers::default();
+        let file = Gfid { hi: 9, lo: 4 };
+        let number = file.pointer(7);
+        let mut apply = |step| {
+            pointers.apply(&Change {
+                step: Some(step),
+                ..Change::default()
+            });
+            pointers.migrated_to(file)
+        };
+        let leads_to = Pointer {
+            object: file,
+            file_type: libc::S_IFREG,
+            remote_name: b"name".to_vec(),
+            home: Some(SetIndex(2)),
+        };
+        let create = CreateStep {
+            gfid: Some(number),
+            target: leads_to.to_text().into(),
+            ..CreateStep::default()
+        };
+        assert_eq!(apply(Step::Create(create)), Some(SetIndex(2)));
+        let moved_on = SetXattrStep {
+            gfid: Some(number),
+            name: pointer::HOME_XATTR.into(),
+            value: Pointer::home_xattr_value(SetIndex(5), b"name").into(),
+            new_mode: None,
+        };
+        assert_eq!(apply(Step::Setxattr(moved_on)), Some(SetIndex(5)));
+        let unlink = UnlinkStep {
+            gfid: Some(number),
+            ..UnlinkStep::default()
+        };
+        assert_eq!(apply(Step::Unlink(unlink)), None);
+    }
+
+    #[test]
+    fn pointer_is_unsynced_until_it_ages_out_or_is_synced() {
+        let mut pointers = Pointers::default();
+        let object = |lo| Gfid { hi: 9, lo };
+        let mut make = |secs, lo: u64| {
+            let object = object(lo);
+            let name = pointer::build_remote_name(b"name", object.pointer(lo), 3);
+            let step = CreateStep {
+                parent: Some(Gfid::REMOTE),
+                name: name.into(),
+                gfid: Some(object),
+                ..CreateStep::default()
+            };
+            pointers.apply(&Change {
+                time: Some(Time { secs, nanos: 0 }),
+                step: Some(Step::Create(step)),
+                ..Change::default()
+            });
+            pointers.unsynced.len()
+        };
+        assert_eq!((make(1_000, 4), make(1_001, 8)), (1, 2));
+        assert_eq!(make(1_000 + UNSYNCED_SECS + 1, 12), 2);
+        assert!(pointers.unsynced_of(object(4)).is_empty());
+        let expected = (object(8).pointer(8), SetIndex(3));
+        assert_eq!(pointers.unsynced_of(object(8)), [expected]);
+        pointers.mark_synced(object(8));
+        assert!(pointers.unsynced_of(object(8)).is_empty());
+    }
+
+    #[test]
+    fn link_with_a_pending_unlink_is_not_counted_until_the_ttl_expires() {
+        let mut pointers = Pointers::default();
+        let file = Gfid { hi: 9, lo: 4 };
+        let links = |pointers: &Pointers, now_ms| 2 - pointers.pending_unlinks(file, now_ms);
+        assert_eq!(links(&pointers, 0), 2);
+        pointers.add_pending_unlink(file, b"name", 10);
+        pointers.add_pending_unlink(file, b"name", 10);
+        assert_eq!(links(&pointers, 20), 1);
+        assert_eq!(
+            links(&pointers, 10 + PENDING_UNLINK_TTL_MS),
+            2,
+            "the link counts again after the TTL"
+        );
+        let unlink = mortar_proto::data::UnlinkStep {
+            parent: Some(Gfid::REMOTE),
+            name: "name".into(),
+            gfid: Some(file),
+            orphan: false,
+            ..Default::default()
+        };
+        pointers.apply(&Change {
+            step: Some(Step::Unlink(unlink)),
+            ..Change::default()
+        });
+        assert_eq!(links(&pointers, 20), 2, "the unlink is no longer pending");
+        assert!(pointers.completed_since(file, 0) && !pointers.completed_since(file, 1));
+        assert!(!pointers.completed_since(Gfid { hi: 9, lo: 8 }, 0));
+    }
+
+    #[test]
+    fn snapshot_older_than_the_history_assumes_a_completed_unlink() {
+        let mut pointers = Pointers::default();
+        let other = Gfid { hi: 9, lo: 8 };
+        for number in 0..=COMPLETED_UNLINKS_MAX {
+            let name = format!("name{number}");
+            pointers.add_pending_unlink(other, name.as_bytes(), 10);
+            let unlink = UnlinkStep {
+                parent: Some(Gfid::REMOTE),
+                name: name.into(),
+                gfid: Some(other),
+                ..UnlinkStep::default()
+            };
+            pointers.apply(&Change {
+                step: Some(Step::Unlink(unlink)),
+                ..Change::default()
+            });
+        }
+        let file = Gfid { hi: 9, lo: 4 };
+        assert!(pointers.completed_since(file, 0) && !pointers.completed_since(file, 1));
+    }
+}

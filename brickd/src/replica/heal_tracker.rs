@@ -1,0 +1,592 @@
+//! Tracks which changes each partner replica may be missing. Every in-sync replica does this.
+//!
+//! While a partner is in sync, [`UnsyncedChanges`] lists the changes since its last confirmed sync. When the
+//! partner is evicted, that list becomes its heal log, and from then on every change is logged
+//! before it is acknowledged. While this primary heals the partner, [`HealLog::route_change`] decides
+//! for each change whether to send or log it.
+//!
+//! A replica that is itself being healed has missed changes, so it discards its records about
+//! others.
+//!
+//! With two voters the partner may have continued standalone too. A merge then needs the changes
+//! that this replica made since the eviction, without those that the partner is only possibly
+//! missing. A standalone log next to the heal log holds them ([`standalone_log`]). Only a partner that has
+//! restarted in the meantime can really have lost the possibly missing changes.
+
+mod divergence;
+mod retried_requests;
+mod standalone;
+mod syncs;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use mortar_common::{BrickId, Incarnation};
+use mortar_proto::data::{Change, CopySynced, EpochRef};
+use mortar_proto::registry::{Copy, Epoch};
+use tracing::{info, warn};
+
+use self::divergence::SuspectedDivergence;
+pub use self::retried_requests::Ordered;
+use self::retried_requests::RetriedRequests;
+use super::core::Role;
+use super::now_ms;
+use crate::brick::{BrickError, HealSource, Store, StoredState};
+use crate::heal::{
+    CompareScope, DirtyRecords, DirtySpans, HealLog, LogTrust, PageCacheId, UnsyncedChanges,
+    Verdict,
+};
+use crate::steps::{is_durable, is_heal};
+
+/// Tracks the sync progress, heal log and standalone log of every partner replica.
+pub struct HealTracker {
+    me: BrickId,
+    store: Arc<dyn HealSource>,
+    writer: PageCacheId,
+    dirty_spans: DirtySpans,
+    /// Returns a brick's display name for log messages.
+    name_of: NameOf,
+    inner: Mutex<Inner>,
+}
+
+type NameOf = Box<dyn Fn(BrickId) -> String + Send + Sync>;
+
+#[derive(Default)]
+struct Inner {
+    unsynced: UnsyncedChanges,
+    partners: HashMap<BrickId, Partner>,
+    synced_here: u64,
+    /// Sessions that merge in the changes of the fenced replica of a split-brain.
+    merging: HashSet<u64>,
+    /// The newest change number when this incarnation first came in sync.
+    in_sync_from: Option<u64>,
+    /// Whether the on-disk logs of bricks that left the replica set have been removed.
+    stale_logs_removed: bool,
+}
+
+/// The tracking state for one partner replica.
+#[derive(Default)]
+struct Partner {
+    /// The partner has confirmed that all changes up to this number are durable on its disk.
+    synced: u64,
+    /// The highest change number that the partner has confirmed as recorded durable in its
+    /// `.mortar/volume`.
+    recorded: u64,
+    /// All changes after this number are tracked for the partner; `None` if none are tracked.
+    tracked_after: Option<u64>,
+    /// The changes that the partner is missing; `None` if it is in sync as far as this replica
+    /// knows.
+    heal_log: Option<Arc<HealLog>>,
+    /// The changes made here since the partner's eviction, which it cannot have. Used only with two
+    /// voters.
+    standalone_log: Option<Arc<HealLog>>,
+    /// Identifies the standalone changes that the partner may have applied too.
+    retried: RetriedRequests,
+    /// Set while this replica heals the partner: each change after this number is either sent or
+    /// logged when it is assigned its number.
+    healing_after: Option<u64>,
+    /// Set if the partner may hold changes that this replica never received.
+    divergence: Option<SuspectedDivergence>,
+    /// The partner's incarnation and page cache id, from the last stream between it and this
+    /// replica.
+    page_cache: Option<(Incarnation, u64)>,
+}
+
+impl HealTracker {
+    /// Creates the tracker for replica `me`, whose brick is in the directory `brick_dir`.
+    pub fn new(store: Arc<dyn HealSource>, me: BrickId, brick_dir: &Path) -> Self {
+        let writer = PageCacheId::current(brick_dir).unwrap_or_else(|error| {
+            warn!(%error, "cannot identify the current boot: heal logs will be treated as incomplete after \
+                 a restart");
+            PageCacheId {
+                boot: mortar_common::ids::random_id().to_string(),
+                mount: 0,
+            }
+        });
+        Self::with_page_cache(store, me, writer)
+    }
+
+    /// Sets the function that maps a brick id to its display name in log messages.
+    pub fn with_names(self, name_of: impl Fn(BrickId) -> String + Send + Sync + 'static) -> Self {
+        HealTracker {
+            name_of: Box::new(name_of),
+            ..self
+        }
+    }
+
+    /// Returns the identity (boot and mount) of the page cache that this replica writes through.
+    pub fn writer(&self) -> &PageCacheId {
+        &self.writer
+    }
+
+    /// Creates the tracker for replica `me` with an explicit page cache identity, `writer`.
+    pub fn with_page_cache(store: Arc<dyn HealSource>, me: BrickId, writer: PageCacheId) -> Self {
+        HealTracker {
+            me,
+            dirty_spans: DirtySpans::new(Arc::clone(&store) as Arc<dyn Store>),
+            inner: Mutex::new(Inner {
+                partners: partners_from_stored_state(&store.stored_state()),
+                ..Inner::default()
+            }),
+            store,
+            writer,
+            name_of: Box::new(|brick| brick.to_string()),
+        }
+    }
+
+    /// Records a change that this replica is about to apply: in the dirty time spans, in the list
+    /// of unsynced changes for in-sync partners, and in the logs of offline partners. The logs are
+    /// synced if the change itself promises durability.
+    pub fn record_change(&self, change: &Change) -> Result<(), BrickError> {
+        self.dirty_spans.mark_before_apply(change, now_ms())?;
+        if is_heal(change) {
+            return Ok(());
+        }
+        let durable = is_durable(change);
+        let mut absent = Vec::new();
+        {
+            let mut inner = self.lock();
+            inner.unsynced.record_change(change);
+            let merges = inner.merging.contains(&change.session);
+            for partner in inner.partners.values_mut() {
+                if let Some(standalone_log) = partner.standalone_log.as_ref().filter(|_| !merges) {
+                    let action = match partner.retried.record_change(change) {
+                        true => LogAction::MarkSent,
+                        false => LogAction::MarkDirty,
+                    };
+                    absent.push((Arc::clone(standalone_log), action));
+                }
+                let judged = partner
+                    .healing_after
+                    .is_some_and(|after| change.number > after);
+                if let Some(marks) = &partner.heal_log
+                    && (!judged || durable)
+                {
+                    let action = match judged {
+                        true => LogAction::Skip,
+                        false => LogAction::MarkDirty,
+                    };
+                    absent.push((Arc::clone(marks), action));
+                }
+            }
+        }
+        for (marks, action) in absent {
+            match action {
+                LogAction::MarkDirty => marks.mark(change)?,
+                LogAction::MarkSent => marks.mark_sent(change)?,
+                LogAction::Skip => {}
+            }
+            if durable {
+                marks.make_durable()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `change` must be withheld from the heal target `to` because it affects
+    /// something that is still dirty there. A withheld change is added to the heal log; a failure
+    /// to log it also returns `true`. Call with the order lock held.
+    pub fn withhold_if_dirty(&self, to: BrickId, change: &Change) -> bool {
+        let marks = self.heal_log(to);
+        match marks.map(|marks| marks.route_change(change)) {
+            Some(Ok(Verdict::Send)) | None => false,
+            Some(Ok(Verdict::Logged)) => true,
+            Some(Err(failure)) => {
+                warn!(%failure, "cannot write a dirty record to the heal log");
+                true
+            }
+        }
+    }
+
+    /// Adds `change` to the heal log of the heal target `brick_id`, which did not apply it.
+    pub fn log_unapplied(&self, brick_id: BrickId, change: &Change) {
+        if let Some(marks) = self.heal_log(brick_id)
+            && let Err(failure) = marks.mark(change)
+        {
+            warn!(%failure, "cannot write a dirty record to the heal log");
+        }
+    }
+
+    /// Updates the tracking after this replica (in `incarnation`) has taken `role` in `epoch`.
+    /// `last` is the highest known change number.
+    ///
+    /// If the epoch lists this replica as in sync, drops the logs of the other in-sync members and
+    /// tracks new changes for them. If this replica is being healed, it has missed changes, so its
+    /// records about the set's `bricks` are incomplete and are discarded.
+    pub fn on_role_change(
+        &self,
+        role: &Role,
+        epoch: &Epoch,
+        incarnation: Incarnation,
+        last: u64,
+        bricks: &[BrickId],
+    ) -> Result<(), BrickError> {
+        if *role == Role::Syncing {
+            return self.discard_heal_logs(bricks, BrickId(epoch.primary));
+        }
+        let listed = |brick_id: &&Copy| brick_id.brick != self.me.0;
+        let me = (self.me.0, incarnation.0);
+        if epoch
+            .in_sync
+            .iter()
+            .any(|brick_id| (brick_id.brick, brick_id.incarnation) == me)
+        {
+            self.lock().in_sync_from.get_or_insert(last);
+            for brick_id in epoch.in_sync.iter().filter(listed) {
+                self.on_partner_in_sync(BrickId(brick_id.brick));
+                self.track_partner(BrickId(brick_id.brick), last);
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards the heal logs and unsynced changes of all partners, in memory and on disk. Keeps
+    /// this replica's dirty time spans, and the standalone log of the changes that it made while
+    /// `healer`, its heal source, was offline.
+    fn discard_heal_logs(&self, bricks: &[BrickId], healer: BrickId) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        self.load_standalone_log(inner.partners.entry(healer).or_default(), healer)?;
+        inner.unsynced = UnsyncedChanges::new();
+        for partner in inner.partners.values_mut() {
+            partner.tracked_after = None;
+            partner.healing_after = None;
+            partner.divergence = None;
+            partner.heal_log = None;
+        }
+        let written = self.store.record_files()?;
+        for name in bricks.iter().map(|brick| HealLog::file_name(*brick)) {
+            if written.contains(&name) {
+                self.store.replace_records(&name, &[])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts tracking the changes after `number` for the in-sync partner `brick_id`, unless they are
+    /// already tracked.
+    pub(super) fn track_partner(&self, brick_id: BrickId, number: u64) {
+        let mut inner = self.lock();
+        let partner = inner.partners.entry(brick_id).or_default();
+        if partner.tracked_after.is_none() {
+            partner.tracked_after = Some(number);
+            let synced = partner.synced;
+            inner.unsynced.track_partner(brick_id, synced);
+        }
+    }
+
+    /// Records that the partner `brick_id` is in sync again: deletes its heal log and standalone log,
+    /// and forgets all merge sessions.
+    pub fn on_partner_in_sync(&self, brick_id: BrickId) {
+        let mut inner = self.lock();
+        inner.merging.clear();
+        let partner = inner.partners.entry(brick_id).or_default();
+        partner.healing_after = None;
+        partner.divergence = None;
+        partner.retried = RetriedRequests::default();
+        let marks = [partner.heal_log.take(), partner.standalone_log.take()];
+        self.delete_logs(brick_id, marks);
+    }
+
+    /// Deletes the heal log and standalone log of the partner `brick_id`, including unloaded files from
+    /// an earlier incarnation, which would otherwise be trusted at the partner's next eviction.
+    ///
+    /// Call with the tracker's lock held, or a concurrently created log could be deleted too.
+    fn delete_logs(&self, brick_id: BrickId, marks: [Option<Arc<HealLog>>; 2]) {
+        let names = [brick_id, standalone::standalone_log_id(brick_id)].map(HealLog::file_name);
+        let mut ended = marks
+            .into_iter()
+            .flatten()
+            .try_for_each(|marks| marks.discard());
+        ended = ended.and_then(|()| {
+            let written = self.store.record_files()?;
+            let mut left = names.iter().filter(|name| written.contains(name));
+            left.try_for_each(|name| self.store.replace_records(name, &[]))
+        });
+        if let Err(failure) = ended {
+            warn!(%failure, "cannot delete an obsolete heal log");
+        }
+    }
+
+    /// Stops tracking all partners that are no longer in the replica set, and deletes their logs.
+    /// Does nothing if this replica itself has left the set.
+    ///
+    /// `bricks` returns the set's members. It is called under the tracker's lock, so that a newly
+    /// added replica is not mistaken for a removed one.
+    pub fn retain_partners(&self, bricks: impl FnOnce() -> Vec<BrickId>) {
+        let mut inner = self.lock();
+        let bricks = bricks();
+        if !bricks.contains(&self.me) {
+            return; // This replica is the one that was removed.
+        }
+        let gone = inner
+            .partners
+            .keys()
+            .filter(|brick_id| !bricks.contains(brick_id));
+        for brick_id in gone.copied().collect::<Vec<BrickId>>() {
+            inner.unsynced.untrack_partner(brick_id);
+            let partner = inner.partners.remove(&brick_id).unwrap_or_default();
+            info!(
+                copy = (self.name_of)(brick_id),
+                "replica was removed from the replica set: discarding its heal log"
+            );
+            self.delete_logs(brick_id, [partner.heal_log, partner.standalone_log]);
+        }
+        // Delete the logs that an earlier incarnation wrote for replicas removed while this one was
+        // down. Only an in-sync replica knows the set's membership reliably.
+        if inner.in_sync_from.is_some() && !std::mem::replace(&mut inner.stale_logs_removed, true) {
+            self.delete_logs_of_removed_bricks(&bricks);
+        }
+    }
+
+    fn delete_logs_of_removed_bricks(&self, bricks: &[BrickId]) {
+        let names = |brick: &BrickId| {
+            [*brick, standalone::standalone_log_id(*brick)].map(HealLog::file_name)
+        };
+        let known: Vec<String> = bricks.iter().flat_map(names).collect();
+        let ended = self.store.record_files().and_then(|written| {
+            let mut left = written.iter().filter(|name| !known.contains(name));
+            left.try_for_each(|name| self.store.replace_records(name, &[]))
+        });
+        if let Err(failure) = ended {
+            warn!(%failure, "cannot delete the heal logs of removed replicas");
+        }
+    }
+
+    /// Creates or extends the heal log of the partner `brick_id`, which was evicted from `epoch`, with
+    /// its unsynced changes and the unacknowledged changes `unacked`. If its unsynced changes
+    /// were not fully tracked, a new log also requires a comparison of the dirty time spans.
+    pub fn on_partner_evicted<'a>(
+        &self,
+        brick_id: BrickId,
+        epoch: EpochRef,
+        unacked: impl Iterator<Item = &'a Change>,
+    ) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let inner = &mut *inner;
+        let recent = inner.unsynced.dirty_records_for(brick_id);
+        let partner = inner.partners.entry(brick_id).or_default();
+        let noted = partner
+            .tracked_after
+            .is_some_and(|after| partner.synced >= after);
+        let marks = match &partner.heal_log {
+            Some(marks) => {
+                marks.on_target_lost(&recent)?;
+                Arc::clone(marks)
+            }
+            None => {
+                let marks = Arc::new(HealLog::create(
+                    Arc::clone(&self.store) as Arc<dyn Store>,
+                    brick_id,
+                    epoch,
+                    &self.writer,
+                    recent,
+                )?);
+                if !noted {
+                    marks.require_comparison(CompareScope::DirtySpans)?;
+                }
+                partner.heal_log = Some(Arc::clone(&marks));
+                marks
+            }
+        };
+        // Reset the tracking only now, so that a log write that failed on a full disk can be
+        // retried.
+        partner.tracked_after = None;
+        partner.healing_after = None;
+        inner.unsynced.untrack_partner(brick_id);
+        for change in unacked.filter(|change| !is_heal(change)) {
+            marks.mark(change)?;
+        }
+        info!(
+            copy = (self.name_of)(brick_id),
+            everything = !noted,
+            "heal log written for an offline replica"
+        );
+        Ok(())
+    }
+
+    /// Returns the heal log of the out-of-sync partner `brick_id`, loading it from disk or creating it
+    /// if needed.
+    ///
+    /// `last_in_sync` is the newest epoch that lists the partner. A new or incomplete log requires
+    /// a comparison of the dirty time spans, or of the whole brick if the partner was never in sync
+    /// (`None`).
+    pub fn ensure_heal_log(
+        &self,
+        brick_id: BrickId,
+        last_in_sync: Option<EpochRef>,
+    ) -> Result<Arc<HealLog>, BrickError> {
+        let mut inner = self.lock();
+        let partner = inner.partners.entry(brick_id).or_default();
+        if let Some(marks) = &partner.heal_log {
+            return Ok(Arc::clone(marks));
+        }
+        let store = Arc::clone(&self.store) as Arc<dyn Store>;
+        // Dirty time spans are meaningless for a replica that was never in sync.
+        let scope = last_in_sync.map_or(CompareScope::All, |_| CompareScope::DirtySpans);
+        let (known, writer) = (Arc::clone(&store), &self.writer);
+        let loaded = HealLog::load(known, brick_id, writer, last_in_sync, scope)?;
+        let marks = match loaded {
+            Some((marks, LogTrust::Complete)) => Arc::new(marks),
+            Some((marks, LogTrust::MaybeIncomplete(why))) => {
+                info!(
+                    copy = (self.name_of)(brick_id),
+                    why,
+                    "heal log may be incomplete: the heal will also compare the objects in \
+                         the dirty time spans"
+                );
+                Arc::new(marks)
+            }
+            None => {
+                let epoch = last_in_sync.unwrap_or_default();
+                let marks =
+                    HealLog::create(store, brick_id, epoch, &self.writer, DirtyRecords::new())?;
+                marks.require_comparison(scope)?;
+                Arc::new(marks)
+            }
+        };
+        partner.heal_log = Some(Arc::clone(&marks));
+        Ok(marks)
+    }
+
+    /// Records that this primary starts healing the partner `brick_id`. Each change after `number` is
+    /// from now on either sent or logged, and is also tracked as unsynced, because the partner may
+    /// lose it again. Call with the order lock held.
+    ///
+    /// `in_flight` are earlier changes that may not be applied locally yet. They are logged now;
+    /// otherwise the heal could drain the log before they reach it.
+    pub fn on_heal_started<'a>(
+        &self,
+        brick_id: BrickId,
+        number: u64,
+        in_flight: impl Iterator<Item = &'a Change>,
+    ) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let partner = inner.partners.entry(brick_id).or_default();
+        if let Some(marks) = &partner.heal_log {
+            for change in in_flight.filter(|change| !is_heal(change)) {
+                marks.mark(change)?;
+            }
+        }
+        partner.healing_after = Some(number);
+        partner.tracked_after = Some(number);
+        partner.synced = partner.synced.max(number);
+        inner.unsynced.untrack_partner(brick_id);
+        inner.unsynced.track_partner(brick_id, number);
+        Ok(())
+    }
+
+    /// Returns whether the heal target `brick_id` has a heal log and that log is empty.
+    pub fn is_heal_log_empty(&self, brick_id: BrickId) -> bool {
+        self.heal_log(brick_id)
+            .is_some_and(|marks| marks.is_empty())
+    }
+
+    /// Records that the heal of the partner `brick_id` ended before it came in sync, and moves its
+    /// unsynced changes back into its heal log.
+    pub fn on_heal_aborted(&self, brick_id: BrickId) {
+        let mut inner = self.lock();
+        let begun = |partner: &mut Partner| partner.healing_after.take().is_some();
+        if !inner.partners.get_mut(&brick_id).is_some_and(begun) {
+            return; // Already evicted: its unsynced changes are in its heal log.
+        }
+        let recent = inner.unsynced.dirty_records_for(brick_id);
+        inner.unsynced.untrack_partner(brick_id);
+        let Some(partner) = inner.partners.get_mut(&brick_id) else {
+            return;
+        };
+        partner.tracked_after = None;
+        if let Some(marks) = &partner.heal_log
+            && let Err(failure) = marks.on_target_lost(&recent)
+        {
+            warn!(%failure, "cannot write dirty records to the heal log after an aborted heal");
+        }
+    }
+
+    /// Returns the heal log of the partner `brick_id`, or `None` if none is loaded.
+    pub fn heal_log(&self, brick_id: BrickId) -> Option<Arc<HealLog>> {
+        self.lock()
+            .partners
+            .get(&brick_id)
+            .and_then(|partner| partner.heal_log.clone())
+    }
+
+    /// Returns the loaded heal logs of all partners.
+    pub fn heal_logs(&self) -> Vec<Arc<HealLog>> {
+        self.lock()
+            .partners
+            .values()
+            .filter_map(|partner| partner.heal_log.clone())
+            .collect()
+    }
+
+    /// Drops the dirty time spans that are idle and whose changes are durable on all replicas.
+    /// `others` are all other bricks of the set; does nothing unless all of them are in sync.
+    pub fn trim_dirty_spans(&self, others: &[BrickId]) -> Result<(), BrickError> {
+        let (number, in_sync_from) = {
+            let inner = self.lock();
+            let Some(in_sync_from) = inner.in_sync_from else {
+                return Ok(());
+            };
+            let synced = |brick: &BrickId| {
+                let partner = inner.partners.get(brick)?;
+                partner.heal_log.is_none().then_some(partner.synced)
+            };
+            let confirmed: Option<Vec<u64>> = others.iter().map(synced).collect();
+            let Some(confirmed) = confirmed else {
+                return Ok(());
+            };
+            let number = confirmed.into_iter().min().unwrap_or(u64::MAX);
+            (number.min(inner.synced_here), in_sync_from)
+        };
+        self.dirty_spans.drop_synced(number, in_sync_from, now_ms())
+    }
+
+    /// Returns the dirty records from which the partner `brick_id` would be healed if it rejoined now,
+    /// or `None` if too little is tracked and a comparison would be needed. Clones all records, so
+    /// it is meant for checks only.
+    pub fn possibly_missing(&self, brick_id: BrickId) -> Option<DirtyRecords> {
+        let inner = self.lock();
+        let partner = inner.partners.get(&brick_id)?;
+        let noted = partner.tracked_after.map(|after| partner.synced >= after);
+        let recent = noted.map(|_| inner.unsynced.dirty_records_for(brick_id));
+        match (&partner.heal_log, recent) {
+            (Some(marks), recent) => {
+                let mut marks = marks.with_records(DirtyRecords::clone);
+                for record in recent.iter().flat_map(DirtyRecords::to_batches) {
+                    marks.restore(&record);
+                }
+                Some(marks)
+            }
+            (None, recent) => recent.filter(|_| noted == Some(true)),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// How a change is recorded in a partner's log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LogAction {
+    MarkDirty,
+    /// Record as in flight: the partner may have applied the change too.
+    MarkSent,
+    /// Record nothing: the change was sent or logged when it was assigned its number.
+    Skip,
+}
+
+/// Builds the initial partner table from the partners' sync points in the brick's stored state.
+fn partners_from_stored_state(stored: &StoredState) -> HashMap<BrickId, Partner> {
+    let partner = |synced: &CopySynced| {
+        let partner = Partner {
+            recorded: synced.number,
+            ..Partner::default()
+        };
+        (BrickId(synced.brick), partner)
+    };
+    stored.recorded.iter().map(partner).collect()
+}

@@ -1,0 +1,77 @@
+//! Tracks evicted replicas that may hold changes that this replica never received.
+//!
+//! A replica that was evicted while another brick was primary may hold changes that were never sent
+//! here, so its heal must include a comparison. The comparison becomes unnecessary once that
+//! primary has continued in a later epoch and sent a change here.
+
+use mortar_common::BrickId;
+use mortar_proto::data::EpochRef;
+
+use super::HealTracker;
+use crate::brick::BrickError;
+use crate::heal::{CompareScope, DirtyRecords};
+
+/// A suspected divergence that requires a comparison, and the condition that clears it.
+pub(super) struct SuspectedDivergence {
+    /// The primary whose change of a later epoch clears the suspicion. Before such a change, it
+    /// sends this replica everything that it sent to the evicted one.
+    cleared_by: BrickId,
+    /// Only a change ordered in an epoch later than this one clears the suspicion.
+    after: EpochRef,
+    /// The generation of the comparison that was requested for this suspicion.
+    generation: Option<u64>,
+}
+
+impl HealTracker {
+    /// Requires a comparison of the dirty time spans for the partner `brick`, which was evicted from
+    /// `epoch` and may hold changes never received here. The requirement is lifted when the primary
+    /// `cleared_by` sends a change of a later epoch; with `None` it stays.
+    ///
+    /// Does nothing if the partner has no heal log or a comparison is already required.
+    pub fn suspect_divergence(
+        &self,
+        brick: BrickId,
+        epoch: EpochRef,
+        cleared_by: Option<BrickId>,
+    ) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let partner = inner.partners.entry(brick).or_default();
+        let Some(marks) = &partner.heal_log else {
+            return Ok(());
+        };
+        if marks.with_records(|marks| marks.comparison_generation().is_some()) {
+            return Ok(());
+        }
+        // Any extra change on the partner lies within its dirty time spans.
+        marks.require_comparison(CompareScope::DirtySpans)?;
+        let generation = marks.with_records(DirtyRecords::comparison_generation);
+        partner.divergence = cleared_by.map(|cleared_by| SuspectedDivergence {
+            cleared_by,
+            after: epoch,
+            generation,
+        });
+        Ok(())
+    }
+
+    /// Cancels the comparisons for suspected divergence that are made unnecessary by receiving a
+    /// change that the primary `from` ordered in `epoch`.
+    pub fn clear_suspected_divergence(
+        &self,
+        from: BrickId,
+        epoch: EpochRef,
+    ) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        for partner in inner.partners.values_mut() {
+            let clears = |doubt: &mut SuspectedDivergence| {
+                doubt.cleared_by == from && epoch.number > doubt.after.number
+            };
+            if let Some(doubt) = partner.divergence.take_if(clears)
+                && let Some(marks) = &partner.heal_log
+                && let Some(generation) = doubt.generation
+            {
+                marks.finish_comparison(generation)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,301 @@
+//! The standalone log: changes made here while a partner was offline and possibly running
+//! standalone too.
+//!
+//! The log is created when the partner is evicted, and is kept next to its heal log, in the same
+//! format, until the partner is in sync again. Every incarnation that serves in between records
+//! every change in it, and reopens it after a restart before serving.
+//!
+//! The heal log also lists changes that the partner is only possibly missing. Those count as
+//! standalone changes only if the partner has restarted since its eviction, because only then can
+//! it have lost them. Two replicas therefore query each other's incarnation before they merge
+//! (`Replica::meet`).
+
+use std::sync::Arc;
+
+use mortar_common::{BrickId, Incarnation};
+use mortar_proto::data::{Change, Hello, change::Step};
+
+use super::{HealTracker, Ordered, Partner};
+use crate::brick::{BrickError, Store};
+use crate::heal::dirty::Link;
+use crate::heal::heal_log::PartnerApplied;
+use crate::heal::journal::EvictionInfo;
+use crate::heal::{CompareScope, DirtyRecords, HealLog, LogTrust};
+use crate::steps::is_heal;
+
+/// Returns the pseudo brick id under which the standalone log for `partner` is stored next to its
+/// heal log. No real brick has that id.
+pub(super) fn standalone_log_id(partner: BrickId) -> BrickId {
+    BrickId(!partner.0)
+}
+
+impl HealTracker {
+    /// Records the partner's page cache id from the handshake of a replication stream.
+    ///
+    /// A backup may never query the state of its primary, but every shared change passes through a
+    /// stream.
+    pub fn learn_page_cache(&self, hello: &Hello) {
+        if hello.page_cache != 0 {
+            let mut inner = self.lock();
+            let partner = inner.partners.entry(BrickId(hello.from_brick)).or_default();
+            partner.page_cache = Some((Incarnation(hello.from_incarnation), hello.page_cache));
+        }
+    }
+
+    /// Returns the page cache id of incarnation `incarnation` of `partner`, or `None` if the last recorded
+    /// stream handshake was not from that incarnation.
+    pub fn page_cache_of(&self, partner: BrickId, incarnation: Incarnation) -> Option<u64> {
+        let (reported_by, page_cache) = self.lock().partners.get(&partner)?.page_cache?;
+        (reported_by == incarnation).then_some(page_cache)
+    }
+
+    /// Starts the standalone log for `partner`, which is being evicted and has no heal log yet. The
+    /// log is created durably, and begins with the in-flight changes `in_flight`; `ordered` says
+    /// which replica ordered them.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn start_standalone_log<'a>(
+        &self,
+        partner: BrickId,
+        eviction: EvictionInfo,
+        ordered: Ordered,
+        in_flight: impl Iterator<Item = &'a Change>,
+    ) -> Result<(), BrickError> {
+        let mut inner = self.lock();
+        let state = inner.partners.entry(partner).or_default();
+        let log = match &state.standalone_log {
+            Some(log) => Arc::clone(log),
+            // If a heal log exists, the partner was evicted before, and only that log lists the
+            // changes since then.
+            None => self.create_standalone_log(state, partner, eviction)?,
+        };
+        let mut changes = Vec::new();
+        for change in in_flight.filter(|change| !is_heal(change)) {
+            changes.push((change, state.retried.track_in_flight(change, ordered)));
+        }
+        drop(inner);
+        for (change, is_kept) in changes {
+            match (ordered, is_kept) {
+                (Ordered::There, _) => log.mark_received(change)?,
+                (Ordered::Here, true) => log.mark_sent(change)?,
+                (Ordered::Here, false) => log.mark(change)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Reopens the standalone log for the offline `partner` before this replica starts serving. If
+    /// none was kept, creates one with all changes that the partner may be missing.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn resume_standalone_log(&self, partner: BrickId) -> Result<(), BrickError> {
+        if self.standalone_log(partner)?.is_none() {
+            let mut inner = self.lock();
+            let state = inner.partners.entry(partner).or_default();
+            self.create_standalone_log(state, partner, EvictionInfo::default())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the log of the changes made here since `partner` was evicted, loading it from disk
+    /// if needed. Returns `None` if no log exists, which means that this replica did not run
+    /// standalone.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn standalone_log(&self, partner: BrickId) -> Result<Option<Arc<HealLog>>, BrickError> {
+        let mut inner = self.lock();
+        let state = inner.partners.entry(partner).or_default();
+        self.load_standalone_log(state, partner)?;
+        let Some(log) = &state.standalone_log else {
+            return Ok(None);
+        };
+        // Read the spans under the log's lock: any later change gets its own dirty record.
+        log.edit_in_memory(|marks| -> Result<(), BrickError> {
+            if marks.needs_dirty_spans() {
+                marks.set_dirty_spans(self.dirty_spans.spans()?);
+            }
+            Ok(())
+        })?;
+        Ok(Some(Arc::clone(log)))
+    }
+
+    /// Loads the standalone log for `partner` from disk into `state`, unless it is already loaded.
+    /// If only a heal log exists, this replica served without keeping a standalone log, and one is
+    /// created from the heal log.
+    pub(super) fn load_standalone_log(
+        &self,
+        state: &mut Partner,
+        partner: BrickId,
+    ) -> Result<(), BrickError> {
+        if state.standalone_log.is_some() {
+            return Ok(());
+        }
+        if let Some(written) = self.load_log(standalone_log_id(partner))? {
+            state.standalone_log = Some(Arc::new(written));
+        } else if state.heal_log.is_some() || self.load_log(partner)?.is_some() {
+            self.create_standalone_log(state, partner, EvictionInfo::default())?;
+        }
+        Ok(())
+    }
+
+    fn create_standalone_log(
+        &self,
+        state: &mut Partner,
+        partner: BrickId,
+        eviction: EvictionInfo,
+    ) -> Result<Arc<HealLog>, BrickError> {
+        let begun = HealLog::create(
+            Arc::clone(&self.store) as Arc<dyn Store>,
+            standalone_log_id(partner),
+            eviction,
+            &self.writer,
+            self.heal_log_records(state, partner)?,
+        )?;
+        Ok(Arc::clone(state.standalone_log.insert(Arc::new(begun))))
+    }
+
+    /// Returns a copy of the dirty records in the heal log of `partner`, read from disk if needed.
+    /// The result is empty if the partner was in sync until now.
+    fn heal_log_records(
+        &self,
+        state: &Partner,
+        partner: BrickId,
+    ) -> Result<DirtyRecords, BrickError> {
+        match &state.heal_log {
+            Some(marks) => Ok(marks.with_records(DirtyRecords::clone)),
+            None => {
+                let written = self.load_log(partner)?;
+                Ok(written.map_or_else(DirtyRecords::new, |marks| {
+                    marks.with_records(DirtyRecords::clone)
+                }))
+            }
+        }
+    }
+
+    fn load_log(&self, journal: BrickId) -> Result<Option<HealLog>, BrickError> {
+        let store = Arc::clone(&self.store) as Arc<dyn Store>;
+        let loaded = HealLog::load(store, journal, &self.writer, None, CompareScope::DirtySpans)?;
+        Ok(loaded.map(|(marks, trust)| {
+            if let LogTrust::MaybeIncomplete(why) = trust {
+                tracing::info!(%journal, why, "heal log or standalone log may be incomplete: standalone changes are not \
+                     known individually");
+            }
+            marks
+        }))
+    }
+
+    /// Returns the ids of the changes that `partner` had not acknowledged when it was evicted. A
+    /// state query asks the partner which of them it has applied.
+    pub fn unacked_change_ids(&self, partner: BrickId) -> Vec<u64> {
+        let inner = self.lock();
+        let state = inner.partners.get(&partner);
+        state.map_or_else(Vec::new, |state| state.retried.unacked())
+    }
+
+    /// Returns the change ids in `ids`, the unacknowledged changes reported by `partner`, that
+    /// this replica has applied too.
+    pub fn applied_change_ids(&self, partner: BrickId, ids: &[u64]) -> Vec<u64> {
+        let inner = self.lock();
+        let state = inner.partners.get(&partner);
+        state.map_or_else(Vec::new, |state| state.retried.applied(ids))
+    }
+
+    /// Updates the standalone log before a split-brain merge, from the state that `partner`
+    /// reported: its incarnation `incarnation`, its `page_cache` id (0 if not reported), and `applied_ids`, the
+    /// ids of the unacknowledged changes that it did apply.
+    ///
+    /// If the partner has restarted since its eviction, it may have lost its unsynced changes, so
+    /// everything in its heal log counts as a standalone change of this replica.
+    ///
+    /// That does not apply if its page cache survived: a process kill loses only the changes that
+    /// the partner had not yet applied at its eviction. The distinction matters because, once a
+    /// merge has started, the heal log also lists the merged changes, which did not originate here.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn reconcile_standalone_log(
+        &self,
+        partner: BrickId,
+        incarnation: Incarnation,
+        page_cache: u64,
+        applied_ids: &[u64],
+    ) -> Result<(), BrickError> {
+        let Some(log) = self.standalone_log(partner)? else {
+            return Ok(());
+        };
+        let lacks = {
+            let mut inner = self.lock();
+            let state = inner.partners.entry(partner).or_default();
+            state.retried.take_missing(applied_ids)
+        };
+        if let Some(lacks) = lacks {
+            log.resolve_sent(&lacks)?;
+        }
+        let has = match log.incarnation() == Some(incarnation) {
+            true => PartnerApplied::All,
+            false => PartnerApplied::Uncertain,
+        };
+        log.resolve_received(has)?;
+        if page_cache != 0 && log.page_cache() == page_cache {
+            return Ok(());
+        }
+        if has == PartnerApplied::Uncertain {
+            let lacks = {
+                let mut inner = self.lock();
+                let state = inner.partners.entry(partner).or_default();
+                self.heal_log_records(state, partner)?
+            };
+            log.merge_all(&lacks)?;
+        }
+        // Record the page cache last, so that the import is repeated after an earlier failure.
+        match page_cache {
+            0 => Ok(()),
+            met => log.record_page_cache(met),
+        }
+    }
+
+    /// Registers `session` as a split-brain merge session, whose changes are left out of the
+    /// standalone log.
+    pub fn register_merge_session(&self, session: u64) {
+        self.lock().merging.insert(session);
+    }
+
+    /// Returns whether `session` is registered as a split-brain merge session.
+    pub fn is_merge_session(&self, session: u64) -> bool {
+        self.lock().merging.contains(&session)
+    }
+
+    /// Returns whether the merge step `step` would overwrite or remove something that this replica
+    /// changed while any of `others` was offline. Without a standalone log, everything counts as
+    /// changed. `link` says whether an unlink in the step removes the object's last link.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn would_overwrite_standalone(
+        &self,
+        others: &[BrickId],
+        step: &Step,
+        link: Link,
+    ) -> Result<bool, BrickError> {
+        for other in others {
+            let loses = match self.standalone_log(*other)? {
+                Some(log) => log.with_records(|marks| marks.would_lose(step, link)),
+                None => {
+                    let mut all = DirtyRecords::new();
+                    all.require_comparison(
+                        CompareScope::All,
+                        &mut crate::heal::record::DirtyBatch::default(),
+                    );
+                    all.would_lose(step, link)
+                }
+            };
+            if loses {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,135 @@
+//! Tracks each replica's sync point: the change number up to which its applied changes are durable.
+
+use mortar_common::BrickId;
+use mortar_proto::data::{Change, CopySynced, change::Step};
+use tracing::warn;
+
+use super::HealTracker;
+use crate::brick::BrickError;
+use crate::heal::CompareScope;
+
+impl HealTracker {
+    /// Checks the heal target `brick` for a rollback. If the sync point `synced` that it reports is
+    /// lower than one that it confirmed earlier, its heal must compare the whole brick.
+    pub fn check_rollback(&self, brick: BrickId, synced: u64) -> Result<(), BrickError> {
+        let (known, marks) = {
+            let inner = self.lock();
+            let partner = inner.partners.get(&brick);
+            (
+                partner.map_or(0, |partner| partner.recorded),
+                partner.and_then(|partner| partner.heal_log.clone()),
+            )
+        };
+        match marks {
+            Some(marks) if synced < known => {
+                warn!(
+                    copy = (self.name_of)(brick),
+                    synced,
+                    known,
+                    "replica was rolled back to an older state: the heal will compare the \
+                         whole brick"
+                );
+                marks.require_comparison(CompareScope::All)
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Requires a comparison of the whole brick for the heal target `brick`, which reported that it
+    /// was emptied, copied or rolled back.
+    pub fn require_full_comparison(&self, brick: BrickId) -> Result<(), BrickError> {
+        let marks = self.heal_log(brick);
+        marks.map_or(Ok(()), |marks| marks.require_comparison(CompareScope::All))
+    }
+
+    /// Records that replica `brick`, which may be this one, has made all changes up to `number`
+    /// durable.
+    pub fn confirm_sync(&self, brick: BrickId, number: u64) {
+        let mut inner = self.lock();
+        if brick == self.me {
+            inner.synced_here = inner.synced_here.max(number);
+            return;
+        }
+        let partner = inner.partners.entry(brick).or_default();
+        partner.synced = partner.synced.max(number);
+        inner.unsynced.confirm_sync(brick, number);
+    }
+
+    /// Records the other replicas' sync points as reported by the primary.
+    ///
+    /// The entry for this replica is ignored. The primary also counts syncs during a heal, which
+    /// are not recorded in `.mortar/volume`, and any sync point that this replica reports for
+    /// itself must be found there by its next incarnation.
+    pub fn import_sync_points(&self, synced: &[CopySynced]) {
+        for synced in synced.iter().filter(|synced| synced.brick != self.me.0) {
+            self.confirm_sync(BrickId(synced.brick), synced.number);
+        }
+    }
+
+    /// Starts tracking `change` if it is an fsync, when this primary sends it or this backup
+    /// receives it.
+    pub fn fsync_ordered(&self, change: &Change) {
+        if let Some(Step::Fsync(step)) = &change.step {
+            self.lock().unsynced.fsync_ordered(change.number, step);
+        }
+    }
+
+    /// Records that replica `brick` has applied change `number`; only has an effect if that change
+    /// is a tracked fsync.
+    pub fn applied_by(&self, brick: BrickId, number: u64) {
+        self.lock().unsynced.fsync_done(brick, number);
+    }
+
+    /// Records that replica `brick` has applied every change up to `number`, which completes the
+    /// tracked fsyncs among them.
+    pub fn applied_by_up_to(&self, brick: BrickId, number: u64) {
+        self.lock().unsynced.fsyncs_done(brick, number);
+    }
+
+    /// Records that replica `brick` has persisted the sync point `number` in its `.mortar/volume`.
+    pub fn confirm_recorded_sync(&self, brick: BrickId, number: u64) {
+        let mut inner = self.lock();
+        let partner = inner.partners.entry(brick).or_default();
+        partner.recorded = partner.recorded.max(number);
+    }
+
+    /// Returns the confirmed sync points of all in-sync replicas, to be piggybacked on changes and
+    /// heartbeats.
+    ///
+    /// Heal targets are left out: they still miss the changes in their heal log, and a receiver
+    /// that is unaware of their eviction would trust the number.
+    pub fn sync_points(&self) -> Vec<CopySynced> {
+        let inner = self.lock();
+        let others = inner
+            .partners
+            .iter()
+            .filter(|(_, partner)| partner.heal_log.is_none())
+            .map(|(brick, partner)| (*brick, partner.synced));
+        others
+            .chain([(self.me, inner.synced_here)])
+            .filter(|(_, number)| *number > 0)
+            .map(|(brick, number)| CopySynced {
+                brick: brick.0,
+                number,
+            })
+            .collect()
+    }
+
+    /// Returns the sync points that the partner replicas have confirmed as persisted in their
+    /// `.mortar/volume`, sorted by brick id.
+    pub fn recorded_syncs(&self) -> Vec<CopySynced> {
+        let inner = self.lock();
+        let recorded = inner.partners.iter().map(|(brick, partner)| CopySynced {
+            brick: brick.0,
+            number: partner.recorded,
+        });
+        let mut recorded: Vec<_> = recorded.filter(|synced| synced.number > 0).collect();
+        recorded.sort_unstable_by_key(|synced| synced.brick);
+        recorded
+    }
+
+    /// Returns whether the list of unsynced changes is long enough that all replicas should sync.
+    pub fn wants_sync(&self) -> bool {
+        self.lock().unsynced.len() >= crate::heal::unsynced::SYNC_THRESHOLD
+    }
+}

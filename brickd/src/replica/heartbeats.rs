@@ -1,0 +1,145 @@
+//! Heartbeats and state queries that replicas exchange over the links between peers.
+//!
+//! No disk I/O may happen here while the core is locked. A temporary guard lives until the end of
+//! its statement, so each read of the core is a separate statement.
+
+use std::sync::Arc;
+
+use mortar_common::BrickId;
+use mortar_proto::data::{
+    Beacon, BeaconAnswer, CopyState, CopySynced, EpochRef, StateQuery, link_message,
+};
+
+use super::core::{Role, StandaloneChanges};
+use super::{Replica, lock, now_ms};
+
+impl Replica {
+    /// Handles a link message addressed to this replica: a heartbeat, a state query, or a reply to
+    /// either.
+    pub fn handle_link_message(self: &Arc<Self>, message: link_message::What) {
+        match message {
+            link_message::What::Beacon(heartbeat) => {
+                let (from, epoch) = (
+                    BrickId(heartbeat.from_brick),
+                    heartbeat.epoch.unwrap_or_default(),
+                );
+                self.record_heartbeat_syncs(from, epoch, &heartbeat.synced);
+                self.event(|core, now| {
+                    core.note_primary_lease(heartbeat.lease_ms.into());
+                    core.on_heartbeat(from, epoch, heartbeat.sent, now)
+                });
+            }
+            link_message::What::BeaconAnswer(reply) => {
+                let (from, epoch) = (BrickId(reply.from_brick), reply.epoch.unwrap_or_default());
+                self.space.record_report(&reply);
+                self.event(|core, now| core.on_heartbeat_reply(from, epoch, reply.sent, now));
+            }
+            link_message::What::Query(query) => {
+                let from = BrickId(query.from_brick);
+                let mut state = self.build_state_reply(query.id);
+                state.made = self
+                    .heal_tracker
+                    .applied_change_ids(from, &query.unanswered);
+                self.ports.send(from, link_message::What::State(state));
+            }
+            link_message::What::State(state) => {
+                let newest = {
+                    let mut answered = lock(&self.last_query_replies);
+                    let last = answered.entry(BrickId(state.brick)).or_default();
+                    let newest = state.id >= *last;
+                    *last = state.id.max(*last);
+                    newest
+                };
+                if !newest {
+                    return; // Ignore a stale reply that arrived out of order.
+                }
+                self.event(|core, now| core.on_partner_state(state, now));
+            }
+            link_message::What::Goodbye(_) => {} // The host reports it through `gone`.
+        }
+    }
+
+    /// Records the sync points carried by a heartbeat, if this replica is a backup and `from` is
+    /// its primary in the same `epoch`. Changes carry sync points too, but an idle volume has no
+    /// changes.
+    fn record_heartbeat_syncs(&self, from: BrickId, epoch: EpochRef, synced: &[CopySynced]) {
+        let (role, mine) = self.role();
+        let same_epoch = EpochRef {
+            number: mine.number,
+            id: mine.id,
+        } == epoch;
+        if role != Role::Backup || !same_epoch || mine.primary != from.0 {
+            return;
+        }
+        self.heal_tracker.import_sync_points(synced);
+        if let Some(own) = synced.iter().find(|synced| synced.brick == from.0) {
+            self.heal_tracker.confirm_recorded_sync(from, own.number);
+        }
+    }
+
+    pub(super) fn build_heartbeat(&self, to: BrickId, sent: u64) -> link_message::What {
+        let epoch = self.lock_core().epoch_ref();
+        link_message::What::Beacon(Beacon {
+            volume: self.volume_bytes(),
+            set: self.setting.set,
+            epoch: Some(epoch),
+            sent,
+            from_brick: self.setting.me.0,
+            to_brick: to.0,
+            synced: self.heal_tracker.sync_points(),
+            lease_ms: self.setting.timing.lease_ms as u32,
+        })
+    }
+
+    pub(super) fn build_heartbeat_reply(&self, to: BrickId, sent: u64) -> link_message::What {
+        let epoch = self.lock_core().epoch_ref();
+        let disk = self.refresh_local_disk();
+        link_message::What::BeaconAnswer(BeaconAnswer {
+            volume: self.volume_bytes(),
+            set: self.setting.set,
+            epoch: Some(epoch),
+            sent,
+            from_brick: self.setting.me.0,
+            to_brick: to.0,
+            free_bytes: disk.blocks_available.saturating_mul(disk.block_size),
+            disk: Some(disk),
+            for_heal: self.free_space_for_heal(),
+        })
+    }
+
+    pub(super) fn build_state_query(&self, to: BrickId) -> link_message::What {
+        link_message::What::Query(StateQuery {
+            id: now_ms(),
+            volume: self.volume_bytes(),
+            set: self.setting.set,
+            from_brick: self.setting.me.0,
+            to_brick: to.0,
+            unanswered: self.heal_tracker.unacked_change_ids(to),
+        })
+    }
+
+    pub(super) fn build_state_reply(&self, id: u64) -> CopyState {
+        let mut state = CopyState {
+            id,
+            volume: self.volume_bytes(),
+            set: self.setting.set,
+            brick: self.setting.me.0,
+            incarnation: self.setting.incarnation.0,
+            synced: self.recorded_sync(),
+            recorded: self.heal_tracker.recorded_syncs(),
+            ..CopyState::default()
+        };
+        let core = self.lock_core();
+        state.epoch = Some(core.epoch_ref());
+        state.history = core.history().to_vec();
+        state.alone = core.standalone();
+        state.serving = matches!(core.role(), Role::Primary | Role::Backup | Role::Recovering);
+        state.last_number = core.last_number();
+        state.applied_at_start = core.takeover_rank();
+        state.copied = core.was_copied();
+        state.page_cache = self.heal_tracker.writer().id();
+        state.applying = !matches!(core.role(), Role::Primary | Role::Split);
+        state.changed_nothing = core.standalone_changes() == StandaloneChanges::None;
+        state
+    }
+}

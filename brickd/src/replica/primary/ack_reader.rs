@@ -1,0 +1,271 @@
+//! The read side of a replication stream: decides which thread reads the backup's acks.
+//!
+//! A request thread that waits for an ack reads the socket itself, including earlier acks for other
+//! requests (leader/follower). A dedicated reader would have to wake the request thread, and that
+//! context switch costs more than the rest of the read. The stream thread (`replication.rs`) reads
+//! only when no request waits. It backs off after request threads have read, so that their acks do
+//! not wake it. With two backups, the stream threads read all acks.
+
+use std::collections::VecDeque;
+use std::io::BufReader;
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mortar_common::{BrickId, Signal};
+use mortar_proto::frame::FrameError;
+use rustix::event::{PollFd, PollFlags, Timespec};
+
+use super::pending::{Stage, Waiter};
+use super::streams::UnackedChanges;
+
+/// Size of the read buffer, so that one syscall reads several acks.
+const READ_BUFFER_BYTES: usize = 8 << 10;
+/// The stream thread takes over reading after no request thread has read for this long.
+const IDLE_BEFORE_TAKEOVER: Duration = Duration::from_millis(5);
+/// Poll timeout, after which a reading request thread rechecks whether its wait is over.
+const READ_TICK: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 50_000_000,
+};
+
+/// The buffered socket from which acks are read.
+pub type AckSocket = BufReader<TcpStream>;
+
+/// The read side of one connection to a backup, shared by the threads that wait for its acks. Its
+/// lock is taken before a waiter's lock.
+pub struct AckReader {
+    /// The backup that sends the acks.
+    pub from: BrickId,
+    /// Changes that the backup has not acknowledged as applied.
+    pub unacked: UnackedChanges,
+    state: Mutex<State>,
+    /// Wakes the stream thread when the connection breaks.
+    ended: Signal,
+}
+
+struct State {
+    socket: SocketState,
+    /// Requests that sleep while another thread reads, each with the stage it waits for. Some may
+    /// have reached that stage already.
+    followers: VecDeque<(Arc<Waiter>, Stage)>,
+    /// Number of times a request thread has tried to become the reader.
+    read_attempts: u64,
+}
+
+enum SocketState {
+    Free(AckSocket),
+    Taken,
+    Broken(Option<FrameError>),
+}
+
+/// Tells a request thread how to wait for its ack.
+pub enum ReadTurn {
+    /// The thread is the reader. It must return the socket when done.
+    Read(AckSocket),
+    /// Another thread is the reader. Sleep until the ack arrives or the reader role is handed over.
+    Sleep,
+    /// The connection is broken. The outcome of the change is decided elsewhere.
+    Broken,
+}
+
+impl AckReader {
+    /// Creates the read side of a connection to backup `from` whose handshake has completed.
+    pub fn new(from: BrickId, connection: TcpStream, unacked: UnackedChanges) -> Self {
+        AckReader {
+            from,
+            unacked,
+            state: Mutex::new(State {
+                socket: SocketState::Free(BufReader::with_capacity(READ_BUFFER_BYTES, connection)),
+                followers: VecDeque::new(),
+                read_attempts: 0,
+            }),
+            ended: Signal::default(),
+        }
+    }
+
+    /// Tries to make the calling request thread the reader. If another thread is reading, queues
+    /// `waiter` as a follower that waits for `stage`.
+    pub fn acquire_or_follow(&self, waiter: &Arc<Waiter>, stage: Stage) -> ReadTurn {
+        let mut state = self.lock();
+        state.read_attempts += 1;
+        match std::mem::replace(&mut state.socket, SocketState::Taken) {
+            SocketState::Free(reader) => ReadTurn::Read(reader),
+            SocketState::Taken => {
+                state.followers.push_back((Arc::clone(waiter), stage));
+                ReadTurn::Sleep
+            }
+            SocketState::Broken(error) => {
+                state.socket = SocketState::Broken(error);
+                ReadTurn::Broken
+            }
+        }
+    }
+
+    /// Returns the socket and wakes the next waiting request thread to take over reading.
+    pub fn release(&self, reader: AckSocket) {
+        let mut state = self.lock();
+        state.socket = SocketState::Free(reader);
+        state.wake_next_follower();
+    }
+
+    /// Offers the reader role to the next waiting request thread. Called by a thread that was
+    /// offered the role but no longer needs it.
+    pub fn hand_over(&self) {
+        self.lock().wake_next_follower();
+    }
+
+    /// Marks the connection as broken after a read error, and wakes the stream thread.
+    pub fn mark_broken(&self, error: FrameError) {
+        let mut state = self.lock();
+        state.socket = SocketState::Broken(Some(error));
+        state.followers.clear();
+        drop(state);
+        self.ended.notify_all();
+    }
+
+    /// Blocks until the socket is free and request threads are idle, then takes it for the stream
+    /// thread.
+    ///
+    /// `read_attempts` is the count of read attempts by request threads that the previous call returned.
+    /// If it is unchanged, the socket is taken at once. Returns the socket and the current count.
+    ///
+    /// # Errors
+    /// The error that broke the connection.
+    pub fn acquire_when_idle(
+        &self,
+        mut read_attempts: u64,
+    ) -> Result<(AckSocket, u64), FrameError> {
+        let mut state = self.lock();
+        loop {
+            let quiet = state.read_attempts == read_attempts;
+            match std::mem::replace(&mut state.socket, SocketState::Taken) {
+                SocketState::Free(reader) if quiet => return Ok((reader, read_attempts)),
+                SocketState::Broken(error) => {
+                    state.socket = SocketState::Broken(None);
+                    return Err(error.unwrap_or(FrameError::Closed));
+                }
+                other => state.socket = other,
+            }
+            read_attempts = state.read_attempts;
+            state = self.ended.wait_timeout(state, IDLE_BEFORE_TAKEOVER);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn wake_next_follower(&mut self) {
+        if !matches!(self.socket, SocketState::Free(_)) {
+            return;
+        }
+        while let Some((waiter, stage)) = self.followers.pop_front() {
+            if waiter.offer_reading(stage) {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns whether an ack (or EOF) can be read, polling the socket for up to `READ_TICK` if the
+/// buffer is empty.
+///
+/// # Errors
+/// Fails if `poll` fails.
+pub fn poll_readable(reader: &AckSocket) -> Result<bool, FrameError> {
+    if !reader.buffer().is_empty() {
+        return Ok(true);
+    }
+    let mut fds = [PollFd::new(reader.get_ref(), PollFlags::IN)];
+    match rustix::event::poll(&mut fds, Some(&READ_TICK)) {
+        Ok(count) => Ok(count > 0),
+        Err(rustix::io::Errno::INTR) => Ok(false),
+        Err(error) => Err(FrameError::Io(error.into())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::primary::pending::{Pending, WaitOutcome};
+
+    fn answers() -> (AckReader, TcpStream) {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let far = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let near = listener.accept().unwrap().0;
+        (
+            AckReader::new(BrickId(2), near, UnackedChanges::default()),
+            far,
+        )
+    }
+
+    #[test]
+    fn reader_role_passes_to_the_next_waiter() {
+        let (answers, _far) = answers();
+        let pending = Pending::default();
+        let (first, second) = (pending.insert(1), pending.insert(2));
+        let ReadTurn::Read(reader) = answers.acquire_or_follow(&first, Stage::MayReply) else {
+            panic!("the first waiter must become the reader");
+        };
+        assert!(matches!(
+            answers.acquire_or_follow(&second, Stage::MayReply),
+            ReadTurn::Sleep
+        ));
+        answers.release(reader);
+        assert!(matches!(
+            second.wait_or_read(Stage::MayReply),
+            WaitOutcome::Read
+        ));
+        let turn = answers.acquire_or_follow(&second, Stage::MayReply);
+        assert!(matches!(turn, ReadTurn::Read(_)));
+    }
+
+    #[test]
+    fn acked_waiter_is_not_offered_the_reader_role() {
+        let (answers, _far) = answers();
+        let pending = Pending::default();
+        let waiters: Vec<_> = (1..4).map(|number| pending.insert(number)).collect();
+        let ReadTurn::Read(reader) = answers.acquire_or_follow(&waiters[0], Stage::MayReply) else {
+            panic!("the first waiter must become the reader");
+        };
+        for waiter in &waiters[1..] {
+            answers.acquire_or_follow(waiter, Stage::MayReply);
+        }
+        pending.advance(2, Stage::MayReply);
+        answers.release(reader);
+        let waits = waiters[1].wait_or_read(Stage::MayReply);
+        assert!(matches!(waits, WaitOutcome::Reached { to_read: false, .. }));
+        assert!(matches!(
+            waiters[2].wait_or_read(Stage::MayReply),
+            WaitOutcome::Read
+        ));
+    }
+
+    #[test]
+    fn stream_thread_backs_off_while_requests_read() {
+        let (answers, far) = answers();
+        let (reader, read_attempts) = answers.acquire_when_idle(0).unwrap();
+        let pending = Pending::default();
+        let waiter = pending.insert(1);
+        assert!(matches!(
+            answers.acquire_or_follow(&waiter, Stage::MayApply),
+            ReadTurn::Sleep
+        ));
+        answers.release(reader);
+        let began = std::time::Instant::now();
+        let (reader, read_attempts) = answers.acquire_when_idle(read_attempts).unwrap();
+        assert!(began.elapsed() >= IDLE_BEFORE_TAKEOVER);
+        assert!(!poll_readable(&reader).unwrap());
+        drop(far);
+        assert!(poll_readable(&reader).unwrap());
+        answers.mark_broken(FrameError::Closed);
+        assert!(matches!(
+            answers.acquire_or_follow(&waiter, Stage::MayApply),
+            ReadTurn::Broken
+        ));
+        assert!(answers.acquire_when_idle(read_attempts).is_err());
+    }
+}

@@ -1,0 +1,398 @@
+//! Deferred cleanup in a volume of several replica sets: unlinks the remote targets of deleted
+//! pointers, and removes pointers that a crash left hidden behind a local object. See
+//! [`super::plan::Ask`].
+//!
+//! A deleted pointer is kept as an orphan until the target's set has durably unlinked the target.
+//! That unlink is requested only after the pointer's removal is durable on all replicas: a power
+//! failure must not resurrect an entry whose target is gone.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::placement::SetIndex;
+use mortar_common::{Gfid, Pointer, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{
+    self, DirEntry, FreeStep, Fsync, FsyncStep, Op, ReadDir, SetAttrStep, Unlink,
+};
+use tracing::{debug, warn};
+
+use super::order::{ChangeError, Origin};
+use super::plan::{Context, INTERNAL_DIR_MODE, RemoteObject, hidden_pointer_removal, read_pointer};
+use crate::brick::BrickError;
+use crate::replica::Replica;
+use crate::replica::clients::session_state::Reclaim;
+use crate::replica::core::Role;
+use crate::replica::keys::{Keys, keys_of};
+
+/// Timeout of a request to another replica set.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Page size for directory listings.
+const PAGE_BYTES: u32 = 64 << 10;
+
+/// Number of remote unlinks batched under one fsync.
+const UNLINK_BATCH: usize = 64;
+
+/// State of the background task that runs deferred unlinks and completes cross-set renames.
+#[derive(Default)]
+pub struct DeferredUnlinks {
+    is_busy: AtomicBool,
+    /// Set when there may be interrupted cross-set renames that no thread is completing.
+    pub(super) has_pending_renames: AtomicBool,
+}
+
+/// Whether another set replied to all operations of a batch.
+enum Replied {
+    All,
+    /// Some replies are missing. The set may be down.
+    Partial,
+}
+
+impl Replica {
+    /// Spawns a background task that completes interrupted renames and migrations, and unlinks the
+    /// remote targets of deleted pointers. While sessions still reclaim their opens after a
+    /// failover, the task only completes renames, because other renames wait for them.
+    pub(in crate::replica) fn spawn_deferred_unlinks(self: &Arc<Self>, reclaim: Reclaim) {
+        if self.layout().is_none() {
+            return;
+        }
+        let may_free = reclaim == Reclaim::Over;
+        let frees = may_free
+            && (self.has_forwarding_records()
+                || !self.lock_session_state().deferred_unlinks().is_empty());
+        let has_pending_renames = self
+            .deferred_unlinks
+            .has_pending_renames
+            .load(Ordering::Acquire);
+        if !(frees || has_pending_renames)
+            || self.deferred_unlinks.is_busy.swap(true, Ordering::AcqRel)
+        {
+            return;
+        }
+        self.in_background("debts", move |replica| {
+            replica.complete_pending_renames();
+            if may_free {
+                replica.process_forwarding_records();
+                replica.run_deferred_unlinks();
+            }
+            replica
+                .deferred_unlinks
+                .is_busy
+                .store(false, Ordering::Release);
+        });
+    }
+
+    fn run_deferred_unlinks(self: &Arc<Self>) {
+        let deleted = self.lock_session_state().deferred_unlinks();
+        let Some(any) = deleted.first().copied() else {
+            return;
+        };
+        // A pointer is a symlink, and an fsync of a symlink makes all earlier changes durable on
+        // every replica.
+        let fsync = Step::Fsync(FsyncStep {
+            gfid: Some(any),
+            data_only: false,
+        });
+        if let Err(reason) = self.run_internal_step(&fsync) {
+            return debug!(
+                ?reason,
+                "deferred unlinks postponed: cannot fsync the removal of their pointers"
+            );
+        }
+        let layout = self.layout();
+        let mut by_home: BTreeMap<SetIndex, Vec<(Gfid, Pointer)>> = BTreeMap::new();
+        for number in deleted {
+            if self.store.object(number).is_ok_and(|it| it.nlink > 0) {
+                // The pointer is still linked, so this only removes its orphan record.
+                let gfid = Some(number);
+                if let Err(reason) = self.run_internal_step(&Step::Free(FreeStep { gfid })) {
+                    return debug!(
+                        ?reason,
+                        "deferred unlinks postponed: cannot remove a stale orphan record"
+                    );
+                }
+                continue;
+            }
+            if let (Some(pointer), Some(layout)) = (self.load_pointer(number), &layout)
+                // Do not unlink the target while the file is being migrated again.
+                && !self.relocations.dirty.is_tracked(pointer.object)
+            {
+                let home = RemoteObject::of(&pointer).home_set(layout);
+                by_home.entry(home).or_default().push((number, pointer));
+            }
+        }
+        for (home, pointers) in by_home {
+            for part in pointers.chunks(UNLINK_BATCH) {
+                if self.is_stopped() || self.role().0 != Role::Primary {
+                    return;
+                }
+                match self.unlink_remote_targets(home, part) {
+                    Ok(Replied::All) => {}
+                    // A later round retries this set.
+                    Ok(Replied::Partial) => break,
+                    Err(reason) => {
+                        return debug!(
+                            ?reason,
+                            "deferred unlinks postponed: cannot free a deleted pointer"
+                        );
+                    }
+                }
+            }
+        }
+    }
+
+    /// Unlinks the targets of the deleted `pointers` in replica set `home`, then frees the pointers
+    /// whose targets are gone. Returns whether that set replied for all of them.
+    fn unlink_remote_targets(
+        self: &Arc<Self>,
+        home: SetIndex,
+        pointers: &[(Gfid, Pointer)],
+    ) -> Result<Replied, ChangeError> {
+        let mut to_unlink = Vec::new();
+        for (number, pointer) in pointers {
+            let original = self.store.object(pointer.object).ok();
+            if let Some(original) = original.filter(|_| home.0 != self.setting().set) {
+                // An aborted migration: the original is still here.
+                match self.copy_is_newer(&original, home) {
+                    None => return Ok(Replied::Partial),
+                    Some(false) => self.release_aborted_copy(pointer.object, home),
+                    // Keep the newer copy. The quarantine of that set reports it.
+                    Some(true) => {
+                        let gfid = Some(*number);
+                        self.run_internal_step(&Step::Free(FreeStep { gfid }))?;
+                        continue;
+                    }
+                }
+            }
+            to_unlink.push((*number, pointer.clone()));
+        }
+        let pointers = &to_unlink;
+        let unlink = |(_, pointer): &(Gfid, Pointer)| {
+            OpKind::Unlink(Unlink {
+                parent: Some(Gfid::REMOTE),
+                name: Bytes::copy_from_slice(&pointer.remote_name),
+                gfid: Some(pointer.object),
+            })
+        };
+        let ops = pointers.iter().map(unlink).collect();
+        let results = self.run_remote_ops_durably(home, ops, &|_| Gfid::REMOTE);
+        let answered = match results.len() == pointers.len() {
+            true => Replied::All,
+            false => Replied::Partial,
+        };
+        for ((number, pointer), result) in pointers.iter().zip(results) {
+            let has_moved_on = result.objects.first().is_some_and(|it| it.elsewhere);
+            match result.errno {
+                // The target has migrated again. This set will soon learn its new home.
+                libc::ENOENT | libc::ESTALE if has_moved_on => {}
+                0 | libc::ENOENT | libc::ESTALE => {
+                    let free = Step::Free(FreeStep {
+                        gfid: Some(*number),
+                    });
+                    self.run_internal_step(&free)?;
+                }
+                libc::EAGAIN => {}
+                errno => {
+                    let name = String::from_utf8_lossy(&pointer.remote_name);
+                    warn!(errno, %name, "deferred unlink failed: another replica set still stores the deleted \
+                         object");
+                }
+            }
+        }
+        Ok(answered)
+    }
+
+    /// Runs `ops` on replica set `set`, continuing after failures, and then makes them durable with
+    /// one fsync. `fsync_target` maps the index of the last successful operation to the object to fsync.
+    ///
+    /// Returns the results for a prefix of `ops`, which is empty if the fsync fails. The caller
+    /// must retry the rest.
+    pub(super) fn run_remote_ops_durably(
+        &self,
+        set: SetIndex,
+        ops: Vec<OpKind>,
+        fsync_target: &dyn Fn(usize) -> Gfid,
+    ) -> Vec<data::Result> {
+        let ops: Vec<Op> = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
+        let mut results = Vec::new();
+        while results.len() < ops.len() {
+            // A request stops at its first failed operation.
+            match self
+                .ports
+                .request_set(set, ops[results.len()..].to_vec(), REMOTE_TIMEOUT)
+            {
+                Some(some) if !some.is_empty() => results.extend(some),
+                _ => break,
+            }
+        }
+        let Some(last) = results.iter().rposition(|result| result.errno == 0) else {
+            return results;
+        };
+        let fsync = Fsync {
+            gfid: Some(fsync_target(last)),
+            data_only: false,
+        };
+        let fsync = vec![Op {
+            op: Some(OpKind::Fsync(fsync)),
+        }];
+        let answer = self.ports.request_set(set, fsync, REMOTE_TIMEOUT);
+        match answer.as_deref() {
+            Some([done]) if done.errno == 0 => results,
+            _ => {
+                debug!(
+                    ?answer,
+                    set = set.0,
+                    "fsync on another replica set failed; its operations may not be durable"
+                );
+                Vec::new()
+            }
+        }
+    }
+
+    pub(super) fn load_pointer(&self, number: Gfid) -> Option<Pointer> {
+        read_pointer(&*self.store, number).ok()?
+    }
+
+    /// Removes all pointers that are hidden by a local object of the same name, a state that only a
+    /// crash leaves behind. Also schedules the recovery of interrupted renames and migrations.
+    /// Called when this replica becomes primary.
+    pub(in crate::replica) fn remove_hidden_pointers(self: &Arc<Self>) {
+        if self.layout().is_none() {
+            return;
+        }
+        self.deferred_unlinks
+            .has_pending_renames
+            .store(true, Ordering::Release);
+        self.schedule_forwarding();
+        self.restrict_internal_dirs();
+        match self.hidden_pointers() {
+            Ok(hidden) => {
+                for (directory, name) in hidden {
+                    self.remove_hidden_pointer(directory, &name);
+                }
+            }
+            Err(failure) => debug!(%failure, "cannot scan for hidden pointers"),
+        }
+    }
+
+    /// Resets the internal directories to `INTERNAL_DIR_MODE`. Releases up to 0.2.0 created them readable
+    /// by every user of the host.
+    fn restrict_internal_dirs(self: &Arc<Self>) {
+        for gfid in [Gfid::REMOTE, Gfid::POINTERS] {
+            let found = self.store.object(gfid);
+            if found.is_ok_and(|dir| dir.mode & 0o777 != INTERNAL_DIR_MODE) {
+                let chmod = SetAttrStep {
+                    gfid: Some(gfid),
+                    mode: Some(INTERNAL_DIR_MODE),
+                    ..SetAttrStep::default()
+                };
+                if let Err(reason) = self.run_internal_step(&Step::Setattr(chmod)) {
+                    debug!(
+                        ?reason,
+                        "cannot chmod an internal directory; the next primary will retry"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Removes the pointer `name` in `directory` if a local object of the same name still hides it.
+    ///
+    /// Holds the entry's conflict key from the check to the removal, because a rename or migration
+    /// hides its new pointer briefly before it removes the local object.
+    pub(super) fn remove_hidden_pointer(self: &Arc<Self>, directory: Gfid, name: &Bytes) {
+        let mut held = Keys::for_entry(directory, name);
+        loop {
+            let guard = self.scheduler.acquire(held.clone());
+            let hidden = self
+                .with_internal_context(|context| hidden_pointer_removal(directory, name, context));
+            let Ok(Some(step)) = hidden else {
+                return;
+            };
+            let needed = keys_of(&step, SessionId(0));
+            if !held.covers(&needed) {
+                held = held.union(&needed);
+                continue;
+            }
+            if let Err(reason) = self.run_internal_step_locked(&step, guard) {
+                // The next primary retries.
+                debug!(?reason, "cannot remove a hidden pointer");
+            }
+            return;
+        }
+    }
+
+    pub(super) fn with_internal_context<T>(&self, inspect: impl FnOnce(&Context<'_>) -> T) -> T {
+        let layout = self.layout();
+        let keys = Keys::none();
+        let others = self.other_sets(layout.as_deref(), Origin::default(), &[]);
+        let caller = mortar_proto::data::Caller::default();
+        inspect(&Context {
+            others,
+            ..self.base_plan_context(&caller, SessionId(0), &keys)
+        })
+    }
+
+    /// Returns the directory and name of every pointer that is hidden by a local object of the same
+    /// name.
+    fn hidden_pointers(&self) -> Result<Vec<(Gfid, Bytes)>, BrickError> {
+        let mut names = Vec::new();
+        for dir in self.list_all_entries(Gfid::POINTERS)? {
+            let directory = std::str::from_utf8(&dir.name)
+                .ok()
+                .and_then(|it| it.parse().ok());
+            let Some(directory): Option<Gfid> = directory else {
+                continue;
+            };
+            for entry in self.list_all_entries_as(directory.pointer(0), directory)? {
+                let hidden = self.with_internal_context(|context| {
+                    hidden_pointer_removal(directory, &entry.name, context)
+                });
+                if let Ok(Some(_)) = hidden {
+                    names.push((directory, entry.name));
+                }
+            }
+        }
+        Ok(names)
+    }
+
+    pub(super) fn list_all_entries(&self, directory: Gfid) -> Result<Vec<DirEntry>, BrickError> {
+        self.list_all_entries_as(directory, directory)
+    }
+
+    /// Lists all entries of `directory`, in the hash order of directory `order_of`. A pointer
+    /// directory is listed in the order of the directory it belongs to.
+    fn list_all_entries_as(
+        &self,
+        directory: Gfid,
+        order_of: Gfid,
+    ) -> Result<Vec<DirEntry>, BrickError> {
+        let mut entries = Vec::new();
+        let mut page = ReadDir {
+            gfid: Some(directory),
+            max_bytes: PAGE_BYTES,
+            named_as: Some(order_of),
+            ..ReadDir::default()
+        };
+        loop {
+            let listed = match self.store.read_dir(&page) {
+                Err(BrickError::Refused { .. }) => return Ok(entries),
+                other => other?,
+            };
+            if let Some(last) = listed.entries.last() {
+                (page.after_hash, page.after_name) = (last.hash, last.name.clone());
+            }
+            entries.extend(listed.entries);
+            if listed.end {
+                return Ok(entries);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,157 @@
+//! Tracks the mean size of the most recently created files in each directory.
+//!
+//! Only the sizes of files in the directory's own replica set are known here. While large files are
+//! spread over other sets, one in [`REMOTE_STREAK_MAX`] + 1 is therefore placed locally, to sample whether
+//! new files are still large.
+
+use std::collections::HashMap;
+
+use mortar_common::Gfid;
+
+/// Number of recent files per directory over which the mean size is taken.
+const SAMPLE_FILES: usize = 8;
+/// Capacity of the table (about 200 bytes per directory). A new directory may evict another.
+const DIRECTORIES_MAX: u64 = 1_024;
+/// Minimum interval between two size samples of a directory's files.
+const SAMPLE_INTERVAL_MS: u64 = 1_000;
+/// Maximum number of consecutive files placed in other sets.
+const REMOTE_STREAK_MAX: u32 = 8;
+
+/// A direct-mapped table of per-directory statistics, indexed by the directory's gfid.
+#[derive(Default)]
+pub struct RecentFiles(HashMap<u64, DirectoryStats>);
+
+struct DirectoryStats {
+    directory: Gfid,
+    /// Ring buffer of the latest files created in the directory's own set.
+    files: [Gfid; SAMPLE_FILES],
+    /// Total number of files created in the directory's own set.
+    local_count: usize,
+    /// Number of files created in other sets since the last local one.
+    remote_streak: u32,
+    sampled_at_ms: Option<u64>,
+    mean_bytes: u64,
+}
+
+impl RecentFiles {
+    /// Returns the mean size of the files recently created in `directory`. Returns 0 if there are
+    /// too few, or if the next file must be placed locally as a sample.
+    pub fn mean_bytes(&self, directory: Gfid) -> u64 {
+        let recent = self
+            .get(directory)
+            .filter(|it| it.remote_streak < REMOTE_STREAK_MAX);
+        recent.map_or(0, |recent| recent.mean_bytes)
+    }
+
+    /// Returns the recent files of `directory` if their sizes are due to be sampled, or `None` if
+    /// there are too few or the last sample is still fresh.
+    pub fn files_to_sample(&self, directory: Gfid, now_ms: u64) -> Option<[Gfid; SAMPLE_FILES]> {
+        let recent = self
+            .get(directory)
+            .filter(|it| it.local_count >= SAMPLE_FILES)?;
+        let sampled_at_ms = recent.sampled_at_ms;
+        let is_due = sampled_at_ms.is_none_or(|last| now_ms >= last + SAMPLE_INTERVAL_MS);
+        is_due.then_some(recent.files)
+    }
+
+    /// Updates the mean file size of `directory` from the sampled `sizes` of its recent files.
+    pub fn record_sample(&mut self, directory: Gfid, sizes: [u64; SAMPLE_FILES], now_ms: u64) {
+        let recent = self.get_or_reset(directory);
+        recent.sampled_at_ms = Some(now_ms);
+        recent.mean_bytes = sizes.map(|bytes| bytes / SAMPLE_FILES as u64).iter().sum();
+    }
+
+    /// Records that `file` was created in the same replica set as its `directory`.
+    pub fn record_local_create(&mut self, directory: Gfid, file: Gfid) {
+        let recent = self.get_or_reset(directory);
+        recent.files[recent.local_count % SAMPLE_FILES] = file;
+        recent.local_count += 1;
+        recent.remote_streak = 0;
+    }
+
+    /// Records that a file of `directory` was created in another replica set.
+    pub fn record_remote_create(&mut self, directory: Gfid) {
+        self.get_or_reset(directory).remote_streak += 1;
+    }
+
+    fn get(&self, directory: Gfid) -> Option<&DirectoryStats> {
+        let recent = self.0.get(&index_of(directory));
+        recent.filter(|recent| recent.directory == directory)
+    }
+
+    fn get_or_reset(&mut self, directory: Gfid) -> &mut DirectoryStats {
+        let new = || DirectoryStats {
+            directory,
+            files: [Gfid::default(); SAMPLE_FILES],
+            local_count: 0,
+            remote_streak: 0,
+            sampled_at_ms: None,
+            mean_bytes: 0,
+        };
+        let recent = self.0.entry(index_of(directory)).or_insert_with(new);
+        if recent.directory != directory {
+            *recent = new();
+        }
+        recent
+    }
+}
+
+/// Returns the table index of `directory`. Skips the low bits of the gfid, which encode its kind.
+fn index_of(directory: Gfid) -> u64 {
+    (directory.lo >> 8) % DIRECTORIES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn gfid(number: u64) -> Gfid {
+        Gfid {
+            hi: 1,
+            lo: number << 8,
+        }
+    }
+
+    #[test]
+    fn mean_covers_eight_files_and_is_resampled_periodically() {
+        let (directory, mut recent) = (gfid(5), RecentFiles::default());
+        for file in 0..SAMPLE_FILES as u64 {
+            assert_eq!(recent.files_to_sample(directory, 0), None);
+            recent.record_local_create(directory, gfid(file));
+        }
+        let files = recent.files_to_sample(directory, 0).unwrap();
+        assert_eq!(files[7], gfid(7));
+        recent.record_sample(directory, [20 * MIB; SAMPLE_FILES], 0);
+        recent.record_local_create(directory, gfid(8));
+        assert_eq!(recent.mean_bytes(directory), 20 * MIB);
+        assert_eq!(
+            recent.files_to_sample(directory, SAMPLE_INTERVAL_MS - 1),
+            None
+        );
+        for _ in 0..REMOTE_STREAK_MAX {
+            assert_eq!(recent.mean_bytes(directory), 20 * MIB);
+            recent.record_remote_create(directory);
+        }
+        assert_eq!(recent.mean_bytes(directory), 0);
+        let files = recent
+            .files_to_sample(directory, SAMPLE_INTERVAL_MS)
+            .unwrap();
+        assert_eq!((files[0], files[1]), (gfid(8), gfid(1)));
+        recent.record_sample(directory, [0; SAMPLE_FILES], SAMPLE_INTERVAL_MS);
+        recent.record_local_create(directory, gfid(9));
+        assert_eq!(recent.mean_bytes(directory), 0);
+    }
+
+    #[test]
+    fn directories_are_bounded_and_not_mixed_up() {
+        let mut recent = RecentFiles::default();
+        for number in 0..3 * DIRECTORIES_MAX {
+            recent.record_sample(gfid(number), [16 * MIB; SAMPLE_FILES], 0);
+        }
+        assert_eq!(recent.0.len() as u64, DIRECTORIES_MAX);
+        assert_eq!(recent.mean_bytes(gfid(7)), 0);
+        assert_eq!(recent.mean_bytes(gfid(2 * DIRECTORIES_MAX + 7)), 16 * MIB);
+    }
+}

@@ -1,0 +1,152 @@
+//! Forwarding records for migrating objects whose directory entry is in another replica set.
+//!
+//! The set that holds the entry cannot learn the new home atomically with the migration. The source
+//! set therefore keeps a forwarding record in the directory [`Gfid::FORWARDING`]: a pointer to the
+//! object, named after its gfid. The record is written before the object leaves and has no effect
+//! until then. While it exists, requests for the object are redirected to the new home. It is
+//! removed once the set that holds the entry has updated its pointer.
+
+use bytes::Bytes;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, Pointer, pointer};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{CreateStep, Object, Op, Repoint, SetXattrStep, UnlinkStep};
+
+use super::context::{S_IFLNK, S_IFREG};
+use super::remote::{PointerEntry, read_pointer};
+use super::{Context, PlanError, Planned};
+
+/// The action that resolves a forwarding record.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ForwardingAction {
+    /// The object has not migrated. This step removes the record, and with it the copy in the
+    /// target set.
+    Abort(Box<Step>),
+    /// The object has migrated, and the set that holds its directory entry must be notified.
+    Redirect {
+        /// The replica set that holds the directory entry.
+        entry_set: SetIndex,
+        /// The request that redirects that set's pointer to the new home.
+        repoint: Repoint,
+        /// The step that removes the record once the pointer is redirected.
+        on_redirected: Box<Step>,
+        /// The step that removes the record if the pointer no longer exists. The migrated object is
+        /// then unlinked too.
+        on_pointer_missing: Box<Step>,
+    },
+}
+
+impl Context<'_> {
+    /// Returns the forwarding record of `object`, if there is one.
+    pub(super) fn forwarding_record(
+        &self,
+        object: Gfid,
+    ) -> Result<Option<PointerEntry>, PlanError> {
+        self.pointer_in(Gfid::FORWARDING, object.to_string().as_bytes())
+    }
+
+    /// Plans creating a forwarding record with the gfid `record_gfid` for an object that is about to
+    /// migrate. `pointer` gives the object's new location.
+    pub(super) fn plan_forwarding_record(
+        &self,
+        record_gfid: Gfid,
+        pointer: &Pointer,
+    ) -> Result<Planned, PlanError> {
+        self.ensure_pointers_subdir("given", Gfid::FORWARDING)?;
+        let step = CreateStep {
+            parent: Some(Gfid::FORWARDING),
+            name: pointer.object.to_string().into(),
+            gfid: Some(record_gfid),
+            mode: S_IFLNK | 0o777,
+            target: pointer.to_text().into(),
+            ..CreateStep::default()
+        };
+        Ok(Planned::disk(Step::Create(step), vec![]))
+    }
+
+    /// Returns the action that resolves the forwarding record of `object`, or `None` if it has no
+    /// record.
+    ///
+    /// # Errors
+    /// Any error from the brick.
+    pub fn forwarding_action(&self, object: Gfid) -> Result<Option<ForwardingAction>, PlanError> {
+        let Some(at) = self.forwarding_record(object)? else {
+            return Ok(None);
+        };
+        let name = Bytes::from(object.to_string());
+        let removal = Box::new(at.hidden_unlink_step(&name));
+        if self.object(object).is_ok() {
+            return Ok(Some(ForwardingAction::Abort(removal)));
+        }
+        let by = pointer::pointer_to(object, &at.pointer.remote_name);
+        let (pointer_id, set) = by.ok_or(FsError::Io)?;
+        let done = UnlinkStep {
+            parent: Some(Gfid::FORWARDING),
+            name,
+            gfid: Some(at.pointer_id),
+            orphan: false,
+            ..Default::default()
+        };
+        Ok(Some(ForwardingAction::Redirect {
+            entry_set: SetIndex(set),
+            repoint: Repoint {
+                pointer: Some(pointer_id),
+                home: SetIndex::to_home(at.pointer.home),
+                away: at.pointer.remote_name.into(),
+            },
+            on_redirected: Box::new(Step::Unlink(done)),
+            on_pointer_missing: removal,
+        }))
+    }
+
+    fn expected_here(&self, object: Option<Gfid>, home: u32) -> Option<Gfid> {
+        object.filter(|object| self.has_home_here(*object, home))
+    }
+
+    /// Returns the new location of the object that `op` addresses, if it has migrated out of this
+    /// replica set. Returns `None` if the object is still here or its new home is unknown.
+    pub fn migrated_location(&self, op: &Op) -> Option<Object> {
+        let named = match op.op.as_ref()? {
+            // Only if the sender expects the object to be in this set.
+            OpKind::Link(link) => self.expected_here(link.gfid, link.home),
+            OpKind::Arrive(arrive) => self.expected_here(arrive.gfid, arrive.home),
+            OpKind::Unlink(unlink) if unlink.parent == Some(Gfid::REMOTE) => unlink.gfid,
+            op => mortar_client::routing_target(op),
+        };
+        let object = named.filter(|named| self.object(*named).is_err())?;
+        if let Some(home) = self.query_state(|memory| memory.migrated_to(object)) {
+            return Some(Object {
+                gfid: Some(object),
+                mode: S_IFREG,
+                elsewhere: true,
+                home: SetIndex::to_home(Some(home)),
+                ..Object::default()
+            });
+        }
+        Some(self.forwarding_record(object).ok()??.object())
+    }
+}
+
+/// Plans redirecting a pointer to the replica set to which its target has migrated. Ignores
+/// outdated updates.
+pub(super) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, PlanError> {
+    let pointer_id = context.gfid_or_previous(op.pointer)?;
+    context.object(pointer_id)?;
+    let home = SetIndex::from_home(op.home).ok_or(FsError::Invalid)?;
+    if !pointer_id.is_pointer() {
+        return Err(FsError::Invalid.into());
+    }
+    let pointer = read_pointer(context.store, pointer_id)?.ok_or(FsError::Invalid)?;
+    if !pointer::is_later_name(&op.away, &pointer.remote_name) {
+        // The object has migrated again, and that update arrived first.
+        return Ok(Planned::nothing(Vec::new()));
+    }
+    let step = SetXattrStep {
+        gfid: Some(pointer_id),
+        name: Bytes::from_static(pointer::HOME_XATTR),
+        value: Pointer::home_xattr_value(home, &op.away).into(),
+        new_mode: None,
+    };
+    Ok(Planned::disk(Step::Setxattr(step), Vec::new()))
+}

@@ -1,0 +1,163 @@
+//! Plans the migration of a file to another replica set. Its directory entry stays and becomes a
+//! pointer.
+//!
+//! 1. A pointer is created under the file's name. It is hidden, because the local file takes
+//!    precedence.
+//! 2. The target set durably receives a copy of the file and the sessions that have it open or
+//!    locked.
+//! 3. The local file is unlinked, which atomically reveals the pointer.
+//!
+//! If the directory entry is already in another set, a forwarding record takes the place of the
+//! hidden pointer: see `forwarding.rs`.
+//!
+//! From the last part of step 2 until step 3 the file cannot be modified, opened or locked, because
+//! `serve/migration.rs` holds its conflict keys. If anything fails before step 3, the pointer and
+//! the copy are removed.
+//!
+//! The layout still assigns the file to this set, so the pointer (`Pointer.home`) and the objects
+//! in replies (`Object.home`) name its home explicitly. A request to this set for the file gets
+//! ESTALE and the new home.
+
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, Pointer, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{LockStep, OpenStep, ReleaseStep, Relocate, TakeOver, UnlinkStep};
+
+use super::context::{METADATA_BYTES, S_IFMT, S_IFREG, is_file};
+use super::remote::Dentry;
+use super::unlink::without_links;
+use super::{Context, PlanError, Planned};
+use crate::replica::clients::session_state::SessionStatus;
+
+/// Plans one phase of a file's migration on the source set: creates the hidden pointer or, if
+/// `op.goes` is set, unlinks the local file. Fails with EAGAIN if the file cannot migrate now, and
+/// with ESTALE if the name does not refer to it.
+pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, PlanError> {
+    let (parent, gfid) = (
+        context.gfid_or_previous(op.parent)?,
+        context.gfid_or_previous(op.gfid)?,
+    );
+    let pointer_id = context.gfid_or_previous(op.pointer)?;
+    let (found, object) = match context.dentry(parent, &op.name)? {
+        Dentry::Local(found, object) => (found, object),
+        Dentry::Remote(_) | Dentry::Absent => return Err(FsError::Stale.into()),
+    };
+    if found != gfid || !is_file(&object) {
+        return Err(FsError::Stale.into());
+    }
+    context.check_no_pending_rename(gfid)?;
+    // `None` means that sessions are still reclaiming their opens on this primary.
+    let holders = context.query_state(|memory| memory.holders(gfid));
+    let holders = holders.ok_or(FsError::Again)?;
+    if object.nlink != 1 {
+        return Err(FsError::Again.into());
+    }
+    let has_remote_entry = parent == Gfid::REMOTE;
+    let hidden = match has_remote_entry {
+        true => context.forwarding_record(gfid)?,
+        false => context.pointer_at(parent, &op.name)?,
+    };
+    match (op.goes, hidden) {
+        (false, None) => {
+            // No space check: a full set must be able to migrate files away. The pointer uses the
+            // reserve until the file is unlinked.
+            let pointer = Pointer {
+                object: gfid,
+                file_type: object.mode & S_IFMT,
+                remote_name: op.away.to_vec(),
+                home: SetIndex::from_home(op.home),
+            };
+            let (mut planned, dir) = match has_remote_entry {
+                true => (
+                    context.plan_forwarding_record(pointer_id, &pointer)?,
+                    Gfid::FORWARDING,
+                ),
+                false => {
+                    let planned =
+                        context.plan_hidden_pointer((parent, &op.name), pointer_id, &pointer)?;
+                    (planned, super::pointer_dir_of(parent))
+                }
+            };
+            planned.dir_to_sync = Some(dir);
+            Ok(planned.using_bytes(METADATA_BYTES).using_inodes(1))
+        }
+        (false, Some(_)) => Err(FsError::Exists.into()),
+        (true, Some(at)) if at.pointer_id == pointer_id => {
+            let step = UnlinkStep {
+                parent: Some(parent),
+                name: op.name.clone(),
+                gfid: Some(gfid),
+                // The file's opens have been transferred to the target set.
+                orphan: false,
+                unseen: context.shown_in(parent).is_some(),
+                ..UnlinkStep::default()
+            };
+            let mut planned = Planned::disk(Step::Unlink(step), vec![gfid, parent]);
+            planned.freed = Some(without_links(object));
+            let sessions = holders.sessions.into_iter();
+            planned.next_steps = sessions.map(|session| release(session, gfid)).collect();
+            planned.dir_to_sync = Some(parent);
+            Ok(planned)
+        }
+        (true, _) => Err(FsError::Again.into()),
+    }
+}
+
+/// Plans the final step of a migration on the target set, which already has the file's data: sets
+/// the file's metadata and replaces all its opens and locks with those in `op`.
+pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned, PlanError> {
+    let step = op.object.as_ref().ok_or(FsError::Invalid)?;
+    let wanted = step.object.ok_or(FsError::Invalid)?;
+    let gfid = context.gfid_or_previous(wanted.gfid)?;
+    let copy = context.file(gfid)?;
+    let to_reserve = match step.reserved.is_empty() {
+        true => 0,
+        false => wanted
+            .blocks
+            .saturating_sub(copy.blocks)
+            .saturating_mul(512),
+    };
+    context.check_space(to_reserve, 0)?;
+    if wanted.mode & S_IFMT != S_IFREG {
+        return Err(FsError::Invalid.into());
+    }
+    let is_known = |session: &u64| {
+        context.query_state(|memory| {
+            memory.session_status(SessionId(*session)) == SessionStatus::Known
+        })
+    };
+    if !op.sessions.iter().all(is_known) {
+        return Err(FsError::Again.into());
+    }
+    let before = context
+        .query_state(|memory| memory.holders(gfid))
+        .unwrap_or_default();
+    let before = before.sessions.into_iter();
+    let opens = op.sessions.iter().map(|session| {
+        Step::Open(OpenStep {
+            session: *session,
+            gfid: Some(gfid),
+        })
+    });
+    let locks = op.locks.iter().map(|lock| {
+        Step::Lock(LockStep {
+            gfid: Some(gfid),
+            lock: Some(*lock),
+            ..LockStep::default()
+        })
+    });
+    let mut planned = Planned::disk(Step::TakeOver(step.clone()), vec![gfid]);
+    planned.next_steps = before
+        .map(|session| release(session, gfid))
+        .chain(opens)
+        .chain(locks)
+        .collect();
+    Ok(planned.using_bytes(to_reserve))
+}
+
+fn release(session: SessionId, gfid: Gfid) -> Step {
+    Step::Release(ReleaseStep {
+        session: session.0,
+        gfid: Some(gfid),
+    })
+}

@@ -1,0 +1,586 @@
+//! Directory entries whose object is stored in another replica set.
+//!
+//! All entries of a directory are stored in the directory's home set. The entry for a remote object
+//! is a *pointer*: a symlink in the directory's *pointer directory* ([`Gfid::POINTERS`],
+//! `.mortar-pointers/GFID/` on the brick). The object also has a link in [`Gfid::REMOTE`] of its home
+//! set (`.mortar-set-N/` on the brick), where administrators can read it with `ls` and `cp`. Both
+//! are ordinary objects to heal, the heal log and `volume check`. Clients see neither directory.
+//!
+//! The planner sends a request to the other set ([`RemoteRequest`]) and plans again with the reply, so no
+//! conflict key is held while waiting. The part that a crash may leave behind (the object and its
+//! link in `REMOTE`) comes first. Creating the pointer is the commit point, after which the new file
+//! exists. Links and `rmdir` work the same way. The target of a removed pointer is unlinked in the
+//! background (`deferred_unlinks.rs`).
+//!
+//! Invariants, each with the failure that it prevents:
+//! - Each pointer has a unique id, which is part of the object's name in `REMOTE`. Otherwise a
+//!   delayed unlink could remove a newer link.
+//! - A directory and its pointer are durable before `mkdir` returns. Otherwise files synced in it
+//!   could be unreachable after a power loss.
+//! - A directory is removed in its home set first. Otherwise entries could be created in it
+//!   meanwhile.
+//! - A pointer that replaces a file first gets the new name while hidden behind that file.
+//!   Otherwise the name would briefly not exist.
+//! - A directory's pointer keeps its id when renamed, and every set is queried for it before the
+//!   directory is given up. Otherwise a renamed directory would appear to have no entry.
+//! - The change that removes the old entry also records the client's request in the reply cache.
+//!   Otherwise the client would get ENOENT if another request completed its rename.
+//! - Changing a pointer also updates the directory's timestamps (`shown_in` in `data.proto`).
+//!   Otherwise they would not reflect new entries.
+//! - The old entry's removal is durable before `rename` returns. Otherwise a power loss could
+//!   restore the entry and the rename intent.
+
+use bytes::Bytes;
+use mortar_common::name::{POINTERS_DIR, REMOTE_DIR, check_entry_name};
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{FsError, Gfid, Pointer, pointer};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, CreateStep, MakeAway, Object, Op, Presence, UnlinkStep};
+
+use mortar_proto::wire::LEVEL_OPEN_FILES;
+
+use super::context::{
+    DIRECTORY_OBJECTS, METADATA_BYTES, S_IFDIR, S_IFLNK, gfid_of, has_xattr_kind, lookup,
+};
+use super::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
+use super::{Context, PlanError, Planned};
+use crate::brick::store::Store;
+use crate::replica::primary::order::Origin;
+
+/// The mode of the internal directories. It is restrictive because their contents are no longer
+/// protected from users of the brick's host by the original parent directories.
+pub const INTERNAL_DIR_MODE: u32 = 0o700;
+
+/// An action that must be carried out before planning of an operation can finish.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Prerequisite {
+    /// Order this step in the local replica set.
+    Local(Box<Step>),
+    /// Send this request to another replica set.
+    Remote(RemoteRequest),
+    /// Complete the pending cross-set rename of this object.
+    CompleteRename(Gfid),
+}
+
+/// The planner's inputs in a volume with several replica sets.
+#[derive(Clone, Copy)]
+pub struct OtherSets<'a> {
+    /// The index of the local replica set.
+    pub this: u32,
+    /// The mapping of gfid slots to replica sets.
+    pub layout: &'a Layout,
+    /// Identifies the client operation; unchanged across retransmissions.
+    pub origin: Origin,
+    /// The requests already sent to other sets for this client request, with their replies.
+    pub replies: &'a [(RemoteRequest, RemoteResult)],
+    /// The pool level: see `LEVEL` in `proto/src/wire.rs`.
+    pub level: u32,
+}
+
+/// The result of looking up a name in a directory, including its pointers.
+pub(super) enum Dentry {
+    Absent,
+    /// An object in this replica set.
+    Local(Gfid, Object),
+    /// A pointer to an object in another replica set.
+    Remote(PointerEntry),
+}
+
+impl Dentry {
+    /// Returns the gfid of the local or remote object, or `None` if the entry does not exist.
+    pub fn object(&self) -> Option<Gfid> {
+        match self {
+            Dentry::Absent => None,
+            Dentry::Local(gfid, _) => Some(*gfid),
+            Dentry::Remote(at) => Some(at.pointer.object),
+        }
+    }
+}
+
+/// A pointer and its location on the local brick.
+pub(super) struct PointerEntry {
+    /// The gfid of the pointer itself, not of its target.
+    pub pointer_id: Gfid,
+    /// The internal directory that contains the pointer.
+    pub dir: Gfid,
+    pub pointer: Pointer,
+    /// The directory in which clients see the entry, if its timestamps are to be updated.
+    pub shown_in: Option<Gfid>,
+    /// Whether this is the pointer's only link. A crash during a rename can leave two.
+    is_last: bool,
+}
+
+impl PointerEntry {
+    /// Returns the attributes of the pointer's target that are known locally: gfid, file type and
+    /// home set.
+    pub fn object(&self) -> Object {
+        Object {
+            gfid: Some(self.pointer.object),
+            mode: self.pointer.file_type,
+            elsewhere: true,
+            home: SetIndex::to_home(self.pointer.home),
+            ..Object::default()
+        }
+    }
+
+    pub fn is_dir(&self) -> bool {
+        is_dir_mode(self.pointer.file_type)
+    }
+
+    /// Returns the step that unlinks the pointer. Its target is unlinked once that step is durable.
+    pub fn unlink_step(&self, name: &Bytes) -> Step {
+        Step::Unlink(UnlinkStep {
+            shown_in: self.shown_in,
+            ..self.base_unlink_step(name)
+        })
+    }
+
+    /// Returns the step that unlinks a pointer hidden behind a local object, without updating the
+    /// timestamps of the directory that clients see.
+    pub fn hidden_unlink_step(&self, name: &Bytes) -> Step {
+        Step::Unlink(self.base_unlink_step(name))
+    }
+
+    fn base_unlink_step(&self, name: &Bytes) -> UnlinkStep {
+        UnlinkStep {
+            parent: Some(self.dir),
+            name: name.clone(),
+            gfid: Some(self.pointer_id),
+            orphan: self.needs_deferred_unlink(),
+            ..UnlinkStep::default()
+        }
+    }
+
+    /// Returns whether removing this entry requires a deferred unlink of the target. That is the
+    /// case for the pointer's last link, unless the target is a directory, which is removed
+    /// beforehand.
+    pub fn needs_deferred_unlink(&self) -> bool {
+        self.is_last && !self.is_dir()
+    }
+
+    /// Returns the pointer if removing this entry requires a deferred unlink of its target.
+    pub fn deferred_unlink(&self) -> Option<Pointer> {
+        self.needs_deferred_unlink().then(|| self.pointer.clone())
+    }
+}
+
+pub(super) fn is_dir_mode(mode: u32) -> bool {
+    mode & libc::S_IFMT == libc::S_IFDIR
+}
+
+/// Returns the gfid of the internal directory that holds the pointers of `directory`.
+pub fn pointer_dir_of(directory: Gfid) -> Gfid {
+    directory.pointer(0)
+}
+
+/// Returns whether `gfid` is a pointer or an internal directory, which clients never see.
+pub fn is_internal(gfid: Gfid) -> bool {
+    matches!(gfid, Gfid::REMOTE | Gfid::POINTERS) || gfid.is_pointer()
+}
+
+/// Returns whether only replica sets may send `op`, because it is an internal operation or
+/// addresses an internal object.
+pub fn is_internal_op(op: &Op) -> bool {
+    let Some(op) = &op.op else { return false };
+    let named = match op {
+        OpKind::MakeAway(_)
+        | OpKind::LeaveAway(_)
+        | OpKind::Arrive(_)
+        | OpKind::EndMove(_)
+        | OpKind::Relocate(_)
+        | OpKind::TakeOver(_)
+        | OpKind::Repoint(_) => return true,
+        OpKind::Rename(op) => [op.to_parent, op.gfid],
+        OpKind::Link(op) => [op.parent, op.gfid],
+        _ => [mortar_client::routing_target(op), None],
+    };
+    named.into_iter().flatten().any(is_internal)
+}
+
+impl Context<'_> {
+    /// Returns whether the layout assigns `gfid` to this replica set. Always true for internal
+    /// objects and in single-set volumes.
+    pub(super) fn is_placed_here(&self, gfid: Gfid) -> bool {
+        let others = self.others.as_ref();
+        others.is_none_or(|others| {
+            is_internal(gfid) || others.layout.home_of(gfid) == SetIndex(others.this)
+        })
+    }
+
+    /// Returns whether the object `gfid` belongs in this replica set. `home` is a message's encoded
+    /// home set, which overrides the layout unless it is 0.
+    pub(super) fn has_home_here(&self, gfid: Gfid, home: u32) -> bool {
+        let this = self.others.as_ref().map(|others| SetIndex(others.this));
+        match SetIndex::from_home(home) {
+            Some(home) => this.is_none_or(|this| this == home),
+            None => self.is_placed_here(gfid),
+        }
+    }
+
+    /// Returns this replica set as the explicit home of the local object `gfid`, or `None` if the
+    /// layout already assigns the object here.
+    pub(super) fn home_override(&self, gfid: Gfid) -> Option<SetIndex> {
+        let others = self
+            .others
+            .as_ref()
+            .filter(|_| !self.is_placed_here(gfid))?;
+        Some(SetIndex(others.this))
+    }
+
+    /// Looks up `name` in the directory `parent`. A local object takes precedence over a pointer,
+    /// and internal objects count as absent.
+    pub(super) fn dentry(&self, parent: Gfid, name: &[u8]) -> Result<Dentry, PlanError> {
+        if let Some(object) = lookup(self.store, parent, name)? {
+            let gfid = gfid_of(&object)?;
+            return Ok(match self.others.is_some() && is_internal(gfid) {
+                true => Dentry::Absent,
+                false => Dentry::Local(gfid, object),
+            });
+        }
+        let at = self.pointer_at(parent, name)?;
+        Ok(at.map_or(Dentry::Absent, Dentry::Remote))
+    }
+
+    /// Returns the pointer named `name` in the directory `parent`, even if a local object hides it,
+    /// as can happen after a crash.
+    pub(super) fn pointer_at(
+        &self,
+        parent: Gfid,
+        name: &[u8],
+    ) -> Result<Option<PointerEntry>, PlanError> {
+        if self.others.is_none() || is_internal(parent) {
+            return Ok(None);
+        }
+        let at = self.pointer_in(pointer_dir_of(parent), name)?;
+        Ok(at.map(|at| PointerEntry {
+            shown_in: self.shown_in(parent),
+            ..at
+        }))
+    }
+
+    /// Reads the pointer named `name` in the internal directory `dir`. Returns `None` if there
+    /// is no such entry.
+    pub(super) fn pointer_in(
+        &self,
+        dir: Gfid,
+        name: &[u8],
+    ) -> Result<Option<PointerEntry>, PlanError> {
+        let Some(found) = lookup(self.store, dir, name)? else {
+            return Ok(None);
+        };
+        let pointer_id = gfid_of(&found)?;
+        let pointer = pointer_of(self.store, pointer_id, &found)?.ok_or(FsError::Io)?;
+        Ok(Some(PointerEntry {
+            pointer_id,
+            dir,
+            pointer,
+            shown_in: None,
+            is_last: found.nlink <= 1,
+        }))
+    }
+
+    /// Checks that no pointer is hidden behind the local entry `name`, which is about to be
+    /// removed. Otherwise returns unlinking that pointer as a prerequisite.
+    pub(super) fn clear_hidden_pointer(&self, parent: Gfid, name: &Bytes) -> Result<(), PlanError> {
+        match self.pointer_at(parent, name)? {
+            Some(hidden) => {
+                Err(Prerequisite::Local(Box::new(hidden.hidden_unlink_step(name))).into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Returns another replica set's reply to `request`. If the request has not been sent yet, returns
+    /// it as a prerequisite.
+    pub(super) fn remote_reply(&self, request: RemoteRequest) -> Result<data::Result, PlanError> {
+        let others = self.others.as_ref().ok_or(FsError::Stale)?;
+        match others.replies.iter().find(|(sent, _)| *sent == request) {
+            Some((_, reply)) => Ok(reply.clone()?),
+            None => Err(Prerequisite::Remote(request).into()),
+        }
+    }
+
+    /// Checks that the pointer's remote target exists. If the pointer is dangling, returns
+    /// unlinking it as a prerequisite.
+    pub(super) fn clear_if_dangling(
+        &self,
+        at: &PointerEntry,
+        name: &Bytes,
+    ) -> Result<(), PlanError> {
+        match self.remote_reply(RemoteRequest::Stat(RemoteObject::of(&at.pointer))) {
+            Err(PlanError::Refused(FsError::Stale)) => {
+                Err(Prerequisite::Local(Box::new(at.unlink_step(name))).into())
+            }
+            other => other.map(drop),
+        }
+    }
+
+    /// Returns the gfid of the internal directory for the pointers of `directory`. If it is
+    /// missing, returns its creation as a prerequisite.
+    pub(super) fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
+        let dir = pointer_dir_of(directory);
+        self.ensure_pointers_subdir(&directory.to_string(), dir)?;
+        Ok(dir)
+    }
+
+    /// Ensures that the subdirectory `name` of [`Gfid::POINTERS`] exists with the gfid `dir`. If
+    /// it is missing, returns its creation as a prerequisite.
+    pub(super) fn ensure_pointers_subdir(&self, name: &str, dir: Gfid) -> Result<(), PlanError> {
+        let pointers = Bytes::from_static(POINTERS_DIR.as_bytes());
+        self.ensure_internal_dir(Gfid::ROOT, pointers, Gfid::POINTERS)?;
+        self.ensure_internal_dir(Gfid::POINTERS, name.to_owned().into(), dir)
+    }
+
+    /// Returns the gfid of the directory for objects whose entries are in other replica sets. If it
+    /// is missing, returns its creation as a prerequisite.
+    pub(super) fn ensure_remote_dir(&self) -> Result<Gfid, PlanError> {
+        let this = self.others.as_ref().map_or(0, |others| others.this);
+        self.ensure_internal_dir(
+            Gfid::ROOT,
+            format!("{REMOTE_DIR}{this}").into(),
+            Gfid::REMOTE,
+        )?;
+        Ok(Gfid::REMOTE)
+    }
+
+    fn ensure_internal_dir(&self, parent: Gfid, name: Bytes, gfid: Gfid) -> Result<(), PlanError> {
+        match self.object(gfid) {
+            Ok(_) => return Ok(()),
+            Err(PlanError::Refused(FsError::Stale)) => {}
+            Err(error) => return Err(error),
+        }
+        // A user may have taken the name while the volume had one set. The directory is accessed by
+        // gfid, so any name will do.
+        let mut name = name;
+        while parent == Gfid::ROOT && self.dentry(parent, &name)?.object().is_some() {
+            name = [&name[..], b"~"].concat().into();
+            check_entry_name(&name)?;
+        }
+        let dir = CreateStep {
+            parent: Some(parent),
+            name,
+            gfid: Some(gfid),
+            mode: S_IFDIR | INTERNAL_DIR_MODE,
+            ..CreateStep::default()
+        };
+        Err(Prerequisite::Local(Box::new(Step::Create(dir))).into())
+    }
+
+    /// Returns the gfid for a new pointer to `object`, derived from the current request, and the
+    /// name that `object` gets in its home set.
+    pub(super) fn new_pointer(&self, object: Gfid, name: &[u8]) -> (Gfid, Bytes) {
+        let (request, this) = match &self.others {
+            Some(others) => (others.origin.stable_hash(), others.this),
+            None => (0, 0),
+        };
+        // Request number 0 is reserved for pointer directories.
+        let pointer_id = object.pointer(request.max(1));
+        (
+            pointer_id,
+            pointer::build_remote_name(name, pointer_id, this).into(),
+        )
+    }
+
+    /// Returns `directory` if a change to its pointers should update its timestamps. Returns `None`
+    /// while the pool may contain older releases, which would not update them.
+    pub(super) fn shown_in(&self, directory: Gfid) -> Option<Gfid> {
+        let others = self.others.as_ref()?;
+        (others.level >= LEVEL_OPEN_FILES).then_some(directory)
+    }
+
+    /// Plans creating a pointer under the name of an existing local object, which hides it from
+    /// clients.
+    pub(super) fn plan_hidden_pointer(
+        &self,
+        (parent, name): (Gfid, &Bytes),
+        pointer_id: Gfid,
+        pointer: &Pointer,
+    ) -> Result<Planned, PlanError> {
+        let step = self.pointer_step((parent, name), pointer_id, pointer)?;
+        Ok(Planned::disk(Step::Create(step), Vec::new()))
+    }
+
+    /// Plans creating a pointer with the gfid `pointer_id` under an unused name in `parent`.
+    pub(super) fn plan_pointer(
+        &self,
+        (parent, name): (Gfid, &Bytes),
+        pointer_id: Gfid,
+        pointer: &Pointer,
+    ) -> Result<Planned, PlanError> {
+        let step = CreateStep {
+            shown_in: self.shown_in(parent),
+            ..self.pointer_step((parent, name), pointer_id, pointer)?
+        };
+        Ok(Planned::disk(Step::Create(step), vec![parent]))
+    }
+
+    fn pointer_step(
+        &self,
+        (parent, name): (Gfid, &Bytes),
+        pointer_id: Gfid,
+        pointer: &Pointer,
+    ) -> Result<CreateStep, PlanError> {
+        Ok(CreateStep {
+            parent: Some(self.ensure_pointer_dir(parent)?),
+            name: name.clone(),
+            gfid: Some(pointer_id),
+            mode: S_IFLNK | 0o777,
+            target: pointer.to_text().into(),
+            ..CreateStep::default()
+        })
+    }
+
+    /// Plans a create whose object is placed in another replica set: creates the object there, then
+    /// a pointer here. `step` is the equivalent local create; `remote_session` is the client's
+    /// session with that set.
+    pub(super) fn create_remote(
+        &self,
+        step: CreateStep,
+        remote_session: u64,
+    ) -> Result<Planned, PlanError> {
+        let (parent, name) = (step.parent.ok_or(FsError::Invalid)?, step.name.clone());
+        let (gfid, mode) = (step.gfid.ok_or(FsError::Invalid)?, step.mode);
+        let session = if step.open { remote_session } else { 0 };
+        let (pointer_id, away) = self.new_pointer(gfid, &name);
+        let step = CreateStep {
+            parent: None,
+            name: away.clone(),
+            open: false,
+            ..step
+        };
+        let create = MakeAway {
+            step: Some(step),
+            session,
+            relocated: false,
+            named_durably: false,
+        };
+        let created = self.remote_reply(RemoteRequest::Create(Box::new(create)))?;
+        let pointer = Pointer {
+            object: gfid,
+            file_type: mode & libc::S_IFMT,
+            remote_name: away.to_vec(),
+            home: None,
+        };
+        let mut planned = self
+            .plan_pointer((parent, &name), pointer_id, &pointer)?
+            .created();
+        planned.remote_objects = created.objects;
+        planned.dir_to_sync = is_dir_mode(mode).then(|| pointer_dir_of(parent));
+        Ok(planned)
+    }
+}
+
+/// Plans creating an object whose directory entry is in another replica set, which has already
+/// validated the operation. Idempotent, since the reply to an earlier attempt may have been lost.
+pub(super) fn create_pointer_target(
+    op: &MakeAway,
+    context: &Context<'_>,
+) -> Result<Planned, PlanError> {
+    let step = op.step.as_ref().ok_or(FsError::Invalid)?;
+    let gfid = step.gfid.ok_or(FsError::Invalid)?;
+    if !op.relocated && !context.is_placed_here(gfid) {
+        // The requesting set has a different layout. Its client retries the create.
+        return Err(FsError::SetDown.into());
+    }
+    let away = context.ensure_remote_dir()?;
+    match lookup(context.store, away, &step.name)? {
+        Some(there) if there.gfid == Some(gfid) => return Ok(Planned::nothing(vec![gfid])),
+        Some(_) => return Err(FsError::Exists.into()),
+        None => {}
+    }
+    context.check_new_gfid(gfid, away, &step.name)?;
+    if op.relocated && context.object(gfid).is_ok() {
+        return Err(FsError::Exists.into());
+    }
+    if op.relocated && context.forwarding_record(gfid)?.is_some() {
+        // The object is migrating back before its forwarding record has been resolved.
+        return Err(FsError::Again.into());
+    }
+    context.check_space(METADATA_BYTES, DIRECTORY_OBJECTS)?;
+    let created = CreateStep {
+        parent: Some(away),
+        open: false,
+        opened_by: op.session,
+        ..step.clone()
+    };
+    let planned = Planned::disk(Step::Create(created), vec![gfid]);
+    Ok(planned
+        .using_bytes(METADATA_BYTES)
+        .using_inodes(DIRECTORY_OBJECTS))
+}
+
+/// Returns the step that unlinks a pointer which a crash left hidden behind the local entry `name`,
+/// or `None` if there is no such pointer.
+///
+/// # Errors
+/// Any error from the brick.
+pub fn hidden_pointer_removal(
+    parent: Gfid,
+    name: &Bytes,
+    context: &Context<'_>,
+) -> Result<Option<Step>, PlanError> {
+    let has_own = lookup(context.store, parent, name)?.is_some();
+    let hidden = context.pointer_at(parent, name)?.filter(|_| has_own);
+    Ok(hidden.map(|at| at.hidden_unlink_step(name)))
+}
+
+/// Reads the pointer with the gfid `pointer_id`. Returns `None` if the symlink is not a valid pointer.
+///
+/// # Errors
+/// Any error from the brick; ENOENT if the pointer does not exist.
+pub fn read_pointer(store: &dyn Store, pointer_id: Gfid) -> Result<Option<Pointer>, PlanError> {
+    pointer_of(store, pointer_id, &store.object(pointer_id)?)
+}
+
+fn pointer_of(
+    store: &dyn Store,
+    pointer_id: Gfid,
+    found: &Object,
+) -> Result<Option<Pointer>, PlanError> {
+    let Some(pointer) = Pointer::from_text(&store.read_link(pointer_id)?) else {
+        return Ok(None);
+    };
+    if !has_xattr_kind(found, Presence::Trusted) {
+        return Ok(Some(pointer));
+    }
+    let moved = pointer.with_home_xattr(&store.get_xattr(pointer_id, pointer::HOME_XATTR)?);
+    Ok(Some(moved.ok_or(FsError::Io)?))
+}
+
+/// Rewrites a pointer's readdir entry to describe the remote target. Returns `None` if the pointer
+/// is invalid or has been removed.
+pub(super) fn resolve_readdir_entry(
+    store: &dyn Store,
+    mut entry: data::DirEntry,
+) -> Result<Option<data::DirEntry>, PlanError> {
+    let pointer_id = entry.gfid.unwrap_or_default();
+    let pointer = match read_pointer(store, pointer_id) {
+        Err(PlanError::Refused(FsError::NotFound)) => return Ok(None),
+        other => other?,
+    };
+    let Some(pointer) = pointer else {
+        return Ok(None);
+    };
+    entry.gfid = Some(pointer.object);
+    entry.r#type = pointer.file_type >> 12;
+    entry.home = SetIndex::to_home(pointer.home);
+    entry.object = None;
+    Ok(Some(entry))
+}
+
+/// Returns whether the local directory `directory` has any entries that are pointers.
+pub(super) fn has_pointers(directory: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
+    if context.others.is_none() {
+        return Ok(false);
+    }
+    match context
+        .store
+        .is_empty_dir(pointer_dir_of(directory))
+        .map_err(PlanError::from)
+    {
+        Ok(is_empty) => Ok(!is_empty),
+        Err(PlanError::Refused(FsError::NotFound)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}

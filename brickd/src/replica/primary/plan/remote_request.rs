@@ -1,0 +1,160 @@
+//! Requests from one replica set to another, and the wire operations that implement them.
+
+use bytes::Bytes;
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{FsError, Gfid, Pointer};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Arrive, Fsync, GetAttr, Link, MakeAway, Op, RmDir, Unlink};
+
+use super::remote::is_dir_mode;
+
+/// Identifies an object that is stored in another replica set.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct RemoteObject {
+    /// The object's gfid.
+    pub object: Gfid,
+    /// The object's home set, if it differs from the one that the layout assigns.
+    pub home: Option<SetIndex>,
+}
+
+impl RemoteObject {
+    /// Returns the remote object that `pointer` refers to.
+    pub fn of(pointer: &Pointer) -> Self {
+        RemoteObject {
+            object: pointer.object,
+            home: pointer.home,
+        }
+    }
+
+    /// Returns the replica set that stores the object: its explicit home, or else the one that
+    /// `layout` assigns.
+    pub fn home_set(self, layout: &Layout) -> SetIndex {
+        self.home.unwrap_or_else(|| layout.home_of(self.object))
+    }
+}
+
+/// A request from this replica set's primary to another replica set.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RemoteRequest {
+    /// Creates a remote object whose directory entry is in this set, under the given name in its
+    /// home set.
+    Create(Box<MakeAway>),
+    /// Checks that an object exists and fetches its attributes.
+    Stat(RemoteObject),
+    /// Durably adds a hard link to an object, in its home set's directory of remote objects.
+    Link {
+        /// The object to link.
+        target: RemoteObject,
+        /// The name of the new link in the home set.
+        away: Bytes,
+        /// Whether the object may have no links yet, because the client created it unnamed.
+        unnamed: bool,
+    },
+    /// Durably creates the destination entry of a cross-set rename.
+    Rename(Arrive),
+    /// Durably removes the directory that a pointer refers to. The directory must be empty.
+    RemoveDirectory(Pointer),
+    /// Durably unlinks the target of a removed pointer.
+    Unlink(Pointer),
+}
+
+impl RemoteRequest {
+    /// Returns the replica set to which this request must be sent.
+    pub fn target_set(&self, layout: &Layout) -> SetIndex {
+        let by_layout = |object: Option<Gfid>| layout.home_of(object.unwrap_or_default());
+        match self {
+            RemoteRequest::Rename(arrive) => by_layout(arrive.parent),
+            RemoteRequest::Create(create) => {
+                by_layout(create.step.as_ref().and_then(|step| step.gfid))
+            }
+            RemoteRequest::Stat(target) | RemoteRequest::Link { target, .. } => {
+                target.home_set(layout)
+            }
+            RemoteRequest::RemoveDirectory(pointer) | RemoteRequest::Unlink(pointer) => {
+                RemoteObject::of(pointer).home_set(layout)
+            }
+        }
+    }
+
+    /// Returns the object that must be locked while this request is in flight, or `None` if the
+    /// request needs no mutual exclusion.
+    ///
+    /// An rmdir of a remote directory also removes its pointer. Meanwhile no other operation may
+    /// rename that pointer or remove it as dangling.
+    pub fn object_to_lock(&self) -> Option<Gfid> {
+        match self {
+            RemoteRequest::Rename(arrive) => arrive.gfid,
+            RemoteRequest::RemoveDirectory(pointer) => Some(pointer.object),
+            RemoteRequest::Stat(target) => Some(target.object),
+            RemoteRequest::Create(_) | RemoteRequest::Link { .. } | RemoteRequest::Unlink(_) => {
+                None
+            }
+        }
+    }
+
+    /// Returns the wire operations that implement this request, including any fsync.
+    pub fn ops(&self) -> Vec<Op> {
+        let fsync = OpKind::Fsync(Fsync {
+            gfid: Some(Gfid::REMOTE),
+            data_only: false,
+        });
+        let ops = match self {
+            RemoteRequest::Create(create) => {
+                let is_dir = create
+                    .step
+                    .as_ref()
+                    .is_some_and(|step| is_dir_mode(step.mode));
+                let mut ops = vec![OpKind::MakeAway((**create).clone())];
+                // Files synced under the new directory must be reachable after a crash.
+                ops.extend(is_dir.then_some(fsync));
+                ops
+            }
+            RemoteRequest::Stat(target) => vec![OpKind::Getattr(GetAttr {
+                gfid: Some(target.object),
+                ..GetAttr::default()
+            })],
+            RemoteRequest::Link {
+                target,
+                away,
+                unnamed,
+            } => {
+                let link = Link {
+                    gfid: Some(target.object),
+                    parent: Some(Gfid::REMOTE),
+                    name: away.clone(),
+                    unnamed: *unnamed,
+                    home: SetIndex::to_home(target.home),
+                    by_name: false,
+                };
+                vec![OpKind::Link(link), fsync]
+            }
+            RemoteRequest::Rename(arrive) => {
+                let fsync = OpKind::Fsync(Fsync {
+                    gfid: arrive.parent,
+                    data_only: false,
+                });
+                vec![OpKind::Arrive(arrive.clone()), fsync]
+            }
+            RemoteRequest::RemoveDirectory(pointer) => {
+                let rmdir = RmDir {
+                    parent: Some(Gfid::REMOTE),
+                    name: Bytes::copy_from_slice(&pointer.remote_name),
+                    gfid: Some(pointer.object),
+                };
+                vec![OpKind::Rmdir(rmdir), fsync]
+            }
+            RemoteRequest::Unlink(pointer) => {
+                let unlink = Unlink {
+                    parent: Some(Gfid::REMOTE),
+                    name: Bytes::copy_from_slice(&pointer.remote_name),
+                    gfid: Some(pointer.object),
+                };
+                vec![OpKind::Unlink(unlink), fsync]
+            }
+        };
+        ops.into_iter().map(|op| Op { op: Some(op) }).collect()
+    }
+}
+
+/// The reply to an [`RemoteRequest`].
+pub type RemoteResult = Result<data::Result, FsError>;

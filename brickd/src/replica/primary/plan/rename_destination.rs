@@ -1,0 +1,218 @@
+//! The destination side of a rename between directories in different replica sets. See
+//! [`super::departure`] for the protocol.
+//!
+//! The new entry is normally a pointer. If the name already exists, the pointer is first staged in
+//! the directory [`Gfid::STAGED_POINTERS`] and then replaces the existing entry. If the renamed object is
+//! stored in this set, it gets an ordinary directory entry instead.
+
+use bytes::Bytes;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, Pointer};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Arrive, CreateStep, Rename, RenameMode, UnlinkStep};
+
+use super::context::{METADATA_BYTES, S_IFLNK, lookup};
+use super::remote::{Dentry, PointerEntry, Prerequisite, is_dir_mode, is_internal};
+use super::remote_request::{RemoteObject, RemoteRequest};
+use super::rename_pointer::move_pointer;
+use super::{Context, Plan, PlanError, Planned, PlannedReply, Work};
+
+/// Plans the destination half of a cross-set rename: creates the new directory entry in this
+/// replica set.
+pub(super) fn plan_destination(op: &Arrive, context: &Context<'_>) -> Result<Plan, PlanError> {
+    let object = context.gfid_or_previous(op.gfid)?;
+    let pointer_id = context.gfid_or_previous(op.pointer)?;
+    let staged = context.pointer_in(Gfid::STAGED_POINTERS, pointer_id.to_string().as_bytes())?;
+    let plan = match context.has_home_here(object, op.home) {
+        true => rename_local_object(op, object, context),
+        false => create_pointer(op, object, pointer_id, staged.as_ref(), context),
+    };
+    let mut planned = match plan {
+        Ok(Plan::Ready(planned)) => *planned,
+        // Two opposing cross-set renames would deadlock, so make the source set retry.
+        Err(PlanError::Prerequisite(first))
+            if matches!(*first, Prerequisite::CompleteRename(_)) =>
+        {
+            abort_rename(FsError::Again, staged.as_ref(), context)?
+        }
+        Err(PlanError::Refused(error)) => abort_rename(error, staged.as_ref(), context)?,
+        other => return other,
+    };
+    planned.touched.retain(|gfid| !is_internal(*gfid));
+    Ok(planned.into())
+}
+
+/// Fails with ESTALE if a delayed rename would replace an object other than the one its caller saw.
+/// `existing` is the object currently at the destination name.
+fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsError> {
+    let is_other = existing.is_some() && existing != op.gfid && existing != op.replaces;
+    match is_other && op.replaces.is_some() && op.how() == RenameMode::RenameReplace {
+        true => Err(FsError::Stale),
+        false => Ok(()),
+    }
+}
+
+/// Fails the rename with `error` and removes the staged pointer, if there is one.
+///
+/// The target's link in its home set is removed first, and not by a deferred unlink: a pointer that
+/// is unlinked but not yet freed would be mistaken for a completed rename.
+fn abort_rename(
+    error: FsError,
+    staged: Option<&PointerEntry>,
+    context: &Context<'_>,
+) -> Result<Planned, PlanError> {
+    let Some(staged) = staged else {
+        return Err(error.into());
+    };
+    if staged.needs_deferred_unlink() {
+        match context.remote_reply(RemoteRequest::Unlink(staged.pointer.clone())) {
+            Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => {}
+            other => drop(other?),
+        }
+    }
+    let step = UnlinkStep {
+        parent: Some(Gfid::STAGED_POINTERS),
+        name: staged.pointer_id.to_string().into(),
+        gfid: Some(staged.pointer_id),
+        orphan: false,
+        ..Default::default()
+    };
+    let mut planned = Planned::disk(Step::Unlink(step), Vec::new());
+    planned.reply = PlannedReply::Refused(error);
+    Ok(planned)
+}
+
+/// Plans a cross-set rename whose object is stored in this set: moves it from [`Gfid::REMOTE`] to the
+/// destination directory.
+fn rename_local_object(
+    op: &Arrive,
+    object: Gfid,
+    context: &Context<'_>,
+) -> Result<Plan, PlanError> {
+    let stored = lookup(context.store, Gfid::REMOTE, &op.away)?;
+    if stored.is_none_or(|stored| stored.gfid != Some(object)) {
+        // ESTALE if the object has migrated and the source set does not know yet.
+        context.object(object)?;
+        // Either the rename is already done, or an earlier one has yet to move the object to
+        // `REMOTE`.
+        context.check_no_pending_rename(object)?;
+        return Ok(Planned::nothing(vec![object]).created().into());
+    }
+    let dentry = context.dentry(context.gfid_or_previous(op.parent)?, &op.name)?;
+    check_replaced_object(op, dentry.object())?;
+    let rename = Rename {
+        from_parent: Some(Gfid::REMOTE),
+        from_name: op.away.clone(),
+        gfid: Some(object),
+        to_parent: op.parent,
+        to_name: op.name.clone(),
+        how: op.how,
+        ..Rename::default()
+    };
+    Ok(match super::rename::rename(&rename, context)? {
+        Plan::Ready(planned) if planned.work != Work::Nothing => planned.created().into(),
+        plan => plan,
+    })
+}
+
+fn create_pointer(
+    op: &Arrive,
+    object: Gfid,
+    pointer_id: Gfid,
+    staged: Option<&PointerEntry>,
+    context: &Context<'_>,
+) -> Result<Plan, PlanError> {
+    if staged.is_none() && context.object(pointer_id).is_ok() {
+        // The rename is already done; its reply was lost.
+        return Ok(Planned::nothing(Vec::new()).created().into());
+    }
+    let parent = context.gfid_or_previous(op.parent)?;
+    context.check_new_name(parent, &op.name)?;
+    context.directory(parent)?;
+    let dentry = context.dentry(parent, &op.name)?;
+    let existing = dentry.object();
+    // If our pointer is already hidden behind the existing entry, the replacement has begun.
+    let has_begun = context
+        .pointer_at(parent, &op.name)?
+        .is_some_and(|at| at.pointer_id == pointer_id);
+    if !has_begun {
+        check_replaced_object(op, existing)?;
+    }
+    if let Some(existing) = existing {
+        context.check_no_pending_rename(existing)?;
+        if existing == object && staged.is_none() {
+            return Ok(Planned::nothing(Vec::new()).into());
+        }
+        if op.how() == RenameMode::RenameNoreplace && staged.is_none() {
+            if let Dentry::Remote(at) = &dentry {
+                context.clear_if_dangling(at, &op.name)?;
+            }
+            return Err(FsError::Exists.into());
+        }
+    }
+    if let Some(staged) = staged {
+        return replace_with_staged(op, parent, staged, context);
+    }
+    context.check_space(METADATA_BYTES, 1)?;
+    let mut remote_objects = Vec::new();
+    let home = SetIndex::from_home(op.home);
+    if !is_dir_mode(op.file_type) {
+        let name = RemoteRequest::Link {
+            target: RemoteObject { object, home },
+            away: op.away.clone(),
+            unnamed: false,
+        };
+        remote_objects = context.remote_reply(name)?.objects;
+    }
+    let pointer = Pointer {
+        object,
+        file_type: op.file_type,
+        remote_name: op.away.to_vec(),
+        home,
+    };
+    if existing.is_some() {
+        context.ensure_staging_dir()?;
+        let ready = CreateStep {
+            parent: Some(Gfid::STAGED_POINTERS),
+            name: pointer_id.to_string().into(),
+            gfid: Some(pointer_id),
+            mode: S_IFLNK | 0o777,
+            target: pointer.to_text().into(),
+            ..CreateStep::default()
+        };
+        return Err(Prerequisite::Local(Box::new(Step::Create(ready))).into());
+    }
+    let mut planned = context.plan_pointer((parent, &op.name), pointer_id, &pointer)?;
+    planned.remote_objects = remote_objects;
+    let planned = planned.using_bytes(METADATA_BYTES).using_inodes(1);
+    Ok(planned.created().into())
+}
+
+/// Plans replacing the existing destination entry with the staged pointer.
+fn replace_with_staged(
+    op: &Arrive,
+    parent: Gfid,
+    staged: &PointerEntry,
+    context: &Context<'_>,
+) -> Result<Plan, PlanError> {
+    let rename = Rename {
+        from_parent: Some(Gfid::POINTERS),
+        from_name: Bytes::from(staged.pointer_id.to_string()),
+        to_parent: Some(parent),
+        to_name: op.name.clone(),
+        how: op.how,
+        ..Rename::default()
+    };
+    let how = op.how();
+    let plan = move_pointer(&rename, how, (Gfid::POINTERS, parent), staged, context)?;
+    let Plan::Ready(planned) = plan else {
+        return Ok(plan);
+    };
+    if planned.work == Work::Nothing {
+        // The destination name has just become a link to the same object.
+        let mut planned = abort_rename(FsError::Exists, Some(staged), context)?;
+        planned.reply = Planned::nothing(Vec::new()).reply;
+        return Ok(planned.into());
+    }
+    Ok(planned.created().into())
+}

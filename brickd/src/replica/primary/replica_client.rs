@@ -1,0 +1,92 @@
+//! The client with which a primary queries another replica of its set during heals and scrubs.
+
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::BrickId;
+use mortar_proto::data::{self, Hello, Op, Reply, Request, Role as HelloRole};
+use mortar_proto::frame::{self, Kind};
+
+use crate::heal::TargetLost;
+use crate::replica::{Replica, lock};
+
+/// Read and write timeout, after which a replica is considered unreachable.
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sends queries to one other replica over a dedicated connection.
+pub struct ReplicaClient {
+    replica: Weak<Replica>,
+    brick: BrickId,
+    connection: Mutex<Option<TcpStream>>,
+}
+
+impl ReplicaClient {
+    /// Creates a client through which the local `replica` queries brick `remote`. Connects on first
+    /// use.
+    pub fn new(replica: &Arc<Replica>, remote: BrickId) -> Self {
+        ReplicaClient {
+            replica: Arc::downgrade(replica),
+            brick: remote,
+            connection: Mutex::default(),
+        }
+    }
+
+    /// Returns the brick that this client queries.
+    pub fn brick(&self) -> BrickId {
+        self.brick
+    }
+
+    /// Sends `ops` to the remote replica and returns their results, plus the data payload of any
+    /// read.
+    ///
+    /// # Errors
+    /// [`TargetLost`] if the remote replica does not reply or the local replica is stopped.
+    pub fn query(&self, ops: Vec<Op>) -> Result<(Vec<data::Result>, Bytes), TargetLost> {
+        let replica = self.replica.upgrade().ok_or(TargetLost)?;
+        if replica.is_stopped() {
+            return Err(TargetLost);
+        }
+        let cached = lock(&self.connection).take();
+        let mut connection = match cached {
+            Some(connection) => connection,
+            None => connect_to(&replica, self.brick)?,
+        };
+        let (reply, payload) = exchange(&mut connection, ops)?;
+        *lock(&self.connection) = Some(connection);
+        Ok((reply.results, payload))
+    }
+}
+
+fn connect_to(replica: &Replica, remote: BrickId) -> Result<TcpStream, TargetLost> {
+    let hello = Hello {
+        volume: replica.volume_bytes(),
+        to_brick: remote.0,
+        from_brick: replica.setting().me.0,
+        ..Hello::new(HelloRole::Peer)
+    };
+    let (connection, answer) = replica
+        .ports
+        .connect(remote, hello)
+        .map_err(|_| TargetLost)?;
+    let ready = answer.refusal.is_empty()
+        && connection.set_read_timeout(Some(REPLY_TIMEOUT)).is_ok()
+        && connection.set_write_timeout(Some(REPLY_TIMEOUT)).is_ok();
+    if ready {
+        Ok(connection)
+    } else {
+        Err(TargetLost)
+    }
+}
+
+fn exchange(connection: &mut TcpStream, ops: Vec<Op>) -> Result<(Reply, Bytes), TargetLost> {
+    let request = Request {
+        ops,
+        ..Default::default()
+    };
+    frame::send(connection, Kind::Request, &request, &[]).map_err(|_| TargetLost)?;
+    let answer = frame::receive(connection).map_err(|_| TargetLost)?;
+    let reply = answer.decode().map_err(|_| TargetLost)?;
+    Ok((reply, answer.payload))
+}

@@ -1,0 +1,545 @@
+//! The primary's handling of the other replicas: opens replication streams, processes acks,
+//! transfers the session state, and logs what an evicted replica may have missed.
+
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mortar_common::{BrickId, Incarnation};
+use mortar_proto::data::{Ack, AckKind, EpochRef, Hello, Role as HelloRole};
+use mortar_proto::frame::{self, FrameError};
+use tracing::{debug, error, warn};
+
+use super::ack_reader::{AckReader, AckSocket, ReadTurn, poll_readable};
+use super::pending::{Stage, WaitOutcome, Waiter};
+use super::streams::{OrderedChange, OutgoingStream, StreamSerial, UnackedChanges, lock_unacked};
+use crate::brick::DeletionCheck;
+use crate::heal::journal::EvictionInfo;
+use crate::replica::clients::state_transfer;
+use crate::replica::core::{ChangeAck, Role, VotingMode};
+use crate::replica::heal_tracker::Ordered;
+use crate::replica::{Replica, now_ms};
+use crate::steps::is_heal;
+
+/// Delay before a stream reconnects.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// Write timeout after which a stream is disconnected. The core decides what happens next.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(6);
+
+impl Replica {
+    pub(in crate::replica) fn open_stream(
+        self: &Arc<Self>,
+        to: BrickId,
+        incarnation: Incarnation,
+        joined: bool,
+    ) {
+        // Another thread may already have executed a later `CloseStream`. A stream opened now would
+        // never be closed, and its `joined` flag would make the replica reject every later heal.
+        let is_wanted = || self.lock_core().wants_stream(to, incarnation, joined);
+        if let Some(serial) = self.streams.register(to, incarnation, joined, is_wanted) {
+            self.in_background(&format!("stream-{to}"), move |replica| {
+                replica.maintain_stream(to, incarnation, serial);
+            });
+        }
+    }
+
+    pub(in crate::replica) fn close_stream(&self, to: BrickId) {
+        self.heal_driver.stop(to);
+        self.streams.close(to);
+    }
+
+    /// Runs the thread of the replication stream to brick `to`: connects, reads acks, and
+    /// reconnects until the stream is closed or replaced.
+    fn maintain_stream(
+        self: &Arc<Self>,
+        to: BrickId,
+        incarnation: Incarnation,
+        serial: StreamSerial,
+    ) {
+        let mut logged = false;
+        while !self.is_stopped() && self.streams.is_current(to, serial) {
+            match self.run_stream(to, incarnation, serial) {
+                Ok(()) | Err(FrameError::Closed) => logged = false,
+                Err(error) if !logged => {
+                    logged = true;
+                    debug!(copy = self.ports.name_of(to), %error, "replication stream failed; reconnecting");
+                }
+                Err(_) => {}
+            }
+            if self.stop.sleep(RECONNECT_DELAY) {
+                return;
+            }
+        }
+    }
+
+    fn run_stream(
+        self: &Arc<Self>,
+        to: BrickId,
+        incarnation: Incarnation,
+        serial: StreamSerial,
+    ) -> Result<(), FrameError> {
+        let joined = self
+            .streams
+            .lock()
+            .get(&to)
+            .is_some_and(|stream| stream.joined);
+        let hello = Hello {
+            volume: self.volume_bytes(),
+            to_brick: to.0,
+            from_brick: self.setting().me.0,
+            from_incarnation: self.setting().incarnation.0,
+            epoch: Some(self.lock_core().epoch_ref()),
+            joined,
+            page_cache: self.heal_tracker.writer().id(),
+            ..Hello::new(HelloRole::Stream)
+        };
+        let (connection, answer) = self.ports.connect(to, hello)?;
+        if !joined && answer.refusal.is_empty() {
+            let mut noted = self.heal_tracker.check_rollback(to, answer.synced);
+            if answer.lost_files {
+                noted = noted.and_then(|()| self.heal_tracker.require_full_comparison(to));
+            }
+            if let Err(failure) = noted {
+                self.disk_failed(&failure);
+            }
+        }
+        if !answer.refusal.is_empty() {
+            debug!(
+                copy = self.ports.name_of(to),
+                answer.refusal, "the replica refused the replication stream"
+            );
+            return Ok(());
+        }
+        if answer.from_incarnation != incarnation.0 {
+            // Another incarnation replied, so the expected one is dead.
+            let state = crate::replica::core::PartnerState {
+                brick: to.0,
+                incarnation: answer.from_incarnation,
+                ..Default::default()
+            };
+            debug!(
+                copy = self.ports.name_of(to),
+                ?state,
+                "closing the replication stream: the replica has restarted"
+            );
+            self.on_replica_gone(
+                to,
+                incarnation,
+                crate::replica::core::DeathCause::Goodbye { process: false },
+            );
+            self.streams.close_if_current(to, serial);
+            return Ok(());
+        }
+        self.heal_tracker.learn_page_cache(&answer);
+        connection.set_write_timeout(Some(WRITE_TIMEOUT))?;
+        let reading_end = connection.try_clone()?;
+        let ends = (connection, reading_end);
+        let Some((acks, commands)) = self.attach_stream(to, serial, ends, &answer) else {
+            return Ok(());
+        };
+        self.run_commands(commands);
+        let ended = self.read_acks(&acks);
+        let commands = self.detach_stream(to, serial);
+        self.run_commands(commands);
+        ended
+    }
+
+    /// Handles the loss of the connection of stream `serial` to brick `to`, and returns the
+    /// commands that the core emits. Holds the order lock throughout, so that a newer stream to
+    /// that brick is not mistaken for the broken one.
+    fn detach_stream(
+        &self,
+        to: BrickId,
+        serial: StreamSerial,
+    ) -> Vec<crate::replica::core::Command> {
+        self.streams.disconnect_if_current(to, serial);
+        let mut streams = self.streams.lock();
+        let ours = streams
+            .get_mut(&to)
+            .filter(|stream| stream.serial == serial);
+        let Some(stream) = ours else {
+            return Vec::new();
+        };
+        stream.detach();
+        self.mark_unacked_dirty(to, stream);
+        self.lock_core().stream_down(to, now_ms())
+    }
+
+    fn attach_stream(
+        &self,
+        to: BrickId,
+        serial: StreamSerial,
+        (connection, reading_end): (TcpStream, TcpStream),
+        answer: &Hello,
+    ) -> Option<(Arc<AckReader>, Vec<crate::replica::core::Command>)> {
+        let mut streams = self.streams.lock();
+        let stream = streams
+            .get_mut(&to)
+            .filter(|stream| stream.serial == serial)?;
+        let incarnation = stream.incarnation;
+        let tail = if stream.joined {
+            self.tail.above(answer.last_number)
+        } else {
+            Vec::new()
+        };
+        self.streams.attach(to, stream, connection, tail);
+        let unacked = Arc::clone(&stream.unacked);
+        let acks = Arc::new(AckReader::new(to, reading_end, unacked));
+        stream.acks = Some(Arc::clone(&acks));
+        stream.page_cache = answer.page_caches.first().cloned();
+        let commands = self
+            .lock_core()
+            .stream_up(to, incarnation, answer.last_number, now_ms());
+        Some((acks, commands))
+    }
+
+    /// Reads a backup's acks on the stream thread until the connection breaks, yielding to request
+    /// threads that read acks themselves.
+    fn read_acks(self: &Arc<Self>, acks: &AckReader) -> Result<(), FrameError> {
+        let mut read_attempts = 0;
+        loop {
+            let (mut reader, attempts_now) = acks.acquire_when_idle(read_attempts)?;
+            read_attempts = attempts_now;
+            match self.process_ack(acks, &mut reader) {
+                Ok(()) => acks.release(reader),
+                Err(error) => acks.mark_broken(error),
+            }
+        }
+    }
+
+    /// Blocks until the change of `waiter` reaches `stage` or a later one, and returns the stage
+    /// reached. With a single backup, reads its acks on this thread unless another thread is doing
+    /// so.
+    pub(in crate::replica) fn wait_for_stage(
+        self: &Arc<Self>,
+        waiter: &Arc<Waiter>,
+        stage: Stage,
+    ) -> Stage {
+        let Some(acks) = waiter.answers() else {
+            return waiter.wait(stage);
+        };
+        loop {
+            if let Some(reached) = waiter.reached(stage) {
+                return reached;
+            }
+            match acks.acquire_or_follow(waiter, stage) {
+                ReadTurn::Read(reader) => self.read_acks_until(acks, reader, waiter, stage),
+                ReadTurn::Sleep => match waiter.wait_or_read(stage) {
+                    WaitOutcome::Reached { stage, to_read } => {
+                        if to_read {
+                            acks.hand_over();
+                        }
+                        return stage;
+                    }
+                    WaitOutcome::Read => {}
+                },
+                ReadTurn::Broken => return waiter.wait(stage),
+            }
+        }
+    }
+
+    fn read_acks_until(
+        self: &Arc<Self>,
+        acks: &AckReader,
+        mut reader: AckSocket,
+        waiter: &Waiter,
+        stage: Stage,
+    ) {
+        while waiter.reached(stage).is_none() {
+            let read = poll_readable(&reader).and_then(|readable| {
+                if readable {
+                    self.process_ack(acks, &mut reader)
+                } else {
+                    Ok(())
+                }
+            });
+            if let Err(error) = read {
+                return acks.mark_broken(error);
+            }
+        }
+        acks.release(reader);
+    }
+
+    /// Reads one ack from a replication stream and reports it to the core.
+    fn process_ack(
+        self: &Arc<Self>,
+        acks: &AckReader,
+        reader: &mut AckSocket,
+    ) -> Result<(), FrameError> {
+        let (from, unacked) = (acks.from, &acks.unacked);
+        let ack: Ack = frame::receive(reader)?.decode()?;
+        if ack.synced > 0 {
+            self.heal_tracker.confirm_sync(from, ack.synced);
+            self.heal_driver.record_sync(from, ack.synced);
+        }
+        let answer = match ack.kind() {
+            AckKind::AckConfirm => {
+                self.heal_tracker.confirm_recorded_sync(from, ack.synced);
+                return Ok(());
+            }
+            AckKind::AckTable => {
+                self.event(|core, now| core.on_session_state_acked(from, now));
+                return Ok(());
+            }
+            AckKind::AckHeld => ChangeAck::Held,
+            AckKind::AckApplied => {
+                self.heal_tracker.applied_by(from, ack.number);
+                ChangeAck::Applied
+            }
+            AckKind::AckFailed => self.handle_failed_ack(from, &ack, unacked),
+        };
+        if answer != ChangeAck::Held {
+            lock_unacked(unacked).remove(&ack.number);
+            self.heal_driver.notify_ack();
+        }
+        let number = ack.number;
+        self.event(|core, now| core.on_ack(from, number, answer, now));
+        Ok(())
+    }
+
+    /// Handles an ack that reports a failure to apply a change, and returns the outcome to pass to
+    /// the core.
+    ///
+    /// A syncing replica may just lack the change's prerequisites, so the affected objects are
+    /// marked dirty again. For an in-sync replica the outcome is `Failed`, which evicts it.
+    fn handle_failed_ack(
+        self: &Arc<Self>,
+        from: BrickId,
+        ack: &Ack,
+        unacked: &UnackedChanges,
+    ) -> ChangeAck {
+        let numbered = lock_unacked(unacked).get(&ack.number).cloned();
+        let joined = self.is_in_sync(from);
+        if ack.refused
+            && !joined
+            && let Some(numbered) = numbered
+        {
+            debug!(
+                copy = self.ports.name_of(from),
+                ack.reason, "a syncing replica rejected a change; it will be healed later"
+            );
+            if is_heal(&numbered.change) {
+                self.heal_driver.fail(from); // The heal restarts from the dirty records, which still exist.
+            } else {
+                self.heal_tracker.log_unapplied(from, &numbered.change);
+            }
+            return ChangeAck::Applied;
+        }
+        warn!(
+            copy = self.ports.name_of(from),
+            ack.number, ack.reason, "a replica failed to apply a change"
+        );
+        // The backup may be right: this brick may be the one that has lost files.
+        if joined && let Err(failure) = self.check_entries_if_healable(DeletionCheck::Immediate) {
+            self.disk_failed(&failure);
+        }
+        ChangeAck::Failed
+    }
+
+    /// Moves the unacknowledged changes of a broken stream to the heal log of brick `to`, if that
+    /// replica is still syncing.
+    fn mark_unacked_dirty(&self, to: BrickId, stream: &mut OutgoingStream) {
+        if stream.joined || self.is_in_sync(to) {
+            return;
+        }
+        let lost = std::mem::take(&mut *lock_unacked(&stream.unacked));
+        stream.has_session_state = false;
+        for numbered in lost.values() {
+            self.heal_tracker.log_unapplied(to, &numbered.change);
+        }
+    }
+
+    pub(in crate::replica) fn is_in_sync(&self, brick: BrickId) -> bool {
+        self.lock_core()
+            .in_sync()
+            .iter()
+            .any(|(listed, _)| *listed == brick)
+    }
+
+    /// Builds the eviction record for incarnation `incarnation` of `brick`, last in sync in `epoch`. The
+    /// record includes the ID of the brick's page cache, or 0 if unknown.
+    pub(in crate::replica) fn eviction_record(
+        &self,
+        brick: BrickId,
+        incarnation: Incarnation,
+        epoch: EpochRef,
+    ) -> EvictionInfo {
+        let of_stream = self.heal_tracker.page_cache_of(brick, incarnation);
+        // An older release reports its page cache ID only in its state message.
+        let core = self.lock_core();
+        let known = core.state_of(brick);
+        let known = known.filter(|state| state.incarnation == incarnation.0);
+        EvictionInfo {
+            epoch,
+            incarnation: Some(incarnation),
+            page_cache: of_stream.unwrap_or(known.map_or(0, |state| state.page_cache)),
+        }
+    }
+
+    /// Writes the changes that the evicted `brick` may have missed to its heal log: those in
+    /// `numbers`, the retained tail, and its unacknowledged changes. With two voters, also records
+    /// that this replica continues standalone.
+    pub(in crate::replica) fn log_missed_changes(
+        self: &Arc<Self>,
+        brick: BrickId,
+        eviction: EvictionInfo,
+        numbers: &[u64],
+    ) {
+        let sent: Vec<Arc<OrderedChange>> = match self.streams.lock().get(&brick) {
+            Some(stream) => lock_unacked(&stream.unacked).values().cloned().collect(),
+            None => Vec::new(),
+        };
+        let unacked = self.tail.possibly_divergent(numbers, sent);
+        let changes = || unacked.iter().map(|numbered| &numbered.change);
+        let (votes, role) = {
+            let core = self.lock_core();
+            (core.votes(), core.role().clone())
+        };
+        if votes == VotingMode::Two {
+            // A primary's unacknowledged changes may exist only here. Everything a backup has
+            // received is also on its primary, unless the primary restarts, in which case all that
+            // it may have missed counts.
+            let ordered = match role == Role::Primary {
+                true => Ordered::Here,
+                false => Ordered::There,
+            };
+            let note = || {
+                self.heal_tracker
+                    .start_standalone_log(brick, eviction, ordered, changes())
+            };
+            if let Err(failure) = self.retry_while_disk_full(note) {
+                error!(%failure, "cannot record on disk that this replica continues standalone");
+                return self.disk_failed(&failure);
+            }
+        }
+        let note = || {
+            self.heal_tracker
+                .on_partner_evicted(brick, eviction.epoch, changes())
+        };
+        if let Err(failure) = self.retry_while_disk_full(note) {
+            error!(%failure, "cannot write the heal log for an evicted replica");
+            self.disk_failed(&failure);
+        }
+    }
+
+    /// Ensures that a heal log exists for every brick of the set that is not in the current epoch.
+    /// Called before this replica serves as primary.
+    pub(in crate::replica) fn ensure_heal_logs(
+        self: &Arc<Self>,
+    ) -> Result<(), crate::brick::BrickError> {
+        let (_, epoch) = self.role();
+        let votes = self.lock_core().votes();
+        for brick in self.ports.bricks() {
+            let listed = epoch.in_sync.iter().any(|copy| copy.brick == brick.0);
+            if !listed {
+                self.heal_tracker
+                    .ensure_heal_log(brick, self.ports.last_in_sync(brick))?;
+                if votes == VotingMode::Two {
+                    self.heal_tracker.resume_standalone_log(brick)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of the newest change that this replica has ordered as primary or received
+    /// as a follower.
+    ///
+    /// A follower cannot use the core's counter: after a crash, it restarts above every number that
+    /// may have been used, far ahead of the replication stream.
+    pub(in crate::replica) fn newest_change_number(&self) -> u64 {
+        let (role, last) = {
+            let core = self.lock_core();
+            (core.role().clone(), core.last_number())
+        };
+        match role {
+            crate::replica::core::Role::Backup | crate::replica::core::Role::Syncing => {
+                self.follower.received_max()
+            }
+            _ => last,
+        }
+    }
+
+    /// Drops the heal logs and other state kept for bricks that are no longer in the replica set.
+    pub(in crate::replica) fn forget_replaced(&self) {
+        self.heal_tracker.retain_partners(|| self.ports.bricks());
+    }
+
+    /// Trims the dirty time spans that are durable everywhere, if all replicas are in sync.
+    pub(in crate::replica) fn trim_dirty_spans(self: &Arc<Self>) {
+        let (role, epoch) = self.role();
+        let me = self.setting().me;
+        let mut others = self.ports.bricks();
+        others.retain(|brick| *brick != me);
+        let in_sync = |brick: &BrickId| epoch.in_sync.iter().any(|copy| copy.brick == brick.0);
+        let serves = matches!(
+            role,
+            crate::replica::core::Role::Primary | crate::replica::core::Role::Backup
+        );
+        if serves
+            && others.iter().all(in_sync)
+            && let Err(failure) = self.heal_tracker.trim_dirty_spans(&others)
+        {
+            self.disk_failed(&failure);
+        }
+    }
+
+    /// Sends the session state (sessions, locks and reply cache) to the fully healed brick `to`, so
+    /// that it can join the epoch. If its heal log has new records because it rejected a change,
+    /// restarts the heal instead.
+    pub(in crate::replica) fn transfer_session_state(self: &Arc<Self>, to: BrickId) {
+        if !self.heal_tracker.is_heal_log_empty(to) {
+            return self.event(|core, now| core.heal_failed(to, now));
+        }
+        let mut streams = self.streams.lock();
+        if !self.lock_core().awaits_session_state(to) {
+            return; // The stream broke meanwhile. Sending now would wrongly mark its successor as joined.
+        }
+        let (results, sessions) = self.lock_session_state().export();
+        if let Some(stream) = streams.get_mut(&to) {
+            stream.send_session_state(to, &state_transfer::split_into_parts(results, sessions));
+            stream.joined = true;
+        }
+    }
+
+    /// Makes all applied changes durable on the local brick and records the synced change number. A
+    /// replica other than the primary also confirms that number to the primary.
+    pub(in crate::replica) fn sync_and_confirm(self: &Arc<Self>) {
+        let is_primary = matches!(self.role().0, crate::replica::core::Role::Primary);
+        let up_to = if is_primary {
+            self.lock_core().complete()
+        } else {
+            self.follower.applied_up_to()
+        };
+        let synced = self.store.sync_all();
+        match synced.and_then(|()| self.store_synced(up_to)) {
+            Ok(()) => {}
+            // The disk is full. Confirm nothing; the sync is retried later.
+            Err(failure) if failure.is_out_of_resources() => return,
+            Err(failure) => return self.disk_failed(&failure),
+        }
+        self.heal_tracker.confirm_sync(self.setting().me, up_to);
+        if !is_primary {
+            let kind = AckKind::AckConfirm.into();
+            self.send_ack(Ack {
+                kind,
+                synced: up_to,
+                ..Default::default()
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::primary::scrub::test_fixture::{OTHER, TestReplica};
+
+    #[test_macros::needs_root]
+    #[test]
+    fn superseded_open_command_opens_no_stream() {
+        let copy = TestReplica::with_others(&[]);
+        copy.replica.open_stream(OTHER, Incarnation(1), true);
+        assert!(copy.replica.streams.lock().is_empty());
+    }
+}

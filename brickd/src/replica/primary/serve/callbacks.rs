@@ -1,0 +1,375 @@
+//! Callbacks to clients, for contended locks and for open files that are about to migrate. For a
+//! migration, each client is asked for its session with the target replica set.
+//!
+//! The kernel completes a close without waiting for it to reach the primary, so a lock may outlive
+//! its holder's close. A non-blocking lock request therefore fails only after the holder's client
+//! has forwarded every close it knows of. To receive callbacks, a client keeps a long-poll request
+//! open, whose reply carries the callback's number. Clients of older releases do not, and get no
+//! callbacks.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use mortar_common::placement::SetIndex;
+use mortar_common::{Gfid, SessionId, Signal};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, KeepAlive, Op};
+
+use super::{NotServed, Replica, RequestContext, now_ms};
+
+/// Poll interval while waiting for a contended lock.
+const LOCK_POLL: Duration = Duration::from_millis(10);
+/// Maximum duration of a client's long poll.
+const LONG_POLL_MAX: Duration = Duration::from_secs(2);
+/// A client that has not polled for this long gets no callbacks.
+const CHANNEL_EXPIRY: Duration = Duration::from_secs(3);
+/// Timeout for a client's reply to a callback. A client on a busy host can be slow.
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which a long poll checks whether the brick is shutting down.
+const TICK: Duration = Duration::from_millis(100);
+
+/// The callback channels of the clients that are polling.
+#[derive(Default)]
+pub struct CallbackChannels {
+    state: Mutex<HashMap<SessionId, CallbackChannel>>,
+    changed: Signal,
+}
+
+struct CallbackChannel {
+    /// Number of the latest callback.
+    issued: u64,
+    acked: u64,
+    polled_at: Instant,
+    /// The pending migration notice. A callback carries only one, so others wait until it is
+    /// cleared.
+    migration: Option<MigrationNotice>,
+}
+
+/// A notice that a file may migrate to set `to`. Included in every callback until the client
+/// replies.
+struct MigrationNotice {
+    gfid: Gfid,
+    to: SetIndex,
+    /// Number of the first callback that included the notice.
+    callback: u64,
+    /// The client's session with the target set, once it has replied. 0 if it has none.
+    target_session: Option<u64>,
+}
+
+/// A callback to a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Callback {
+    number: u64,
+    migration: Option<(Gfid, SetIndex)>,
+}
+
+impl CallbackChannels {
+    /// Serves a client's long poll. Records that it has handled the callbacks up to `acked`, and
+    /// its session with a migration's target set. Then blocks until there is a new callback, `timeout`
+    /// elapses or `keep_waiting` returns false, and returns the latest callback.
+    fn long_poll(
+        &self,
+        session: SessionId,
+        (acked, target_session): (u64, u64),
+        timeout: Duration,
+        keep_waiting: &dyn Fn() -> bool,
+    ) -> Callback {
+        let began = Instant::now();
+        let mut state = self.lock();
+        state.retain(|_, channel| channel.polled_at.elapsed() < CHANNEL_EXPIRY);
+        let channel = state.entry(session).or_insert(CallbackChannel {
+            issued: acked,
+            acked,
+            polled_at: began,
+            migration: None,
+        });
+        // A previous primary may have used higher numbers.
+        channel.issued = channel.issued.max(acked);
+        channel.acked = acked;
+        channel.polled_at = began;
+        if let Some(migration) = &mut channel.migration
+            && migration.callback <= acked
+        {
+            migration.target_session.get_or_insert(target_session);
+        }
+        self.changed.notify_all();
+        loop {
+            let channel = state.get(&session);
+            let migration = channel.and_then(|it| it.migration.as_ref());
+            let migration = migration.filter(|it| it.target_session.is_none());
+            let callback = Callback {
+                number: channel.map_or(acked, |it| it.issued),
+                migration: migration.map(|it| (it.gfid, it.to)),
+            };
+            let left = timeout.saturating_sub(began.elapsed());
+            if callback.number > acked || left.is_zero() || !keep_waiting() {
+                return callback;
+            }
+            state = self.changed.wait_timeout(state, left.min(TICK));
+        }
+    }
+
+    /// Calls back the client of `session` so that it flushes its pending closes, which may release
+    /// locks. Returns whether it replied in time.
+    fn flush_closes(&self, session: SessionId) -> bool {
+        let mut state = self.lock();
+        let Some(channel) = live_channel(&mut state, session) else {
+            return false;
+        };
+        let callback = channel.next_callback();
+        self.changed.notify_all();
+        self.wait(state, session, |channel| channel.acked >= callback)
+            .is_some()
+    }
+
+    /// Notifies the client of `session` that file `gfid` may migrate to set `to`. Returns the
+    /// client's session with that set, or `None` if it has none yet or does not reply.
+    fn notify_migration(&self, session: SessionId, gfid: Gfid, to: SetIndex) -> Option<SessionId> {
+        let state = self.lock();
+        let mut state = self.wait(state, session, |channel| channel.migration.is_none())?;
+        let channel = live_channel(&mut state, session)?;
+        let callback = channel.next_callback();
+        channel.migration = Some(MigrationNotice {
+            gfid,
+            to,
+            callback,
+            target_session: None,
+        });
+        self.changed.notify_all();
+        let is_answered = |channel: &CallbackChannel| {
+            let migration = channel.migration.as_ref();
+            migration.is_none_or(|it| it.callback != callback || it.target_session.is_some())
+        };
+        drop(self.wait(state, session, is_answered));
+        let mut state = self.lock();
+        let migration = &mut state.get_mut(&session)?.migration;
+        let its = migration.take_if(|it| it.callback == callback)?;
+        self.changed.notify_all();
+        its.target_session
+            .filter(|there| *there != 0)
+            .map(SessionId)
+    }
+
+    /// Waits until `is_done` holds for the callback channel of `session`, and returns the lock
+    /// guard. Returns `None` on timeout or if the channel does not exist.
+    fn wait<'a>(
+        &self,
+        mut state: MutexGuard<'a, HashMap<SessionId, CallbackChannel>>,
+        session: SessionId,
+        is_done: impl Fn(&CallbackChannel) -> bool,
+    ) -> Option<MutexGuard<'a, HashMap<SessionId, CallbackChannel>>> {
+        let began = Instant::now();
+        while !is_done(state.get(&session)?) {
+            let left = CALLBACK_TIMEOUT.saturating_sub(began.elapsed());
+            if left.is_zero() {
+                return None;
+            }
+            state = self.changed.wait_timeout(state, left);
+        }
+        Some(state)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<SessionId, CallbackChannel>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl CallbackChannel {
+    fn next_callback(&mut self) -> u64 {
+        self.issued += 1;
+        self.issued
+    }
+}
+
+/// Returns the callback channel of `session` if its client has polled recently.
+fn live_channel(
+    state: &mut HashMap<SessionId, CallbackChannel>,
+    session: SessionId,
+) -> Option<&mut CallbackChannel> {
+    let channel = state.get_mut(&session);
+    channel.filter(|channel| channel.polled_at.elapsed() < CHANNEL_EXPIRY)
+}
+
+impl Replica {
+    /// Returns the reply to a keepalive: at once for a plain one, and for a long poll when a
+    /// callback is pending or the poll times out.
+    pub(super) fn serve_keepalive(&self, session: SessionId, alive: &KeepAlive) -> data::Result {
+        if alive.attend_ms == 0 {
+            return data::Result::default();
+        }
+        let timeout = Duration::from_millis(alive.attend_ms.into()).min(LONG_POLL_MAX);
+        let keep_waiting = || !self.connections.is_shutting_down();
+        let acked = (alive.answered, alive.session_there);
+        let callback = self
+            .callbacks
+            .long_poll(session, acked, timeout, &keep_waiting);
+        let migration = callback.migration.map(|(gfid, to)| data::Object {
+            gfid: Some(gfid),
+            elsewhere: true,
+            home: SetIndex::to_home(Some(to)),
+            ..data::Object::default()
+        });
+        data::Result {
+            ok: Some(data::result::Ok::Count(callback.number)),
+            objects: migration.into_iter().collect(),
+            ..Default::default()
+        }
+    }
+
+    /// Notifies a client that its open file `gfid` may migrate to set `to`, or that it stays if
+    /// `to` is this set. Returns the client's session with that set, or `None` if it has none or
+    /// does not reply.
+    pub(in crate::replica::primary) fn notify_client_of_migration(
+        &self,
+        session: SessionId,
+        gfid: Gfid,
+        to: SetIndex,
+    ) -> Option<SessionId> {
+        self.callbacks.notify_migration(session, gfid, to)
+    }
+
+    /// Calls back the client whose lock conflicts with the lock request `op`, so that it flushes
+    /// its pending closes. Returns whether the request is worth retrying.
+    pub(super) fn call_back_lock_holder(
+        &self,
+        op: &Op,
+        previous: Option<Gfid>,
+        req: &RequestContext<'_>,
+    ) -> bool {
+        let Some((gfid, lock)) = requested_lock(op, previous, req) else {
+            return false;
+        };
+        let conflicting = self.lock_session_state().conflicting_lock(gfid, &lock);
+        // No conflict: the lock has been released meanwhile.
+        conflicting.is_none_or(|held| {
+            held.session != req.session.0 && self.callbacks.flush_closes(SessionId(held.session))
+        })
+    }
+
+    /// Sleeps for one poll interval on behalf of the blocked lock request `op`, registered as a
+    /// waiter for deadlock detection. Fails if this replica may no longer serve reads.
+    pub(super) fn wait_for_lock(
+        &self,
+        op: &Op,
+        previous: Option<Gfid>,
+        req: &RequestContext<'_>,
+    ) -> Result<(), NotServed> {
+        if let Some((gfid, lock)) = requested_lock(op, previous, req) {
+            // The planner returns EDEADLK for a request that would close a cycle of these waiters.
+            let _ = self.lock_session_state().wait_begin(gfid, &lock);
+            self.wait_for_core_change(LOCK_POLL);
+            self.lock_session_state().wait_end(&lock);
+        }
+        self.lock_core().may_read(now_ms()).map_err(NotServed::from)
+    }
+}
+
+fn requested_lock(
+    op: &Op,
+    previous: Option<Gfid>,
+    req: &RequestContext<'_>,
+) -> Option<(Gfid, data::Lock)> {
+    let Some(OpKind::Setlock(op)) = &op.op else {
+        return None;
+    };
+    let lock = data::Lock {
+        session: req.session.0,
+        ..op.lock?
+    };
+    Some((op.gfid.or(previous)?, lock))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+
+    const HOLDER: SessionId = SessionId(7);
+
+    #[test]
+    fn callback_reaches_a_polling_client_and_waits_for_its_reply() {
+        let channels = Arc::new(CallbackChannels::default());
+        assert!(!channels.flush_closes(HOLDER), "no client is polling");
+        let client = {
+            let channels = channels.clone();
+            std::thread::spawn(move || {
+                let timeout = Duration::from_secs(30);
+                let callback = channels.long_poll(HOLDER, (4, 0), timeout, &|| true);
+                let acked = (callback.number, 0);
+                channels.long_poll(HOLDER, acked, Duration::ZERO, &|| true)
+            })
+        };
+        while channels.lock().is_empty() {
+            std::thread::yield_now();
+        }
+        assert!(channels.flush_closes(HOLDER));
+        assert_eq!(client.join().unwrap().number, 5);
+        assert!(
+            !channels.flush_closes(HOLDER),
+            "the client has stopped polling"
+        );
+    }
+
+    /// A callback carries one file, but several files migrate concurrently.
+    #[test]
+    fn each_migration_notice_gets_its_own_reply() {
+        const FILES: u64 = 8;
+        const ROUNDS: u64 = 50;
+        let channels = CallbackChannels::default();
+        let notified = Mutex::new(Vec::new());
+        let ended = std::sync::atomic::AtomicBool::new(false);
+        let is_open = || !ended.load(std::sync::atomic::Ordering::Relaxed);
+        channels.long_poll(HOLDER, (0, 0), Duration::ZERO, &is_open);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut acked = (0, 0);
+                while is_open() {
+                    let callback = channels.long_poll(HOLDER, acked, LONG_POLL_MAX, &is_open);
+                    if callback.number > acked.0 {
+                        let migration = callback.migration;
+                        notified.lock().unwrap().extend(migration);
+                        acked = (callback.number, migration.map_or(0, |(gfid, _)| gfid.lo));
+                    }
+                }
+            });
+            let locks = scope.spawn(|| (0..ROUNDS).all(|_| channels.flush_closes(HOLDER)));
+            let files: Vec<_> = (1..=FILES)
+                .map(|file| {
+                    let channels = &channels;
+                    scope.spawn(move || {
+                        (0..ROUNDS).all(|round| {
+                            let gfid = Gfid {
+                                hi: 9,
+                                lo: file + FILES * round,
+                            };
+                            let there = channels.notify_migration(HOLDER, gfid, SetIndex(1));
+                            there == Some(SessionId(gfid.lo))
+                        })
+                    })
+                })
+                .collect();
+            for file in files {
+                assert!(file.join().unwrap(), "got the reply for another file");
+            }
+            assert!(locks.join().unwrap());
+            ended.store(true, std::sync::atomic::Ordering::Relaxed);
+        });
+        let mut notified: Vec<u64> = notified
+            .into_inner()
+            .unwrap()
+            .iter()
+            .map(|it| it.0.lo)
+            .collect();
+        notified.sort_unstable();
+        assert_eq!(notified, (1..=FILES * ROUNDS).collect::<Vec<u64>>());
+    }
+
+    #[test]
+    fn long_poll_ends_at_shutdown() {
+        let channels = CallbackChannels::default();
+        let timeout = Duration::from_secs(30);
+        let callback = channels.long_poll(HOLDER, (3, 0), timeout, &|| false);
+        assert_eq!(callback.number, 3);
+    }
+}

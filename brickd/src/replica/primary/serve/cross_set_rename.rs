@@ -1,0 +1,145 @@
+//! Renames into a directory of another replica set: detects them, and completes interrupted ones.
+//! See `departure` in [`plan`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, SessionId};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{Caller, EndMove, Object, Op, Recorded, ReplyStatus, Request};
+use tracing::debug;
+
+use super::{NotServed, RequestContext};
+use crate::replica::Replica;
+use crate::replica::clients::session_state::CacheLookup;
+use crate::replica::primary::order::Origin;
+use crate::replica::primary::plan::{Planned, PlannedReply};
+
+/// Maximum number of pending renames that one operation completes before its client is told to
+/// retry.
+pub(super) const RENAMES_COMPLETED_MAX: u32 = 4;
+/// Backoff step. Two sets that wait for each other retry at least this far apart.
+const BACKOFF_STEP: Duration = Duration::from_millis(10);
+/// Number of distinct backoff delays.
+const BACKOFF_LEVELS: u32 = 8;
+
+impl Replica {
+    /// Completes the pending cross-set rename of `object`, whichever client started it. If the
+    /// target set rejects the rename, the old entry stays.
+    pub(super) fn complete_cross_set_rename(
+        self: &Arc<Self>,
+        object: Gfid,
+    ) -> Result<(), NotServed> {
+        // Run without a session, so that nothing enters the reply cache of a client that merely ran
+        // into the rename.
+        let req = RequestContext {
+            request: &Request::default(),
+            session: SessionId(0),
+            caller: Caller::default(),
+        };
+        let end = EndMove { gfid: Some(object) };
+        let op = Op {
+            op: Some(OpKind::EndMove(end)),
+        };
+        let nobody = Origin::default();
+        self.plan_and_execute(&op, nobody, None, &Bytes::new(), &req)
+            .map(drop)
+    }
+
+    /// Returns the source directory if `op` is a rename into a directory of another replica set.
+    pub(super) fn cross_set_rename_source(&self, op: &Op) -> Option<Gfid> {
+        let Some(OpKind::Rename(rename)) = &op.op else {
+            return None;
+        };
+        let home = self.layout()?.home_of(rename.to_parent?);
+        let leaves = home != SetIndex(self.setting().set);
+        rename.from_parent.filter(|_| leaves)
+    }
+
+    /// Returns whether the layout places `object` in this replica set.
+    pub(super) fn is_home_of(&self, object: &Object) -> bool {
+        let gfid = object.gfid.unwrap_or_default();
+        let home = self.layout().map(|layout| layout.home_of(gfid));
+        home.is_none_or(|home| home == SetIndex(self.setting().set))
+    }
+
+    /// Returns the reply cache entry of the operation `origin`, if it has been executed. A
+    /// cross-set rename creates that entry in the change that removes the old name, so a retry
+    /// finds either the name or the entry.
+    pub(super) fn cached_outcome(&self, origin: Origin) -> Option<Recorded> {
+        let Origin {
+            session,
+            slot,
+            seq,
+            index,
+        } = origin;
+        let memory = self.lock_session_state();
+        match memory.cached_result(SessionId(session), slot, seq, index) {
+            CacheLookup::Done(recorded) => Some(recorded),
+            CacheLookup::New | CacheLookup::Stale => None,
+        }
+    }
+
+    /// Backs off, then returns the status that makes a client retry an operation blocked by a
+    /// cross-set rename. The delay depends on the set index, so that sets that wait for each other
+    /// retry at different times.
+    pub(super) fn back_off_for_rename(&self) -> NotServed {
+        std::thread::sleep(BACKOFF_STEP * (self.setting().set % BACKOFF_LEVELS));
+        let reason = "a rename to another replica set is in progress";
+        NotServed::new(ReplyStatus::ReplyNotReady, reason)
+    }
+
+    /// Schedules the background completion of the cross-set renames that started in this set.
+    pub(super) fn schedule_rename_completion(&self) {
+        self.deferred_unlinks
+            .has_pending_renames
+            .store(true, Ordering::Release);
+    }
+
+    /// Completes all cross-set renames that have a rename intent in this set, if a pass has been
+    /// scheduled. The clients that started them may be gone.
+    pub(in crate::replica::primary) fn complete_pending_renames(self: &Arc<Self>) {
+        if !self
+            .deferred_unlinks
+            .has_pending_renames
+            .swap(false, Ordering::AcqRel)
+        {
+            return;
+        }
+        let intents = match self.list_all_entries(Gfid::RENAME_INTENTS) {
+            Ok(intents) => intents,
+            Err(failure) => {
+                return debug!(%failure, "cannot list the pending renames to other replica sets");
+            }
+        };
+        for intent in intents {
+            let object = std::str::from_utf8(&intent.name).ok();
+            let Some(object) = object.and_then(|name| name.parse().ok()) else {
+                continue;
+            };
+            if let Err(not_served) = self.complete_cross_set_rename(object) {
+                let reason = not_served.reason;
+                debug!(
+                    reason,
+                    "completion of a rename to another replica set postponed"
+                );
+                self.schedule_rename_completion();
+            }
+        }
+    }
+}
+
+/// Returns whether `op` is one for which EAGAIN means that it is blocked by a pending cross-set
+/// rename: an incoming rename or an rmdir.
+pub(super) fn can_block_on_rename(op: &Op) -> bool {
+    matches!(op.op, Some(OpKind::Arrive(_) | OpKind::Rmdir(_)))
+}
+
+/// Returns whether `op` is a cross-set rename that the target set has rejected for now with EAGAIN.
+pub(super) fn is_rename_deferred(op: &Op, planned: &Planned) -> bool {
+    let moves = matches!(op.op, Some(OpKind::Rename(_) | OpKind::EndMove(_)));
+    moves && planned.reply == PlannedReply::Refused(FsError::Again)
+}

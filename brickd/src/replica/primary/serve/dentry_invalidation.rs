@@ -1,0 +1,212 @@
+//! Invalidates dentries of files that are stored in a different replica set than their directory
+//! entry.
+//!
+//! The set that holds the entry notifies the file's home set before it replies to the unlink or
+//! rename. Every replica of the home set records the invalidation, so that even after a failover no
+//! other mount opens the file through a stale dentry.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mortar_common::{Gfid, Pointer, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, LostName, Op, Recorded, Request, SettledStep};
+
+use super::change::OTHER_SET_TIMEOUT;
+use super::{NotServed, RequestContext};
+use crate::replica::clients::invalidated_dentries::DENTRY_TTL_MS;
+use crate::replica::keys::keys_of;
+use crate::replica::primary::order::Origin;
+use crate::replica::primary::plan::{Planned, RemoteObject};
+use crate::replica::{Replica, now_ms};
+
+/// Maximum number of invalidations resent after a failover. With more, none is sent, and the reply
+/// waits for the dentry TTL.
+const RESEND_MAX: usize = 64;
+
+/// Retry interval while the new home of a migrated file is unknown.
+const MIGRATION_POLL: Duration = Duration::from_millis(5);
+
+/// Sleeps until the dentry TTL has elapsed since `removed_at`, after which no mount still caches
+/// the removed entry.
+fn wait_for_dentry_ttl(removed_at: Instant) {
+    let ttl = Duration::from_millis(DENTRY_TTL_MS);
+    std::thread::sleep(ttl.saturating_sub(removed_at.elapsed()));
+}
+
+impl Replica {
+    /// Returns whether `op` may reach its file through a stale dentry, because another session has
+    /// just unlinked or renamed that file.
+    pub(super) fn may_use_stale_dentry(&self, op: &Op, req: &RequestContext<'_>) -> bool {
+        self.invalidated_dentries
+            .may_be_stale(op, req.session, now_ms())
+    }
+
+    /// Notifies the home sets of the remote files that `planned` has unlinked or renamed, so that
+    /// other mounts cannot open them through stale dentries. Adds the files' new attributes (link
+    /// counts) to the reply. If a set cannot be notified, sleeps for the dentry TTL instead.
+    pub(super) fn send_dentry_invalidations(&self, planned: &mut Planned, request: &Request) {
+        let removed_at = Instant::now();
+        let by = SessionId(request.session);
+        let left = std::mem::take(&mut planned.removed_pointers).into_iter();
+        let left =
+            left.map(|pointer| (RemoteObject::of(&pointer), Bytes::from(pointer.remote_name)));
+        let renamed = planned.renamed.take().map(|target| (target, Bytes::new()));
+        let mut all_notified = true;
+        for (target, name) in left.chain(renamed) {
+            let gfid = target.object;
+            let Some(result) = self.send_dentry_invalidation(&target, name, by) else {
+                all_notified = false;
+                continue;
+            };
+            let Some(object) = result.objects.first().copied() else {
+                continue;
+            };
+            match planned
+                .remote_objects
+                .iter_mut()
+                .find(|it| it.gfid == Some(gfid))
+            {
+                Some(told) => *told = object,
+                // The replaced file is listed last.
+                None => planned.remote_objects.push(object),
+            }
+        }
+        if !all_notified {
+            wait_for_dentry_ttl(removed_at);
+        }
+    }
+
+    /// Resends the dentry invalidations to other replica sets for a duplicate unlink or rename,
+    /// because the primary that executed it may have failed before sending them. If they cannot all
+    /// be sent, sleeps for the dentry TTL instead.
+    pub(super) fn resend_dentry_invalidations(&self, op: &Op, recorded: &Recorded, by: SessionId) {
+        let removed_at = Instant::now();
+        let removes_entry = matches!(&op.op, Some(OpKind::Unlink(_) | OpKind::Rename(_)));
+        if !removes_entry || recorded.errno != 0 || self.layout().is_none() {
+            return;
+        }
+        let deleted = self.lock_session_state().deferred_unlinks();
+        let are_few = deleted.len() <= RESEND_MAX;
+        let left = deleted
+            .into_iter()
+            .filter_map(|debt| self.load_pointer(debt));
+        let left =
+            left.map(|pointer| (RemoteObject::of(&pointer), Bytes::from(pointer.remote_name)));
+        let renamed = recorded.gfid.filter(|gfid| gfid.is_pointer());
+        let renamed = renamed.and_then(|number| self.load_pointer(number));
+        let renamed = renamed.map(|pointer| (RemoteObject::of(&pointer), Bytes::new()));
+        let mut lost = left.chain(renamed);
+        if !are_few
+            || !lost
+                .all(|(target, name)| self.send_dentry_invalidation(&target, name, by).is_some())
+        {
+            wait_for_dentry_ttl(removed_at);
+        }
+    }
+
+    /// Notifies the home set of `target` that session `by` has removed or renamed a directory entry
+    /// of the file, following the file if it migrates. `name` is the file's internal name in that
+    /// set, or empty for a rename. Returns the set's reply, or `None` if it may not have been
+    /// notified.
+    fn send_dentry_invalidation(
+        &self,
+        target: &RemoteObject,
+        mut name: Bytes,
+        by: SessionId,
+    ) -> Option<data::Result> {
+        let mut target = *target;
+        let deadline = Instant::now() + Duration::from_millis(DENTRY_TTL_MS);
+        while Instant::now() < deadline {
+            let leave = data::LeaveAway {
+                gfid: Some(target.object),
+                name: name.clone(),
+                by: self.lock_session_state().mount_of(by),
+            };
+            let ops = vec![Op {
+                op: Some(OpKind::LeaveAway(leave)),
+            }];
+            let home = target.home_set(&*self.layout()?);
+            let results = self.ports.request_set(home, ops, OTHER_SET_TIMEOUT)?;
+            let result = results.into_iter().next()?;
+            let has_migrated = result.objects.first().is_some_and(|it| it.elsewhere);
+            if result.errno == 0 || !has_migrated {
+                return Some(result);
+            }
+            // The file has migrated. Its pointer will soon name the new home.
+            std::thread::sleep(MIGRATION_POLL);
+            if let Some(pointer) = self.pending_unlink_of(target.object) {
+                (target, name) = (RemoteObject::of(&pointer), Bytes::from(pointer.remote_name));
+            } else if let Some(home) = self.lock_session_state().migrated_to(target.object) {
+                target.home = Some(home);
+            }
+        }
+        None
+    }
+
+    /// Returns a deleted pointer to `object` whose deferred unlink is still pending, if any.
+    fn pending_unlink_of(&self, object: Gfid) -> Option<Pointer> {
+        let deleted = self.lock_session_state().deferred_unlinks();
+        let deleted = deleted
+            .into_iter()
+            .filter(|gfid| gfid.hi == object.pointer(0).hi);
+        let mut pointers = deleted.filter_map(|gfid| self.load_pointer(gfid));
+        pointers.find(|pointer| pointer.object == object)
+    }
+
+    /// Handles another replica set's notice that a directory entry of a local file was removed or
+    /// renamed, and replicates the invalidation to all in-sync replicas.
+    pub(super) fn handle_dentry_invalidation(
+        self: &Arc<Self>,
+        op: &data::LeaveAway,
+    ) -> Result<(), NotServed> {
+        let gfid = op.gfid.unwrap_or_default();
+        // An older release does not name the originating mount. That mount must not get ESTALE:
+        // overlayfs opens files that it has renamed, and does not retry.
+        let by = op.by.as_ref();
+        let by = by.map(|mount| {
+            self.lock_session_state()
+                .session_of(mount)
+                .map_or(0, |by| by.0)
+        });
+        let mut lost = LostName {
+            gfid: Some(gfid),
+            away: op.name.clone(),
+            by,
+        };
+        let step = |lost: &LostName| {
+            Step::Settled(SettledStep {
+                lost_name: Some(lost.clone()),
+                ..SettledStep::default()
+            })
+        };
+        let guard = self.scheduler.acquire(keys_of(&step(&lost), SessionId(0)));
+        let is_there = !op.name.is_empty() && {
+            let named = self.store.lookup(Gfid::REMOTE, &op.name);
+            named.is_ok_and(|named| named.gfid == Some(gfid))
+        };
+        if !is_there {
+            lost.away = Bytes::new();
+        }
+        if lost.away.is_empty() && by.is_none() {
+            return Ok(());
+        }
+        self.order_step(step(&lost), Origin::default(), Some(guard))
+    }
+
+    /// Records a replicated dentry invalidation on this replica: the pending unlink, if any, and
+    /// the session that caused it.
+    pub(in crate::replica) fn record_dentry_invalidation(&self, lost: &LostName) {
+        let gfid = lost.gfid.unwrap_or_default();
+        if !lost.away.is_empty() {
+            self.lock_session_state()
+                .add_pending_unlink(gfid, &lost.away, now_ms());
+        }
+        if let Some(by) = lost.by {
+            self.invalidated_dentries
+                .invalidated(gfid, SessionId(by), now_ms());
+        }
+    }
+}

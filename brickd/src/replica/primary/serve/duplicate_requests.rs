@@ -1,0 +1,116 @@
+//! Handles retransmitted requests.
+//!
+//! A client retransmits a request, with the same (session, slot, seq), when it loses or abandons
+//! the connection, and accepts a reply only on the newest connection. The earlier transmission may
+//! still arrive, at this brick or another: it may have been delayed in a socket, on a relaying
+//! host, or in a stalled process. So a duplicate exists only if some transmission has `again` set.
+//! The outcome of such a request (success, error or no-op) is recorded on every replica before the
+//! reply is sent. An error that was not sent before its primary was lost may be re-evaluated,
+//! because no client has seen it.
+//!
+//! The error of a request that was sent only once is not recorded, so it costs no more than a read.
+//!
+//! A retransmitted fsync is executed again, because another replica may have received the original
+//! without executing it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Op, ReplyStatus, Request, SettledStep};
+
+use super::{NotServed, READY_TIMEOUT, RequestContext};
+use crate::replica::Replica;
+use crate::replica::clients::session_state::RequestDisposition;
+use crate::replica::core::WaitFor;
+use crate::replica::primary::order::Origin;
+
+impl Replica {
+    /// Starts `request` in its session slot, and rejects an outdated sequence number. If an earlier
+    /// transmission of the request failed, returns the index of the failed operation and its errno,
+    /// to be replayed.
+    pub(super) fn begin_slot(
+        &self,
+        request: &Request,
+        session: SessionId,
+    ) -> Result<Option<(u32, i32)>, NotServed> {
+        let begun = self
+            .lock_session_state()
+            .begin_request(session, request.slot, request.seq);
+        match begun {
+            RequestDisposition::Proceed => Ok(None),
+            RequestDisposition::StopsAt { index, errno } => Ok(Some((index, errno))),
+            RequestDisposition::Stale => Err(stale_sequence_error()),
+        }
+    }
+
+    /// Records on every replica the outcome of operation `index`, which changed nothing, so that a
+    /// delayed duplicate of the request gets the same result. Does nothing unless the request is a
+    /// retransmission, because no duplicate exists otherwise.
+    pub(super) fn record_outcome(
+        self: &Arc<Self>,
+        request: &Request,
+        index: u32,
+        errno: i32,
+        gfid: Option<Gfid>,
+    ) -> Result<(), NotServed> {
+        if !request.again {
+            return Ok(());
+        }
+        let origin = Origin {
+            session: request.session,
+            slot: request.slot,
+            seq: request.seq,
+            index,
+        };
+        let settled = SettledStep {
+            errno,
+            gfid,
+            lost_name: None,
+        };
+        let mut step_at = |_| Some(Step::Settled(settled.clone()));
+        let wait = WaitFor::Everyone;
+        let (numbered, waiter) =
+            self.order(&mut step_at, Bytes::new(), origin, wait, READY_TIMEOUT)?;
+        Ok(self.complete_change(&numbered, &waiter, None)?)
+    }
+
+    /// Fsyncs `gfid` on all replicas before a duplicate request is confirmed as durable. After a
+    /// failover, another replica may have received the old primary's change without making it
+    /// durable.
+    pub(super) fn fsync_for_duplicate(
+        self: &Arc<Self>,
+        gfid: Gfid,
+        req: &RequestContext<'_>,
+    ) -> Result<(), NotServed> {
+        let fsync = data::Fsync {
+            gfid: Some(gfid),
+            data_only: false,
+        };
+        let op = Op {
+            op: Some(OpKind::Fsync(fsync)),
+        };
+        // This fails with an errno only if the object is gone, which leaves nothing to sync.
+        self.plan_and_execute(&op, Origin::default(), None, &Bytes::new(), req)?;
+        Ok(())
+    }
+}
+
+/// Returns whether `op` must be durable on every replica before it succeeds: an fsync or a
+/// synchronous write.
+pub(super) fn requires_durability(op: &Op) -> bool {
+    match &op.op {
+        Some(OpKind::Fsync(_)) => true,
+        Some(OpKind::Write(write)) => write.sync,
+        _ => false,
+    }
+}
+
+pub(super) fn stale_sequence_error() -> NotServed {
+    NotServed::new(
+        ReplyStatus::ReplyMalformed,
+        "the request's sequence number is outdated",
+    )
+}

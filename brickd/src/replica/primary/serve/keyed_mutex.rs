@@ -1,0 +1,48 @@
+//! Mutual exclusion per key.
+
+use std::collections::HashSet;
+use std::hash::Hash;
+use std::sync::{Mutex, PoisonError};
+
+use mortar_common::Signal;
+
+/// A mutex per key. Used for session slots, so that a retransmission on another connection waits
+/// for the result of the original, and for remote objects whose entries are being renamed or
+/// removed.
+#[derive(Default)]
+pub struct KeyedMutex<K> {
+    busy: Mutex<HashSet<K>>,
+    done: Signal,
+}
+
+pub(super) struct KeyedMutexGuard<'a, K: Copy + Eq + Hash> {
+    mutex: &'a KeyedMutex<K>,
+    key: K,
+}
+
+impl<K: Copy + Eq + Hash> KeyedMutex<K> {
+    pub(super) fn lock(&self, key: K) -> KeyedMutexGuard<'_, K> {
+        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
+        while !busy.insert(key) {
+            busy = self.done.wait(busy);
+        }
+        KeyedMutexGuard { mutex: self, key }
+    }
+}
+
+impl<K: Copy + Eq + Hash> KeyedMutexGuard<'_, K> {
+    pub(super) fn key(&self) -> K {
+        self.key
+    }
+}
+
+impl<K: Copy + Eq + Hash> Drop for KeyedMutexGuard<'_, K> {
+    fn drop(&mut self) {
+        self.mutex
+            .busy
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&self.key);
+        self.mutex.done.notify_all();
+    }
+}

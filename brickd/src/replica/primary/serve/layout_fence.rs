@@ -1,0 +1,73 @@
+//! Blocks creates while the volume's layout is fenced for a layout change.
+//!
+//! An object's home follows from the layout that was in effect at its gfid's timestamp. A new
+//! layout must therefore start after the timestamp of every gfid that any set has accepted,
+//! regardless of clock skew between clients and hosts.
+
+use std::sync::{Arc, Mutex};
+
+use mortar_common::Gfid;
+use mortar_common::ids::later;
+use mortar_common::placement::Layout;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{Op, ReplyStatus};
+
+use super::NotServed;
+use crate::replica::{Replica, lock};
+
+/// The latest gfid timestamp of any create that this replica has started. That create may not be on
+/// disk yet.
+#[derive(Default)]
+pub struct NewestCreate(Mutex<Option<u64>>);
+
+impl Replica {
+    /// Returns the layout with which to plan `op`, or `None` in a volume of one replica set. For a
+    /// create, waits briefly while the layout is fenced, and records the new gfid's timestamp.
+    pub(super) fn layout_for(&self, op: &Op) -> Result<Option<Arc<Layout>>, NotServed> {
+        let Some(gfid) = created_by(op).filter(|gfid| gfid.is_placed()) else {
+            return Ok(self.layout());
+        };
+        loop {
+            // This lock ensures that a create either sees the fence or is seen by a query made
+            // after the fence.
+            let mut newest_us = lock(&self.newest_create.0);
+            let version = self.layout_version();
+            let layout = self.layout();
+            if !layout.as_ref().is_some_and(|layout| layout.is_fenced()) {
+                *newest_us = newest_us
+                    .iter()
+                    .copied()
+                    .chain([gfid.clock_us()])
+                    .reduce(later);
+                return Ok(layout);
+            }
+            drop(newest_us);
+            self.wait_for_layout(version + 1).map_err(|_| {
+                NotServed::new(
+                    ReplyStatus::ReplyNotReady,
+                    "creates are paused while bricks are added to the volume",
+                )
+            })?;
+        }
+    }
+
+    /// Waits until this replica knows the fenced layout `layout_version`, then returns the latest
+    /// gfid timestamp (µs) of the creates it has started, if any.
+    ///
+    /// # Errors
+    /// Fails if that layout version does not arrive in time.
+    pub fn newest_create_us(&self, layout_version: u64) -> Result<Option<u64>, String> {
+        self.wait_for_layout(layout_version)
+            .map_err(|it| it.reason)?;
+        Ok(*lock(&self.newest_create.0))
+    }
+}
+
+/// Returns the gfid of the new object if `op` is a client's create. A create on behalf of another
+/// set is ignored, because that set has accounted for it.
+fn created_by(op: &Op) -> Option<Gfid> {
+    match &op.op {
+        Some(OpKind::Create(create)) => create.gfid,
+        _ => None,
+    }
+}

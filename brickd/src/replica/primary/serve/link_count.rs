@@ -1,0 +1,71 @@
+//! Corrects the link counts reported to clients in a volume of several replica sets.
+
+use mortar_common::Gfid;
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_proto::data::{self, Object};
+
+use crate::replica::keys::{Key, Keys, Mode};
+use crate::replica::primary::plan;
+use crate::replica::{Replica, now_ms};
+
+/// The link count of a directory whose subdirectories are not counted, as on btrfs and overlayfs.
+const NOT_COUNTED: u32 = 1;
+
+impl Replica {
+    /// Corrects `nlink` in `results`: subtracts links with a pending deferred unlink, and reports 1
+    /// for a directory whose subdirectories cannot be counted locally.
+    ///
+    /// `unlink_count` is the count of completed deferred unlinks from before the results were read,
+    /// and detects races with them.
+    pub(super) fn fix_link_counts(
+        &self,
+        layout: &Layout,
+        results: &mut [data::Result],
+        unlink_count: u64,
+    ) {
+        for result in results {
+            for object in result.objects_mut() {
+                let gfid = object.gfid.unwrap_or_default();
+                let memory = self.lock_session_state();
+                let changes = memory.pending_unlink_count(gfid, now_ms()) > 0
+                    || memory.unlink_completed_since(gfid, unlink_count);
+                drop(memory);
+                if changes && let Some(links) = self.effective_link_count(gfid) {
+                    object.nlink = links;
+                }
+                if self.has_unreliable_link_count(layout, object) {
+                    object.nlink = NOT_COUNTED;
+                }
+            }
+        }
+    }
+
+    /// Returns the link count of object `gfid` minus its pending deferred unlinks, or `None` if the
+    /// object no longer exists.
+    fn effective_link_count(&self, gfid: Gfid) -> Option<u32> {
+        // An unlink updates the disk before the session state. It holds the object's key
+        // throughout.
+        let mut keys = Keys::none();
+        keys.add(Key::Object(gfid), Mode::Use);
+        let _guard = self.scheduler.acquire(keys);
+        let object = self.store.object(gfid).ok()?;
+        let pending = self
+            .lock_session_state()
+            .pending_unlink_count(gfid, now_ms());
+        Some(object.nlink.saturating_sub(pending))
+    }
+
+    /// Returns whether `object` is a local directory whose on-disk link count may be wrong for
+    /// clients. That count omits subdirectories that are pointers and, for the root, includes the
+    /// brick's internal directories.
+    fn has_unreliable_link_count(&self, layout: &Layout, object: &Object) -> bool {
+        let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR;
+        let is_there = object.nlink > 0 && !object.elsewhere;
+        let Some(gfid) = object.gfid.filter(|_| is_dir && is_there) else {
+            return false;
+        };
+        let is_here = layout.home_of(gfid) == SetIndex(self.setting().set);
+        let has_pointers = || self.store().object(plan::pointer_dir_of(gfid)).is_ok();
+        is_here && (gfid == Gfid::ROOT || has_pointers())
+    }
+}

@@ -1,0 +1,79 @@
+//! The status sent to a client whose request this replica could not serve.
+
+use mortar_proto::data::ReplyStatus;
+
+use super::super::order::ChangeError;
+use crate::replica::core::NotServing;
+
+/// Why a request has no results: the status and reason sent to the client instead.
+pub(super) struct NotServed {
+    pub(super) status: ReplyStatus,
+    pub(super) reason: String,
+    pub(super) effect: RequestEffect,
+}
+
+/// How much of an unserved request took effect in this attempt.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RequestEffect {
+    Nothing,
+    /// Nothing took effect, and nothing will until the client's side of a split-brain is merged.
+    AwaitingMerge,
+    MaybePartial,
+}
+
+impl NotServed {
+    pub(super) fn new(status: ReplyStatus, reason: impl Into<String>) -> Self {
+        NotServed {
+            status,
+            reason: reason.into(),
+            effect: RequestEffect::MaybePartial,
+        }
+    }
+
+    /// Marks the request as having had no effect, so that the client may safely retry it on any
+    /// brick, even with a new session.
+    pub(super) fn without_effect(self) -> Self {
+        NotServed {
+            effect: RequestEffect::Nothing,
+            ..self
+        }
+    }
+
+    /// Marks the request as possibly executed in part, because its earlier operations have run.
+    pub(super) fn with_partial_effect(self) -> Self {
+        NotServed {
+            effect: RequestEffect::MaybePartial,
+            ..self
+        }
+    }
+}
+
+impl From<NotServing> for NotServed {
+    fn from(not_now: NotServing) -> Self {
+        match not_now {
+            NotServing::NotPrimary(_) => NotServed::new(ReplyStatus::ReplyNotPrimary, ""),
+            NotServing::Wait => NotServed::new(
+                ReplyStatus::ReplyNotReady,
+                "the replica set is changing state",
+            ),
+            NotServing::Awaits(awaited) => NotServed::new(
+                ReplyStatus::ReplyNotReady,
+                awaited.describe("another brick"),
+            ),
+            NotServing::Unavailable(reason) => NotServed::new(ReplyStatus::ReplyNotReady, reason),
+        }
+    }
+}
+
+impl From<ChangeError> for NotServed {
+    fn from(error: ChangeError) -> Self {
+        match error {
+            ChangeError::NotNow(not_now) => not_now.into(),
+            ChangeError::Abandoned => NotServed::new(
+                ReplyStatus::ReplyNotPrimary,
+                "this brick is no longer the primary",
+            ),
+            ChangeError::Failed => NotServed::new(ReplyStatus::ReplyNotReady, "the brick failed"),
+        }
+    }
+}

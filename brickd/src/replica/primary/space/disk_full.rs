@@ -1,0 +1,153 @@
+//! Handles ENOSPC for an already ordered change or for a heal log write. It can occur because other
+//! programs share the disk, or because a quota is not visible in advance.
+//!
+//! Part of the brick's reserve covers this case. If that is not enough, the replica leaves the
+//! epoch once another one has applied the change, and rejoins automatically when space is
+//! available. The last replica waits instead.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tracing::info;
+
+use crate::brick::{BrickError, SpaceClass};
+use crate::replica::core::Role;
+use crate::replica::primary::order::ChangeError;
+use crate::replica::primary::space::SelfFenceReason;
+use crate::replica::primary::streams::OrderedChange;
+use crate::replica::{Replica, lock, now_ms};
+
+/// A primary that is out of space steps down after this long, if another replica has applied the
+/// change.
+const STEP_DOWN_AFTER: Duration = Duration::from_secs(2);
+/// How long a rejection for lack of space is reported. A heal retries within this time.
+const REPORT_TTL: Duration = Duration::from_secs(10);
+/// Delay between retries.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Free bytes required to restart a replica that fenced itself on a full disk.
+const START_BYTES_MIN: u64 = 1 << 20;
+
+impl Replica {
+    /// Applies an ordered change on the primary, retrying while the disk is full. That blocks only
+    /// conflicting changes: reads and removals continue. Fails this brick on any other error, or if
+    /// the disk stays full and another replica has applied the change.
+    pub(in crate::replica) fn apply_as_primary(
+        self: &Arc<Self>,
+        numbered: &OrderedChange,
+    ) -> Result<(), ChangeError> {
+        let (number, began) = (numbered.change.number, Instant::now());
+        let mut wait_guard = None;
+        loop {
+            let Err(failure) = self.apply_locally(numbered) else {
+                return Ok(());
+            };
+            let elsewhere = || self.lock_core().is_applied_elsewhere(number);
+            if !failure.is_out_of_resources() || began.elapsed() > STEP_DOWN_AFTER && elsewhere() {
+                self.disk_failed(&failure);
+                return Err(ChangeError::Failed);
+            }
+            wait_guard.get_or_insert_with(|| self.space.register_waiter(number, &failure));
+            if self.stop.sleep(RETRY_DELAY) || self.role().0 != Role::Primary {
+                return Err(ChangeError::Abandoned);
+            }
+            self.lock_core().note_waiting_for_space(number, now_ms());
+        }
+    }
+
+    /// Runs `write`, a metadata write that this replica cannot continue without, retrying while the
+    /// disk is full and the replica is not stopped.
+    pub(in crate::replica) fn retry_while_disk_full<T>(
+        &self,
+        mut write: impl FnMut() -> Result<T, BrickError>,
+    ) -> Result<T, BrickError> {
+        loop {
+            match write() {
+                Err(failure) if failure.is_out_of_resources() && !self.stop.sleep(RETRY_DELAY) => {}
+                done => return done,
+            }
+        }
+    }
+
+    /// Returns the error of the oldest ordered change that is blocked on a full local disk, if any.
+    pub fn blocked_change_error(&self) -> Option<String> {
+        self.space.lock().waiting.values().next().cloned()
+    }
+
+    /// Returns the error with which this non-primary replica recently rejected a change for lack of
+    /// space, if any.
+    pub fn recent_no_space_error(&self) -> Option<String> {
+        let inner = self.space.lock();
+        let (at, why) = inner.refused.as_ref()?;
+        (at.elapsed() < REPORT_TTL).then(|| why.clone())
+    }
+
+    /// Returns why this replica fenced itself, if the cause is one after which it restarts
+    /// automatically.
+    pub fn self_fence_reason(&self) -> Option<SelfFenceReason> {
+        *lock(&self.space.fence_reason)
+    }
+
+    /// Returns whether this replica has fenced itself and can be restarted now. After a full disk,
+    /// that requires free space.
+    pub fn can_restart(&self) -> bool {
+        let has_space = || {
+            let free = self.store.free_space(SpaceClass::Users);
+            free.is_ok_and(|free| free.bytes >= START_BYTES_MIN && free.objects > 0)
+        };
+        !self.is_stopped()
+            && match self.self_fence_reason() {
+                None => false,
+                Some(SelfFenceReason::DiskFull) => has_space(),
+                Some(SelfFenceReason::MissingFiles) => true,
+            }
+    }
+}
+
+/// Registers a change as waiting for free space until dropped.
+struct SpaceWaitGuard<'a> {
+    disks: &'a super::SpaceTracker,
+    number: u64,
+}
+
+impl Drop for SpaceWaitGuard<'_> {
+    fn drop(&mut self) {
+        info!(
+            number = self.number,
+            "a change is no longer waiting for free disk space"
+        );
+        self.disks.lock().waiting.remove(&self.number);
+    }
+}
+
+impl super::SpaceTracker {
+    fn register_waiter(&self, number: u64, failure: &BrickError) -> SpaceWaitGuard<'_> {
+        info!(number, %failure, "disk full: a change is waiting for free space");
+        self.lock().waiting.insert(number, failure.to_string());
+        SpaceWaitGuard {
+            disks: self,
+            number,
+        }
+    }
+
+    /// Returns whether any ordered change is blocked on a full local disk.
+    pub(super) fn has_blocked_changes(&self) -> bool {
+        !self.lock().waiting.is_empty()
+    }
+
+    /// Records, for status reports, that this non-primary replica rejected a change for lack of
+    /// space.
+    pub(in crate::replica) fn refused(&self, failure: &BrickError) {
+        self.lock().refused = Some((Instant::now(), failure.to_string()));
+    }
+
+    /// Records the `failure` for which this replica is fencing itself, which determines whether it
+    /// restarts automatically.
+    pub(in crate::replica) fn closes(&self, failure: &BrickError) {
+        *lock(&self.fence_reason) = match failure {
+            BrickError::Emptied(_) => Some(SelfFenceReason::MissingFiles),
+            failure => failure
+                .is_out_of_resources()
+                .then_some(SelfFenceReason::DiskFull),
+        };
+    }
+}

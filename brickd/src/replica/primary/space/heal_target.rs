@@ -1,0 +1,123 @@
+//! Free space on a heal target: how the primary tracks it, and which changes the target rejects.
+
+use mortar_common::{BrickId, FsError};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Change, DiskSpace};
+
+use super::{SpaceTracker, subtract};
+use crate::brick::{BrickError, SpaceClass};
+use crate::replica::core::Role;
+use crate::replica::{Replica, now_ms};
+use crate::steps::step_info;
+
+/// Interval between free space queries to a heal target while data is sent to it.
+const QUERY_INTERVAL_MS: u64 = 250;
+/// How long a report stays valid. After that, the target is assumed to have space.
+const REPORT_TTL_MS: u64 = 5_000;
+/// A heal is considered blocked below this many free bytes.
+const HEAL_BYTES_MIN: u64 = 1 << 20;
+const HEAL_OBJECTS_MIN: u64 = 2;
+
+impl SpaceTracker {
+    /// Reserves `bytes` and inodes (`objects`) for a heal from the cached free space of brick
+    /// `target`. Returns whether they fit, and whether the brick is due to be queried again. Without
+    /// a recent report, everything fits.
+    fn reserve_for_heal(
+        &self,
+        target: BrickId,
+        bytes: u64,
+        objects: u64,
+        now_ms: u64,
+    ) -> (bool, bool) {
+        let mut inner = self.lock();
+        let queried_ms = inner.queried_ms.entry(target).or_default();
+        let should_query = now_ms >= *queried_ms + QUERY_INTERVAL_MS;
+        if should_query {
+            *queried_ms = now_ms;
+        }
+        let report = inner.others.get_mut(&target);
+        let report = report.filter(|report| now_ms < report.queried_ms + REPORT_TTL_MS);
+        let Some(free) = report.and_then(|report| report.for_heal.as_mut()) else {
+            return (true, should_query);
+        };
+        let fits = bytes <= free.bytes && objects <= free.objects;
+        if fits {
+            subtract(free, bytes, objects);
+        }
+        (fits, should_query)
+    }
+}
+
+impl Replica {
+    /// Reserves `bytes` and inodes (`objects`) on the heal target `target`, and returns whether they
+    /// fit. Periodically requests a fresh free space report from the target.
+    pub(in crate::replica) fn reserve_heal_space(
+        &self,
+        target: BrickId,
+        bytes: u64,
+        objects: u64,
+    ) -> bool {
+        let now_ms = now_ms();
+        let (fits, should_query) = self.space.reserve_for_heal(target, bytes, objects, now_ms);
+        if should_query {
+            // The heartbeat reply carries the free space.
+            self.ports
+                .send(target, self.build_heartbeat(target, now_ms));
+        }
+        fits
+    }
+
+    /// Returns the local free space that a heal may use, or `None` if it cannot be measured.
+    pub(in crate::replica) fn free_space_for_heal(&self) -> Option<DiskSpace> {
+        self.store.free_space(SpaceClass::Heal).ok()
+    }
+
+    /// Returns the name of the resource (disk space or inodes) that is too low on the local disk
+    /// for a heal to continue, if any. Used in status messages.
+    pub fn missing_heal_resource(&self) -> Option<&'static str> {
+        let free = self.free_space_for_heal()?;
+        if free.bytes < HEAL_BYTES_MIN {
+            Some("free space")
+        } else if free.objects < HEAL_OBJECTS_MIN {
+            Some("inodes")
+        } else {
+            None
+        }
+    }
+
+    /// Rejects `change` with ENOSPC if this replica is still syncing and the change does not fit on
+    /// its disk. The primary then marks it dirty again and heals it once there is space.
+    pub(in crate::replica) fn check_space_while_syncing(
+        &self,
+        change: &Change,
+    ) -> Result<(), BrickError> {
+        let needs = change
+            .step
+            .as_ref()
+            .map(|step| step_info(step).space_needed);
+        let needs = needs.unwrap_or_default();
+        if needs == DiskSpace::default() || *self.lock_core().role() != Role::Syncing {
+            return Ok(());
+        }
+        let free = self.store.free_space(SpaceClass::OutOfSync)?;
+        let has_inodes = needs.objects <= free.objects || self.heals_existing_object(change);
+        if needs.bytes <= free.bytes && has_inodes {
+            return Ok(());
+        }
+        Err(BrickError::Refused {
+            what: format!("change {} on a replica that is being healed", change.number).into(),
+            error: FsError::NoSpace,
+        })
+    }
+
+    /// Returns whether `change` heals the attributes of an object that already exists locally, and
+    /// so needs no inode. Rejecting such a change would keep the heal from reaching the removals
+    /// that free space.
+    fn heals_existing_object(&self, change: &Change) -> bool {
+        let Some(Step::HealObject(step)) = &change.step else {
+            return false;
+        };
+        let gfid = step.object.as_ref().and_then(|object| object.gfid);
+        gfid.is_some_and(|gfid| self.store.object(gfid).is_ok())
+    }
+}

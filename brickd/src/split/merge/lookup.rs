@@ -1,0 +1,115 @@
+//! Lookups on the fenced replica, and derivation of gfids and version names for a merge.
+
+use bytes::Bytes;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Object, ReadDir};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{MergeError, Merger, PAGE_BYTES};
+use crate::brick::BrickError;
+use crate::split::survivor::Dentry;
+use crate::split::version::Version;
+
+impl Merger<'_> {
+    /// Returns whether the surviving replica's object `survivor_gfid` is distinct from
+    /// `fenced_gfid` and still has a directory entry on the fenced replica.
+    pub(super) fn is_other_linked_object(&self, survivor_gfid: Gfid, fenced_gfid: Gfid) -> bool {
+        let known = self.source.object(survivor_gfid);
+        survivor_gfid != fenced_gfid && known.is_ok_and(|known| known.nlink > 0)
+    }
+
+    /// Returns whether the fenced replica's object `gfid` is represented on the surviving replica
+    /// by a copy with a different gfid.
+    pub(super) fn is_copied(&self, gfid: Gfid) -> bool {
+        self.copied.get(&gfid).is_some_and(|copy| *copy != gfid)
+    }
+
+    pub(super) fn lookup_fenced(
+        &self,
+        parent: Gfid,
+        name: &[u8],
+    ) -> Result<Option<Object>, MergeError> {
+        match self.source.lookup(parent, name) {
+            Ok(object) => Ok(Some(object)),
+            Err(BrickError::Refused { .. }) => Ok(None),
+            Err(failure) => Err(failure.into()),
+        }
+    }
+
+    /// Returns the fenced replica's objects that correspond to the surviving replica's entry
+    /// `dentry`. There can be several if the merge combined several directories into the entry's
+    /// parent.
+    pub(super) fn lookup_all_fenced(&self, dentry: &Dentry) -> Result<Vec<Object>, MergeError> {
+        let joined = self
+            .merged_directories
+            .get(&dentry.parent)
+            .into_iter()
+            .flatten();
+        let mut found = Vec::new();
+        for directory in joined.chain([&dentry.parent]) {
+            found.extend(self.lookup_fenced(*directory, &dentry.name)?);
+        }
+        Ok(found)
+    }
+
+    /// Returns whether the surviving replica's object at `dentry` is the merged form of another
+    /// file, not `fenced_gfid`, that the fenced replica has at the same entry. This happens when
+    /// directories were combined, and the object must then not be overwritten.
+    pub(super) fn is_taken_by_other_merged_file(
+        &self,
+        survivor_gfid: Gfid,
+        dentry: &Dentry,
+        fenced_gfid: Gfid,
+    ) -> Result<bool, MergeError> {
+        let here = self.lookup_all_fenced(dentry)?.into_iter();
+        let others = here
+            .filter_map(|it| it.gfid)
+            .filter(|it| *it != fenced_gfid);
+        let merged_gfid = |it: Gfid| self.copied.get(&it).copied().unwrap_or(it);
+        Ok(others.map(merged_gfid).any(|it| it == survivor_gfid))
+    }
+
+    pub(super) fn name_of(&self, parent: Gfid, gfid: Gfid) -> Result<Bytes, MergeError> {
+        let mut page = ReadDir {
+            gfid: Some(parent),
+            max_bytes: PAGE_BYTES,
+            ..Default::default()
+        };
+        loop {
+            let listed = self.source.read_dir(&page)?;
+            if let Some(entry) = listed.entries.iter().find(|it| it.gfid == Some(gfid)) {
+                return Ok(entry.name.clone());
+            }
+            let last = listed.entries.last().filter(|_| !listed.end);
+            let last = last.ok_or(FsError::Stale)?;
+            (page.after_hash, page.after_name) = (last.hash, last.name.clone());
+        }
+    }
+
+    /// Derives the gfid for the copy of an object whose original gfid is already in use on the
+    /// surviving replica. The result is the same in every attempt of the merge.
+    pub(super) fn copy_gfid(&self, fenced_gfid: Gfid) -> Gfid {
+        self.derive_gfid(fenced_gfid, 0)
+    }
+
+    pub(super) fn derive_gfid(&self, fenced_gfid: Gfid, seed: u64) -> Gfid {
+        let seed = self.params.epoch.id ^ seed;
+        Gfid {
+            hi: fenced_gfid.hi,
+            lo: xxh3_64_with_seed(&fenced_gfid.to_bytes(), seed) | 2,
+        }
+    }
+
+    pub(super) fn version(&self, survivor: Gfid, other: Gfid) -> Version {
+        Version {
+            survivor,
+            brick: self.params.brick,
+            other,
+        }
+    }
+
+    pub(super) fn contended_error(&self, gfid: Gfid) -> MergeError {
+        let path = self.source.path_of(gfid);
+        MergeError::Contended(path.unwrap_or_else(|| gfid.to_string()))
+    }
+}

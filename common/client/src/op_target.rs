@@ -1,0 +1,69 @@
+//! Maps an operation to its target object, whose home set serves the operation.
+
+use mortar_common::Gfid;
+use mortar_proto::data::op::Op;
+
+/// Returns the object whose home set must serve `op`. For an operation on a directory entry, that
+/// is the parent directory. Returns `None` if any replica set can serve `op`, or if it is a session
+/// operation.
+pub fn routing_target(op: &Op) -> Option<Gfid> {
+    match op {
+        Op::Lookup(op) => op.parent,
+        Op::Getattr(op) => op.gfid,
+        Op::Readlink(op) => op.gfid,
+        Op::Read(op) => op.gfid,
+        Op::Readdir(op) => op.gfid,
+        Op::Getxattr(op) => op.gfid,
+        Op::Listxattr(op) => op.gfid,
+        Op::Seek(op) => op.gfid,
+        Op::Getlock(op) => op.gfid,
+        Op::SumRange(op) => op.gfid,
+        Op::HealStat(op) => op.gfid,
+        Op::LeaveAway(op) => op.gfid,
+        Op::Create(op) => op.parent,
+        Op::Link(op) => op.parent,
+        Op::Unlink(op) => op.parent,
+        Op::Rmdir(op) => op.parent,
+        Op::Rename(op) => op.from_parent,
+        Op::Setattr(op) => op.gfid,
+        Op::Write(op) => op.gfid,
+        Op::Fallocate(op) => op.gfid,
+        Op::CopyRange(op) => op.to,
+        Op::Setxattr(op) => op.gfid,
+        Op::Removexattr(op) => op.gfid,
+        Op::Fsync(op) => op.gfid,
+        Op::Open(op) => op.gfid,
+        Op::Release(op) => op.gfid,
+        Op::Setlock(op) => op.gfid,
+        Op::ReleaseOwner(op) => op.gfid,
+        Op::Statfs(_)
+        | Op::Orphans(_)
+        | Op::AloneMarks(_)
+        | Op::Touched(_)
+        | Op::StoreSums(_)
+        | Op::SessionOpen(_)
+        | Op::SessionClose(_)
+        | Op::Keepalive(_)
+        | Op::MergeEnd(_) => None,
+        Op::Arrive(op) => op.parent,
+        Op::EndMove(op) => op.gfid,
+        Op::Repoint(op) => op.pointer,
+        Op::Relocate(op) => op.parent,
+        Op::TakeOver(op) => op.object.as_ref()?.object.as_ref()?.gfid,
+        Op::MakeAway(op) => op.step.as_ref().and_then(|step| step.gfid),
+    }
+}
+
+/// Returns the file that `op` opens or accesses through a dentry cached by the kernel, which may be
+/// stale. Returns `None` if `op` does not rely on a cached dentry.
+pub fn cached_dentry_target(op: &Op) -> Option<Gfid> {
+    match op {
+        Op::Open(open) if !open.unnamed => open.gfid,
+        Op::Getattr(get) if get.by_name => get.gfid,
+        Op::Setattr(set) if set.by_name => set.gfid,
+        Op::Setxattr(set) if set.by_name => set.gfid,
+        Op::Removexattr(remove) if remove.by_name => remove.gfid,
+        Op::Link(link) if link.by_name => link.gfid,
+        _ => None,
+    }
+}

@@ -1,0 +1,194 @@
+//! The callback channel, over which the primary queries the client. The primary asks it to flush
+//! pending lock releases, or to name the session that will hold an open file after the file
+//! migrates to another replica set.
+//!
+//! The client long-polls with a keepalive, and the primary sends its callback as the reply. A brick
+//! of an older release replies at once and never sends a callback.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use mortar_common::Gfid;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::{Caller, KeepAlive, Op, ReplyStatus, Request, op, result};
+
+use super::Session;
+use crate::connection::Connection;
+use crate::view::BrickAddress;
+
+/// How long the primary may hold the long poll. Must be shorter than the relay timeout.
+const LONG_POLL_DURATION: Duration = Duration::from_secs(2);
+/// Timeout for the reply to a long poll.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retry delays: after the primary was unreachable, and after it turned out to run an older
+/// release.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const OLD_RELEASE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Polling interval while a new session opens. It is short because a lock callback may follow at
+/// once.
+const OPENING_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A session that is not open after this long has no serving brick, and is polled less often.
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(10);
+
+/// The callback connection to the primary, valid for one incarnation of the session.
+struct CallbackConnection {
+    to: BrickAddress,
+    session_id: u64,
+    connection: Connection,
+}
+
+/// A callback from the primary.
+struct Callback {
+    number: u64,
+    /// A file that may migrate, and its target replica set.
+    migration: Option<(Gfid, SetIndex)>,
+}
+
+/// The client's response to the last callback.
+#[derive(Clone, Copy, Default)]
+struct CallbackResponse {
+    /// The number of the last callback handled.
+    number: u64,
+    /// The client's session with the migration target; 0 = none.
+    target_session: u64,
+}
+
+/// Handles callbacks from a primary on behalf of the mount.
+pub trait CallbackHandler: Send {
+    /// Blocks until every file close that the kernel has reported so far has been sent to the
+    /// primary.
+    fn flush_closes(&self);
+    /// Returns the id of this mount's session with `set`, the target of an open file's migration.
+    /// Returns `None` if that session is not open yet.
+    fn session_with(&self, set: SetIndex) -> Option<u64>;
+}
+
+impl Session {
+    /// Spawns the thread that receives the primary's callbacks and passes them to `handler`.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub fn spawn_callback_channel(
+        self: &Arc<Self>,
+        handler: impl CallbackHandler + 'static,
+    ) -> std::io::Result<()> {
+        let weak = Arc::downgrade(self);
+        std::thread::Builder::new()
+            .name("attendant".to_owned())
+            .spawn(move || run_callback_channel(&weak, &handler))?;
+        Ok(())
+    }
+
+    /// Records that a file may migrate to the replica set `to`, and returns the id of this mount's
+    /// session with that set. Returns 0 if the migration is declined or there is no such session.
+    fn accept_migration(&self, (gfid, to): (Gfid, SetIndex), handler: &dyn CallbackHandler) -> u64 {
+        let target_session =
+            (self.open_state.accept_migration(gfid, to)).then(|| handler.session_with(to));
+        target_session.flatten().unwrap_or(0)
+    }
+}
+
+fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
+    let (mut channel, mut answered) = (None, CallbackResponse::default());
+    let started = Instant::now();
+    while let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) {
+        let is_new = started.elapsed() < FAST_POLL_PERIOD;
+        let delay = if is_new {
+            OPENING_POLL_INTERVAL
+        } else {
+            RETRY_DELAY
+        };
+        if !session.is_open() {
+            session.route.sleep(delay);
+            continue;
+        }
+        let began = Instant::now();
+        match poll_callback(&session, &mut channel, answered) {
+            Some(Some(callback)) if callback.number > answered.number => {
+                handler.flush_closes();
+                let migration = callback.migration;
+                answered = CallbackResponse {
+                    number: callback.number,
+                    target_session: migration.map_or(0, |it| session.accept_migration(it, handler)),
+                };
+            }
+            Some(Some(_)) => {}
+            Some(None) => pause(&session, began, OLD_RELEASE_RETRY_DELAY),
+            None => {
+                channel = None;
+                pause(&session, began, delay);
+            }
+        }
+    }
+}
+
+/// Long-polls the primary and returns its latest callback. Returns `Some(None)` if the primary runs
+/// an older release without callbacks, and `None` if the poll failed.
+fn poll_callback(
+    session: &Session,
+    channel: &mut Option<CallbackConnection>,
+    answered: CallbackResponse,
+) -> Option<Option<Callback>> {
+    let set = session.set_view()?;
+    let (primary, heard_ms_ago) = session.route.primary_and_silence();
+    let to = set
+        .bricks
+        .iter()
+        .find(|brick| Some(brick.brick) == primary)?;
+    let session_id = session.incarnation().id();
+    let deadline = Instant::now() + REPLY_TIMEOUT;
+    let is_current = |channel: &CallbackConnection| {
+        channel.session_id == session_id && channel.to.brick == to.brick
+    };
+    if !channel.as_ref().is_some_and(is_current) {
+        let should_cancel = || Instant::now() >= deadline || session.is_closing();
+        *channel = Some(CallbackConnection {
+            to: to.clone(),
+            session_id,
+            connection: session.connect(&set, to, session_id, &should_cancel).ok()?,
+        });
+    }
+    let keepalive = KeepAlive {
+        primary: to.brick.0,
+        heard_ms_ago: heard_ms_ago.min(u64::from(u32::MAX)) as u32,
+        attend_ms: LONG_POLL_DURATION.as_millis() as u32,
+        answered: answered.number,
+        session_there: answered.target_session,
+        times: Vec::new(),
+    };
+    let request = Request {
+        session: session_id,
+        caller: Some(Caller::default()),
+        ops: vec![Op {
+            op: Some(op::Op::Keepalive(keepalive)),
+        }],
+        ..Default::default()
+    };
+    // Also stop waiting when the client learns of a new primary.
+    let should_cancel = || {
+        Instant::now() >= deadline
+            || session.is_closing()
+            || session.route.primary_and_silence().0 != Some(to.brick)
+    };
+    let connection = &mut channel.as_mut()?.connection;
+    let (reply, _) = connection.exchange(&request, &[], &should_cancel).ok()?;
+    if reply.status() != ReplyStatus::ReplyOk {
+        return None;
+    }
+    let answer = reply.results.first()?;
+    let migration = answer.objects.first().and_then(|object| {
+        let to = SetIndex::from_home(object.home)?;
+        Some((object.gfid?, to))
+    });
+    match answer.ok {
+        Some(result::Ok::Count(number)) => Some(Some(Callback { number, migration })),
+        _ => Some(None),
+    }
+}
+
+fn pause(session: &Session, began: Instant, time: Duration) {
+    while began.elapsed() < time && !session.is_closing() {
+        session.route.sleep(time.saturating_sub(began.elapsed()));
+    }
+}

@@ -1,0 +1,218 @@
+//! Establishes a session: at mount time, and again after fencing, when the new incarnation
+//! re-registers the files that the old one had open.
+
+use std::sync::{Arc, PoisonError, TryLockError, Weak};
+use std::time::{Duration, Instant};
+
+use mortar_common::FsError;
+use mortar_proto::INTER_SET_MOUNT_POINT;
+use mortar_proto::data::{Caller, Op, Request, Result as OpResult, SessionOpen, op};
+
+use super::call::{Attempts, EndReason, SendOutcome, assign_session_and_slot};
+use super::incarnation::SessionIncarnation;
+use super::route::BrickSearch;
+use super::{MountInfo, OPEN_ATTEMPT_TIMEOUT, Session, WaitPolicy};
+
+/// Polling interval while another thread is renewing the session.
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Session {
+    /// Opens a new incarnation of the session at the primary and re-registers the files that the
+    /// previous one had open.
+    ///
+    /// A `SessionOpen` is sent only once per session id. If it gets no reply, a new id is used. A
+    /// delayed duplicate could otherwise arrive after all bricks have restarted, and revive a
+    /// session whose reply cache and locks are gone.
+    pub(super) fn establish(
+        &self,
+        waiting: &WaitPolicy,
+    ) -> Result<Arc<SessionIncarnation>, String> {
+        let mut search = BrickSearch::default();
+        loop {
+            let incarnation = Arc::new(SessionIncarnation::new(self.incarnation().number().next()));
+            let open = vec![session_open(&self.mount)];
+            if let Some(opened) = self.send_setup_ops(&incarnation, open, &mut search, waiting)? {
+                self.reregister_opens(&incarnation, &opened, waiting)?;
+                return Ok(incarnation);
+            }
+        }
+    }
+
+    fn reregister_opens(
+        &self,
+        incarnation: &Arc<SessionIncarnation>,
+        opened: &[OpResult],
+        waiting: &WaitPolicy,
+    ) -> Result<(), String> {
+        if let Some(errno) = opened
+            .last()
+            .map(|result| result.errno)
+            .filter(|errno| *errno != 0)
+        {
+            return Err(format!(
+                "the primary refused to open the session: {}",
+                FsError::from_errno(errno)
+            ));
+        }
+        for mut ops in self.open_state.reopen_batches() {
+            while !ops.is_empty() {
+                // The request stops at an object that no longer exists; resend the remaining opens.
+                let mut search = BrickSearch::default();
+                let results =
+                    self.send_setup_ops(incarnation, ops.clone(), &mut search, waiting)?;
+                let results = results.unwrap_or_default();
+                ops.drain(..results.len().clamp(1, ops.len()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends `ops` in an incarnation that is still being established, and returns their results.
+    /// Returns `None` if a `SessionOpen` was sent but got no reply.
+    fn send_setup_ops(
+        &self,
+        incarnation: &Arc<SessionIncarnation>,
+        ops: Vec<Op>,
+        search: &mut BrickSearch,
+        waiting: &WaitPolicy,
+    ) -> Result<Option<Vec<OpResult>>, String> {
+        let slot = incarnation
+            .take_slot(|| self.check_wait(waiting))
+            .map_err(|e| e.to_string())?;
+        let mut request = Request {
+            caller: Some(Caller::default()),
+            ops,
+            ..Default::default()
+        };
+        assign_session_and_slot(&mut request, incarnation, Some(&slot));
+        let mut attempts = Attempts::default();
+        match self.send_until_processed(
+            incarnation,
+            &mut request,
+            &[],
+            (&mut attempts, search),
+            waiting,
+        ) {
+            Ok(SendOutcome::Replied(answer)) => {
+                slot.answered();
+                Ok(Some(answer.results))
+            }
+            Ok(SendOutcome::NotOpened) => Ok(None),
+            Ok(SendOutcome::Expired | SendOutcome::UnknownSession) => {
+                Err("the primary rejected the new session".to_owned())
+            }
+            Err(error) => Err(waiting.last_error().unwrap_or_else(|| error.to_string())),
+        }
+    }
+
+    /// Replaces the fenced incarnation `old` with a new one and marks its locks as lost. Only the
+    /// first of several concurrent callers does the work.
+    pub(super) fn renew(
+        &self,
+        old: &Arc<SessionIncarnation>,
+        end: EndReason,
+        waiting: &WaitPolicy,
+    ) -> Result<(), FsError> {
+        // Poll instead of blocking on the mutex, so that a killed caller can return.
+        let _one = loop {
+            match self.renewal.try_lock() {
+                Ok(one) => break one,
+                Err(TryLockError::Poisoned(poisoned)) => break poisoned.into_inner(),
+                Err(TryLockError::WouldBlock) => {}
+            }
+            self.check_wait(waiting)?;
+            self.route.sleep(RENEWAL_POLL_INTERVAL);
+        };
+        if self.incarnation().id() != old.id() {
+            return Ok(());
+        }
+        let lost = self.open_state.lose_locks(old.number());
+        if let Some(callback) = self.on_lost_locks.get() {
+            (callback.0)(&lost.files);
+        }
+        if end == EndReason::UnknownSession {
+            self.caches.reset_loss_check();
+        }
+        let incarnation = self.establish(waiting).map_err(|problem| {
+            tracing::debug!("cannot renew the session: {problem}");
+            // Avoid ENOTCONN, which an application would take for a dead mount.
+            self.check_wait(waiting).err().unwrap_or(FsError::Io)
+        })?;
+        // A session between replica sets has no open files, and syncs whatever must be durable.
+        let is_mount = self.mount.mount_point != INTER_SET_MOUNT_POINT;
+        if end == EndReason::UnknownSession && self.caches.check_for_loss() && is_mount {
+            tracing::warn!(
+                "all replicas restarted and the primary's page cache did not survive: unsynced \
+                 writes may be lost; the next fsync of each open file or directory returns EIO"
+            );
+        }
+        self.log_renewal(old, &incarnation, lost.locks);
+        self.set_incarnation(incarnation);
+        self.idle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clear();
+        Ok(())
+    }
+
+    /// Logs that the session was renewed. Lost locks make it a warning, because the data that they
+    /// protected may have changed.
+    fn log_renewal(&self, old: &SessionIncarnation, new: &SessionIncarnation, lost_locks: usize) {
+        let (old, new) = (old.id(), new.id());
+        if lost_locks == 0 {
+            tracing::info!(
+                "session {old:016x} ended and was replaced by session {new:016x}: this client \
+                 timed out, or all bricks that knew the session restarted"
+            );
+        } else {
+            tracing::warn!(
+                "session {old:016x} ended and was replaced by session {new:016x}: this client \
+                 timed out, or all bricks that knew the session restarted; {lost_locks} locks are \
+                 lost: the locked files return EIO until they are closed, and so do all \
+                 modifications by the processes that held the locks"
+            );
+        }
+    }
+}
+
+fn session_open(mount: &MountInfo) -> Op {
+    let open = SessionOpen {
+        host: mount.host.clone(),
+        pid: std::process::id(),
+        mount_point: mount.mount_point.clone(),
+    };
+    Op {
+        op: Some(op::Op::SessionOpen(open)),
+    }
+}
+
+/// Retries opening the session until a brick is serving or the session is closed. Runs on a
+/// background thread.
+pub(super) fn open_when_serving(weak: &Weak<Session>) {
+    loop {
+        let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) else {
+            return;
+        };
+        let waiting = WaitPolicy::until(Instant::now() + OPEN_ATTEMPT_TIMEOUT);
+        match session.establish(&waiting) {
+            Ok(incarnation) => {
+                session.set_incarnation(incarnation);
+                match session.finish_open() {
+                    Ok(()) => {
+                        let set = session.set.0;
+                        tracing::info!(
+                            set,
+                            "session opened: a brick of the replica set is now serving, and \
+                             blocked requests resume"
+                        );
+                    }
+                    Err(problem) => tracing::error!("{problem}"),
+                }
+                return;
+            }
+            Err(problem) => {
+                tracing::debug!("no brick of the replica set is serving yet: {problem}")
+            }
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! One incarnation of a session: an id and its request slots. Fencing ends it, and the next
+//! incarnation has a new id.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use mortar_common::{FsError, SessionId, Signal};
+use mortar_proto::SLOTS_PER_SESSION;
+
+/// Delay before reusing a slot whose request was abandoned without a reply. That request may still
+/// arrive.
+const REUSE_DELAY: Duration = Duration::from_secs(60);
+/// Interval at which a caller waiting for a slot is checked for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The sequence number of an incarnation within its session.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct IncarnationNumber(u64);
+
+impl IncarnationNumber {
+    /// Returns the number of the session's next incarnation.
+    pub fn next(self) -> IncarnationNumber {
+        IncarnationNumber(self.0 + 1)
+    }
+}
+
+/// One incarnation of a session: its wire id and its request slots.
+#[derive(Debug)]
+pub struct SessionIncarnation {
+    id: SessionId,
+    number: IncarnationNumber,
+    slots: Mutex<Slots>,
+    freed: Signal,
+}
+
+#[derive(Debug, Default)]
+struct Slots {
+    /// The last sequence number used in each slot.
+    seqs: Vec<u64>,
+    /// Free slots, reused as a stack so that few slots are in use.
+    free: Vec<u32>,
+    /// Slots whose request was abandoned without a reply, oldest first.
+    abandoned: VecDeque<(Instant, u32)>,
+}
+
+/// Reserves a slot for one request until the request gets a reply or is abandoned.
+#[derive(Debug)]
+pub struct SlotGuard {
+    incarnation: Arc<SessionIncarnation>,
+    slot: u32,
+    seq: u64,
+    answered: bool,
+}
+
+impl SessionIncarnation {
+    /// Creates a session incarnation with a random id and no slots in use.
+    pub fn new(number: IncarnationNumber) -> Self {
+        SessionIncarnation {
+            id: SessionId::random(),
+            number,
+            slots: Mutex::default(),
+            freed: Signal::default(),
+        }
+    }
+
+    /// Returns the session id used on the wire.
+    pub fn id(&self) -> u64 {
+        self.id.0
+    }
+
+    /// Returns the sequence number of this incarnation within its session.
+    pub fn number(&self) -> IncarnationNumber {
+        self.number
+    }
+
+    /// Reserves a free request slot and assigns its next sequence number. Blocks until a slot is
+    /// free or `may_wait` returns an error.
+    pub fn take_slot(
+        self: &Arc<Self>,
+        may_wait: impl Fn() -> Result<(), FsError>,
+    ) -> Result<SlotGuard, FsError> {
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        loop {
+            if let Some((slot, seq)) = slots.take() {
+                return Ok(SlotGuard {
+                    incarnation: self.clone(),
+                    slot,
+                    seq,
+                    answered: false,
+                });
+            }
+            may_wait()?;
+            slots = self.freed.wait_timeout(slots, POLL_INTERVAL);
+        }
+    }
+}
+
+impl Slots {
+    fn take(&mut self) -> Option<(u32, u64)> {
+        let slot = match self.free.pop() {
+            Some(slot) => slot,
+            None if (self.seqs.len() as u32) < SLOTS_PER_SESSION => {
+                self.seqs.push(0);
+                self.seqs.len() as u32 - 1
+            }
+            None => match self.abandoned.front() {
+                Some((since, slot)) if since.elapsed() >= REUSE_DELAY => {
+                    let slot = *slot;
+                    self.abandoned.pop_front();
+                    slot
+                }
+                _ => return None,
+            },
+        };
+        let seq = &mut self.seqs[slot as usize];
+        *seq += 1;
+        Some((slot, *seq))
+    }
+}
+
+impl SlotGuard {
+    /// Returns the slot index and the request's sequence number in that slot.
+    pub fn number(&self) -> (u32, u64) {
+        (self.slot, self.seq)
+    }
+
+    /// Frees the slot for immediate reuse because its request got a reply.
+    pub fn answered(mut self) {
+        self.answered = true;
+    }
+}
+
+impl Drop for SlotGuard {
+    fn drop(&mut self) {
+        let mut slots = self
+            .incarnation
+            .slots
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if self.answered {
+            slots.free.push(self.slot);
+        } else {
+            slots.abandoned.push_back((Instant::now(), self.slot));
+        }
+        drop(slots);
+        self.incarnation.freed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slot_seq_increments_and_an_abandoned_slot_is_not_reused() {
+        let incarnation = Arc::new(SessionIncarnation::new(IncarnationNumber::default()));
+        let first = incarnation.take_slot(|| Ok(())).unwrap();
+        assert_eq!(first.number(), (0, 1));
+        first.answered();
+        let second = incarnation.take_slot(|| Ok(())).unwrap();
+        assert_eq!(second.number(), (0, 2));
+        drop(second);
+        assert_eq!(incarnation.take_slot(|| Ok(())).unwrap().number(), (1, 1));
+    }
+
+    #[test]
+    fn caller_can_cancel_the_wait_for_a_free_slot() {
+        let incarnation = Arc::new(SessionIncarnation::new(IncarnationNumber::default()));
+        let held: Vec<_> = (0..SLOTS_PER_SESSION)
+            .map(|_| incarnation.take_slot(|| Ok(())).unwrap())
+            .collect();
+        let refusal = incarnation
+            .take_slot(|| Err(FsError::TimedOut))
+            .unwrap_err();
+        assert_eq!(refusal, FsError::TimedOut);
+        drop(held);
+    }
+}

@@ -1,0 +1,525 @@
+//! Tracks the open files and locks that a mount holds at the primaries. This lets the mount
+//! register an open only once, release it in the background, and re-register it after the session
+//! is fenced.
+//!
+//! All sessions of a mount share one table, because an open file may migrate to another replica
+//! set. Its primary announces that in advance (`callbacks.rs`). From then on the file may be in
+//! either set: losing either session loses its locks, and the next request finds out where the file
+//! is ([`OpenTable::record_migrated`]).
+
+mod suspects;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, Signal};
+use mortar_proto::data::{LockKind, Op, Open, op};
+
+use super::incarnation::IncarnationNumber;
+
+pub use suspects::{Suspect, Suspects};
+
+/// Maximum number of opens re-registered per request after fencing.
+const REOPEN_OPS_MAX: usize = 256;
+
+/// Maximum number of open files that may be migrating at a time. Further migrations are declined.
+const MIGRATING_MAX: usize = 4096;
+
+/// Interval at which a blocked caller is checked for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Cancellation callback, polled every [`POLL_INTERVAL`] during a wait. An error ends the wait.
+pub type CheckCancel<'a> = &'a dyn Fn() -> Result<(), FsError>;
+
+/// One session's view of the mount's table of open files and locks.
+#[derive(Debug, Default)]
+pub struct OpenState {
+    set: SetIndex,
+    table: Arc<OpenTable>,
+}
+
+/// The open files and locks of a mount, across all replica sets.
+#[derive(Debug, Default)]
+pub struct OpenTable {
+    state: Mutex<State>,
+    changed: Signal,
+    /// Whether any open file has ever started to migrate. Lets readers skip the mutex.
+    has_migrating: AtomicBool,
+    /// Lock order: its mutex is taken after `state`.
+    suspects: Suspects,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    held: HashMap<Gfid, OpenObject>,
+    /// Target set of each file that may have migrated, together with its opens and locks.
+    migrating: HashMap<Gfid, SetIndex>,
+    /// Per replica set, the last session incarnation whose locks were lost.
+    lost: HashMap<SetIndex, IncarnationNumber>,
+}
+
+#[derive(Debug, Default)]
+struct OpenObject {
+    /// The replica set at which the open is registered.
+    set: SetIndex,
+    /// Whether the file migrated to `set` while it was open.
+    migrated: bool,
+    /// Number of this mount's handles, including those being opened.
+    handles: u32,
+    stage: Stage,
+    /// When the last handle was closed.
+    idle_since: Option<Instant>,
+    /// Another open is expected until this time, so the object is not released before.
+    open_expected_until: Option<Instant>,
+    locks: Vec<HeldLock>,
+    /// The last fenced incarnation at the time when the release began.
+    fenced_before_release: Option<IncarnationNumber>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Stage {
+    /// The open is not registered at the primary, or its registration is in flight.
+    #[default]
+    Unregistered,
+    Registered,
+    /// The release is in flight to the primary. A new open waits for it to finish.
+    Releasing,
+}
+
+/// An owner that holds at least one lock on the object.
+#[derive(Clone, Debug)]
+pub struct HeldLock {
+    /// The kernel's lock owner.
+    pub owner: u64,
+    /// The process (thread group) that took the lock; 0 if it is outside the mount's PID namespace.
+    pub process: u32,
+    /// `CLOCK_BOOTTIME` at the lock request. A process that started later has merely reused the
+    /// PID.
+    pub requested_at: Duration,
+    /// The file handle through which the lock was taken.
+    pub handle: u64,
+    /// POSIX lock or flock. An open file description lock and a flock on the same open file have
+    /// the same owner.
+    pub kind: LockKind,
+    /// Set when the lock is lost because the session was fenced.
+    pub lost: Arc<AtomicBool>,
+}
+
+/// The locks lost when a session was fenced.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LostLockSummary {
+    /// The number of lock owners affected.
+    pub locks: usize,
+    /// The files on which the locks were held.
+    pub files: Vec<Gfid>,
+}
+
+/// Whether an open must be registered at the primary.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Registration {
+    /// The caller must send an `Open` and report its outcome.
+    Needed,
+    /// An earlier open is still registered at the primary.
+    AlreadyRegistered,
+}
+
+impl OpenState {
+    /// Creates the view of the mount's `table` for the session with replica set `set`.
+    pub fn of(set: SetIndex, table: Arc<OpenTable>) -> Self {
+        OpenState { set, table }
+    }
+
+    /// Records the primary's notice that an open file may migrate to the replica set `to`, and
+    /// returns whether the migration is accepted. Returns `false` if too many files are migrating,
+    /// or if `to` is this session's set, which cancels the migration.
+    pub fn accept_migration(&self, gfid: Gfid, to: SetIndex) -> bool {
+        let mut state = self.lock();
+        if let Some(held) = state.held.get_mut(&gfid) {
+            // The primary that sends the notice holds the file.
+            held.migrated |= held.set != self.set;
+            held.set = self.set;
+        }
+        if to == self.set || state.migrating.len() >= MIGRATING_MAX {
+            state.migrating.remove(&gfid);
+            return false;
+        }
+        state.migrating.insert(gfid, to);
+        self.table.has_migrating.store(true, Ordering::Release);
+        true
+    }
+
+    /// Counts a new handle for `gfid` and returns whether the open must be registered at the
+    /// primary. Blocks while a release of the object is in flight.
+    ///
+    /// # Errors
+    /// Returns the error with which `check_cancel` cancels the wait.
+    pub fn begin_open(
+        &self,
+        gfid: Gfid,
+        check_cancel: CheckCancel<'_>,
+    ) -> Result<Registration, FsError> {
+        let mut state = self.lock();
+        loop {
+            let held = state.entry(gfid, self.set);
+            if held.stage == Stage::Releasing {
+                state = self.wait_for_release(state, check_cancel)?;
+                continue;
+            }
+            held.handles += 1;
+            held.idle_since = None;
+            return Ok(match held.stage {
+                Stage::Registered => Registration::AlreadyRegistered,
+                Stage::Unregistered | Stage::Releasing => Registration::Needed,
+            });
+        }
+    }
+
+    fn wait_for_release<'a>(
+        &self,
+        state: MutexGuard<'a, State>,
+        check_cancel: CheckCancel<'_>,
+    ) -> Result<MutexGuard<'a, State>, FsError> {
+        let state = self.table.changed.wait_timeout(state, POLL_INTERVAL);
+        check_cancel()?;
+        Ok(state)
+    }
+
+    /// Records that the primary has registered an open of `gfid`, by an `Open` or as part of a
+    /// create.
+    pub fn mark_registered(&self, gfid: Gfid) {
+        let mut state = self.lock();
+        let held = state.entry(gfid, self.set);
+        if held.stage == Stage::Unregistered {
+            held.set = self.set;
+        }
+        held.stage = Stage::Registered;
+    }
+
+    /// Closes a placeholder handle, but keeps the open registered until `until` because a real open
+    /// is expected. An unlink by another client cannot free the object in the meantime.
+    pub fn close_expecting_open(&self, gfid: Gfid, until: Instant) {
+        if let Some(held) = self.lock().held.get_mut(&gfid) {
+            held.open_expected_until = Some(until);
+        }
+        self.close(gfid);
+    }
+
+    /// Decrements the handle count of `gfid` after a close or a failed open. A registered object
+    /// without handles becomes idle and is released later.
+    pub fn close(&self, gfid: Gfid) {
+        let mut state = self.lock();
+        let Some(held) = state.held.get_mut(&gfid) else {
+            return;
+        };
+        held.handles = held.handles.saturating_sub(1);
+        if held.handles == 0 {
+            if held.stage == Stage::Unregistered {
+                state.held.remove(&gfid);
+            } else {
+                held.idle_since = Some(Instant::now());
+                self.table.changed.notify_all();
+            }
+        }
+    }
+
+    /// Marks up to `max` objects that have had no handle for at least `age` as being released, and
+    /// returns them. The caller sends the releases.
+    pub fn take_idle(&self, max: usize, age: Duration) -> Vec<Gfid> {
+        let mut taken = Vec::new();
+        let mut state = self.lock();
+        let lost = state.last_fenced(self.set);
+        for (gfid, held) in &mut state.held {
+            if taken.len() == max {
+                break;
+            }
+            let is_idle = held.idle_since.is_some_and(|since| since.elapsed() >= age);
+            if held.set == self.set && held.releasable() && is_idle {
+                held.stage = Stage::Releasing;
+                held.fenced_before_release = lost;
+                taken.push(*gfid);
+            }
+        }
+        taken
+    }
+
+    /// Marks `gfid` as being released if it is registered but has no handles, and returns whether
+    /// it did so. Blocks while another release of it is in flight, because a file unlinked during
+    /// that time would be kept as an orphan and keep its space.
+    ///
+    /// # Errors
+    /// Returns the error with which `check_cancel` cancels the wait.
+    pub fn take_if_idle(&self, gfid: Gfid, check_cancel: CheckCancel<'_>) -> Result<bool, FsError> {
+        let mut state = self.lock();
+        loop {
+            let lost = state.last_fenced(self.set);
+            match state.held.get_mut(&gfid) {
+                Some(held) if held.stage == Stage::Releasing => {
+                    state = self.wait_for_release(state, check_cancel)?;
+                }
+                Some(held) if held.releasable() => {
+                    held.stage = Stage::Releasing;
+                    held.fenced_before_release = lost;
+                    return Ok(true);
+                }
+                _ => return Ok(false),
+            }
+        }
+    }
+
+    /// Removes objects from the table after their release has completed or been abandoned, and
+    /// wakes waiting threads.
+    pub fn finish_release(&self, gfids: &[Gfid]) {
+        let mut state = self.lock();
+        for gfid in gfids {
+            if state
+                .held
+                .get(gfid)
+                .is_some_and(|held| held.stage == Stage::Releasing)
+            {
+                state.held.remove(gfid);
+            }
+        }
+        drop(state);
+        self.table.changed.notify_all();
+    }
+
+    /// Marks objects as registered again after their release failed. If the session was fenced in
+    /// the meantime, removes them instead, because the new incarnation has not registered them.
+    pub fn abort_release(&self, gfids: &[Gfid]) {
+        let mut state = self.lock();
+        let lost = state.last_fenced(self.set);
+        for gfid in gfids {
+            match state.held.get_mut(gfid) {
+                Some(held) if held.fenced_before_release == lost => held.stage = Stage::Registered,
+                _ => drop(state.held.remove(gfid)),
+            }
+        }
+        drop(state);
+        self.table.changed.notify_all();
+    }
+
+    /// Waits up to `timeout` for an object of this replica set to become idle (no open handles),
+    /// and returns whether any is idle.
+    pub fn wait_idle(&self, timeout: Duration) -> bool {
+        let is_idle = |held: &OpenObject| held.set == self.set && held.idle_since.is_some();
+        let any = |state: &State| state.held.values().any(is_idle);
+        let mut state = self.lock();
+        if !any(&state) {
+            state = self.table.changed.wait_timeout(state, timeout);
+        }
+        any(&state)
+    }
+
+    /// Returns whether this mount has an open handle for `gfid`.
+    pub fn is_open(&self, gfid: Gfid) -> bool {
+        self.lock()
+            .held
+            .get(&gfid)
+            .is_some_and(|held| held.handles > 0)
+    }
+
+    /// Records a lock on `gfid` that was granted in the session incarnation `incarnation`.
+    ///
+    /// # Errors
+    /// [`FsError::Io`] if that incarnation has been fenced since, so that the lock is already lost.
+    pub fn lock_granted(
+        &self,
+        gfid: Gfid,
+        lock: HeldLock,
+        incarnation: IncarnationNumber,
+    ) -> Result<(), FsError> {
+        let mut state = self.lock();
+        if state
+            .last_fenced(self.set)
+            .is_some_and(|lost| incarnation <= lost)
+        {
+            self.table.suspects.add(&lock);
+            lock.lost.store(true, Ordering::Release);
+            return Err(FsError::Io);
+        }
+        let locks = &mut state.entry(gfid, self.set).locks;
+        if !locks
+            .iter()
+            .any(|have| have.is_of(lock.owner, lock.kind) && have.handle == lock.handle)
+        {
+            locks.push(lock);
+        }
+        Ok(())
+    }
+
+    /// Returns whether `owner` holds a lock of type `kind` on `gfid`.
+    pub fn holds_lock(&self, gfid: Gfid, owner: u64, kind: LockKind) -> bool {
+        let state = self.lock();
+        let held = state.held.get(&gfid);
+        held.is_some_and(|held| held.locks.iter().any(|lock| lock.is_of(owner, kind)))
+    }
+
+    /// Removes and returns the records of the locks of type `kind` that `owner` holds on `gfid`.
+    pub fn take_locks_of(&self, gfid: Gfid, owner: u64, kind: LockKind) -> Vec<HeldLock> {
+        self.take_locks(gfid, |lock| lock.is_of(owner, kind))
+    }
+
+    /// Removes and returns the records of the locks on `gfid` that were taken through `handle`.
+    pub fn take_locks_through(&self, gfid: Gfid, handle: u64) -> Vec<HeldLock> {
+        self.take_locks(gfid, |lock| lock.handle == handle)
+    }
+
+    /// Restores lock records that were removed for an unlock that then failed. If the session
+    /// incarnation `incarnation` has been fenced since, marks the locks as lost instead.
+    pub fn restore_locks(&self, gfid: Gfid, locks: Vec<HeldLock>, incarnation: IncarnationNumber) {
+        for lock in locks {
+            // On failure the lock's `lost` flag is set, which notifies the handle.
+            let _ = self.lock_granted(gfid, lock, incarnation);
+        }
+    }
+
+    /// Marks all locks in this replica set as lost because the session incarnation `incarnation` was
+    /// fenced, and returns a summary. Grants from that incarnation that arrive later are lost too.
+    /// Every lock of the mount, in any set, becomes a [`Suspect`].
+    pub fn lose_locks(&self, incarnation: IncarnationNumber) -> LostLockSummary {
+        let mut state = self.lock();
+        state.lost.insert(self.set, incarnation);
+        let mut lost = LostLockSummary::default();
+        let State {
+            held, migrating, ..
+        } = &mut *state;
+        for (gfid, held) in held {
+            for lock in &held.locks {
+                self.table.suspects.add(lock);
+            }
+            if held.set != self.set && migrating.get(gfid) != Some(&self.set) {
+                continue;
+            }
+            if !held.locks.is_empty() {
+                lost.files.push(*gfid);
+            }
+            for lock in held.locks.drain(..) {
+                lock.lost.store(true, Ordering::Release);
+                lost.locks += 1;
+            }
+        }
+        lost
+    }
+
+    /// Returns batches of `Open` operations that re-register this replica set's open files in a new
+    /// session.
+    pub fn reopen_batches(&self) -> Vec<Vec<Op>> {
+        let state = self.lock();
+        let may_be_here = |gfid: &Gfid, held: &OpenObject| {
+            held.set == self.set || state.migrating.get(gfid) == Some(&self.set)
+        };
+        let open: Vec<Op> = state
+            .held
+            .iter()
+            .filter(|(gfid, held)| held.stage == Stage::Registered && may_be_here(gfid, held))
+            .map(|(gfid, _)| Op {
+                op: Some(op::Op::Open(Open {
+                    gfid: Some(*gfid),
+                    unnamed: true,
+                    ..Default::default()
+                })),
+            })
+            .collect();
+        open.chunks(REOPEN_OPS_MAX).map(<[Op]>::to_vec).collect()
+    }
+
+    fn take_locks(&self, gfid: Gfid, of: impl Fn(&HeldLock) -> bool) -> Vec<HeldLock> {
+        let mut state = self.lock();
+        let Some(held) = state.held.get_mut(&gfid) else {
+            return Vec::new();
+        };
+        let (taken, kept) = std::mem::take(&mut held.locks).into_iter().partition(of);
+        held.locks = kept;
+        taken
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.table.lock()
+    }
+}
+
+impl OpenTable {
+    /// Returns the holders of locks that are lost or may be lost.
+    pub fn suspects(&self) -> &Suspects {
+        &self.suspects
+    }
+
+    /// Returns the replica set to which an open file may have migrated, or `None` if no migration
+    /// is pending.
+    pub fn migration_target(&self, gfid: Gfid) -> Option<SetIndex> {
+        if !self.has_migrating.load(Ordering::Acquire) {
+            return None;
+        }
+        self.lock().migrating.get(&gfid).copied()
+    }
+
+    /// Returns the current replica set of a file that migrated while it was open, or `None` for any
+    /// other file. The result takes precedence over the home set in replies, which may be stale.
+    pub fn home(&self, gfid: Gfid) -> Option<SetIndex> {
+        if !self.has_migrating.load(Ordering::Acquire) {
+            return None;
+        }
+        let state = self.lock();
+        let held = state.held.get(&gfid)?;
+        held.migrated.then_some(held.set)
+    }
+
+    /// Forgets the recorded location of a file that has left `set` unannounced, which means that
+    /// the mount held no open or lock on it there.
+    pub fn forget_location(&self, gfid: Gfid, set: SetIndex) {
+        let mut state = self.lock();
+        if let Some(held) = state.held.get_mut(&gfid).filter(|held| held.set == set) {
+            held.migrated = false;
+            state.migrating.remove(&gfid);
+        }
+    }
+
+    /// Records that an open file has migrated to the replica set `to`, together with its opens and
+    /// locks.
+    pub fn record_migrated(&self, gfid: Gfid, to: SetIndex) {
+        let mut state = self.lock();
+        state.migrating.remove(&gfid);
+        if let Some(held) = state.held.get_mut(&gfid) {
+            (held.set, held.migrated) = (to, true);
+        }
+        drop(state);
+        self.changed.notify_all();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn entry(&mut self, gfid: Gfid, set: SetIndex) -> &mut OpenObject {
+        self.held.entry(gfid).or_insert_with(|| OpenObject {
+            set,
+            ..OpenObject::default()
+        })
+    }
+
+    fn last_fenced(&self, set: SetIndex) -> Option<IncarnationNumber> {
+        self.lost.get(&set).copied()
+    }
+}
+
+impl HeldLock {
+    fn is_of(&self, owner: u64, kind: LockKind) -> bool {
+        self.owner == owner && self.kind == kind
+    }
+}
+
+impl OpenObject {
+    fn releasable(&self) -> bool {
+        let is_awaited = self
+            .open_expected_until
+            .is_some_and(|it| Instant::now() < it);
+        self.handles == 0 && self.stage == Stage::Registered && !is_awaited
+    }
+}

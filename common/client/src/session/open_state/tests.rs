@@ -1,0 +1,263 @@
+use super::*;
+
+const FILE: Gfid = Gfid { hi: 1, lo: 2 };
+
+fn open(open_state: &OpenState) -> Registration {
+    open_state.begin_open(FILE, &|| Ok(())).unwrap()
+}
+
+fn take(open_state: &OpenState) -> bool {
+    open_state.take_if_idle(FILE, &|| Ok(())).unwrap()
+}
+
+#[test]
+fn an_open_is_registered_once_and_released_once() {
+    let open_state = OpenState::default();
+    assert_eq!(open(&open_state), Registration::Needed);
+    open_state.mark_registered(FILE);
+    assert_eq!(open(&open_state), Registration::AlreadyRegistered);
+    open_state.close(FILE);
+    assert!(open_state.take_idle(8, Duration::ZERO).is_empty());
+    open_state.close(FILE);
+    assert_eq!(open_state.take_idle(8, Duration::ZERO), [FILE]);
+    assert!(open_state.take_idle(8, Duration::ZERO).is_empty());
+    open_state.finish_release(&[FILE]);
+    assert_eq!(open(&open_state), Registration::Needed);
+}
+
+#[test]
+fn reopen_before_release_needs_no_registration() {
+    let open_state = OpenState::default();
+    open(&open_state);
+    open_state.mark_registered(FILE);
+    open_state.close(FILE);
+    assert_eq!(open(&open_state), Registration::AlreadyRegistered);
+    assert!(!take(&open_state));
+}
+
+#[test]
+fn open_waits_for_an_in_flight_release() {
+    let open_state = Arc::new(OpenState::default());
+    open(&open_state);
+    open_state.mark_registered(FILE);
+    open_state.close(FILE);
+    assert!(take(&open_state));
+    let opener = {
+        let open_state = open_state.clone();
+        std::thread::spawn(move || open(&open_state))
+    };
+    open_state.finish_release(&[FILE]);
+    assert_eq!(opener.join().unwrap(), Registration::Needed);
+}
+
+#[test]
+fn unlink_waits_for_an_in_flight_release() {
+    let open_state = Arc::new(OpenState::default());
+    open(&open_state);
+    open_state.mark_registered(FILE);
+    open_state.close(FILE);
+    assert_eq!(open_state.take_idle(8, Duration::ZERO), [FILE]);
+    let remover = {
+        let open_state = open_state.clone();
+        std::thread::spawn(move || take(&open_state))
+    };
+    open_state.finish_release(&[FILE]);
+    assert!(!remover.join().unwrap());
+}
+
+#[test]
+fn fencing_drops_locks_and_notifies_their_handles() {
+    let open_state = OpenState::default();
+    let lost = Arc::new(AtomicBool::new(false));
+    let lock = HeldLock {
+        owner: 1,
+        process: 100,
+        requested_at: Duration::ZERO,
+        handle: 7,
+        kind: LockKind::LockPosix,
+        lost: lost.clone(),
+    };
+    let first = IncarnationNumber::default();
+    assert_eq!(open_state.lock_granted(FILE, lock.clone(), first), Ok(()));
+    assert!(open_state.holds_lock(FILE, 1, LockKind::LockPosix));
+    assert!(!open_state.holds_lock(FILE, 1, LockKind::LockFlock));
+    let all = LostLockSummary {
+        locks: 1,
+        files: vec![FILE],
+    };
+    assert_eq!(open_state.lose_locks(first), all);
+    assert!(lost.load(Ordering::Acquire));
+    let taken = open_state.take_locks_of(FILE, 1, LockKind::LockPosix);
+    assert!(taken.is_empty());
+
+    // A grant that arrives after its incarnation was fenced is lost.
+    lost.store(false, Ordering::Release);
+    let late = open_state.lock_granted(FILE, lock.clone(), first);
+    assert_eq!(late, Err(FsError::Io));
+    assert!(lost.load(Ordering::Acquire));
+    assert!(!open_state.holds_lock(FILE, 1, LockKind::LockPosix));
+    assert_eq!(open_state.lock_granted(FILE, lock, first.next()), Ok(()));
+}
+
+/// One thread unlocks the whole file while another with the same owner is granted a lock. If the
+/// grant were dropped with the unlocked records, the lock would never be released.
+#[test]
+fn lock_granted_during_an_unlock_is_kept() {
+    let open_state = OpenState::default();
+    let lock = |handle| HeldLock {
+        owner: 1,
+        process: 100,
+        requested_at: Duration::ZERO,
+        handle,
+        kind: LockKind::LockPosix,
+        lost: Arc::default(),
+    };
+    let incarnation = IncarnationNumber::default();
+    open_state.lock_granted(FILE, lock(7), incarnation).unwrap();
+    let taken = open_state.take_locks_of(FILE, 1, LockKind::LockPosix);
+    assert_eq!(taken.len(), 1);
+    assert!(!open_state.holds_lock(FILE, 1, LockKind::LockPosix));
+    open_state.lock_granted(FILE, lock(8), incarnation).unwrap();
+    assert!(open_state.holds_lock(FILE, 1, LockKind::LockPosix));
+    // A lock whose release failed is still held, unless its session was fenced.
+    open_state.restore_locks(FILE, taken.clone(), incarnation);
+    assert_eq!(open_state.lose_locks(incarnation).locks, 2);
+    open_state.restore_locks(FILE, taken.clone(), incarnation);
+    assert!(taken[0].lost.load(Ordering::Acquire));
+    assert!(!open_state.holds_lock(FILE, 1, LockKind::LockPosix));
+}
+
+#[test]
+fn open_fenced_during_release_must_be_registered_again() {
+    let open_state = OpenState::default();
+    for is_fenced in [false, true] {
+        open(&open_state);
+        open_state.mark_registered(FILE);
+        open_state.close(FILE);
+        assert!(take(&open_state));
+        if is_fenced {
+            open_state.lose_locks(IncarnationNumber::default());
+            assert!(open_state.reopen_batches().is_empty());
+        }
+        open_state.abort_release(&[FILE]);
+        let expected = match is_fenced {
+            true => Registration::Needed,
+            false => Registration::AlreadyRegistered,
+        };
+        assert_eq!(open(&open_state), expected);
+        open_state.close(FILE);
+    }
+}
+
+#[test]
+fn migrated_file_keeps_its_opens_and_locks() {
+    let table = Arc::new(OpenTable::default());
+    let [old, new] = [0, 1].map(|set| OpenState::of(SetIndex(set), table.clone()));
+    open(&old);
+    old.mark_registered(FILE);
+    let lost = Arc::new(AtomicBool::new(false));
+    let lock = HeldLock {
+        owner: 1,
+        process: 100,
+        requested_at: Duration::ZERO,
+        handle: 7,
+        kind: LockKind::LockFlock,
+        lost: lost.clone(),
+    };
+    let incarnation = IncarnationNumber::default();
+    old.lock_granted(FILE, lock.clone(), incarnation).unwrap();
+    assert!(new.reopen_batches().is_empty());
+    assert_eq!(
+        (table.migration_target(FILE), table.home(FILE)),
+        (None, None)
+    );
+
+    // The file may be in either set: losing either session loses the lock, and both re-register the
+    // open.
+    assert!(old.accept_migration(FILE, SetIndex(1)));
+    assert_eq!(table.migration_target(FILE), Some(SetIndex(1)));
+    assert_eq!(new.reopen_batches().len(), 1);
+    assert_eq!(old.reopen_batches().len(), 1);
+    assert_eq!(new.lose_locks(incarnation).locks, 1);
+    assert!(lost.swap(false, Ordering::AcqRel));
+
+    old.lock_granted(FILE, lock, incarnation).unwrap();
+    table.record_migrated(FILE, SetIndex(1));
+    assert_eq!(table.home(FILE), Some(SetIndex(1)));
+    assert_eq!(old.lose_locks(incarnation.next()).locks, 0);
+    assert!(new.holds_lock(FILE, 1, LockKind::LockFlock));
+    assert!(old.reopen_batches().is_empty());
+    new.close(FILE);
+    assert!(old.take_idle(8, Duration::ZERO).is_empty());
+    assert_eq!(new.take_idle(8, Duration::ZERO), [FILE]);
+}
+
+#[test]
+fn a_session_loss_makes_the_locks_of_every_set_suspect() {
+    let table = Arc::new(OpenTable::default());
+    let [here, there] = [0, 1].map(|set| OpenState::of(SetIndex(set), table.clone()));
+    let lock = HeldLock {
+        owner: 1,
+        process: 100,
+        requested_at: Duration::ZERO,
+        handle: 7,
+        kind: LockKind::LockPosix,
+        lost: Arc::default(),
+    };
+    let incarnation = IncarnationNumber::default();
+    here.lock_granted(FILE, lock, incarnation).unwrap();
+    let suspects = table.suspects();
+    assert!(suspects.all().is_empty());
+
+    assert_eq!(there.lose_locks(incarnation).locks, 0);
+    let first = suspects.all()[0];
+    assert_eq!((first.handle, first.process), (7, 100));
+    suspects.clear(first);
+    assert!(suspects.all().is_empty());
+
+    assert_eq!(here.lose_locks(incarnation).locks, 1);
+    suspects.clear(first);
+    assert_eq!(suspects.all().len(), 1, "cleared by an outdated snapshot");
+    suspects.closed(7, 2);
+    assert_eq!(suspects.all().len(), 1, "cleared by another owner's close");
+    suspects.closed(7, 1);
+    assert!(suspects.all().is_empty());
+}
+
+#[test]
+fn cancelled_migration_leaves_the_file_in_one_set() {
+    let table = Arc::new(OpenTable::default());
+    let [old, new] = [0, 1].map(|set| OpenState::of(SetIndex(set), table.clone()));
+    open(&old);
+    old.mark_registered(FILE);
+    assert!(old.accept_migration(FILE, SetIndex(1)));
+    assert!(!old.accept_migration(FILE, SetIndex(0)));
+    assert_eq!(
+        (table.migration_target(FILE), table.home(FILE)),
+        (None, None)
+    );
+    assert!(new.reopen_batches().is_empty());
+    // The primary that sends the next notice holds the file.
+    assert!(new.accept_migration(FILE, SetIndex(2)));
+    assert_eq!(table.home(FILE), Some(SetIndex(1)));
+}
+
+#[test]
+fn waiting_for_a_release_is_interruptible() {
+    let open_state = OpenState::default();
+    open(&open_state);
+    open_state.mark_registered(FILE);
+    open_state.close(FILE);
+    assert!(take(&open_state));
+    let killed = || Err(FsError::Interrupted);
+    assert_eq!(
+        open_state.begin_open(FILE, &killed),
+        Err(FsError::Interrupted)
+    );
+    assert_eq!(
+        open_state.take_if_idle(FILE, &killed),
+        Err(FsError::Interrupted)
+    );
+    open_state.finish_release(&[FILE]);
+    assert_eq!(open(&open_state), Registration::Needed);
+}

@@ -1,0 +1,141 @@
+//! Detects the possible loss of unsynced writes.
+//!
+//! Each brick reports an id for its page cache, which changes when its host or disk goes down.
+//! Nothing is lost while any replica remembers the session. After all replicas have restarted, the
+//! primary must still have its previous page cache; otherwise an fsync would report lost data as
+//! durable.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use mortar_proto::data::PageCache;
+
+/// The page cache ids of the bricks that have served this session, and of their in-sync replicas.
+#[derive(Debug, Default)]
+pub struct PageCaches {
+    state: Mutex<State>,
+    losses: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Page cache id by brick id. Bounded by the number of bricks in the volume.
+    seen: HashMap<u64, Bytes>,
+    /// Whether a brick has served a request from a page cache that was not seen before.
+    saw_new_cache: bool,
+}
+
+impl PageCaches {
+    /// Records the page cache ids of a brick that has served a request, and flags a possible loss
+    /// if its own id is new. `caches` lists the serving brick first, then its in-sync replicas.
+    pub fn record_served(&self, caches: &[PageCache]) {
+        let mut state = self.lock();
+        // The backups' ids are recorded for a later failover. Any known id counts: another brick of
+        // a host that stayed up has all writes, or it would not be serving.
+        let primary = caches.first();
+        state.saw_new_cache |=
+            primary.is_some_and(|it| !state.seen.values().any(|name| *name == it.name));
+        let named = caches.iter().map(|it| (it.brick, it.name.clone()));
+        state.seen.extend(named);
+    }
+
+    /// Records the page cache ids of replicas that have come in sync with the primary, and so have
+    /// all its writes. `caches` lists the primary first; the call is ignored unless the primary's
+    /// id is unchanged.
+    pub fn record_joined(&self, caches: &[PageCache]) {
+        let mut state = self.lock();
+        let [primary, others @ ..] = caches else {
+            return;
+        };
+        if state.seen.get(&primary.brick) != Some(&primary.name) {
+            return;
+        }
+        let others = others.iter().map(|it| (it.brick, it.name.clone()));
+        state.seen.extend(others);
+    }
+
+    /// Clears the possible-loss flag. Called when no replica knows the session any more, so that
+    /// `judge` considers only requests served from now on.
+    pub fn reset_loss_check(&self) {
+        self.lock().saw_new_cache = false;
+    }
+
+    /// Returns whether unsynced writes may have been lost, and counts a loss if so. Call it after
+    /// the new primary has served a request.
+    pub fn check_for_loss(&self) -> bool {
+        let saw_new_cache = self.lock().saw_new_cache;
+        if saw_new_cache {
+            self.losses.fetch_add(1, Ordering::AcqRel);
+        }
+        saw_new_cache
+    }
+
+    /// Returns how many times unsynced writes may have been lost.
+    pub fn losses(&self) -> u64 {
+        self.losses.load(Ordering::Acquire)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_is_reported_unless_the_page_cache_is_known() {
+        let caches = PageCaches::default();
+        let of = |brick, name: &'static str| PageCache {
+            brick,
+            name: name.into(),
+        };
+        caches.record_served(&[of(1, "before"), of(2, "beside")]);
+        let loss_after_restart = |cache: PageCache| {
+            caches.reset_loss_check();
+            caches.record_served(&[cache]);
+            caches.check_for_loss()
+        };
+        assert!(
+            !loss_after_restart(of(1, "before")),
+            "only its process restarted"
+        );
+        assert!(
+            !loss_after_restart(of(2, "beside")),
+            "it was in sync with the primary"
+        );
+        assert!(loss_after_restart(of(1, "after")), "its host rebooted");
+        assert!(!loss_after_restart(of(1, "after")));
+        assert!(
+            loss_after_restart(of(3, "elsewhere")),
+            "the brick was never seen before"
+        );
+        assert!(
+            !loss_after_restart(of(4, "elsewhere")),
+            "its host stayed up"
+        );
+        assert_eq!(caches.losses(), 2);
+    }
+
+    #[test]
+    fn failover_to_a_replica_that_joined_later_is_no_loss() {
+        let caches = PageCaches::default();
+        let of = |brick, name: &'static str| PageCache {
+            brick,
+            name: name.into(),
+        };
+        caches.record_served(&[of(1, "old")]);
+        caches.reset_loss_check();
+        // The report of a brick whose host has rebooted is ignored.
+        caches.record_joined(&[of(1, "new"), of(2, "beside the new")]);
+        caches.record_joined(&[of(1, "old"), of(3, "beside the old")]);
+        caches.reset_loss_check();
+        caches.record_served(&[of(3, "beside the old")]);
+        assert!(!caches.check_for_loss());
+        caches.record_served(&[of(2, "beside the new")]);
+        assert!(caches.check_for_loss());
+    }
+}

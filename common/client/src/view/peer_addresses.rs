@@ -1,0 +1,69 @@
+//! Finds a working address for each peer. The addresses that peers advertise may be unreachable
+//! from the client's network, whereas the bootstrap hosts given to the mount are known to work.
+
+use std::time::Duration;
+
+use mortar_proto::control::Empty;
+use tokio::net::TcpStream;
+
+use super::watch::{RESPONSE_TIMEOUT, connect};
+use super::{Host, Shared};
+
+/// An advertised address is considered unreachable if connecting takes longer than this.
+const REACH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Polling interval while waiting for the first registry view.
+const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Delay before retrying a bootstrap host that did not respond.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Identifies the peer behind each bootstrap host. If that peer's advertised address is
+/// unreachable, overrides it with the bootstrap address.
+pub(super) async fn discover_overrides(shared: &Shared, bootstrap: &[Host]) {
+    while !shared.has_view() {
+        tokio::time::sleep(VIEW_POLL_INTERVAL).await;
+    }
+    futures::future::join_all(
+        bootstrap
+            .iter()
+            .map(|host| probe_bootstrap_host(shared, host)),
+    )
+    .await;
+}
+
+async fn probe_bootstrap_host(shared: &Shared, host: &Host) {
+    loop {
+        match peer_of(host).await {
+            Some(peer) => {
+                if let Some(advertised) = shared.advertised(peer)
+                    && advertised != *host
+                    && !is_reachable(&advertised).await
+                {
+                    tracing::info!(
+                        "the peer's advertised address {advertised} is unreachable from this \
+                         client; using {host} instead"
+                    );
+                    shared.override_address(peer, advertised, host.clone());
+                }
+                return;
+            }
+            None => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+async fn peer_of(host: &Host) -> Option<u64> {
+    let mut pool = connect(host).await.ok()?;
+    let identity = tokio::time::timeout(RESPONSE_TIMEOUT, pool.identify(Empty {})).await;
+    Some(identity.ok()?.ok()?.into_inner().peer)
+}
+
+/// Returns whether `host` responds to a TCP connect. A refused connection counts as reachable,
+/// since the refusal comes from the host itself.
+async fn is_reachable(host: &Host) -> bool {
+    let stream = TcpStream::connect((host.name.as_str(), host.port));
+    match tokio::time::timeout(REACH_TIMEOUT, stream).await {
+        Ok(Ok(_)) => true,
+        Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+        Err(_) => false,
+    }
+}

@@ -1,0 +1,143 @@
+//! Streams the registry view from one peer at a time, for the lifetime of the mount.
+
+use std::time::Duration;
+
+use mortar_proto::control::pool_client::PoolClient;
+use mortar_proto::control::{Empty, WatchViewRequest};
+use mortar_proto::wire::{self, VersionSupport};
+use tonic::transport::{Channel, Endpoint};
+
+use super::{Host, Shared};
+
+/// Timeout for connecting to a peer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A peer that does not respond for this long is skipped. A ping is sent after half this time.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Initial backoff after a round in which no peer responded.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+/// The backoff doubles up to this limit.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Maximum size of a registry view. A pool with hundreds of volumes stays far below it.
+const VIEW_BYTES_MAX: usize = 64 << 20;
+
+/// Streams registry views into `shared` forever, moving to the next peer whenever a stream ends or
+/// fails.
+pub(super) async fn watch_forever(shared: &Shared, bootstrap: &[Host]) {
+    let mut backoff = BACKOFF_INITIAL;
+    loop {
+        let mut received = false;
+        for host in candidates(shared, bootstrap) {
+            match watch_host(shared, &host).await {
+                Ok(()) => received = true,
+                Err(problem) => {
+                    tracing::debug!("cannot get the registry view from {host}: {problem}");
+                    shared.set_last_error(problem);
+                }
+            }
+        }
+        if received {
+            backoff = BACKOFF_INITIAL;
+        }
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
+    }
+}
+
+/// Returns the hosts to try for the registry view: the bootstrap hosts first, then all other known
+/// peers.
+fn candidates(shared: &Shared, bootstrap: &[Host]) -> Vec<Host> {
+    let mut hosts = bootstrap.to_vec();
+    for host in &shared.lock().hosts {
+        if !hosts.contains(host) {
+            hosts.push(host.clone());
+        }
+    }
+    hosts
+}
+
+/// Applies the registry views streamed by `host` until the stream ends. Fails if the host sent no
+/// view or belongs to another pool.
+async fn watch_host(shared: &Shared, host: &Host) -> Result<(), String> {
+    let mut pool = connect(host).await?;
+    let identity = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.identify(Empty {})).await {
+        Ok(Ok(identity)) => identity.into_inner(),
+        Ok(Err(status)) => {
+            return Err(format!(
+                "{host} does not respond like a brickd server: {}",
+                status.message()
+            ));
+        }
+        Err(_) => return Err(format!("{host} accepts connections but does not respond")),
+    };
+    let us = ("this client", &VersionSupport::ours());
+    wire::negotiate(us, (&host.to_string(), &identity.version_support()))?;
+    let request = WatchViewRequest { after_index: 0 };
+    let mut views = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.watch_view(request)).await {
+        Ok(Ok(views)) => views.into_inner(),
+        Ok(Err(status)) => {
+            return Err(format!(
+                "cannot get the registry view from {host}: {}",
+                status.message()
+            ));
+        }
+        Err(_) => {
+            return Err(format!(
+                "{host} accepts connections but does not send the registry view"
+            ));
+        }
+    };
+    let mut received = false;
+    loop {
+        match views.message().await {
+            Ok(Some(view)) => {
+                shared
+                    .apply_view(&view)
+                    .map_err(|problem| format!("{host}: {problem}"))?;
+                received = true;
+            }
+            Ok(None) if received => return Ok(()),
+            Ok(None) => {
+                return Err(format!(
+                    "{host} closed the stream before sending a registry view"
+                ));
+            }
+            Err(status) if received => {
+                tracing::debug!(
+                    "the registry view stream from {host} ended: {}",
+                    status.message()
+                );
+                return Ok(());
+            }
+            Err(status) => {
+                return Err(format!(
+                    "cannot get the registry view from {host}: {}",
+                    status.message()
+                ));
+            }
+        }
+    }
+}
+
+pub(super) async fn connect(host: &Host) -> Result<PoolClient<Channel>, String> {
+    let endpoint = Endpoint::from_shared(format!("http://{host}"))
+        .map_err(|_| format!("'{host}' is not a valid host name"))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_nodelay(true)
+        .http2_keep_alive_interval(RESPONSE_TIMEOUT / 2)
+        .keep_alive_timeout(RESPONSE_TIMEOUT / 2)
+        .keep_alive_while_idle(true);
+    match tokio::time::timeout(CONNECT_TIMEOUT * 2, endpoint.connect()).await {
+        Ok(Ok(channel)) => Ok(PoolClient::new(channel).max_decoding_message_size(VIEW_BYTES_MAX)),
+        Ok(Err(error)) => Err(format!("cannot reach {host}: {}", root_cause(&error))),
+        Err(_) => Err(format!("cannot reach {host}: connection timed out")),
+    }
+}
+
+/// Returns the message of the root cause of `error`. tonic's own message is only "transport error".
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut innermost = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    innermost.to_string()
+}

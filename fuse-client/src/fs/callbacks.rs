@@ -1,0 +1,38 @@
+//! Handles the callbacks that primaries send to this mount.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use mortar_client::session::{CallbackHandler, WaitPolicy};
+use mortar_common::placement::SetIndex;
+
+use super::{Fs, PendingReleases};
+
+/// How long a callback waits for the session with another replica set to open. The primary asks
+/// again later.
+const SESSION_OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Handles callbacks from the primary of one replica set.
+pub struct MountCallbacks {
+    closes: Arc<PendingReleases>,
+    fs: Weak<Fs>,
+}
+
+impl MountCallbacks {
+    /// Creates a callback handler for the mount `fs`.
+    pub fn new(closes: Arc<PendingReleases>, fs: Weak<Fs>) -> Self {
+        MountCallbacks { closes, fs }
+    }
+}
+
+impl CallbackHandler for MountCallbacks {
+    fn flush_closes(&self) {
+        self.closes.wait();
+    }
+
+    fn session_with(&self, set: SetIndex) -> Option<u64> {
+        let session = self.fs.upgrade()?.router.session_with(set).ok()?;
+        let waiting = WaitPolicy::until(Instant::now() + SESSION_OPEN_TIMEOUT);
+        session.wire_id(&waiting).ok()
+    }
+}

@@ -1,0 +1,153 @@
+//! Tracks in-flight RELEASE requests: files that are closed but whose locks are not released yet.
+//!
+//! close(2) does not wait for RELEASE, which ends flock and open file description locks. But the
+//! kernel has queued the RELEASE when close(2) returns, ahead of any later request. So a caller
+//! whose lock is refused waits for the earlier RELEASE requests and tries once more.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Maximum wait for pending releases, in case a primary does not reply.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time within which queued requests usually arrive. Used when the request loop cannot tell which
+/// requests the kernel has queued.
+const DELIVERY_DELAY: Duration = Duration::from_millis(2);
+
+/// The RELEASE requests that have been received and have not completed.
+#[derive(Default)]
+pub struct PendingReleases {
+    state: Mutex<State>,
+    completed: Condvar,
+    queue_barrier: OnceLock<QueueBarrier>,
+}
+
+/// A function that blocks until all requests already queued by the kernel have been received.
+type QueueBarrier = Box<dyn Fn() + Send + Sync>;
+
+#[derive(Debug, Default)]
+struct State {
+    last: u64,
+    in_flight: BTreeSet<u64>,
+    /// Number of RELEASE requests so far that released locks.
+    unlock_count: u64,
+}
+
+/// Guard for an in-flight RELEASE. Dropping it marks the request as complete.
+#[derive(Debug)]
+pub struct ReleaseGuard {
+    releases: Arc<PendingReleases>,
+    number: u64,
+}
+
+impl fmt::Debug for PendingReleases {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Closes({:?})", self.lock())
+    }
+}
+
+impl PendingReleases {
+    /// Registers a received RELEASE as in flight until the returned guard is dropped. Must be
+    /// called before the thread that read the request is marked as holding no message.
+    pub fn begin(self: &Arc<Self>) -> ReleaseGuard {
+        let mut state = self.lock();
+        state.last += 1;
+        let number = state.last;
+        state.in_flight.insert(number);
+        ReleaseGuard {
+            releases: self.clone(),
+            number,
+        }
+    }
+
+    /// Installs the function that blocks until all requests already queued by the kernel have been
+    /// received. Only the first call has an effect.
+    pub fn set_queue_barrier(&self, barrier: impl Fn() + Send + Sync + 'static) {
+        let _ = self.queue_barrier.set(Box::new(barrier));
+    }
+
+    /// Counts a RELEASE request that released locks.
+    pub fn record_unlock(&self) {
+        self.lock().unlock_count += 1;
+    }
+
+    /// Returns how many RELEASE requests have released locks so far.
+    pub fn unlock_count(&self) -> u64 {
+        self.lock().unlock_count
+    }
+
+    /// Waits up to one second for all RELEASE requests that the kernel has queued so far to
+    /// complete.
+    pub fn wait(&self) {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        match self.queue_barrier.get() {
+            Some(barrier) => barrier(),
+            None => std::thread::sleep(DELIVERY_DELAY),
+        }
+        let mut state = self.lock();
+        let last = state.last;
+        while state.in_flight.first().is_some_and(|first| *first <= last) {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return;
+            }
+            let waited = self.completed.wait_timeout(state, left);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for ReleaseGuard {
+    fn drop(&mut self) {
+        self.releases.lock().in_flight.remove(&self.number);
+        self.releases.completed.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_covers_only_earlier_releases() {
+        let releases = Arc::new(PendingReleases::default());
+        let before = releases.begin();
+        let waiter = {
+            let releases = releases.clone();
+            std::thread::spawn(move || {
+                releases.wait();
+                releases.unlock_count()
+            })
+        };
+        std::thread::sleep(10 * DELIVERY_DELAY);
+        let _after = releases.begin();
+        assert!(!waiter.is_finished());
+        releases.record_unlock();
+        drop(before);
+        assert_eq!(waiter.join().unwrap(), 1);
+    }
+
+    /// A RELEASE that is being read from the FUSE device when the wait starts is registered only
+    /// slightly later.
+    #[test]
+    fn wait_covers_a_release_that_is_still_being_read() {
+        let releases = Arc::new(PendingReleases::default());
+        let reader = Arc::downgrade(&releases);
+        releases.set_queue_barrier(move || {
+            let releases = reader.upgrade().unwrap();
+            let close = releases.begin();
+            std::thread::spawn(move || {
+                std::thread::sleep(DELIVERY_DELAY);
+                close.releases.record_unlock();
+                drop(close);
+            });
+        });
+        releases.wait();
+        assert_eq!(releases.unlock_count(), 1);
+    }
+}

@@ -1,0 +1,103 @@
+//! The pending reply to one FUSE request of the built-in loop.
+
+use std::sync::Arc;
+
+use mortar_common::FsError;
+
+use super::decode::DirBuffer;
+use super::device::Channel;
+use super::encode::{self, Listing};
+use super::interrupts::Interrupts;
+use super::order::AppendGuard;
+use crate::fs::{DirSink, Interrupt};
+use crate::kernel::reply::{Reply, Responder};
+
+/// Sends exactly one reply to a request. Replies EIO if dropped without a reply.
+pub struct PendingReply {
+    unique: u64,
+    channel: Arc<Channel>,
+    interrupts: Arc<Interrupts>,
+    listing: Listing,
+    append_guard: Option<AppendGuard>,
+    interruptible: bool,
+    sent: bool,
+}
+
+impl PendingReply {
+    /// Creates the pending reply to the request with ID `unique`, which arrived on `channel`.
+    pub fn new(unique: u64, channel: &Arc<Channel>, interrupts: &Arc<Interrupts>) -> Self {
+        PendingReply {
+            unique,
+            channel: channel.clone(),
+            interrupts: interrupts.clone(),
+            listing: Listing::none(),
+            append_guard: None,
+            interruptible: false,
+            sent: false,
+        }
+    }
+
+    /// Attaches an empty READDIR or READDIRPLUS reply buffer of the size that the kernel requested.
+    pub fn with_dir_buffer(self, buffer: DirBuffer) -> Self {
+        // This type implements Drop, so struct update syntax cannot move its fields.
+        let mut this = self;
+        this.listing = Listing::new(buffer);
+        this
+    }
+
+    /// Attaches the ordering guard of an append chunk (`None` for other requests). The guard is
+    /// released when the reply is sent, which lets the file's next chunk run.
+    pub fn with_append_guard(self, guard: Option<AppendGuard>) -> Self {
+        let mut this = self;
+        this.append_guard = guard;
+        this
+    }
+
+    fn send(&mut self, reply: Reply) {
+        if std::mem::replace(&mut self.sent, true) {
+            return;
+        }
+        if let Some(guard) = self.append_guard.take() {
+            guard.finish(match reply {
+                Reply::Error(error) => Err(error),
+                _ => Ok(()),
+            });
+        }
+        if self.interruptible {
+            self.interrupts.unregister(self.unique);
+        }
+        let listing = std::mem::replace(&mut self.listing, Listing::none());
+        let message = encode::reply_message(self.unique, reply, listing);
+        if let Err(error) = self.channel.send(&message) {
+            match error.raw_os_error() {
+                // The request was aborted or the volume is unmounted.
+                Some(libc::ENOENT | libc::ENODEV | libc::ECONNABORTED) => {}
+                _ => tracing::error!(
+                    "the kernel rejected a FUSE reply of {} bytes: {error}",
+                    message.head.len() + message.data.len()
+                ),
+            }
+        }
+    }
+}
+
+impl Responder for PendingReply {
+    fn dir_buffer(&mut self) -> &mut dyn DirSink {
+        &mut self.listing
+    }
+
+    fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>> {
+        self.interruptible = true;
+        Some(self.interrupts.register(self.unique))
+    }
+
+    fn complete(mut self, reply: Reply) {
+        self.send(reply);
+    }
+}
+
+impl Drop for PendingReply {
+    fn drop(&mut self) {
+        self.send(Reply::Error(FsError::Io));
+    }
+}

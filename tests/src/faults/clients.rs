@@ -1,0 +1,189 @@
+//! The clients that workloads run on: mounts that may be killed and mounted again at any time.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::history::{ClientId, EntryId, History, Op, OpResult, Outcome};
+use crate::cluster::{Cluster, Mount};
+use crate::simulator::Random;
+
+/// Timeout for mounting once all faults are cleared.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Range of the delay between two operations of one worker, in ms.
+const PACE_MS: (u64, u64) = (2, 25);
+
+/// How long a mount caches dentries and attributes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CacheMode {
+    /// The default TTLs.
+    Default,
+    /// No caching: every result is current.
+    None,
+}
+
+/// A mount that can be killed and mounted again.
+pub(super) struct Client {
+    pub id: ClientId,
+    pub host: String,
+    pub cache_mode: CacheMode,
+    mount: Mutex<Option<Mount>>,
+    /// Incremented on each mount and unmount; odd while unmounted.
+    generation: AtomicU64,
+    /// Number of completed operations.
+    completed: AtomicU64,
+}
+
+/// A mount point, and the mount generation in which a worker obtained it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct MountRoot {
+    pub path: PathBuf,
+    pub generation: u64,
+}
+
+impl Client {
+    pub fn new(id: u8, host: &str, cache_mode: CacheMode) -> Self {
+        Client {
+            id: ClientId(id),
+            host: host.to_owned(),
+            cache_mode,
+            mount: Mutex::new(None),
+            generation: AtomicU64::new(1),
+            completed: AtomicU64::new(0),
+        }
+    }
+
+    /// Mounts the volume, retrying on failure because other faults may still be active.
+    ///
+    /// # Errors
+    /// Returns the output of the last mount attempt on timeout.
+    pub fn mount(&self, cluster: &Cluster) -> Result<(), String> {
+        let options = match self.cache_mode {
+            CacheMode::Default => "",
+            CacheMode::None => "attribute-timeout=0,entry-timeout=0",
+        };
+        let start = Instant::now();
+        let host = cluster.host(&self.host);
+        loop {
+            match host.try_mount("gfs01,gfs02,gfs03:/v01", options) {
+                Ok(mount) => {
+                    *self.lock() = Some(mount);
+                    self.generation.fetch_add(1, Ordering::AcqRel);
+                    return Ok(());
+                }
+                Err(ran) if start.elapsed() > MOUNT_TIMEOUT => return Err(ran.to_string()),
+                Err(_) => std::thread::sleep(POLL_INTERVAL),
+            }
+        }
+    }
+
+    /// Kills the client process with SIGKILL and removes the dead mount.
+    pub fn kill(&self) {
+        let mount = self.lock().take();
+        if let Some(mount) = mount {
+            self.generation.fetch_add(1, Ordering::AcqRel);
+            mount.kill();
+        }
+    }
+
+    pub fn unmount(&self) {
+        let mount = self.lock().take();
+        if let Some(mount) = mount {
+            self.generation.fetch_add(1, Ordering::AcqRel);
+            mount.unmount();
+        }
+    }
+
+    /// Returns the PID of the FUSE client process, or `None` if it is not running.
+    pub fn pid(&self) -> Option<u32> {
+        self.lock().as_ref().and_then(Mount::find_pid)
+    }
+
+    pub fn root(&self) -> Option<MountRoot> {
+        let mount = self.lock();
+        let path = mount.as_ref()?.path().to_owned();
+        let generation = self.generation.load(Ordering::Acquire);
+        Some(MountRoot { path, generation })
+    }
+
+    /// Returns the number of operations that this client has completed so far.
+    pub fn completed(&self) -> u64 {
+        self.completed.load(Ordering::Relaxed)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Mount>> {
+        self.mount.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The context in which one worker thread runs and records its operations.
+pub(super) struct WorkerContext {
+    pub client: Arc<Client>,
+    pub history: Arc<History>,
+    pub random: Random,
+    /// The round's directory, relative to the mount point.
+    pub directory: String,
+    pub stop: Arc<AtomicBool>,
+}
+
+impl WorkerContext {
+    /// Waits until the client is mounted and returns the mount point. Returns `None` once the round
+    /// is stopped.
+    pub fn root(&self) -> Option<MountRoot> {
+        loop {
+            if self.stop.load(Ordering::Relaxed) {
+                return None;
+            }
+            if let Some(root) = self.client.root() {
+                return Some(root);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Runs `work` and records it in the history as `op`. Returns its result, or `None` if it
+    /// failed.
+    pub fn run(&self, op: Op, work: impl FnOnce() -> io::Result<OpResult>) -> Option<OpResult> {
+        self.record(op, || work().map_err(|error| error.to_string()))
+    }
+
+    /// Runs `work`, whose error is a string, and records it in the history as `op`. Returns its
+    /// result, or `None` if it failed.
+    pub fn record(
+        &self,
+        op: Op,
+        work: impl FnOnce() -> Result<OpResult, String>,
+    ) -> Option<OpResult> {
+        let id = self.history.begin(self.client.id, op);
+        self.record_outcome(id, work())
+    }
+
+    /// Records the outcome of an operation started with [`History::begin`]. Returns its result, or
+    /// `None` if it failed.
+    pub fn record_outcome(
+        &self,
+        id: EntryId,
+        outcome: Result<OpResult, String>,
+    ) -> Option<OpResult> {
+        match outcome {
+            Ok(answer) => {
+                self.history.end(id, Outcome::Completed(answer.clone()));
+                self.client.completed.fetch_add(1, Ordering::Relaxed);
+                Some(answer)
+            }
+            Err(error) => {
+                self.history.end(id, Outcome::Failed(error));
+                None
+            }
+        }
+    }
+
+    /// Sleeps for a short random time between two operations.
+    pub fn pace(&mut self) {
+        let ms = self.random.between(PACE_MS.0, PACE_MS.1);
+        std::thread::sleep(Duration::from_millis(ms));
+    }
+}

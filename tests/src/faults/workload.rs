@@ -1,0 +1,214 @@
+//! The workloads of the fault suite. Each runs in one thread per mount.
+
+mod cells;
+mod journal;
+mod names;
+mod rows;
+mod sections;
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
+use std::thread::JoinHandle;
+
+use rustix::thread::UnshareFlags;
+
+use super::clients::{Client, MountRoot, WorkerContext};
+use super::history::{ClientId, History, OpResult, Token};
+use crate::runner::Variant;
+use crate::simulator::Random;
+
+/// One kind of workload.
+trait Workload: Send {
+    /// Runs and records one step of the workload. The mount may disappear at any time.
+    fn step(&mut self, context: &mut WorkerContext, root: &MountRoot);
+}
+
+/// Returns a new instance of each workload that a client runs.
+fn workloads() -> Vec<Box<dyn Workload>> {
+    let mut workloads: Vec<Box<dyn Workload>> = vec![
+        Box::new(names::Names::default()),
+        Box::new(cells::Cells::default()),
+        Box::new(journal::Journal::default()),
+        Box::new(sections::Sections::default()),
+    ];
+    if Variant::Sqlite.is_active() {
+        workloads.push(Box::new(rows::Rows::default()));
+    }
+    workloads
+}
+
+/// The running worker threads of a round.
+pub(super) struct Workers {
+    stop: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Workers {
+    /// Creates the round's directory through the first client and starts every workload on every
+    /// client.
+    ///
+    /// # Panics
+    /// Panics if the directory cannot be created.
+    pub fn start(
+        clients: &[Arc<Client>],
+        history: &Arc<History>,
+        directory: &str,
+        random: &mut Random,
+    ) -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
+        let context = |client: &Arc<Client>, random: &mut Random| WorkerContext {
+            client: Arc::clone(client),
+            history: Arc::clone(history),
+            random: Random::new(random.id()),
+            directory: directory.to_owned(),
+            stop: Arc::clone(&stop),
+        };
+        // A spawned process closes the descriptors it inherits, and close blocks on a mount that a
+        // fault has stalled. The nemesis spawns brickds, so it must not share the workers'
+        // descriptors.
+        let unshared = Arc::new(Barrier::new(clients.len() * workloads().len() + 1));
+        let first = clients[0].root().expect("the first client is mounted");
+        prepare(&context(&clients[0], random), &first.path.join(directory));
+        let mut threads = Vec::new();
+        for client in clients {
+            for mut workload in workloads() {
+                let mut context = context(client, random);
+                let unshared = Arc::clone(&unshared);
+                threads.push(std::thread::spawn(move || {
+                    unshare_descriptors();
+                    unshared.wait();
+                    while let Some(root) = context.root() {
+                        workload.step(&mut context, &root);
+                        context.pace();
+                    }
+                }));
+            }
+        }
+        unshared.wait();
+        Workers { stop, threads }
+    }
+
+    /// Signals each worker to exit after its current step.
+    pub fn stop(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+
+    pub fn have_exited(&self) -> bool {
+        self.threads.iter().all(JoinHandle::is_finished)
+    }
+
+    /// Waits for all worker threads to exit.
+    ///
+    /// # Panics
+    /// Panics if a worker panicked.
+    pub fn join(self) {
+        for thread in self.threads {
+            thread.join().expect("a worker panicked");
+        }
+    }
+}
+
+/// Gives the calling thread its own file descriptor table.
+///
+/// # Panics
+/// Panics if `unshare` fails.
+fn unshare_descriptors() {
+    // SAFETY: no other thread closes a descriptor of the old table that this thread uses: the
+    // workloads open their own descriptors afterwards.
+    let unshared = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FILES) };
+    unshared.expect("unshare the descriptor table");
+}
+
+fn prepare(context: &WorkerContext, directory: &Path) {
+    fs::create_dir(directory).expect("create the round's directory");
+    names::prepare(directory);
+    cells::prepare(context, directory);
+    journal::prepare(directory);
+    sections::prepare(directory);
+    if Variant::Sqlite.is_active() {
+        rows::prepare(directory);
+    }
+}
+
+/// Reads the names, cells, journal and database through every mount, and records the reads as the
+/// end of `history`.
+pub(super) fn read_all(clients: &[Arc<Client>], history: &Arc<History>, directory: &str) {
+    for client in clients {
+        let Some(root) = client.root() else { continue };
+        let context = WorkerContext {
+            client: Arc::clone(client),
+            history: Arc::clone(history),
+            random: Random::new(1),
+            directory: directory.to_owned(),
+            stop: Arc::default(),
+        };
+        names::read_all(&context, &root);
+        cells::read_all(&context, &root);
+        journal::read_all(&context, &root);
+        if Variant::Sqlite.is_active() {
+            rows::read_all(&context, &root);
+        }
+    }
+}
+
+/// Builds a unique token from a client id, a workload id and a counter.
+fn token(client: ClientId, workload: u8, count: u64) -> Token {
+    Token(u64::from(client.0) << 56 | u64::from(workload) << 48 | count)
+}
+
+/// Returns `len` pseudo-random bytes that start with `token` and end with a checksum.
+fn encode_token(token: Token, len: usize) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(len);
+    bytes.extend(token.0.to_le_bytes());
+    let mut word = token.0;
+    while bytes.len() + 8 < len {
+        word = word.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(17) ^ token.0;
+        bytes.extend(&word.to_le_bytes()[..(len - 8 - bytes.len()).min(8)]);
+    }
+    let sum = xxhash_rust::xxh3::xxh3_64(&bytes);
+    bytes.extend(sum.to_le_bytes());
+    bytes
+}
+
+/// Decodes the token from data produced by [`encode_token`], or describes the data as torn if the
+/// checksum does not match.
+fn decode_token(bytes: &[u8]) -> OpResult {
+    let Some((body, sum)) = bytes.split_last_chunk::<8>() else {
+        return OpResult::Torn(format!("{} bytes", bytes.len()));
+    };
+    let token = body
+        .first_chunk::<8>()
+        .map(|first| u64::from_le_bytes(*first));
+    match token {
+        Some(token) if xxhash_rust::xxh3::xxh3_64(body) == u64::from_le_bytes(*sum) => {
+            OpResult::Token(Token(token))
+        }
+        _ => OpResult::Torn(format!(
+            "{} bytes starting with {:02x?}",
+            bytes.len(),
+            &bytes[..bytes.len().min(8)]
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_round_trip_and_corruption_is_detected() {
+        for len in [16, 17, 64, 4096, 9001] {
+            let bytes = encode_token(Token(77), len);
+            assert_eq!(bytes.len(), len);
+            assert_eq!(decode_token(&bytes), OpResult::Token(Token(77)));
+            let mut torn = bytes.clone();
+            torn[len / 2] ^= 1;
+            assert!(matches!(decode_token(&torn), OpResult::Torn(_)));
+            assert!(matches!(decode_token(&bytes[..len - 1]), OpResult::Torn(_)));
+        }
+        assert!(matches!(decode_token(&[0; 4096]), OpResult::Torn(_)));
+        assert!(matches!(decode_token(&[]), OpResult::Torn(_)));
+    }
+}

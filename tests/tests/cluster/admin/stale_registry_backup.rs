@@ -1,0 +1,130 @@
+//! Restoring a pool that lost all data directories from a registry backup older than the volume.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use tests::cluster::{Cluster, VOLUME, wait_until};
+
+const PEERS: [&str; 4] = ["gfs01", "gfs02", "gfs03", "gfs04"];
+const SOURCE: &str = "gfs01,gfs02:/v01";
+const FILES: usize = 40;
+const WITHIN: Duration = Duration::from_secs(60);
+
+fn restore(cluster: &Cluster, file: &Path) {
+    for host in PEERS.map(|host| cluster.host(host)) {
+        host.stop_brickd();
+        fs::remove_dir_all(host.data_dir()).unwrap();
+    }
+    PEERS
+        .into_iter()
+        .for_each(|it| cluster.host(it).start_brickd());
+    let mortar = |args: String| cluster.mortar("gfs01", &args).ok();
+    mortar(format!("registry restore {}", file.display()));
+    for host in &PEERS[1..] {
+        mortar(format!("peer probe {host}"));
+    }
+    cluster.wait_in_sync(VOLUME);
+    let info = mortar(format!("volume info {VOLUME}"));
+    assert!(info.contains("network.ping-timeout: 7"), "{info}");
+    let mount = cluster.mount("client", SOURCE, "");
+    for name in (0..FILES).map(|number| number.to_string()) {
+        assert_eq!(fs::read_to_string(mount.join(&name)).unwrap(), name);
+    }
+    mount.unmount();
+    cluster.wait_healed(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
+}
+
+#[test(long)]
+fn bricks_update_a_registry_restored_from_a_stale_backup() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client"]);
+    let spec = |host: &str, path: &str| cluster.host(host).brick_spec(path);
+    let mortar = |args: String| cluster.mortar("gfs01", &args).ok();
+    let bricks = [spec("gfs01", "a"), spec("gfs02", "a")];
+    cluster.bootstrap_with_bricks(&PEERS[..3], &bricks, 2);
+    let backup = cluster.scratch_dir("backup").join("pool.json");
+    mortar(format!("registry backup {}", backup.display()));
+
+    cluster.host("gfs04").start_brickd();
+    mortar("peer probe gfs04".to_owned());
+    mortar(format!("volume set {VOLUME} network.ping-timeout 7"));
+    let (new, more) = (spec("gfs03", "a"), [spec("gfs02", "b"), spec("gfs04", "b")]);
+    mortar(format!(
+        "volume replace-brick {VOLUME} {} {new} commit force",
+        bricks[1]
+    ));
+    cluster.wait_healed(VOLUME);
+    mortar(format!(
+        "volume add-brick {VOLUME} {} force",
+        more.join(" ")
+    ));
+    let mount = cluster.mount("client", SOURCE, "");
+    let in_new_set = cluster.host("gfs04").brick("b/.mortar-set-1");
+    wait_until(WITHIN, "the new set has files", || {
+        for name in (0..FILES).map(|number| number.to_string()) {
+            let _ = fs::remove_file(mount.join(&name));
+            fs::write(mount.join(&name), &name).unwrap();
+        }
+        fs::read_dir(&in_new_set).is_ok_and(|names| names.count() > 0)
+    });
+    let known = fs::read_to_string(cluster.host("gfs01").brick("a/.mortar/definition.json"));
+    let new_brick = cluster.host("gfs04").brick("b");
+    assert!(known.unwrap().contains(new_brick.to_str().unwrap()));
+    mount.unmount();
+
+    restore(&cluster, &backup);
+    // Restore without any backup, from a brick's copy of the volume definition.
+    restore(
+        &cluster,
+        &cluster.host("gfs04").brick("b/.mortar/definition.json"),
+    );
+}
+
+/// The backup is taken either before or after the first epoch. In both cases it lacks the stale
+/// replica's epoch.
+#[test]
+fn a_replica_that_was_down_is_healed_after_a_restore_and_not_merged() {
+    for is_started in [false, true] {
+        let cluster = Cluster::three_peers();
+        let [stale, current] = ["gfs01", "gfs02"].map(|host| cluster.host(host));
+        let backup = cluster.scratch_dir("backup").join("pool.json");
+        let mut view = stale.view().unwrap();
+        if !is_started {
+            let set = &mut view.volumes.get_mut(VOLUME).unwrap().sets[0];
+            (set.epoch, set.history) = (Some(Default::default()), Vec::new());
+        }
+        fs::write(&backup, serde_json::to_vec(&view).unwrap()).unwrap();
+        current.stop_brickd();
+        current.start_brickd();
+        cluster.wait_in_sync(VOLUME);
+        let mount = cluster.mount("client", SOURCE, "");
+        for name in ["changed", "removed"] {
+            fs::write(mount.join(name), "old").unwrap();
+        }
+        stale.stop_brickd();
+        fs::write(mount.join("changed"), "new").unwrap();
+        fs::remove_file(mount.join("removed")).unwrap();
+        mount.unmount();
+
+        let peers = PEERS[..3].iter().map(|host| cluster.host(host));
+        for host in peers.clone().skip(1) {
+            host.stop_brickd();
+        }
+        for host in peers {
+            fs::remove_dir_all(host.data_dir()).unwrap();
+            host.start_brickd();
+        }
+        current
+            .mortar(&format!("registry restore {}", backup.display()))
+            .ok();
+        current.mortar("peer probe gfs03").ok();
+        current.mortar("peer probe gfs01").ok();
+        cluster.wait_in_sync(VOLUME);
+        let mount = cluster.mount("client", SOURCE, "");
+        assert_eq!(fs::read_to_string(mount.join("changed")).unwrap(), "new");
+        assert!(!mount.join("removed").exists());
+        mount.unmount();
+        cluster.assert_healed_and_equal();
+    }
+}

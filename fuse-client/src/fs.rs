@@ -1,42 +1,17 @@
-//! The file system layer, with one file per family of operations. It uses no type of the kernel
+//! The file system layer, grouped by subject. It uses no type of the kernel
 //! interface, so [`crate::kernel`] could be replaced by another request loop.
 //!
 //! Each method takes the arguments of a FUSE request and returns the result. Objects in a server
 //! reply are entered into the inode table before the method returns, so the kernel never receives
 //! attributes older than those it has.
 
-mod attr;
 mod callbacks;
-mod create;
-mod dangling_pointers;
-mod deferred_release;
-mod dentry_revalidation;
-mod dir;
-mod eof_zero_ranges;
-mod estale_retries;
-mod failed_direct_write;
-mod handles;
-pub mod invalidations;
-mod listing_cache;
-mod lock;
-mod lock_fence;
-mod lookup;
-mod migrated_files;
-mod moved_dirs;
-mod open;
-mod path_retries;
-mod pending_releases;
-mod placement;
-mod range_changes;
-mod range_ops;
-mod range_set;
-mod read_write;
-mod removed_dirs;
-mod rename_lock;
-mod root_fallback;
-mod statfs;
-mod unlink_rename;
-mod xattr;
+mod coherence;
+mod distribution;
+mod file_io;
+mod locking;
+mod metadata;
+mod page_cache;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -49,28 +24,29 @@ use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, SplitW
 
 use crate::cache::{Attrs, DentryCache, Inodes, NodeId, XattrCache};
 use crate::options::{ListingAttributes, PageCache, RootSquash};
-use estale_retries::EstaleRetries;
-use handles::{File, Handles};
-use invalidations::{Invalidation, InvalidationQueue};
-use listing_cache::ListingCache;
-use lock_fence::{Fence, NeededLocks};
+use coherence::estale_retries::EstaleRetries;
+use coherence::invalidations::{Invalidation, InvalidationQueue};
+use coherence::listing_cache::ListingCache;
+use coherence::moved_dirs::{DirLocation, DirLocations};
+use file_io::handles::{File, Handles};
+use locking::lock_fence::{Fence, NeededLocks};
 use mortar_client::router::Router;
 use mortar_client::routing_target;
 use mortar_client::session::{Call, CallReply, Idempotency, Requester, Session};
-use moved_dirs::{DirLocation, DirLocations};
 
-pub use attr::{AttrChange, TimeChange};
-pub use create::NewNode;
-pub use dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
-pub use lock::{Interrupt, LockCallback, LockRange, LockRequest, LockWait};
-pub use open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
-pub use path_retries::PathRetries;
-pub use pending_releases::PendingReleases;
-pub use range_changes::RangeChangeGuard;
-pub use range_ops::page_bytes;
-pub use read_write::{READ_BYTES_MAX, WriteFlags, WriteOutcome};
-pub use unlink_rename::RenameHow;
-pub use xattr::XattrReply;
+pub use coherence::invalidations;
+pub use coherence::path_retries::PathRetries;
+pub use file_io::open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
+pub use file_io::range_ops::page_bytes;
+pub use file_io::read_write::{READ_BYTES_MAX, WriteFlags, WriteOutcome};
+pub use locking::lock::{Interrupt, LockCallback, LockRange, LockRequest, LockWait};
+pub use locking::pending_releases::PendingReleases;
+pub use metadata::attr::{AttrChange, TimeChange};
+pub use metadata::create::NewNode;
+pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
+pub use metadata::unlink_rename::RenameHow;
+pub use metadata::xattr::XattrReply;
+pub use page_cache::range_changes::RangeChangeGuard;
 
 /// Maximum number of times that one request is resent to follow a file that migrates between
 /// replica sets.
@@ -133,15 +109,15 @@ pub struct Fs {
     /// ESTALE retries of operations on or in a directory.
     dir_retries: EstaleRetries,
     path_retries: Arc<PathRetries>,
-    kernel_dentries: dentry_revalidation::KernelDentries,
+    kernel_dentries: coherence::dentry_revalidation::KernelDentries,
     dir_locations: DirLocations,
-    dangling: dangling_pointers::Placeholders,
-    lock_waiters: lock::Waiters,
+    dangling: distribution::dangling_pointers::Placeholders,
+    lock_waiters: locking::lock::Waiters,
     pending_releases: Arc<PendingReleases>,
-    mount_depth: placement::MountDepth,
-    set_space: placement::SetSpaceCache,
-    statfs_cache: statfs::StatfsCache,
-    root_fallback: root_fallback::RootFallback,
+    mount_depth: distribution::placement::MountDepth,
+    set_space: distribution::placement::SetSpaceCache,
+    statfs_cache: metadata::statfs::StatfsCache,
+    root_fallback: distribution::root_fallback::RootFallback,
 }
 
 impl Fs {
@@ -157,11 +133,15 @@ impl Fs {
     ) -> Result<Arc<Fs>, String> {
         // The root directory's gfid is fixed, so it can be mounted before any brick is serving.
         let with_root = router.session_of(Gfid::ROOT);
-        let root_names = root_fallback::RootFallback::default();
+        let root_names = distribution::root_fallback::RootFallback::default();
         let found = if with_root.is_ok_and(|session| session.is_open())
             || !subdir.is_empty() && router.root_entries().is_some()
         {
-            Some(lookup::resolve_mount_root(&router, &root_names, subdir)?)
+            Some(metadata::lookup::resolve_mount_root(
+                &router,
+                &root_names,
+                subdir,
+            )?)
         } else if subdir.is_empty() {
             None
         } else {
@@ -180,7 +160,9 @@ impl Fs {
         }
         let fs = Arc::new(Fs {
             router,
-            kernel_dentries: dentry_revalidation::KernelDentries::new(settings.entry_timeout),
+            kernel_dentries: coherence::dentry_revalidation::KernelDentries::new(
+                settings.entry_timeout,
+            ),
             settings,
             inodes,
             dentries: DentryCache::default(),
@@ -194,12 +176,12 @@ impl Fs {
             dir_retries: EstaleRetries::default(),
             path_retries: Arc::default(),
             dir_locations: DirLocations::default(),
-            dangling: dangling_pointers::Placeholders::default(),
-            lock_waiters: lock::Waiters::default(),
+            dangling: distribution::dangling_pointers::Placeholders::default(),
+            lock_waiters: locking::lock::Waiters::default(),
             pending_releases: Arc::default(),
-            mount_depth: placement::MountDepth(subdir.len()),
-            set_space: placement::SetSpaceCache::default(),
-            statfs_cache: statfs::StatfsCache::default(),
+            mount_depth: distribution::placement::MountDepth(subdir.len()),
+            set_space: distribution::placement::SetSpaceCache::default(),
+            statfs_cache: metadata::statfs::StatfsCache::default(),
             root_fallback: root_names,
         });
         let (weak, closes) = (Arc::downgrade(&fs), fs.pending_releases.clone());
@@ -214,7 +196,7 @@ impl Fs {
             });
             let closes = closes.clone();
             session.spawn_callback_channel(callbacks::MountCallbacks::new(closes, weak.clone()))?;
-            deferred_release::spawn_release_thread(&weak, session)
+            file_io::deferred_release::spawn_release_thread(&weak, session)
         });
         started.map_err(|error| format!("cannot start a thread: {error}"))?;
         Ok(fs)
@@ -315,7 +297,7 @@ impl Fs {
             Some(op::Op::Write(_) | op::Op::Fallocate(_) | op::Op::CopyRange(_))
         );
         let ops: Vec<Op> = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
-        let is_stat = dangling_pointers::is_stat(&ops);
+        let is_stat = distribution::dangling_pointers::is_stat(&ops);
         let fence = Fence {
             fs: self,
             caller,
@@ -431,7 +413,7 @@ impl Fs {
             let node = self.inodes.node(*gfid);
             self.inodes.expire(node);
             // The empty callback keeps a full queue from discarding this. Locked files are few.
-            let then = Some(Box::new(|| ()) as invalidations::Completion);
+            let then = Some(Box::new(|| ()) as coherence::invalidations::Completion);
             self.invalidations.push(Invalidation::Pages { node, then });
         }
     }

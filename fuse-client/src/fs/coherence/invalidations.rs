@@ -1,0 +1,276 @@
+//! Queue of invalidations for the kernel's attribute, page and dentry caches.
+//!
+//! An invalidation may block on locks that the kernel holds while it waits for a FUSE reply. So
+//! request threads never send one: they queue it here for a dedicated thread.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use crate::cache::NodeId;
+use crate::fs::RangeChangeGuard;
+
+/// Maximum number of recently seen files kept as eviction candidates for the inode limit.
+const CANDIDATES_MAX: usize = 65_536;
+/// Queue length above which invalidations without a callback are discarded.
+const QUEUE_MAX: usize = 4_096;
+
+/// Callback that runs after an invalidation has been sent.
+pub type Completion = Box<dyn FnOnce() + Send>;
+
+/// One invalidation of the kernel's caches.
+pub enum Invalidation {
+    /// Invalidates an inode's attributes.
+    Attributes {
+        /// The inode to invalidate.
+        node: NodeId,
+        /// Runs after the invalidation.
+        then: Completion,
+    },
+    /// Invalidates an inode's attributes and all its pages.
+    Pages {
+        /// The inode to invalidate.
+        node: NodeId,
+        /// Runs after the invalidation.
+        then: Option<Completion>,
+    },
+    /// Invalidates an inode's attributes and a range of its pages.
+    Range {
+        /// The inode to invalidate.
+        node: NodeId,
+        /// The byte range to invalidate.
+        range: PageRange,
+        /// Runs after the invalidation.
+        then: Completion,
+    },
+    /// Invalidates pages that hold the data of a failed write.
+    FailedWrite {
+        /// The inode to invalidate.
+        node: NodeId,
+        /// Excludes the range from writeback until the pages are invalidated.
+        change: RangeChangeGuard,
+    },
+    /// Evicts an inode from the kernel, unless it is in use.
+    Evict {
+        /// The inode to evict.
+        node: NodeId,
+    },
+    /// Invalidates a dentry.
+    Dentry {
+        /// The parent directory.
+        parent: NodeId,
+        /// The name of the entry.
+        name: Box<[u8]>,
+        /// Runs after the invalidation.
+        then: Option<Completion>,
+    },
+}
+
+/// A byte range of a file whose cached pages are to be invalidated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PageRange {
+    /// Offset of the first byte.
+    pub offset: u64,
+    /// Length in bytes; 0 = up to EOF.
+    pub len: u64,
+}
+
+impl PageRange {
+    /// The entire file.
+    pub const ALL: PageRange = PageRange { offset: 0, len: 0 };
+}
+
+/// Sends cache invalidation notifications to the kernel.
+pub trait KernelCache {
+    /// Invalidates an inode's cached attributes. Takes no lock in the kernel.
+    fn invalidate_attributes(&self, node: NodeId);
+    /// Invalidates an inode's cached attributes and its cached pages in `range`.
+    fn invalidate_pages(&self, node: NodeId, range: PageRange);
+    /// Invalidates the dentry `name` in the directory `parent`.
+    fn invalidate_dentry(&self, parent: NodeId, name: &[u8]);
+}
+
+/// The queue of pending kernel cache invalidations.
+#[derive(Default)]
+pub struct InvalidationQueue {
+    state: Mutex<State>,
+    not_empty: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    queue: VecDeque<Invalidation>,
+    eviction_candidates: VecDeque<NodeId>,
+    stopped: bool,
+}
+
+impl fmt::Debug for InvalidationQueue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "InvalidationQueue({} pending)", self.lock().queue.len())
+    }
+}
+
+impl InvalidationQueue {
+    /// Queues a kernel cache invalidation. If the queue is full, one without a callback is
+    /// discarded. One with a callback is always accepted: their number is bounded by the FUSE
+    /// requests in flight.
+    pub fn push(&self, invalidation: Invalidation) {
+        let mut state = self.lock();
+        let awaited = matches!(
+            invalidation,
+            Invalidation::Attributes { .. }
+                | Invalidation::Range { .. }
+                | Invalidation::Pages { then: Some(_), .. }
+                | Invalidation::Dentry { then: Some(_), .. }
+        );
+        if state.stopped {
+            drop(state);
+            finish(invalidation);
+        } else if awaited || state.queue.len() < QUEUE_MAX {
+            state.queue.push_back(invalidation);
+            drop(state);
+            self.not_empty.notify_one();
+        }
+    }
+
+    /// Records a file that was returned to the kernel as an eviction candidate. If `too_many` (the
+    /// inode limit is exceeded), queues the oldest candidate for eviction.
+    pub fn add_eviction_candidate(&self, node: NodeId, too_many: bool) {
+        let mut state = self.lock();
+        state.eviction_candidates.push_back(node);
+        if !too_many && state.eviction_candidates.len() <= CANDIDATES_MAX {
+            return;
+        }
+        let Some(node) = state.eviction_candidates.pop_front() else {
+            return;
+        };
+        if too_many && state.queue.len() < QUEUE_MAX {
+            state.queue.push_back(Invalidation::Evict { node });
+            drop(state);
+            self.not_empty.notify_one();
+        }
+    }
+
+    /// Sends queued invalidations to the kernel until [`InvalidationQueue::stop`] is called. Must run on a
+    /// dedicated thread.
+    pub fn serve(&self, kernel: &impl KernelCache, mut evict: impl FnMut(NodeId)) {
+        loop {
+            let invalidation = {
+                let mut state = self.lock();
+                loop {
+                    match state.queue.pop_front() {
+                        Some(invalidation) => break invalidation,
+                        None if state.stopped => return,
+                        None => {
+                            state = self
+                                .not_empty
+                                .wait(state)
+                                .unwrap_or_else(PoisonError::into_inner);
+                        }
+                    }
+                }
+            };
+            match &invalidation {
+                Invalidation::Attributes { node, .. } => kernel.invalidate_attributes(*node),
+                Invalidation::Pages { node, .. } => kernel.invalidate_pages(*node, PageRange::ALL),
+                Invalidation::Range { node, range, .. } => kernel.invalidate_pages(*node, *range),
+                Invalidation::FailedWrite { node, change } => {
+                    kernel.invalidate_pages(*node, change.pages())
+                }
+                Invalidation::Dentry { parent, name, .. } => {
+                    kernel.invalidate_dentry(*parent, name)
+                }
+                Invalidation::Evict { node } => evict(*node),
+            }
+            finish(invalidation);
+        }
+    }
+
+    /// Stops the invalidation queue after unmount. Runs the callbacks of pending invalidations
+    /// without sending them.
+    pub fn stop(&self) {
+        let left = {
+            let mut state = self.lock();
+            state.stopped = true;
+            std::mem::take(&mut state.queue)
+        };
+        left.into_iter().for_each(finish);
+        self.not_empty.notify_all();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn finish(invalidation: Invalidation) {
+    match invalidation {
+        Invalidation::Attributes { then, .. }
+        | Invalidation::Range { then, .. }
+        | Invalidation::Pages {
+            then: Some(then), ..
+        }
+        | Invalidation::Dentry {
+            then: Some(then), ..
+        } => then(),
+        Invalidation::FailedWrite { change, .. } => drop(change),
+        Invalidation::Pages { then: None, .. }
+        | Invalidation::Dentry { then: None, .. }
+        | Invalidation::Evict { .. } => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    #[derive(Default)]
+    struct Count(AtomicUsize);
+
+    impl KernelCache for Count {
+        fn invalidate_attributes(&self, _: NodeId) {}
+        fn invalidate_pages(&self, _: NodeId, _: PageRange) {
+            self.0.fetch_add(1, Ordering::SeqCst);
+        }
+        fn invalidate_dentry(&self, _: NodeId, _: &[u8]) {
+            self.0.fetch_add(100, Ordering::SeqCst);
+        }
+    }
+
+    #[test]
+    fn callback_runs_after_its_invalidation_and_also_after_stop() {
+        let queue = Arc::new(InvalidationQueue::default());
+        let sent = Arc::new(Count::default());
+        let server = {
+            let (queue, sent) = (queue.clone(), sent.clone());
+            std::thread::spawn(move || {
+                let evict = |node: NodeId| {
+                    sent.0.fetch_add(node.0 as usize, Ordering::SeqCst);
+                };
+                queue.serve(&*sent, evict)
+            })
+        };
+        let (send, receive) = std::sync::mpsc::channel();
+        let push = |send: std::sync::mpsc::Sender<()>| {
+            let then: Completion = Box::new(move || send.send(()).unwrap());
+            queue.push(Invalidation::Pages {
+                node: NodeId::ROOT,
+                then: Some(then),
+            });
+        };
+        push(send.clone());
+        receive.recv().unwrap();
+        assert_eq!(sent.0.load(Ordering::SeqCst), 1);
+        queue.add_eviction_candidate(NodeId(100), false);
+        queue.add_eviction_candidate(NodeId(200), true);
+        push(send.clone());
+        receive.recv().unwrap();
+        assert_eq!(sent.0.load(Ordering::SeqCst), 102);
+        queue.stop();
+        server.join().unwrap();
+        push(send);
+        receive.recv().unwrap();
+    }
+}

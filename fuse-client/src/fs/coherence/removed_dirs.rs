@@ -1,0 +1,73 @@
+//! Handles stale dentries of directories that another mount has removed.
+//!
+//! On ESTALE the kernel resolves the whole path again and retries once. The exception is the lookup
+//! of the name that mkdir(2), symlink(2) or link(2) is about to create: there the kernel continues
+//! only if the name does not exist.
+
+use bytes::Bytes;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, Lookup};
+
+use crate::cache::NodeId;
+use crate::fs::{Fs, FsResult};
+
+/// Maximum number of components in a path. The kernel allows no longer paths.
+const DEPTH_MAX: usize = 2048;
+
+impl Fs {
+    /// Returns the error to report for a request on `node` that found its object deleted. Normally
+    /// this is ESTALE, on which the kernel resolves the path again and retries. If the thread's
+    /// retry hits a deleted directory again, it is ENOENT, as the application would expect.
+    pub fn deleted_object_error(&self, caller: Caller, node: NodeId) -> FsError {
+        let last = self.inodes.last_attrs(node);
+        if last.is_none_or(|attrs| attrs.file_type() != libc::S_IFDIR) {
+            return FsError::Stale;
+        }
+        if self.dir_retries.take_estale(caller.pid) {
+            return FsError::NotFound;
+        }
+        self.dir_retries.record_estale(caller.pid);
+        FsError::Stale
+    }
+
+    /// Clears the calling thread's retry state after a request that did not hit a deleted
+    /// directory, so that its next ESTALE counts as the first.
+    pub fn clear_dir_retry(&self, caller: Caller) {
+        self.dir_retries.take_estale(caller.pid);
+    }
+
+    /// Returns the error for a lookup of `name` in the deleted directory `parent`, by resolving the
+    /// same path from the root: [`FsError::Stale`] if the path exists, so that the kernel retries,
+    /// and [`FsError::NotFound`] if it does not.
+    pub(in crate::fs) fn removed_dir_lookup_error(
+        &self,
+        caller: Caller,
+        parent: NodeId,
+        name: &[u8],
+    ) -> FsError {
+        match self.resolve_from_root(caller, parent, name) {
+            Ok(_) => FsError::Stale,
+            Err(error) => error,
+        }
+    }
+
+    fn resolve_from_root(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Gfid> {
+        let mut names = vec![Box::from(name)];
+        let mut directory = parent;
+        while directory != NodeId::ROOT && names.len() < DEPTH_MAX {
+            let place = self.dir_locations.get(directory).ok_or(FsError::Stale)?;
+            names.push(place.name);
+            directory = place.parent;
+        }
+        let mut found = self.inodes.gfid(directory)?;
+        for name in names.into_iter().rev() {
+            let lookup = Lookup {
+                parent: Some(found),
+                name: Bytes::from(name),
+            };
+            let (object, _) = self.lookup_object(caller, lookup)?;
+            found = object.gfid.ok_or(FsError::Io)?;
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,89 @@
+//! Directory entries whose object was lost with a replica set that the administrator has abandoned.
+//!
+//! The kernel removes only entries that it can look up, so such an entry gets a placeholder inode.
+//! It has the object's type, belongs to root, and returns EIO for everything but stat(2).
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use mortar_common::Gfid;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{Object, Op, Time};
+
+use crate::cache::NodeId;
+use crate::fs::Fs;
+use mortar_client::session::CallReply;
+
+/// The placeholder inodes. Each is kept until the kernel forgets it.
+#[derive(Debug, Default)]
+pub struct Placeholders {
+    is_used: AtomicBool,
+    objects: Mutex<HashMap<NodeId, Object>>,
+}
+
+impl Placeholders {
+    pub fn forget(&self, node: NodeId) {
+        if self.is_used.load(Ordering::Relaxed) {
+            self.lock().remove(&node);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, Object>> {
+        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Fs {
+    /// Returns whether the administrator has abandoned the replica set `set` as lost, so that
+    /// directory entries may point to objects that no longer exist.
+    pub(in crate::fs) fn is_set_abandoned(&self, set: SetIndex) -> bool {
+        self.router.layout().is_some_and(|it| it.was_lost(set))
+    }
+
+    /// Creates a placeholder inode for the missing target of a directory entry, so that the entry
+    /// can be removed. Returns `None` unless the target's replica set was abandoned as lost.
+    pub(in crate::fs) fn create_placeholder(&self, target: &Object) -> Option<Object> {
+        let gfid = target
+            .gfid
+            .filter(|it| self.is_set_abandoned(self.home_of(*it)))?;
+        let time = Some(Time::default());
+        let object = Object {
+            nlink: 1,
+            elsewhere: false,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            ..*target
+        };
+        self.dangling.is_used.store(true, Ordering::Relaxed);
+        self.dangling.lock().insert(self.inodes.node(gfid), object);
+        Some(object)
+    }
+
+    /// Rewrites an ESTALE reply if `gfid` is a placeholder for a lost object: a stat gets the
+    /// placeholder's attributes, any other request gets EIO.
+    pub(in crate::fs) fn rewrite_placeholder_reply(
+        &self,
+        gfid: Gfid,
+        is_stat: bool,
+        reply: &mut CallReply,
+    ) {
+        let first = reply.results.first_mut();
+        let Some(result) = first.filter(|result| result.errno == libc::ESTALE) else {
+            return;
+        };
+        match self.dangling.lock().get(&self.inodes.node(gfid)) {
+            Some(object) if is_stat => (result.errno, result.objects) = (0, vec![*object]),
+            Some(_) => result.errno = libc::EIO,
+            None => {}
+        }
+    }
+}
+
+/// Returns whether all `ops` are GETATTR operations that are not part of an open.
+pub(in crate::fs) fn is_stat(ops: &[Op]) -> bool {
+    let is_plain = |op: &Op| matches!(&op.op, Some(OpKind::Getattr(get)) if !get.for_open);
+    ops.iter().all(is_plain)
+}

@@ -1,0 +1,375 @@
+//! OPEN, FLUSH, RELEASE of files.
+
+use std::time::{Duration, Instant};
+
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, GetAttr, LockKind, Open, Read, ReleaseOwner, op, result};
+
+use super::handles::{File, OpenPurpose, PrefetchedData};
+use crate::cache::{Attrs, NodeId, PageCacheState};
+use crate::fs::locking::lock_fence::NeededLocks;
+use crate::fs::{
+    Fs, FsResult, KillSetId, is_unprivileged, may_have_been_applied, target_object, uninterruptible,
+};
+use crate::options::PageCache;
+use mortar_client::session::open_state::Registration;
+use mortar_client::session::{CallReply, Idempotency, Session};
+
+/// Size of the largest file whose content is prefetched on open.
+const PREFETCH_BYTES_MAX: u32 = 64 << 10;
+
+/// How long a file may still appear to be executing after its process has been reaped. The kernel
+/// releases the file slightly later.
+const EXEC_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Interval between checks whether a file is still executing.
+const EXEC_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The arguments of an open.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OpenArgs {
+    /// The open(2) flags.
+    pub flags: i32,
+    /// Whether O_TRUNC clears setuid, setgid and file capabilities.
+    pub kill: KillSetId,
+}
+
+/// How an open file uses the kernel's page cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PageCacheMode {
+    /// Existing cached pages are discarded.
+    Discard,
+    /// Existing cached pages are current and are kept.
+    Keep,
+    /// The page cache is bypassed.
+    Direct,
+}
+
+/// The result of an open, as returned to the kernel.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OpenOutcome {
+    /// The file handle number.
+    pub handle: u64,
+    /// How the handle uses the page cache.
+    pub pages: PageCacheMode,
+    /// The invalidation that must complete before the reply.
+    pub invalidate: InvalidateOnOpen,
+}
+
+/// The part of the kernel's cache of a file that must be invalidated before replying to an open.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum InvalidateOnOpen {
+    /// Nothing: the cache matches the current content.
+    Nothing,
+    /// The attributes: another client changed the file, so its size may differ.
+    Attributes,
+    /// The attributes and pages; call [`Fs::record_pages_invalidated`] afterwards. The kernel would drop the
+    /// pages itself, but only on receiving the reply, and until then another process could be told
+    /// that they are valid.
+    Pages {
+        /// The file's current content version.
+        data_counter: u64,
+    },
+}
+
+impl Fs {
+    /// Opens a file with a single request, which revalidates it, registers the open on the primary
+    /// if it is this mount's first, applies O_TRUNC, and prefetches the content of a small file.
+    pub fn open(&self, caller: Caller, node: NodeId, args: OpenArgs) -> FsResult<OpenOutcome> {
+        let just_looked_up = self.retries.take_retry_of(caller.pid, node);
+        self.open_inode(caller, node, args, just_looked_up)
+    }
+
+    /// Opens a file on the primary and creates its handle. If `just_looked_up`, the lookup was part of
+    /// this same open, so the file is opened even if it has been unlinked or renamed since.
+    pub(in crate::fs) fn open_inode(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        args: OpenArgs,
+        just_looked_up: bool,
+    ) -> FsResult<OpenOutcome> {
+        let OpenArgs { flags, kill } = args;
+        let gfid = self.inodes.gfid(node)?;
+        let truncate = flags & libc::O_TRUNC != 0;
+        if truncate && flags & libc::O_ACCMODE == libc::O_RDONLY {
+            self.check_not_executing(gfid)?;
+        }
+        let unnamed = just_looked_up || self.inodes.is_unlinked_locally(node);
+        let session = self.session_of(gfid)?;
+        let waiting = session.wait_policy(&caller);
+        let go_on = || session.check_wait(&waiting);
+        let registration = session.open_state().begin_open(gfid, &go_on)?;
+        let (first, effect) = if truncate || registration == Registration::Needed {
+            let kill_suidgid = truncate && kill.resolve(|| is_unprivileged(&caller));
+            let open = Open {
+                gfid: Some(gfid),
+                truncate,
+                kill_suidgid,
+                unnamed,
+            };
+            let effect = match truncate {
+                true => Idempotency::Overwrites,
+                false => Idempotency::Repeatable,
+            };
+            (op::Op::Open(open), effect)
+        } else {
+            let get = GetAttr {
+                gfid: Some(gfid),
+                for_open: true,
+                by_name: !unnamed,
+                held: false,
+            };
+            (op::Op::Getattr(get), Idempotency::Read)
+        };
+        let mut ops = vec![first];
+        if self.should_prefetch(node, flags) {
+            ops.push(op::Op::Read(Read {
+                gfid: Some(gfid),
+                offset: 0,
+                len: PREFETCH_BYTES_MAX,
+            }));
+        }
+        let needs = match flags & libc::O_ACCMODE {
+            libc::O_RDONLY => NeededLocks::of(&[], effect),
+            _ => NeededLocks::OfProcess(&[]),
+        };
+        let session_losses = self.path_retries.session_losses();
+        let reply = self.send_ops_fenced(needs, caller, ops, &[], effect);
+        let reply = reply.and_then(|mut reply| {
+            let object = reply
+                .take(0)
+                .and_then(|result| target_object(&result).cloned())?;
+            // If another mount removed the last link, the kernel used a stale dentry. On ESTALE it
+            // repeats the lookup.
+            let replying_session = self.router.session_with(reply.set)?;
+            replying_session.open_state().mark_registered(gfid);
+            self.reopen_if_evicted(caller, gfid, session_losses)?;
+            if object.nlink == 0 && !unnamed {
+                return Err(FsError::Stale);
+            }
+            Ok((reply, object))
+        });
+        let (reply, object) =
+            reply.map_err(|error| self.clean_up_failed_open(&session, caller, gfid, error))?;
+        let attrs = self
+            .inodes
+            .update_attrs(&object, reply.sent_at)
+            .ok_or(FsError::Io)?;
+        let prefetched = prefetched_data(&reply, &attrs);
+        Ok(self.finish_open(&session, (node, gfid), &attrs, flags, prefetched))
+    }
+
+    /// Registers the open of `gfid` on the primary again if a session was lost during the open.
+    /// `session_losses` is the number of lost sessions before the open was sent.
+    ///
+    /// A new session reopens only files that are marked as registered, so it misses one whose reply
+    /// is still being processed. Call this after marking the file: later sessions then reopen it
+    /// themselves.
+    pub(in crate::fs) fn reopen_if_evicted(
+        &self,
+        caller: Caller,
+        gfid: Gfid,
+        session_losses: u64,
+    ) -> FsResult<()> {
+        if self.path_retries.session_losses() == session_losses {
+            return Ok(());
+        }
+        let open = op::Op::Open(Open {
+            gfid: Some(gfid),
+            unnamed: true,
+            ..Default::default()
+        });
+        self.change_op(caller, open, Idempotency::Repeatable)
+            .map(drop)
+    }
+
+    /// Fails with ETXTBSY if the file is still executing on this mount after a short wait. Needed
+    /// for O_RDONLY with O_TRUNC, where the kernel checks this only after the reply, when the
+    /// content is already gone. For a writable open it checks beforehand.
+    fn check_not_executing(&self, gfid: Gfid) -> FsResult<()> {
+        let began = Instant::now();
+        while self.handles.is_executed(gfid) {
+            if began.elapsed() > EXEC_RELEASE_TIMEOUT {
+                return Err(FsError::TextBusy);
+            }
+            std::thread::sleep(EXEC_RELEASE_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn clean_up_failed_open(
+        &self,
+        session: &Session,
+        caller: Caller,
+        gfid: Gfid,
+        error: FsError,
+    ) -> FsError {
+        if may_have_been_applied(error) {
+            // The open may have been registered, so it must be released like any other.
+            session.open_state().mark_registered(gfid);
+        }
+        session.open_state().close(gfid);
+        if error == FsError::Stale {
+            self.retries.record_estale(caller.pid);
+        }
+        error
+    }
+
+    /// Registers the handle of a file that was just opened or created, and decides how it uses the
+    /// page cache and what must be invalidated before the reply.
+    pub(in crate::fs) fn finish_open(
+        &self,
+        session: &Session,
+        (node, gfid): (NodeId, Gfid),
+        attrs: &Attrs,
+        flags: i32,
+        prefetched: Option<PrefetchedData>,
+    ) -> OpenOutcome {
+        let direct = self.is_direct(flags);
+        let cached = match direct && flags & libc::O_ACCMODE == libc::O_WRONLY {
+            // The handle cannot read, so the kernel may keep its cached pages for other handles.
+            true => PageCacheState::Empty,
+            false => self.inodes.validate_pages(node, attrs.data_counter),
+        };
+        // With O_TRUNC the kernel invalidates the cached content itself.
+        let truncated = flags & libc::O_TRUNC != 0;
+        let is_size_stale = self.inodes.is_kernel_size_stale(node, attrs.data_counter);
+        let first = match (cached, is_size_stale) {
+            _ if truncated => InvalidateOnOpen::Nothing,
+            (PageCacheState::Stale, _) => InvalidateOnOpen::Pages {
+                data_counter: attrs.data_counter,
+            },
+            (PageCacheState::Empty | PageCacheState::Current, true) => InvalidateOnOpen::Attributes,
+            (PageCacheState::Empty | PageCacheState::Current, false) => InvalidateOnOpen::Nothing,
+        };
+        let pages = match cached {
+            _ if direct => PageCacheMode::Direct,
+            PageCacheState::Current => PageCacheMode::Keep,
+            PageCacheState::Empty | PageCacheState::Stale => PageCacheMode::Discard,
+        };
+        let prefetched = prefetched.filter(|_| !direct);
+        let reads = match flags & libc::O_DIRECT {
+            0 => pages,
+            _ => PageCacheMode::Direct,
+        };
+        let mut file = File::new(gfid, reads, prefetched, session.loss_count());
+        file.purpose = OpenPurpose::from_flags(flags);
+        let handle = self.handles.add_file(file, attrs.size);
+        OpenOutcome {
+            handle,
+            pages,
+            invalidate: first,
+        }
+    }
+
+    /// Records that the kernel has invalidated a file's cached pages, so pages read from now on
+    /// have the content version `data_counter` or a newer one.
+    pub fn record_pages_invalidated(&self, node: NodeId, data_counter: u64) {
+        self.inodes.record_pages_invalidated(node, data_counter);
+    }
+
+    /// Handles the close(2) of one descriptor by releasing the POSIX locks of `owner` on the file,
+    /// if any. The client buffers no data, so there is nothing else to flush.
+    pub fn flush(&self, caller: Caller, handle: u64, owner: u64) -> FsResult<()> {
+        let file = self.handles.file(handle)?;
+        let session = self.session_of(file.gfid)?;
+        let holdings = session.open_state();
+        let incarnation = session.incarnation_number();
+        // Remove the local records before the locks are released; see `Fs::unlock`.
+        let taken = holdings.take_locks_of(file.gfid, owner, LockKind::LockPosix);
+        // Lifts the fence for a lost POSIX lock. Other kinds have another owner and last until
+        // RELEASE.
+        self.router.open_table().suspects().closed(handle, owner);
+        if !taken.is_empty() {
+            let release = ReleaseOwner {
+                gfid: Some(file.gfid),
+                owner,
+                kind: LockKind::LockPosix.into(),
+                ..Default::default()
+            };
+            let outcome = self.release_locks(caller, release);
+            if outcome.is_err() {
+                holdings.restore_locks(file.gfid, taken, incarnation);
+            }
+            outcome?;
+        }
+        file.check_locks()
+    }
+
+    fn release_locks(&self, caller: Caller, release: ReleaseOwner) -> FsResult<()> {
+        let op = op::Op::ReleaseOwner(release);
+        match self.change_op(uninterruptible(caller), op, Idempotency::Repeatable) {
+            // The file was deleted, and its locks with it.
+            Ok(_) | Err(FsError::Stale) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Closes a file handle after its last descriptor is closed, and releases all locks taken
+    /// through it. The open on the primary is released in the background.
+    pub fn release(&self, caller: Caller, handle: u64) -> FsResult<()> {
+        let file = self.handles.remove_file(handle).ok_or(FsError::BadHandle)?;
+        let session = self.session_of(file.gfid)?;
+        let holdings = session.open_state();
+        let mut outcome = Ok(());
+        if !holdings.take_locks_through(file.gfid, handle).is_empty() {
+            let release = ReleaseOwner {
+                gfid: Some(file.gfid),
+                handle,
+                whole_handle: true,
+                ..Default::default()
+            };
+            // If this fails, the locks end when the primary learns that the file is no longer open.
+            outcome = self.release_locks(caller, release);
+            self.pending_releases.record_unlock();
+        }
+        holdings.close(file.gfid);
+        outcome
+    }
+
+    /// Returns whether a file opened with `flags` must bypass the page cache, because of a mount
+    /// option or O_APPEND. For an append the primary chooses the offset, so the kernel cannot know
+    /// which page was written.
+    fn is_direct(&self, flags: i32) -> bool {
+        flags & libc::O_APPEND != 0 || self.settings.page_cache == PageCache::Bypassed
+    }
+
+    /// Returns whether an open should prefetch the file's content: the file is small, is opened for
+    /// buffered reading, and is not already in the page cache.
+    fn should_prefetch(&self, node: NodeId, flags: i32) -> bool {
+        if flags & libc::O_ACCMODE == libc::O_WRONLY
+            || flags & (libc::O_TRUNC | libc::O_DIRECT) != 0
+            || self.is_direct(flags)
+        {
+            return false;
+        }
+        self.inodes.last_attrs(node).is_some_and(|attrs| {
+            attrs.file_type() == libc::S_IFREG
+                && (1..=u64::from(PREFETCH_BYTES_MAX)).contains(&attrs.size)
+                && !self.inodes.has_pages(node, attrs.data_counter)
+        })
+    }
+}
+
+/// Extracts the prefetched file data from the reply to an open. Returns `None` if no read was
+/// included or it failed.
+fn prefetched_data(reply: &CallReply, attrs: &Attrs) -> Option<PrefetchedData> {
+    let read = reply.results.get(1).filter(|read| read.errno == 0)?;
+    let Some(result::Ok::PayloadLen(len)) = read.ok else {
+        return None;
+    };
+    let len = len as usize;
+    if reply.payload.len() < len {
+        return None;
+    }
+    let data_counter = read
+        .objects
+        .first()
+        .map_or(attrs.data_counter, |it| it.data_counter);
+    Some(PrefetchedData {
+        bytes: reply.payload.slice(..len),
+        is_entire_file: len < PREFETCH_BYTES_MAX as usize,
+        data_counter,
+        sent_at: reply.sent_at,
+    })
+}

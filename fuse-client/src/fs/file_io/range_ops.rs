@@ -1,0 +1,149 @@
+//! FALLOCATE, LSEEK, COPY_FILE_RANGE.
+
+use mortar_common::FsError;
+use mortar_proto::data::{Caller, CopyRange, Fallocate, Seek, Whence, op, result};
+
+use super::handles::{File, OpenPurpose};
+use crate::cache::{NodeId, WriteOrigin};
+use crate::fs::page_cache::range_changes::RangeChangeGuard;
+use crate::fs::{Fs, FsResult, is_unprivileged, object_of};
+use mortar_client::session::Idempotency;
+
+/// Maximum bytes copied in one request, which bounds the duration of one change. Callers repeat the
+/// call for the rest.
+const COPY_BYTES_MAX: u64 = 64 << 20;
+
+/// Returns the memory page size of this host in bytes.
+pub fn page_bytes() -> usize {
+    // SAFETY: sysconf takes and returns plain integers.
+    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    usize::try_from(bytes).unwrap_or(4096)
+}
+
+/// Returns how many bytes of a copy can be done server-side, or `None` if the kernel must fall back
+/// to reads and writes. `to_size` is the size of the target file.
+///
+/// Only whole target pages are copied, or a final page that reaches EOF: the kernel drops every
+/// page that a copy touched, including concurrent changes made through a mapping.
+fn server_side_copy_len(to_offset: u64, len: u64, to_size: u64) -> Option<u64> {
+    let page = page_bytes() as u64;
+    let len = len.min(COPY_BYTES_MAX);
+    let end = to_offset.saturating_add(len);
+    let whole = to_offset.is_multiple_of(page) && (len.is_multiple_of(page) || end >= to_size);
+    (whole && len > 0).then_some(len)
+}
+
+impl Fs {
+    /// Allocates, punches or zeroes `range` (offset, length) of an open file, with `mode` as in
+    /// fallocate(2). For punching and zeroing, returns a guard whose pages the caller must
+    /// invalidate.
+    pub fn fallocate(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        handle: u64,
+        mode: u32,
+        range: (u64, u64),
+    ) -> FsResult<Option<RangeChangeGuard>> {
+        let file = self.handles.file(handle)?;
+        let clears = mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) as u32 != 0;
+        let bytes = range.0..range.0.saturating_add(range.1);
+        let change = clears
+            .then(|| file.range_changes.begin(bytes, caller.pid))
+            .transpose()?;
+        let fallocate = Fallocate {
+            gfid: Some(file.gfid),
+            mode,
+            offset: range.0,
+            len: range.1,
+            kill_suidgid: is_unprivileged(&caller),
+        };
+        let (result, _) =
+            self.change_op_for_files(&[&file], caller, op::Op::Fallocate(fallocate))?;
+        if let Some(object) = object_of(&result, file.gfid) {
+            self.inodes
+                .record_write(node, object.data_counter, WriteOrigin::Syscall);
+        }
+        Ok(change)
+    }
+
+    /// Returns whether the file behind `handle` may have dirty mapped pages, that is, whether any
+    /// of its handles is open read-write.
+    pub fn may_have_dirty_pages(&self, handle: u64) -> bool {
+        let file = self.handles.file(handle);
+        let all = file.map(|file| self.handles.files_of(file.gfid));
+        all.is_ok_and(|all| {
+            all.iter()
+                .any(|file| file.purpose == OpenPurpose::ReadWrite)
+        })
+    }
+
+    /// Returns the offset of the next data or hole (SEEK_DATA, SEEK_HOLE). The kernel handles the
+    /// other `whence` values itself.
+    pub fn lseek(&self, caller: Caller, handle: u64, offset: i64, whence: i32) -> FsResult<i64> {
+        let file = self.handles.file(handle)?;
+        let whence = match whence {
+            libc::SEEK_DATA => Whence::Data,
+            libc::SEEK_HOLE => Whence::Hole,
+            _ => return Err(FsError::Invalid),
+        };
+        let offset = u64::try_from(offset).map_err(|_| FsError::NoDevice)?;
+        let seek = Seek {
+            gfid: Some(file.gfid),
+            offset,
+            whence: whence.into(),
+        };
+        let ops = vec![op::Op::Seek(seek)];
+        let mut reply = self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Read)?;
+        match reply.take(0)?.ok {
+            Some(result::Ok::Offset(found)) => i64::try_from(found).map_err(|_| FsError::Overflow),
+            _ => Err(FsError::Io),
+        }
+    }
+
+    /// Copies up to 64 MiB server-side from `from` (handle, offset) to `to` (node, handle, offset).
+    /// Returns the number of bytes copied and a guard whose pages the caller must invalidate.
+    ///
+    /// Refuses a copy across replica sets or of a partial target page; the kernel then falls back
+    /// to reads and writes.
+    pub fn copy_range(
+        &self,
+        caller: Caller,
+        from: (u64, u64),
+        to: (NodeId, u64, u64),
+        len: u64,
+    ) -> FsResult<(u32, RangeChangeGuard)> {
+        let to_size = self
+            .inodes
+            .last_attrs(to.0)
+            .map_or(u64::MAX, |attrs| attrs.size);
+        let len = server_side_copy_len(to.2, len, to_size).ok_or(FsError::NotSupported)?;
+        let (from_file, to_file) = (self.handles.file(from.0)?, self.handles.file(to.1)?);
+        if self.home_of(from_file.gfid) != self.home_of(to_file.gfid) {
+            return Err(FsError::NotSupported);
+        }
+        let bytes = to.2..to.2.saturating_add(len);
+        let change = to_file.range_changes.begin(bytes, caller.pid)?;
+        let copy = CopyRange {
+            from: Some(from_file.gfid),
+            from_offset: from.1,
+            to: Some(to_file.gfid),
+            to_offset: to.2,
+            len,
+            kill_suidgid: is_unprivileged(&caller),
+        };
+        let files: [&File; 2] = [&from_file, &to_file];
+        let (result, _) = self.change_op_for_files(&files, caller, op::Op::CopyRange(copy))?;
+        if let Some(object) = object_of(&result, to_file.gfid) {
+            self.inodes
+                .record_write(to.0, object.data_counter, WriteOrigin::Syscall);
+        }
+        match result.ok {
+            Some(result::Ok::Count(count)) => {
+                let count = u32::try_from(count).map_err(|_| FsError::Io)?;
+                Ok((count, change))
+            }
+            _ => Err(FsError::Io),
+        }
+    }
+}

@@ -1,0 +1,300 @@
+//! READ, WRITE, FSYNC, FSYNCDIR.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, Fsync, Read, Write, op, result};
+
+use super::handles::File;
+use crate::cache::{NodeId, WriteOrigin};
+use crate::fs::coherence::invalidations::{Invalidation, PageRange};
+use crate::fs::locking::lock_fence::NeededLocks;
+use crate::fs::page_cache::range_set::RangeSet;
+use crate::fs::{Fs, FsResult, PageCacheMode, object_of};
+use mortar_client::session::Idempotency;
+
+/// Maximum size of one read from a brick. The kernel is configured not to request more.
+pub const READ_BYTES_MAX: u32 = 1 << 20;
+
+/// The flags of a WRITE request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct WriteFlags {
+    /// O_APPEND: the primary chooses the offset.
+    pub append: bool,
+    /// O_SYNC or O_DSYNC.
+    pub sync: bool,
+    /// Writeback of a shared mapping's page, which never extends the file.
+    pub from_page_cache: bool,
+    /// The write clears setuid, setgid and file capabilities.
+    pub kill_suidgid: bool,
+    /// Direct I/O from application memory, bypassing the page cache.
+    pub direct: bool,
+}
+
+/// The result of a successful write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WriteOutcome {
+    /// Number of bytes written.
+    pub len: u32,
+    /// The range that the kernel may have read into its page cache during a direct write. It must
+    /// be invalidated before the reply, because the kernel invalidates nothing when an asynchronous
+    /// write completes.
+    pub stale_pages: Option<PageRange>,
+}
+
+impl Fs {
+    /// Reads up to `len` bytes at `offset` from an open file. Returns fewer only at EOF.
+    pub fn read(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        handle: u64,
+        offset: u64,
+        len: u32,
+    ) -> FsResult<Bytes> {
+        let file = self.handles.file(handle)?;
+        let bytes = self.read_from_handle(caller, node, &file, offset, len)?;
+        if file.pages != PageCacheMode::Direct {
+            let pages = offset..offset.saturating_add(u64::from(len));
+            file.eof_zeros.record_read(pages, bytes.len() as u64);
+        }
+        Ok(bytes)
+    }
+
+    fn read_from_handle(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        file: &File,
+        offset: u64,
+        len: u32,
+    ) -> FsResult<Bytes> {
+        file.check_locks()?;
+        let counter = self
+            .inodes
+            .last_attrs(node)
+            .map_or(0, |attrs| attrs.data_counter);
+        let ttl = self.settings.attribute_timeout;
+        if let Some(bytes) = file.prefetched(offset, len, counter, ttl) {
+            return Ok(bytes);
+        }
+        if len > READ_BYTES_MAX {
+            // The reply would be short, which the kernel would interpret as EOF.
+            return Err(FsError::Io);
+        }
+        let read = Read {
+            gfid: Some(file.gfid),
+            offset,
+            len,
+        };
+        let ops = vec![op::Op::Read(read)];
+        let mut reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Read)?;
+        let (result, payload) = (reply.take(0)?, reply.payload);
+        match result.ok {
+            Some(result::Ok::PayloadLen(got)) if got <= len && got as usize <= payload.len() => {
+                Ok(payload.slice(..got as usize))
+            }
+            _ => Err(FsError::Io),
+        }
+    }
+
+    /// Writes `bytes` to an open file at `offset`, or at EOF for an append. Returns the number of
+    /// bytes written and any page range to invalidate before replying.
+    pub fn write(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        handle: u64,
+        offset: u64,
+        bytes: &[u8],
+        flags: WriteFlags,
+    ) -> FsResult<WriteOutcome> {
+        let file = self.handles.file(handle)?;
+        let readers = || self.handles.readers(file.gfid);
+        // After an append, the kernel revalidates the file's times itself.
+        let readers_before = (flags.direct && !flags.append).then(readers);
+        let outcome = match flags.from_page_cache {
+            true => self.write_back_pages(caller, node, &file, offset, bytes, flags),
+            false => {
+                if !flags.direct {
+                    let end = offset.saturating_add(bytes.len() as u64);
+                    file.eof_zeros.record_buffered_write(offset..end);
+                } else if flags.append {
+                    file.eof_zeros.record_append(offset, caller.pid);
+                }
+                let origin = match flags.append {
+                    true => WriteOrigin::Append,
+                    false => WriteOrigin::Syscall,
+                };
+                self.send_write(caller, node, &file, (offset, bytes), flags, origin)
+            }
+        };
+        self.record_write_outcome(node, &file, (offset, bytes.len()), flags, &outcome);
+        if !flags.direct && !flags.from_page_cache {
+            let accepted = outcome.map_or(0, u64::from);
+            let end = offset.saturating_add(bytes.len() as u64);
+            self.invalidate_failed_write(caller, node, &file, offset.saturating_add(accepted)..end);
+        }
+        let len = outcome?;
+        let had_readers = readers_before.is_some_and(|before| !readers().none_since(before));
+        let range = PageRange {
+            offset,
+            len: u64::from(len),
+        };
+        let read_meanwhile = (had_readers && len > 0).then_some(range);
+        Ok(WriteOutcome {
+            len,
+            stale_pages: read_meanwhile,
+        })
+    }
+
+    /// Invalidates the cached pages of `range`, the part of a buffered write that the bricks did
+    /// not accept.
+    ///
+    /// The kernel copies the bytes into the page cache before it sends the write, and some versions
+    /// keep the pages valid after an error. Reads would return those bytes, and writeback would
+    /// store them. The write holds a page lock, so it cannot wait for the invalidation. Opens and
+    /// locks do.
+    fn invalidate_failed_write(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        file: &File,
+        range: Range<u64>,
+    ) {
+        if range.is_empty() {
+            return;
+        }
+        self.inodes.mark_pages_stale(node);
+        self.invalidations
+            .push(match file.range_changes.begin(range, caller.pid) {
+                Ok(change) => Invalidation::FailedWrite { node, change },
+                Err(_killed) => Invalidation::Pages { node, then: None },
+            });
+    }
+
+    /// Writes back pages dirtied through a shared mapping. Skips zeros that are only EOF padding,
+    /// and ranges that a concurrent fallocate or copy is changing on the bricks.
+    fn write_back_pages(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        file: &File,
+        offset: u64,
+        bytes: &[u8],
+        flags: WriteFlags,
+    ) -> FsResult<u32> {
+        let len = u32::try_from(bytes.len()).map_err(|_| FsError::Invalid)?;
+        let all = offset..offset.saturating_add(u64::from(len));
+        let write_back = file.range_changes.begin_writeback(all.clone());
+        let mut stored = RangeSet(file.eof_zeros.filter_writeback(offset, bytes));
+        for changing in &write_back.changing {
+            stored.remove(changing.clone());
+        }
+        let origin = match stored == RangeSet::from_range(all) {
+            true => WriteOrigin::Writeback,
+            false => WriteOrigin::StaleWriteback,
+        };
+        for range in stored.0 {
+            let of_range = &bytes[(range.start - offset) as usize..(range.end - offset) as usize];
+            let place = (range.start, of_range);
+            self.send_write(caller, node, file, place, flags, origin)?;
+        }
+        Ok(len)
+    }
+
+    fn send_write(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        file: &File,
+        (offset, bytes): (u64, &[u8]),
+        flags: WriteFlags,
+        origin: WriteOrigin,
+    ) -> FsResult<u32> {
+        let len = u32::try_from(bytes.len()).map_err(|_| FsError::Invalid)?;
+        let caller_thread = caller.pid;
+        let write = Write {
+            gfid: Some(file.gfid),
+            offset,
+            len,
+            append: flags.append,
+            kill_suidgid: flags.kill_suidgid,
+            from_page_cache: flags.from_page_cache,
+            sync: flags.sync,
+        };
+        let effect = if flags.append {
+            Idempotency::NonIdempotent
+        } else {
+            Idempotency::Overwrites
+        };
+        let ops = vec![op::Op::Write(write)];
+        // The kernel uses any writable handle for writeback, regardless of who dirtied the page. So
+        // a lost lock on one handle fails writeback for all of them.
+        let all = match flags.from_page_cache {
+            true => self.handles.files_of(file.gfid),
+            false => Vec::new(),
+        };
+        let mut through: Vec<&File> = all.iter().map(|one| &**one).collect();
+        through.push(file);
+        let needs = match flags.from_page_cache {
+            // Writeback has no calling process, and any process may have dirtied the page.
+            true => NeededLocks::OfHandles(&through),
+            false => NeededLocks::OfProcess(&through),
+        };
+        let mut reply = self.send_ops_fenced(needs, caller, ops, bytes, effect)?;
+        let result = reply.take(0)?;
+        if let Some(object) = object_of(&result, file.gfid) {
+            self.inodes.record_write(node, object.data_counter, origin);
+        }
+        match result.ok {
+            Some(result::Ok::Offset(chosen)) if chosen != offset => {
+                if flags.direct {
+                    file.eof_zeros.record_append(chosen, caller_thread);
+                }
+                // The data was written at a different offset than the kernel assumes.
+                self.invalidations
+                    .push(Invalidation::Pages { node, then: None });
+                Ok(len)
+            }
+            Some(result::Ok::Count(count)) => Ok(u32::try_from(count).unwrap_or(len).min(len)),
+            _ => Ok(len),
+        }
+    }
+
+    /// Flushes a file or directory to stable storage on every in-sync replica.
+    pub fn fsync(&self, caller: Caller, gfid: Gfid, data_only: bool) -> FsResult<()> {
+        self.change_op(caller, fsync_op(gfid, data_only), Idempotency::Repeatable)
+            .map(|_| ())
+    }
+
+    /// Flushes an open file to stable storage on every in-sync replica. Fails once with EIO if
+    /// unsynced data may have been lost since the file was opened.
+    pub fn fsync_file(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
+        let file = self.handles.file(handle)?;
+        let ops = vec![fsync_op(file.gfid, data_only)];
+        let reply = self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable);
+        // Checked after the sync, which covers only the data that survived a concurrent loss.
+        file.loss_tracker
+            .check(self.session_of(file.gfid)?.loss_count())?;
+        reply?.take(0).map(|_| ())
+    }
+
+    /// Flushes an open directory to stable storage on every in-sync replica. Fails once with EIO if
+    /// unsynced changes may have been lost since the directory was opened.
+    pub fn fsync_dir(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
+        let dir = self.handles.dir(handle)?;
+        let synced = self.fsync(caller, dir.gfid, data_only);
+        dir.loss_tracker
+            .check(self.session_of(dir.gfid)?.loss_count())?;
+        synced
+    }
+}
+
+fn fsync_op(gfid: Gfid, data_only: bool) -> op::Op {
+    op::Op::Fsync(Fsync {
+        gfid: Some(gfid),
+        data_only,
+    })
+}

@@ -1,0 +1,169 @@
+//! Fences a process that has lost a lock: its changes fail with EIO until it closes the descriptor.
+//!
+//! A lock often protects more than its own file. SQLite, for example, writes and unlinks its journal under the
+//! database's lock. After an eviction that journal may belong to another client's transaction.
+//!
+//! The fence is a [`Precondition`] of the request, so it is checked again before a retry in a new session. Until
+//! the mount loses a session in which a lock is held, the check is one atomic load.
+
+use std::time::Duration;
+
+use mortar_client::session::{Idempotency, Precondition};
+use mortar_proto::data::{Caller, GetAttr, op};
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::fs::file_io::handles::File;
+use crate::fs::{Fs, FsResult};
+
+/// The locks that a request depends on.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::fs) enum NeededLocks<'a> {
+    /// The locks taken through these handles.
+    OfHandles(&'a [&'a File]),
+    /// The locks taken through these handles, and all locks of the calling process.
+    OfProcess(&'a [&'a File]),
+}
+
+impl<'a> NeededLocks<'a> {
+    /// Returns the locks that a system call depends on: those taken through `files` (empty for a
+    /// call by path) and, if `effect` modifies data, all locks of the calling process.
+    pub(in crate::fs) fn of(files: &'a [&'a File], effect: Idempotency) -> Self {
+        match effect {
+            Idempotency::Read | Idempotency::Repeatable => NeededLocks::OfHandles(files),
+            Idempotency::Overwrites | Idempotency::NonIdempotent => NeededLocks::OfProcess(files),
+        }
+    }
+
+    /// Fails with EIO if a lock that was taken through one of the handles is lost.
+    pub(in crate::fs) fn check_handles(self) -> FsResult<()> {
+        let (NeededLocks::OfHandles(files) | NeededLocks::OfProcess(files)) = self;
+        files.iter().try_for_each(|file| file.check_locks())
+    }
+}
+
+/// A request precondition that fails if a lock that the request depends on is lost.
+#[derive(Debug)]
+pub(in crate::fs) struct Fence<'a> {
+    pub fs: &'a Fs,
+    pub caller: Caller,
+    pub needs: NeededLocks<'a>,
+}
+
+impl Precondition for Fence<'_> {
+    fn check(&self) -> FsResult<()> {
+        self.needs.check_handles()?;
+        match self.needs {
+            NeededLocks::OfHandles(_) => Ok(()),
+            NeededLocks::OfProcess(_) => self.fs.check_process_locks(self.caller),
+        }
+    }
+}
+
+impl Fs {
+    fn check_process_locks(&self, caller: Caller) -> FsResult<()> {
+        let suspects = self.router.open_table().suspects();
+        for suspect in suspects.all() {
+            if let Ok(file) = self.handles.file(suspect.handle) {
+                if !is_thread_of(caller.pid, suspect.process)
+                    || started_after(suspect.process, suspect.requested_at)
+                {
+                    continue;
+                }
+                if let Err(error) = self.confirm_locks(caller, &file) {
+                    // close(2) returns before its RELEASE is processed.
+                    self.pending_releases.wait();
+                    if self.handles.file(suspect.handle).is_ok() {
+                        return Err(error);
+                    }
+                }
+            }
+            suspects.clear(suspect);
+        }
+        Ok(())
+    }
+
+    /// Fails if a lock taken through `file` is lost. If no loss is known, sends a GETATTR to verify
+    /// that the session with the file's replica set is still alive.
+    fn confirm_locks(&self, caller: Caller, file: &File) -> FsResult<()> {
+        let get = op::Op::Getattr(GetAttr {
+            gfid: Some(file.gfid),
+            ..GetAttr::default()
+        });
+        self.send_ops_for_files(&[file], caller, vec![get], &[], Idempotency::Read)?;
+        file.check_locks()
+    }
+}
+
+/// Returns whether `thread` is in the thread group `process`.
+///
+/// The kernel reports 0 for every task outside the mount's PID namespace, so those count as one
+/// process. tgkill(2) is used because `/proc` may hide other users or belong to another namespace.
+fn is_thread_of(thread: u32, process: u32) -> bool {
+    if thread == process {
+        return true;
+    }
+    let (Ok(thread @ 1..), Ok(process @ 1..)) = (i32::try_from(thread), i32::try_from(process))
+    else {
+        return false;
+    };
+    let (thread, process) = (libc::c_long::from(thread), libc::c_long::from(process));
+    let no_signal: libc::c_long = 0;
+    // SAFETY: the arguments are plain integers, and signal 0 is never delivered.
+    let result = unsafe { libc::syscall(libc::SYS_tgkill, process, thread, no_signal) };
+    // Membership is checked before permission, so only ESRCH rules it out.
+    result == 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
+}
+
+/// Returns the time since boot (`CLOCK_BOOTTIME`), the clock of process start times.
+pub(in crate::fs) fn since_boot() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or(Duration::MAX)
+}
+
+/// Returns whether `/proc` shows that `process` started after `time`, measured since boot.
+fn started_after(process: u32, time: Duration) -> bool {
+    /// `starttime` of proc_pid_stat(5), counted from the field after the command name.
+    const START_TIME_FIELD: usize = 19;
+    /// `USER_HZ` is 100.
+    const TICK_MS: u64 = 10;
+    let start = || {
+        let stat = std::fs::read(format!("/proc/{process}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+        let ticks: u64 = fields.nth(START_TIME_FIELD)?.parse().ok()?;
+        Some(Duration::from_millis(ticks.saturating_mul(TICK_MS)))
+    };
+    start().is_some_and(|start| start > time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn threads_match_only_their_own_process() {
+        let process = std::process::id();
+        let parent = std::os::unix::process::parent_id();
+        let in_thread = std::thread::spawn(move || {
+            let thread = rustix::thread::gettid().as_raw_nonzero().get() as u32;
+            assert!(is_thread_of(thread, process));
+            assert!(!is_thread_of(thread, parent));
+        });
+        in_thread.join().unwrap();
+        assert!(is_thread_of(process, process));
+    }
+
+    #[test]
+    fn a_process_that_started_after_a_lock_was_taken_is_not_its_holder() {
+        let process = std::process::id();
+        assert!(started_after(process, Duration::ZERO));
+        assert!(!started_after(process, since_boot()));
+        assert!(!started_after(0, Duration::ZERO));
+    }
+
+    #[test]
+    fn tasks_outside_the_pid_namespace_count_as_one_process() {
+        assert!(is_thread_of(0, 0));
+        assert!(!is_thread_of(0, std::process::id()));
+        assert!(!is_thread_of(std::process::id(), 0));
+    }
+}

@@ -1,0 +1,9 @@
+//! Operations on directory entries and inode attributes.
+
+pub(super) mod attr;
+pub(super) mod create;
+pub(super) mod dir;
+pub(super) mod lookup;
+pub(super) mod statfs;
+pub(super) mod unlink_rename;
+pub(super) mod xattr;

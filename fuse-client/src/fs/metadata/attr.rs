@@ -1,0 +1,171 @@
+//! GETATTR and SETATTR.
+
+use std::time::Duration;
+
+use mortar_common::FsError;
+use mortar_proto::data::{Caller, GetAttr, SetAttr, SetTime, op, set_time};
+
+use crate::cache::{Attrs, NodeId, Timestamp, WriteOrigin};
+use crate::fs::file_io::handles::File;
+use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged, target_object};
+use mortar_client::session::is_unmounting;
+
+/// The new value of a timestamp in SETATTR.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TimeChange {
+    /// The current time on the primary.
+    Now,
+    /// An explicit time.
+    To(Timestamp),
+}
+
+/// The attributes that a SETATTR changes. An empty change clears file capabilities and, unless the
+/// caller is root, setuid and setgid.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[allow(missing_docs)] // The fields are named as in stat(2).
+pub struct AttrChange {
+    /// The file handle, if the change is made through an open file.
+    pub handle: Option<u64>,
+    pub mode: Option<u32>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub size: Option<u64>,
+    pub atime: Option<TimeChange>,
+    pub mtime: Option<TimeChange>,
+    pub kill: KillSetId,
+}
+
+impl Fs {
+    /// Returns an inode's attributes and their remaining TTL, from the cache if they have not
+    /// expired and otherwise from the primary.
+    pub fn getattr(&self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
+        let gfid = self.inodes.gfid(node)?;
+        if let Some(fresh) = self.inodes.unexpired_attrs(node) {
+            self.inodes.record_reported(node, fresh.0.data_counter);
+            self.inodes.record_acl_refresh(node, &fresh.0);
+            self.handles
+                .record_reported_size(gfid, fresh.0.size, caller.pid);
+            return Ok(fresh);
+        }
+        // umount(8) stats the mount point, and must not block on an unreachable volume.
+        if node == NodeId::ROOT
+            && is_unmounting(caller.pid)
+            && let Some(last) = self.inodes.last_attrs(node)
+        {
+            return Ok((last, Duration::ZERO));
+        }
+        let get = GetAttr {
+            gfid: Some(gfid),
+            ..Default::default()
+        };
+        let answer = self.read_op(caller, op::Op::Getattr(get));
+        if let (Err(FsError::Stale), Some(removed)) = (&answer, self.inodes.removed_dir_attrs(node))
+        {
+            return Ok((removed, Duration::ZERO));
+        }
+        self.record_if_estale(caller, &answer);
+        let (result, _, sent_at) = answer?;
+        let attrs = self
+            .inodes
+            .update_attrs(target_object(&result)?, sent_at)
+            .ok_or(FsError::Io)?;
+        self.inodes.record_reported(node, attrs.data_counter);
+        self.inodes.record_acl_refresh(node, &attrs);
+        self.handles
+            .record_reported_size(gfid, attrs.size, caller.pid);
+        Ok((attrs, self.inodes.remaining_ttl(sent_at)))
+    }
+
+    /// Applies `change` to an inode (SETATTR). Returns the new attributes and their TTL.
+    ///
+    /// A change of owner always clears a file's setuid and setgid bits. Unless the kernel specifies
+    /// otherwise, so does a size change by an unprivileged user. The kernel sends an empty change
+    /// before a write only to clear privileges; for root, only the file capability is cleared.
+    pub fn setattr(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        change: AttrChange,
+    ) -> FsResult<(Attrs, Duration)> {
+        let gfid = self.inodes.gfid(node)?;
+        let chowns = change.uid.is_some() || change.gid.is_some();
+        let clears_only = AttrChange {
+            kill: KillSetId::default(),
+            handle: None,
+            ..change
+        } == AttrChange::default();
+        // A chown(2) that changes nothing also clears setuid and setgid, which only the owner may
+        // do. Before a write, any user may.
+        if clears_only
+            && is_unprivileged(&caller)
+            && !self.handles.is_open(gfid)
+            && let Some(attrs) = self.inodes.last_attrs(node)
+            && attrs.uid != caller.uid
+            && has_set_id(attrs.mode)
+        {
+            return Err(FsError::NotPermitted);
+        }
+        let through = change.handle.map(|handle| self.handles.file(handle));
+        let through = through.transpose()?;
+        let sizes_only = AttrChange {
+            size: change.size,
+            handle: change.handle,
+            kill: change.kill,
+            ..AttrChange::default()
+        } == change;
+        if let (Some(size), Some(file), true) = (change.size, &through, sizes_only)
+            && let Some(unchanged) = self.intercept_rollback_truncate(caller, node, file, size)?
+        {
+            return Ok(unchanged);
+        }
+        let kills = change
+            .kill
+            .resolve(|| (change.size.is_some() || clears_only) && is_unprivileged(&caller));
+        // The kernel passes a file handle only for ftruncate(2).
+        let by_name = through.is_none()
+            && (change.size.is_some() || !self.handles.is_open(gfid))
+            && !self.retries.take_retry_of(caller.pid, node);
+        let setattr = SetAttr {
+            gfid: Some(gfid),
+            mode: change.mode,
+            uid: change.uid,
+            gid: change.gid,
+            size: change.size,
+            atime: change.atime.map(set_time),
+            mtime: change.mtime.map(set_time),
+            kill_suidgid: chowns || kills,
+            drop_capability: clears_only,
+            by_name,
+        };
+        let files: Vec<&File> = through.iter().map(|file| &**file).collect();
+        let changed = self.change_op_for_files(&files, caller, op::Op::Setattr(setattr));
+        if by_name && matches!(changed, Err(FsError::Stale)) {
+            self.retries.record_estale(caller.pid);
+        }
+        let (result, sent_at) = changed?;
+        let attrs = self
+            .inodes
+            .update_attrs(target_object(&result)?, sent_at)
+            .ok_or(FsError::Io)?;
+        if let Some(size) = change.size {
+            self.handles.record_truncate(gfid, size);
+            self.inodes
+                .record_write(node, attrs.data_counter, WriteOrigin::Syscall);
+        }
+        self.inodes.record_reported(node, attrs.data_counter);
+        Ok((attrs, self.inodes.remaining_ttl(sent_at)))
+    }
+}
+
+fn has_set_id(mode: u32) -> bool {
+    let runs_as_group = libc::S_ISGID | libc::S_IXGRP;
+    mode & libc::S_ISUID != 0 || mode & runs_as_group == runs_as_group
+}
+
+fn set_time(change: TimeChange) -> SetTime {
+    let when = match change {
+        TimeChange::Now => set_time::When::Now(true),
+        TimeChange::To(time) => set_time::When::At(time.into()),
+    };
+    SetTime { when: Some(when) }
+}

@@ -1,0 +1,314 @@
+//! CREATE, TMPFILE, MKNOD, MKDIR, SYMLINK, LINK and READLINK.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use mortar_common::name::check_entry_name;
+use mortar_common::placement::SetIndex;
+use mortar_common::placement::policy::NewKind;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{self, Caller, Create, GetAttr, Link, ReadLink, op, result};
+
+use crate::cache::NodeId;
+use crate::fs::file_io::open::{OpenArgs, OpenOutcome};
+use crate::fs::{Entry, Fs, FsResult, is_unprivileged, may_have_been_applied, target_object};
+use mortar_client::session::{Idempotency, Session};
+
+/// Maximum length of a symlink target, in bytes.
+const TARGET_BYTES_MAX: usize = 4095;
+
+/// Maximum number of CREATE attempts when the existing file keeps disappearing before it is opened.
+const CREATE_ATTEMPTS_MAX: usize = 8;
+
+/// The parameters of a new inode.
+#[derive(Clone, Copy, Debug)]
+pub struct NewNode<'a> {
+    /// File type and permissions, before the umask is applied.
+    pub mode: u32,
+    /// The device number of a device node, as encoded by `makedev`.
+    pub rdev: u64,
+    /// The target of a symlink.
+    pub target: &'a [u8],
+}
+
+impl Fs {
+    /// Creates a file, directory, symlink or special file as `name` in `parent`. Fails if the name
+    /// exists.
+    pub fn create_node(
+        &self,
+        caller: Caller,
+        parent: NodeId,
+        name: &[u8],
+        new: NewNode<'_>,
+    ) -> FsResult<Entry> {
+        if new.target.len() > TARGET_BYTES_MAX {
+            return Err(FsError::NameTooLong);
+        }
+        let parent_gfid = self.inodes.gfid(parent)?;
+        let (result, sent_at) = self.retry_if_set_down(|| {
+            let create = Create {
+                rdev: new.rdev,
+                target: Bytes::copy_from_slice(new.target),
+                exclusive: true,
+                ..self.new_create_op(parent_gfid, name, new.mode)?
+            };
+            self.change_op(caller, op::Op::Create(create), Idempotency::NonIdempotent)
+        })?;
+        let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;
+        let entry = self.entry(&object, sent_at)?;
+        self.record_dentry(
+            parent,
+            parent_gfid,
+            name,
+            &entry,
+            object.gfid.ok_or(FsError::Io)?,
+        );
+        Ok(entry)
+    }
+
+    /// Creates and opens a regular file. Without O_EXCL, opens the existing file if one was created
+    /// concurrently.
+    ///
+    /// The kernel checks no permissions on a file that CREATE opens, so only root gets an existing
+    /// file here. Other users get ESTALE, which makes the kernel repeat the lookup and send a
+    /// normal OPEN.
+    pub fn create(
+        &self,
+        caller: Caller,
+        parent: NodeId,
+        name: &[u8],
+        mode: u32,
+        how: OpenArgs,
+    ) -> FsResult<(Entry, OpenOutcome)> {
+        for _ in 1..CREATE_ATTEMPTS_MAX {
+            if let Some(created) = self.try_create_or_open(caller, parent, name, mode, how)? {
+                return Ok(created);
+            }
+        }
+        let created = self.try_create_or_open(caller, parent, name, mode, how)?;
+        created.ok_or(FsError::Stale)
+    }
+
+    /// Makes one attempt to create and open a regular file, or to open an existing one. Returns
+    /// `None` if the existing file disappeared before it could be opened.
+    fn try_create_or_open(
+        &self,
+        caller: Caller,
+        parent: NodeId,
+        name: &[u8],
+        mode: u32,
+        how: OpenArgs,
+    ) -> FsResult<Option<(Entry, OpenOutcome)>> {
+        let parent_gfid = self.inodes.gfid(parent)?;
+        let mode = libc::S_IFREG | mode & !libc::S_IFMT;
+        let must_be_new = how.flags & libc::O_EXCL != 0;
+        let session_losses = self.path_retries.session_losses();
+        let created = self.retry_if_set_down(|| {
+            let mut create = Create {
+                exclusive: must_be_new || is_unprivileged(&caller),
+                open: true,
+                ..self.new_create_op(parent_gfid, name, mode)?
+            };
+            create.session_there = self.remote_session_id(&caller, &create)?;
+            self.create_open(caller, create)
+        });
+        let (result, sent_at) = match created {
+            Err(FsError::Exists) if !must_be_new => {
+                // On ESTALE the kernel repeats the lookup and opens the existing file.
+                self.retries.record_estale(caller.pid);
+                return Err(FsError::Stale);
+            }
+            outcome => outcome?,
+        };
+        let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;
+        let gfid = object.gfid.ok_or(FsError::Io)?;
+        let entry = self.entry(&object, sent_at)?;
+        self.record_dentry(parent, parent_gfid, name, &entry, gfid);
+        let opened = if result.created {
+            self.open_created(caller, (&entry, gfid), how, session_losses)
+        } else {
+            self.open_inode(caller, entry.node, how, true)
+        };
+        match opened {
+            Ok(opened) => Ok(Some((entry, opened))),
+            Err(error) => {
+                self.inodes.forget(entry.node, 1);
+                match error {
+                    FsError::Stale if !result.created => Ok(None),
+                    error => Err(error),
+                }
+            }
+        }
+    }
+
+    /// Creates and opens a regular file without a directory entry (O_TMPFILE). The file is freed on
+    /// its last close unless [`Fs::link`] links it first.
+    pub fn create_tmpfile(
+        &self,
+        caller: Caller,
+        parent: NodeId,
+        mode: u32,
+        how: OpenArgs,
+    ) -> FsResult<(Entry, OpenOutcome)> {
+        let parent_gfid = self.inodes.gfid(parent)?;
+        let gfid = self.colocated_gfid(parent_gfid, b"");
+        let create = Create {
+            parent: Some(parent_gfid),
+            gfid: Some(gfid),
+            mode: libc::S_IFREG | mode & !libc::S_IFMT,
+            exclusive: true,
+            open: true,
+            ..Default::default()
+        };
+        let session_losses = self.path_retries.session_losses();
+        let (result, sent_at) = self.create_open(caller, create)?;
+        let object = target_object(&result)?;
+        let entry = self.entry(object, sent_at)?;
+        self.inodes.record_unlink(object);
+        let opened = self.open_created(caller, (&entry, gfid), how, session_losses);
+        if opened.is_err() {
+            self.inodes.forget(entry.node, 1);
+        }
+        Ok((entry, opened?))
+    }
+
+    /// Creates the handle for a file that the primary has just created and opened. `session_losses`
+    /// is the number of lost sessions before that request; if it has grown, the file is reopened.
+    fn open_created(
+        &self,
+        caller: Caller,
+        (entry, gfid): (&Entry, Gfid),
+        how: OpenArgs,
+        session_losses: u64,
+    ) -> FsResult<OpenOutcome> {
+        let session = self.register_open(gfid)?;
+        self.reopen_if_evicted(caller, gfid, session_losses)
+            .inspect_err(|_| session.open_state().close(gfid))?;
+        Ok(self.finish_open(&session, (entry.node, gfid), &entry.attrs, how.flags, None))
+    }
+
+    /// Creates a hard link to `node` as `name` in `parent`. Also links an O_TMPFILE file.
+    pub fn link(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        parent: NodeId,
+        name: &[u8],
+    ) -> FsResult<Entry> {
+        check_entry_name(name)?;
+        let parent_gfid = self.inodes.gfid(parent)?;
+        let gfid = self.inodes.gfid(node)?;
+        let unnamed = self.inodes.is_unlinked_locally(node);
+        let by_name = !unnamed && !self.retries.take_link_retry_of(caller.pid, node);
+        if by_name && self.home_of(gfid) != self.router.home_of(parent_gfid) {
+            // The directory's replica set cannot tell whether the source dentry is stale, so query
+            // the file's set.
+            let get = GetAttr {
+                gfid: Some(gfid),
+                by_name,
+                ..Default::default()
+            };
+            let checked = self.read_op(caller, op::Op::Getattr(get));
+            self.record_if_estale(caller, &checked);
+            checked?;
+        }
+        let link = Link {
+            gfid: Some(gfid),
+            parent: Some(parent_gfid),
+            name: Bytes::copy_from_slice(name),
+            // The kernel allows no other inode without links to get here.
+            unnamed,
+            by_name,
+            home: SetIndex::to_home(self.router.layout().map(|_| self.home_of(gfid))),
+        };
+        let linked = self.change_op(caller, op::Op::Link(link), Idempotency::NonIdempotent);
+        self.record_if_estale(caller, &linked);
+        let (result, sent_at) = linked?;
+        self.inodes.record_link(node);
+        let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;
+        let entry = self.entry(&object, sent_at)?;
+        self.record_dentry(parent, parent_gfid, name, &entry, gfid);
+        Ok(entry)
+    }
+
+    /// Returns the target of a symlink.
+    pub fn readlink(&self, caller: Caller, node: NodeId) -> FsResult<Bytes> {
+        let gfid = self.inodes.gfid(node)?;
+        let read = op::Op::Readlink(ReadLink { gfid: Some(gfid) });
+        let reply = self.read_op(caller, read).and_then(|(result, _, _)| {
+            match target_object(&result)?.nlink {
+                // Another mount has replaced the symlink. On ESTALE the kernel repeats the lookup.
+                0 => Err(FsError::Stale),
+                _ => Ok(result),
+            }
+        });
+        self.record_if_estale(caller, &reply);
+        match reply?.ok {
+            Some(result::Ok::Bytes(target)) => Ok(target),
+            _ => Err(FsError::Io),
+        }
+    }
+
+    /// Runs the creation `attempt`, and repeats it with refreshed placement data as long as the
+    /// replica set that it chose turns out to be down.
+    fn retry_if_set_down<T>(&self, attempt: impl Fn() -> FsResult<T>) -> FsResult<T> {
+        loop {
+            match attempt() {
+                Err(FsError::SetDown) => self.invalidate_set_space(),
+                outcome => return outcome,
+            }
+        }
+    }
+
+    fn create_open(&self, caller: Caller, create: Create) -> FsResult<(data::Result, Instant)> {
+        let created = create.gfid;
+        let outcome = self.change_op(caller, op::Op::Create(create), Idempotency::NonIdempotent);
+        if let Err(error) = &outcome
+            && let Some(gfid) = created.filter(|_| may_have_been_applied(*error))
+        {
+            self.register_open(gfid)?.open_state().close(gfid);
+        }
+        outcome
+    }
+
+    /// Returns the ID of this mount's session with the replica set that will store the new file,
+    /// under which the open is registered there. Returns 0 if that set also stores the parent
+    /// directory.
+    fn remote_session_id(&self, caller: &Caller, create: &Create) -> FsResult<u64> {
+        let (parent, gfid) = (
+            create.parent.unwrap_or_default(),
+            create.gfid.unwrap_or_default(),
+        );
+        if self.router.home_of(parent) == self.router.home_of(gfid) {
+            return Ok(0);
+        }
+        let session = self.session_of(gfid)?;
+        session.wire_id(&session.wait_policy(caller))
+    }
+
+    /// Records locally that the primary has registered an open of the newly created file `gfid`.
+    /// Returns the session with the file's replica set.
+    fn register_open(&self, gfid: Gfid) -> FsResult<Arc<Session>> {
+        let session = self.session_of(gfid)?;
+        // No release of a new file can be in flight, so this never blocks.
+        let _ = session.open_state().begin_open(gfid, &|| Ok(()));
+        session.open_state().mark_registered(gfid);
+        Ok(session)
+    }
+
+    fn new_create_op(&self, parent: Gfid, name: &[u8], mode: u32) -> FsResult<Create> {
+        check_entry_name(name)?;
+        let new = match mode & libc::S_IFMT {
+            libc::S_IFDIR => NewKind::Directory,
+            _ => NewKind::File,
+        };
+        Ok(Create {
+            parent: Some(parent),
+            name: Bytes::copy_from_slice(name),
+            gfid: Some(self.new_gfid(parent, name, new)),
+            mode,
+            ..Default::default()
+        })
+    }
+}

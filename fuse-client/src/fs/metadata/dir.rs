@@ -1,0 +1,501 @@
+//! OPENDIR, READDIR, READDIRPLUS, RELEASEDIR.
+//!
+//! Entries are listed in (hash, name) order, and the protocol resumes after a (hash, name) pair.
+//! The kernel gets a 63-bit cookie per entry: the top 59 bits of the hash, and 4 bits that number
+//! the entries which share them. A listing therefore resumes correctly after a failover and after
+//! any seekdir(3).
+//!
+//! A listing that starts, whether after opendir(3), after rewinddir(3) or long after the open,
+//! shows the current directory, including changes by other mounts. The primary is queried unless
+//! this mount is its only client.
+
+mod page;
+mod remote_attrs;
+
+use std::sync::{MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, GetAttr, ReadDir, ReadDirPage, Result as OpResult, op, result};
+
+use self::page::{DOT, DOT_DOT, Item, START, min_hash_of_cookie};
+use crate::cache::{Attrs, NodeId};
+use crate::fs::coherence::listing_cache::CachedEntry;
+use crate::fs::file_io::handles::{DataLossTracker, Dir};
+use crate::fs::{Fs, FsResult, target_object};
+use crate::options::ListingAttributes;
+use mortar_client::session::Idempotency;
+
+pub use self::page::DirCursor;
+
+/// Size of one READDIR page in bytes: a few hundred entries.
+const PAGE_BYTES: u32 = 16 << 10;
+/// How long a directory read stays valid if this mount was the only client. A new client needs more
+/// round trips than fit into this time before it can change anything.
+const SOLE_CLIENT_VALIDITY: Duration = Duration::from_millis(1);
+
+/// Whether an entry fitted into the kernel's READDIR buffer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AddOutcome {
+    /// The entry was added.
+    Added,
+    /// The entry was not added because the buffer is full.
+    Full,
+}
+
+/// One directory entry in a READDIR or READDIRPLUS reply.
+#[derive(Clone, Copy, Debug)]
+pub struct ListedEntry<'a> {
+    /// The file name.
+    pub name: &'a [u8],
+    /// The offset at which the listing resumes after this entry.
+    pub cookie: u64,
+    /// The inode number.
+    pub ino: u64,
+    /// The node ID and attributes; `None` in a plain READDIR, and if the kernel already has them
+    /// cached.
+    pub plus: Option<(NodeId, Attrs)>,
+    /// TTL of the dentry and the attributes.
+    pub timeout: Duration,
+    /// The file type (`S_IFMT` bits).
+    pub kind: u32,
+}
+
+/// The reply buffer of a READDIR or READDIRPLUS.
+pub trait DirSink {
+    /// Appends a directory entry to the reply buffer if it fits.
+    fn add(&mut self, entry: ListedEntry<'_>) -> AddOutcome;
+}
+
+/// Whether a directory listing includes attributes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ListingDetail {
+    /// Names and types only (READDIR).
+    #[default]
+    Names,
+    /// Names with attributes (READDIRPLUS).
+    Attributes,
+}
+
+/// The version of a directory at the time the primary was queried.
+#[derive(Clone, Copy, Debug)]
+struct DirVersion {
+    data_counter: u64,
+    sent_at: Instant,
+    /// No other client had a session with the replica set.
+    sole_client: bool,
+}
+
+impl Fs {
+    /// Opens a directory and returns its handle. One request fetches the attributes and, if this
+    /// mount is the only client, prefetches the first page of entries.
+    pub fn opendir(&self, caller: Caller, node: NodeId) -> FsResult<u64> {
+        let gfid = self.inodes.gfid(node)?;
+        let detail = match self.settings.listing {
+            ListingAttributes::Auto => ListingDetail::Attributes,
+            ListingAttributes::Never => ListingDetail::Names,
+        };
+        let session = self.session_of(gfid)?;
+        let page = session.is_sole_client().then_some(detail);
+        let reply = self.fetch_dir_version(caller, node, gfid, page);
+        if let (Err(FsError::Stale), Some(_)) = (&reply, self.inodes.removed_dir_attrs(node)) {
+            // The kernel does not list a removed directory.
+            let listing = DirCursor::default().into();
+            let dir = Dir {
+                gfid,
+                node,
+                loss_tracker: DataLossTracker::new(session.loss_count()),
+                cursor: listing,
+            };
+            return Ok(self.handles.add_dir(dir));
+        }
+        let mut listing = DirCursor::default();
+        let (version, page) = reply?;
+        listing.load_first_page(&version, page, detail);
+        listing.opened = Some(version);
+        let dir = Dir {
+            gfid,
+            node,
+            loss_tracker: DataLossTracker::new(session.loss_count()),
+            cursor: listing.into(),
+        };
+        Ok(self.handles.add_dir(dir))
+    }
+
+    /// Fetches a directory's current version. Also fetches its first page of entries if `page` is
+    /// `Some` and no complete listing is cached.
+    fn fetch_dir_version(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        gfid: Gfid,
+        page: Option<ListingDetail>,
+    ) -> FsResult<(DirVersion, Option<ReadDirPage>)> {
+        let detail_of_first = page.unwrap_or_default();
+        let mut ops = vec![op::Op::Getattr(GetAttr {
+            gfid: Some(gfid),
+            ..Default::default()
+        })];
+        if let Some(detail) = page
+            && self
+                .listings
+                .get(node, self.settings.listing_timeout)
+                .is_none()
+        {
+            ops.push(op::Op::Readdir(readdir_request(
+                gfid,
+                0,
+                Bytes::new(),
+                detail,
+            )));
+        }
+        let mut reply = self.send_ops(caller, ops, &[], Idempotency::Read)?;
+        let result = reply.take(0)?;
+        let version = DirVersion {
+            data_counter: target_object(&result)?.data_counter,
+            sent_at: reply.sent_at,
+            sole_client: reply.sole_client,
+        };
+        let page = match reply.results.len() {
+            1 => None,
+            _ => {
+                let mut page = page_of(reply.take(1)?)?;
+                self.fill_remote_attrs(caller, &mut page, detail_of_first)?;
+                Some(page)
+            }
+        };
+        Ok((version, page))
+    }
+
+    /// Fills `sink` with the entries of an open directory that follow the cookie `offset`.
+    pub fn readdir(
+        &self,
+        caller: Caller,
+        handle: u64,
+        offset: u64,
+        detail: ListingDetail,
+        sink: &mut dyn DirSink,
+    ) -> FsResult<()> {
+        let dir = self.handles.dir(handle)?;
+        let mut listing = dir.cursor.lock().unwrap_or_else(PoisonError::into_inner);
+        if offset == START {
+            self.start_listing(caller, &dir, &mut listing, detail)?;
+        }
+        let mut offset = offset;
+        if offset < DOT_DOT {
+            match self.add_dots(caller, &dir, offset, detail, sink)? {
+                AddOutcome::Added => offset = DOT_DOT,
+                AddOutcome::Full => return Ok(()),
+            }
+        }
+        if let Some(whole) = &listing.cached {
+            let mut names = whole.after(offset);
+            while names
+                .next()
+                .is_some_and(|name| sink.add(name.to_listed_entry()) == AddOutcome::Added)
+            {
+            }
+            return Ok(());
+        }
+        self.add_entries(caller, &dir, &mut listing, offset, detail, sink)
+    }
+
+    /// Starts a directory listing at offset 0. Reuses the data from OPENDIR if it is still current,
+    /// and otherwise revalidates with the primary.
+    fn start_listing(
+        &self,
+        caller: Caller,
+        dir: &Dir,
+        listing: &mut DirCursor,
+        detail: ListingDetail,
+    ) -> FsResult<()> {
+        let cached_attrs = self
+            .inodes
+            .unexpired_attrs(dir.node)
+            .map(|(attrs, _)| attrs);
+        if let Some(opened) = listing.opened.take()
+            && opened.is_current(cached_attrs.as_ref())
+            && self.ensure_entries(dir, listing, opened.data_counter)
+        {
+            return Ok(());
+        }
+        *listing = DirCursor::default();
+        loop {
+            let fetched = self.fetch_dir_version(caller, dir.node, dir.gfid, Some(detail));
+            let (version, page) = fetched.map_err(stale_to_not_found)?;
+            listing.load_first_page(&version, page, detail);
+            if self.ensure_entries(dir, listing, version.data_counter) {
+                return Ok(());
+            }
+            // The cached listing predates a change to the directory.
+            self.listings.remove(dir.node);
+        }
+    }
+
+    /// Returns whether `listing` has entries to serve. If it has no page, attaches the cached
+    /// complete listing, provided that it matches the directory version `data_counter`.
+    fn ensure_entries(&self, dir: &Dir, listing: &mut DirCursor, data_counter: u64) -> bool {
+        if listing.from.is_some() {
+            return true;
+        }
+        let whole = self.listings.get(dir.node, self.settings.listing_timeout);
+        listing.cached = whole.filter(|whole| whole.has_version(data_counter));
+        listing.cached.is_some()
+    }
+
+    /// Closes a directory handle.
+    pub fn releasedir(&self, handle: u64) {
+        self.handles.remove_dir(handle);
+    }
+
+    fn add_dots(
+        &self,
+        caller: Caller,
+        dir: &Dir,
+        offset: u64,
+        detail: ListingDetail,
+        sink: &mut dyn DirSink,
+    ) -> FsResult<AddOutcome> {
+        let (attrs, _) = self.getattr(caller, dir.node).map_err(stale_to_not_found)?;
+        // The kernel creates no inode for "." and "..", whatever attributes the reply has.
+        for (name, cookie) in [(&b"."[..], DOT), (b"..", DOT_DOT)] {
+            let entry = ListedEntry {
+                name,
+                cookie,
+                ino: attrs.ino,
+                plus: (detail == ListingDetail::Attributes).then_some((dir.node, attrs)),
+                timeout: Duration::ZERO,
+                kind: libc::S_IFDIR,
+            };
+            if cookie > offset && sink.add(entry) == AddOutcome::Full {
+                return Ok(AddOutcome::Full);
+            }
+        }
+        Ok(AddOutcome::Added)
+    }
+
+    fn add_entries(
+        &self,
+        caller: Caller,
+        dir: &Dir,
+        listing: &mut MutexGuard<'_, DirCursor>,
+        mut offset: u64,
+        detail: ListingDetail,
+        sink: &mut dyn DirSink,
+    ) -> FsResult<()> {
+        let mut added = false;
+        loop {
+            let at = match listing.position(offset, detail) {
+                Some(at) => at,
+                None => {
+                    self.fetch_at(caller, dir, listing, offset, detail)?;
+                    listing
+                        .position(offset, detail)
+                        .unwrap_or(listing.entries.len())
+                }
+            };
+            let sent_at = listing.sent_at.unwrap_or_else(Instant::now);
+            for item in &listing.entries[at..] {
+                match self.add_entry(caller, dir, item, detail, sent_at, sink)? {
+                    Some(AddOutcome::Full) => return Ok(()),
+                    Some(AddOutcome::Added) => added = true,
+                    None => {}
+                }
+                offset = item.cookie;
+            }
+            // A non-empty reply does not signal the end: the kernel sends another request for more.
+            if listing.end || added {
+                return Ok(());
+            }
+            self.fetch_next(caller, dir, listing, detail)?;
+        }
+    }
+
+    /// Adds one directory entry to `sink` and returns whether it fitted, or `None` if its object
+    /// has been deleted in the meantime.
+    fn add_entry(
+        &self,
+        caller: Caller,
+        dir: &Dir,
+        item: &Item,
+        detail: ListingDetail,
+        sent_at: Instant,
+        sink: &mut dyn DirSink,
+    ) -> FsResult<Option<AddOutcome>> {
+        let Some(gfid) = item.entry.gfid else {
+            return Ok(None);
+        };
+        let name = &item.entry.name[..];
+        let mut listed = ListedEntry {
+            name,
+            cookie: item.cookie,
+            ino: gfid.ino(),
+            plus: None,
+            timeout: Duration::ZERO,
+            kind: item.entry.r#type << 12 & libc::S_IFMT,
+        };
+        if detail == ListingDetail::Names {
+            self.dentries.put(dir.gfid, name, gfid);
+            return Ok(Some(sink.add(listed)));
+        }
+        let Some(object) = &item.entry.object else {
+            return Ok(Some(sink.add(listed)));
+        };
+        let entry = self.tentative_entry(object, sent_at)?;
+        let age = sent_at.elapsed();
+        listed.plus = Some((entry.node, entry.attrs));
+        listed.kind = entry.attrs.file_type();
+        listed.timeout = entry
+            .entry_timeout
+            .saturating_sub(age)
+            .min(entry.attr_timeout);
+        let outcome = sink.add(listed);
+        match outcome {
+            AddOutcome::Added => {
+                self.inodes
+                    .record_reported(entry.node, entry.attrs.data_counter);
+                self.handles
+                    .record_reported_size(gfid, entry.attrs.size, caller.pid);
+                if let Some(old) = self.record_dentry(dir.node, dir.gfid, name, &entry, gfid) {
+                    self.dir_locations.mark_stale(entry.node, old);
+                }
+            }
+            AddOutcome::Full => self.forget(entry.node, 1),
+        }
+        Ok(Some(outcome))
+    }
+
+    /// Replaces the current page of `listing` with the next page of directory entries.
+    fn fetch_next(
+        &self,
+        caller: Caller,
+        dir: &Dir,
+        listing: &mut DirCursor,
+        detail: ListingDetail,
+    ) -> FsResult<()> {
+        let Some(last) = listing.entries.last() else {
+            let from = listing.from.unwrap_or(DOT_DOT);
+            return self.fetch_at(caller, dir, listing, from, detail);
+        };
+        let (cookie, hash, name) = (last.cookie, last.entry.hash, last.entry.name.clone());
+        self.fetch(
+            caller,
+            dir,
+            listing,
+            cookie,
+            readdir_request(dir.gfid, hash, name, detail),
+            detail,
+        )
+    }
+
+    /// Fetches the page of directory entries that follows the cookie `offset`, as needed after a
+    /// seek.
+    fn fetch_at(
+        &self,
+        caller: Caller,
+        dir: &Dir,
+        listing: &mut DirCursor,
+        offset: u64,
+        detail: ListingDetail,
+    ) -> FsResult<()> {
+        let hash = if offset <= DOT_DOT {
+            0
+        } else {
+            min_hash_of_cookie(offset)
+        };
+        let page = readdir_request(dir.gfid, hash, Bytes::new(), detail);
+        listing.collected = None;
+        self.fetch(caller, dir, listing, DOT_DOT, page, detail)?;
+        // The page starts with all entries that share the hash prefix, including those up to
+        // `offset`.
+        while let Some(last) = listing.entries.last()
+            && last.cookie <= offset
+            && !listing.end
+        {
+            self.fetch_next(caller, dir, listing, detail)?;
+        }
+        listing.from = Some(offset);
+        listing.entries.retain(|item| item.cookie > offset);
+        Ok(())
+    }
+
+    fn fetch(
+        &self,
+        caller: Caller,
+        dir: &Dir,
+        listing: &mut DirCursor,
+        after: u64,
+        page: ReadDir,
+        detail: ListingDetail,
+    ) -> FsResult<()> {
+        let reply = self.read_op(caller, op::Op::Readdir(page));
+        let (result, _, sent_at) = reply.map_err(stale_to_not_found)?;
+        let mut page = page_of(result)?;
+        self.fill_remote_attrs(caller, &mut page, detail)?;
+        listing.load_page(after, page, detail, sent_at);
+        if listing.end
+            && let Some(whole) = listing.collected.take()
+        {
+            self.listings.insert(dir.node, whole);
+        }
+        Ok(())
+    }
+}
+
+/// Maps ESTALE to ENOENT, which a local file system returns for an open directory that was removed.
+/// readdir(3) treats it as the end of the listing.
+fn stale_to_not_found(error: FsError) -> FsError {
+    match error {
+        FsError::Stale => FsError::NotFound,
+        error => error,
+    }
+}
+
+impl DirVersion {
+    /// Returns whether the directory cannot have changed since it was read: no other client
+    /// existed, under 1 ms has passed, and the cached attributes `cached_attrs` show no change by this
+    /// mount.
+    fn is_current(&self, cached_attrs: Option<&Attrs>) -> bool {
+        self.sole_client
+            && self.sent_at.elapsed() < SOLE_CLIENT_VALIDITY
+            && cached_attrs
+                .is_some_and(|cached_attrs| cached_attrs.data_counter == self.data_counter)
+    }
+}
+
+impl CachedEntry<'_> {
+    fn to_listed_entry(&self) -> ListedEntry<'_> {
+        ListedEntry {
+            name: self.name,
+            cookie: self.cookie,
+            ino: self.ino,
+            plus: None,
+            timeout: Duration::ZERO,
+            kind: self.kind,
+        }
+    }
+}
+
+fn readdir_request(
+    gfid: Gfid,
+    after_hash: u64,
+    after_name: Bytes,
+    detail: ListingDetail,
+) -> ReadDir {
+    ReadDir {
+        gfid: Some(gfid),
+        after_hash,
+        after_name,
+        max_bytes: PAGE_BYTES,
+        plus: detail == ListingDetail::Attributes,
+        named_as: None,
+    }
+}
+
+fn page_of(result: OpResult) -> FsResult<ReadDirPage> {
+    match result.ok {
+        Some(result::Ok::Readdir(page)) => Ok(page),
+        _ => Err(FsError::Io),
+    }
+}

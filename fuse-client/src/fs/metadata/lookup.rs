@@ -1,0 +1,224 @@
+//! LOOKUP, FORGET, and resolution of the mount's root directory.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mortar_common::name::check_entry_name;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, GetAttr, Lookup, Object, Op, Open, op};
+
+use crate::cache::{ForgetOutcome, NodeId};
+use crate::fs::distribution::root_fallback::RootFallback;
+use crate::fs::{Entry, Fs, FsResult, may_have_been_applied, target_object};
+use mortar_client::router::Router;
+use mortar_client::routing_target;
+use mortar_client::session::open_state::Registration;
+use mortar_client::session::{Call, Idempotency};
+
+/// Maximum number of attempts to look up and hold open a file that keeps being replaced and freed.
+const HOLD_ATTEMPTS_MAX: usize = 16;
+/// Time within which the kernel is expected to open a file that it has looked up.
+const HOLD_DURATION: Duration = Duration::from_millis(500);
+/// Maximum number of lookups of an entry whose file keeps migrating between replica sets.
+const LOOKUP_ATTEMPTS_MAX: usize = 16;
+
+impl Fs {
+    /// Looks up `name` in the directory `parent`. A missing entry yields [`FsError::NotFound`],
+    /// which the kernel may cache for [`Fs::negative_timeout`].
+    pub fn lookup(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
+        check_entry_name(name)?;
+        self.invalidate_deferred_dentry(caller.pid);
+        let parent_gfid = self.inodes.gfid(parent)?;
+        let lookup = Lookup {
+            parent: Some(parent_gfid),
+            name: Bytes::copy_from_slice(name),
+        };
+        let found = if self.retries.is_retrying(caller.pid) {
+            self.lookup_and_hold_open(caller, lookup)
+        } else {
+            self.lookup_object(caller, lookup)
+        };
+        let found = match found {
+            Err(FsError::Stale) => Err(self.removed_dir_lookup_error(caller, parent, name)),
+            found => found,
+        };
+        match found {
+            Ok((object, sent_at)) => {
+                let entry = self.entry(&object, sent_at)?;
+                self.retries
+                    .record_lookup(caller.pid, (parent, name), Some(entry.node));
+                let gfid = object.gfid.ok_or(FsError::Io)?;
+                self.handles
+                    .record_reported_size(gfid, entry.attrs.size, caller.pid);
+                let displaced = self.dir_locations.take_stale(entry.node);
+                if let Some(old) = self.record_dentry(parent, parent_gfid, name, &entry, gfid) {
+                    self.dir_locations.mark_stale(entry.node, old.clone());
+                    self.dir_locations.defer_invalidation(caller.pid, old);
+                } else if let Some(old) = displaced.filter(|old| old.parent != parent) {
+                    self.invalidate_dir_dentry(old);
+                }
+                Ok(entry)
+            }
+            Err(error) => {
+                self.retries.record_lookup(caller.pid, (parent, name), None);
+                if error == FsError::NotFound {
+                    self.dentries.remove(parent_gfid, name);
+                    self.kernel_dentries.set(parent_gfid, name, None);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    pub(in crate::fs) fn lookup_object(
+        &self,
+        caller: Caller,
+        lookup: Lookup,
+    ) -> FsResult<(Object, Instant)> {
+        let mut last = None;
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            let ask = op::Op::Lookup(lookup.clone());
+            let (result, _, sent_at) = self.read_op(caller, ask)?;
+            let found = target_object(&result)?;
+            match self.with_full_attrs(caller, found, sent_at) {
+                Err(FsError::Stale) => {}
+                outcome => return outcome,
+            }
+            // The object may have migrated to another replica set between the two requests.
+            let target = Some((found.gfid, found.home));
+            if std::mem::replace(&mut last, target) == target {
+                if let Some(object) = self.create_placeholder(found) {
+                    return Ok((object, sent_at));
+                }
+                break;
+            }
+        }
+        // The entry still exists, but its target does not.
+        Err(FsError::NotFound)
+    }
+
+    /// Looks up a directory entry and, if it is a regular file, holds it open on the primary. Used
+    /// when the kernel retries an open after ESTALE: there is no third attempt, so the file must
+    /// survive until the kernel opens it, however often another mount replaces it.
+    fn lookup_and_hold_open(&self, caller: Caller, lookup: Lookup) -> FsResult<(Object, Instant)> {
+        let mut outcome = Err(FsError::Stale);
+        for _ in 0..HOLD_ATTEMPTS_MAX {
+            outcome = self
+                .lookup_object(caller, lookup.clone())
+                .and_then(|found| {
+                    if found.0.mode & libc::S_IFMT == libc::S_IFREG {
+                        self.hold_open(caller, found.0.gfid.ok_or(FsError::Io)?)?;
+                    }
+                    Ok(found)
+                });
+            if !matches!(outcome, Err(FsError::Stale)) {
+                break;
+            }
+        }
+        outcome
+    }
+
+    /// Registers a short-lived open of a file on the primary, so that the file is not freed before
+    /// the kernel has had time to open it.
+    fn hold_open(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
+        let session = self.session_of(gfid)?;
+        let waiting = session.wait_policy(&caller);
+        let holdings = session.open_state();
+        let registration = holdings.begin_open(gfid, &|| session.check_wait(&waiting))?;
+        let session_losses = self.path_retries.session_losses();
+        let outcome = match registration {
+            Registration::AlreadyRegistered => Ok(()),
+            Registration::Needed => {
+                let open = op::Op::Open(Open {
+                    gfid: Some(gfid),
+                    unnamed: true,
+                    ..Default::default()
+                });
+                self.change_op(caller, open, Idempotency::Repeatable)
+                    .map(drop)
+            }
+        };
+        if outcome.as_ref().is_ok() || outcome.is_err_and(may_have_been_applied) {
+            holdings.mark_registered(gfid);
+        }
+        let outcome = outcome.and_then(|()| self.reopen_if_evicted(caller, gfid, session_losses));
+        holdings.close_expecting_open(gfid, Instant::now() + HOLD_DURATION);
+        outcome
+    }
+
+    /// Returns how long the kernel may cache a negative dentry.
+    pub fn negative_timeout(&self) -> Duration {
+        self.settings.negative_timeout
+    }
+
+    /// Handles FORGET: subtracts `lookups` from an inode's lookup count, and frees its state at
+    /// zero.
+    pub fn forget(&self, node: NodeId, lookups: u64) {
+        if self.inodes.forget(node, lookups) == ForgetOutcome::Removed {
+            self.dir_locations.forget(node);
+            self.dangling.forget(node);
+            self.kernel_dentries.forget(node);
+        }
+    }
+}
+
+/// Resolves the path components `subdir` from the volume's root directory. Returns the gfid,
+/// attributes and request time of the directory to mount, or an error message for the user.
+pub(in crate::fs) fn resolve_mount_root(
+    router: &Router,
+    root_fallback: &RootFallback,
+    subdir: &[Vec<u8>],
+) -> Result<(Gfid, Object, Instant), String> {
+    let path = |depth: usize| {
+        let parts: Vec<_> = subdir[..depth]
+            .iter()
+            .map(|part| String::from_utf8_lossy(part))
+            .collect();
+        format!("/{}", parts.join("/"))
+    };
+    let ask = |op: op::Op, depth: usize| {
+        let describe = |error: FsError| match error {
+            FsError::NotFound => format!("the volume has no directory {}", path(depth)),
+            FsError::NotDirectory => format!("{} in the volume is not a directory", path(depth)),
+            error => format!(
+                "cannot read directory {} of the volume: {error}",
+                path(depth)
+            ),
+        };
+        let home = routing_target(&op).unwrap_or(Gfid::ROOT);
+        let ops = vec![Op { op: Some(op) }];
+        let call = Call::new(Caller::default(), ops, Idempotency::Read);
+        let session = router.session_of(home).map_err(describe)?;
+        // Mounting waits only for the root directory's replica set. If another set is down, it
+        // fails, so that the administrator notices.
+        let reply = match home != Gfid::ROOT && router.layout().is_some() {
+            true => session
+                .call_unless_down(&call)
+                .and_then(|reply| reply.ok_or(FsError::SetDown)),
+            false => root_fallback.call(router, &session, call),
+        };
+        let mut reply = reply.map_err(describe)?;
+        let result = reply.take(0).map_err(describe)?;
+        let object = *target_object(&result).map_err(describe)?;
+        if object.mode & libc::S_IFMT != libc::S_IFDIR {
+            return Err(describe(FsError::NotDirectory));
+        }
+        let gfid = object.gfid.ok_or_else(|| describe(FsError::Io))?;
+        Ok((gfid, object, reply.sent_at))
+    };
+    let mut found = ask(
+        op::Op::Getattr(GetAttr {
+            gfid: Some(Gfid::ROOT),
+            ..Default::default()
+        }),
+        0,
+    )?;
+    for (at, name) in subdir.iter().enumerate() {
+        let lookup = Lookup {
+            parent: Some(found.0),
+            name: Bytes::copy_from_slice(name),
+        };
+        found = ask(op::Op::Lookup(lookup), at + 1)?;
+    }
+    Ok(found)
+}

@@ -1,0 +1,89 @@
+//! STATFS.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use mortar_common::FsError;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::{Caller, Op, StatFs, StatFsOp, op, result};
+
+use crate::fs::{Fs, FsResult};
+use mortar_client::session::{Call, Idempotency, WaitPolicy, is_unmounting};
+
+/// STATFS timeout per replica set in a distributed volume. After it, the set's last known figures
+/// are used.
+const STATFS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The last STATFS result of each replica set.
+#[derive(Debug, Default)]
+pub(in crate::fs) struct StatfsCache(Mutex<BTreeMap<SetIndex, StatFs>>);
+
+impl Fs {
+    /// Returns the volume's capacity and usage: the sum over all replica sets, each counted by its
+    /// smallest replica.
+    pub fn statfs(&self, caller: Caller) -> FsResult<StatFs> {
+        if is_unmounting(caller.pid) {
+            // umount(8) only needs the file system type, which the kernel fills in.
+            return Ok(StatFs::default());
+        }
+        let sets = self.router.set_count();
+        if sets < 2 {
+            let (result, _, _) = self.read_op(caller, op::Op::Statfs(StatFsOp {}))?;
+            return statfs_from_result(result.ok);
+        }
+        let stats = (0..sets).filter_map(|set| {
+            let stats = self.statfs_of_set(caller, SetIndex(set)).ok();
+            stats.or_else(|| self.statfs_cache.lock().get(&SetIndex(set)).copied())
+        });
+        stats.reduce(add_statfs).ok_or(FsError::TimedOut)
+    }
+
+    /// Queries the capacity and usage of one replica set, with a one-second timeout, and caches the
+    /// result.
+    pub(in crate::fs) fn statfs_of_set(&self, caller: Caller, set: SetIndex) -> FsResult<StatFs> {
+        let session = self.router.session_with(set)?;
+        if session.is_down() {
+            return Err(FsError::SetDown);
+        }
+        let call = Call::new(
+            caller,
+            vec![Op {
+                op: Some(op::Op::Statfs(StatFsOp {})),
+            }],
+            Idempotency::Read,
+        );
+        let waiting = WaitPolicy::until(Instant::now() + STATFS_TIMEOUT);
+        let sizes = statfs_from_result(session.call_with_policy(call, &waiting)?.take(0)?.ok)?;
+        self.statfs_cache.lock().insert(set, sizes);
+        Ok(sizes)
+    }
+}
+
+impl StatfsCache {
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<SetIndex, StatFs>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn statfs_from_result(ok: Option<result::Ok>) -> FsResult<StatFs> {
+    match ok {
+        Some(result::Ok::Statfs(sizes)) => Ok(sizes),
+        _ => Err(FsError::Io),
+    }
+}
+
+/// Adds two STATFS results, using the block size of the first.
+fn add_statfs(one: StatFs, other: StatFs) -> StatFs {
+    let size = one.block_size.max(1);
+    let blocks = |count: u64| count.saturating_mul(other.block_size) / size;
+    StatFs {
+        block_size: size,
+        blocks: one.blocks.saturating_add(blocks(other.blocks)),
+        blocks_free: one.blocks_free.saturating_add(blocks(other.blocks_free)),
+        blocks_available: (one.blocks_available).saturating_add(blocks(other.blocks_available)),
+        files: one.files.saturating_add(other.files),
+        files_free: one.files_free.saturating_add(other.files_free),
+        sharers: 0,
+    }
+}

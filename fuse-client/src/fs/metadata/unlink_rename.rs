@@ -1,0 +1,391 @@
+//! UNLINK, RMDIR and RENAME. Each request carries the gfid that the entry was last seen to have. If
+//! the brick finds a different one, the entry is looked up again.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use mortar_common::name::check_entry_name;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{
+    Caller, Lookup, Object, Release, Rename, RenameMode, Result as Answered, RmDir, Unlink, op,
+};
+
+use crate::cache::NodeId;
+use crate::fs::coherence::invalidations::Invalidation;
+use crate::fs::distribution::rename_lock::Move;
+use crate::fs::{Fs, FsResult, target_object};
+use mortar_client::session::Idempotency;
+
+/// Maximum number of attempts to remove an entry that keeps being replaced.
+const REMOVE_ATTEMPTS_MAX: usize = 4;
+
+/// Maximum number of attempts with an expected rename target, after which the rename replaces any
+/// target.
+const TARGETS_FOLLOWED_MAX: usize = 4;
+
+/// The renameat2(2) mode: how an existing target and the source entry are treated.
+pub type RenameHow = RenameMode;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    Unlink,
+    RmDir,
+}
+
+impl Fs {
+    /// Removes the directory entry of a non-directory.
+    pub fn unlink(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<()> {
+        self.remove(caller, parent, name, Removal::Unlink)
+    }
+
+    /// Removes an empty directory.
+    pub fn rmdir(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<()> {
+        self.remove(caller, parent, name, Removal::RmDir)
+    }
+
+    /// Renames the entry `from` to `to`, each given as (parent directory, name), and updates the
+    /// dentry caches.
+    pub fn rename(
+        &self,
+        caller: Caller,
+        from: (NodeId, &[u8]),
+        to: (NodeId, &[u8]),
+        how: RenameHow,
+    ) -> FsResult<()> {
+        check_entry_name(from.1)?;
+        check_entry_name(to.1)?;
+        let (from_gfid, to_gfid) = (self.inodes.gfid(from.0)?, self.inodes.gfid(to.0)?);
+        let mut moved = self.dentries.get(from_gfid, from.1);
+        let mut replaced = self.dentries.get(to_gfid, to.1);
+        let leaves_whiteout = matches!(
+            how,
+            RenameMode::RenameWhiteout | RenameMode::RenameWhiteoutNoreplace
+        );
+        let whiteout = leaves_whiteout.then(|| self.colocated_gfid(from_gfid, from.1));
+        let mut rename = Rename {
+            from_parent: Some(from_gfid),
+            from_name: Bytes::copy_from_slice(from.1),
+            gfid: moved,
+            to_parent: Some(to_gfid),
+            to_name: Bytes::copy_from_slice(to.1),
+            how: how.into(),
+            whiteout,
+            // Only for an exchange: in other modes the kernel looks up the target name as part of
+            // the rename.
+            to_gfid: replaced.filter(|_| how == RenameMode::RenameExchange),
+            replaces: None,
+        };
+        let checks_gfid = moved.is_some() || rename.to_gfid.is_some();
+        let is_second_try = self.rename_retries.take_estale(caller.pid);
+        let mut moves = vec![Move {
+            moved,
+            from: from.0,
+            to: to.0,
+        }];
+        if how == RenameMode::RenameExchange {
+            moves.push(Move {
+                moved: replaced,
+                from: to.0,
+                to: from.0,
+            });
+        }
+        let expected_target = replaced;
+        let send = |rename: &Rename| {
+            let _lock = self.lock_and_check_moves(caller, &moves)?;
+            self.send_rename(caller, rename.clone(), expected_target)
+        };
+        let outcome = match send(&rename) {
+            Err(FsError::Io) if self.is_cross_set_rename(&rename) => {
+                self.resolve_lost_rename(caller, &rename, || send(&rename))
+            }
+            outcome => outcome,
+        };
+        let (result, _) = match outcome {
+            // Another mount has replaced the object, and the kernel would attach the new name to
+            // the stale inode. On ESTALE it looks up both names again.
+            Err(FsError::Stale) if checks_gfid && !is_second_try => {
+                self.dentries.remove(from_gfid, from.1);
+                self.dentries.remove(to_gfid, to.1);
+                self.rename_retries.record_estale(caller.pid);
+                return Err(FsError::Stale);
+            }
+            // The entry changed again during the kernel's retry. Skip the gfid check, so that the
+            // application sees no error.
+            Err(FsError::Stale) if checks_gfid => {
+                (rename.gfid, rename.to_gfid) = (None, None);
+                (moved, replaced) = (None, None);
+                send(&rename)?
+            }
+            outcome => outcome?,
+        };
+        let was_guessed = moved.is_none();
+        let moved = moved.or_else(|| result.objects.first().and_then(|object| object.gfid));
+        self.rename_cached_dentries((from_gfid, from.1), (to_gfid, to.1), how, moved, replaced);
+        self.update_dir_location(moved, to);
+        if how == RenameMode::RenameExchange {
+            self.update_dir_location(replaced, from);
+        }
+        // The kernel may now associate these names with the wrong inodes.
+        if how == RenameMode::RenameExchange && replaced.is_none() {
+            self.queue_dentry_invalidation(from);
+        }
+        if was_guessed {
+            self.queue_dentry_invalidation(to);
+        }
+        if let Some(replaced) = replaced {
+            self.inodes.expire(self.inodes.node(replaced));
+        }
+        // Only these objects can have lost their last link through the rename.
+        result
+            .objects
+            .iter()
+            .for_each(|object| self.record_link_removed(object));
+        Ok(())
+    }
+
+    /// Sends a rename. A rename across replica sets may complete after its caller is gone, so it
+    /// carries the gfid of the `target` that it expects to replace. If other clients replace the
+    /// target, retries with the new gfid a few times, and finally without the check.
+    fn send_rename(
+        &self,
+        caller: Caller,
+        mut rename: Rename,
+        mut target: Option<Gfid>,
+    ) -> FsResult<(Answered, Instant)> {
+        if !self.is_cross_set_rename(&rename) {
+            return self.change_op(caller, op::Op::Rename(rename), Idempotency::NonIdempotent);
+        }
+        for _ in 0..TARGETS_FOLLOWED_MAX {
+            rename.replaces = Some(target.unwrap_or_default());
+            match self.change_op(
+                caller,
+                op::Op::Rename(rename.clone()),
+                Idempotency::NonIdempotent,
+            ) {
+                Err(FsError::Stale) => {}
+                outcome => return outcome,
+            }
+            let parent = rename.to_parent.unwrap_or_default();
+            let now = match self.lookup_gfid(caller, parent, &rename.to_name) {
+                Err(FsError::NotFound) => None,
+                other => Some(other?),
+            };
+            // The target is unchanged, so the source is stale, or a target appeared and
+            // disappeared.
+            if std::mem::replace(&mut target, now) == now {
+                break;
+            }
+        }
+        rename.replaces = None;
+        self.change_op(caller, op::Op::Rename(rename), Idempotency::NonIdempotent)
+    }
+
+    /// Returns whether the source and target directories of `rename` are in different replica sets.
+    fn is_cross_set_rename(&self, rename: &Rename) -> bool {
+        let home_of = |directory: Option<Gfid>| directory.map(|it| self.router.home_of(it));
+        home_of(rename.from_parent) != home_of(rename.to_parent)
+    }
+
+    /// Determines the outcome of a rename across replica sets whose request was lost together with
+    /// all bricks that knew of it, and resends it if needed. Otherwise a started rename could
+    /// complete later and overwrite newer data under the target name.
+    ///
+    /// Any change to the source entry completes a pending rename first, so the source is renamed to
+    /// itself to force a definite outcome.
+    fn resolve_lost_rename(
+        &self,
+        caller: Caller,
+        rename: &Rename,
+        resend: impl Fn() -> FsResult<(Answered, Instant)>,
+    ) -> FsResult<(Answered, Instant)> {
+        let self_rename = Rename {
+            to_parent: rename.from_parent,
+            to_name: rename.from_name.clone(),
+            how: RenameMode::RenameReplace.into(),
+            whiteout: None,
+            to_gfid: None,
+            ..rename.clone()
+        };
+        let settled = self.change_op(caller, op::Op::Rename(self_rename), Idempotency::Repeatable);
+        match settled.and_then(|_| resend()) {
+            Err(FsError::NotFound | FsError::Stale) => {}
+            outcome => return outcome,
+        }
+        let lookup = Lookup {
+            parent: rename.to_parent,
+            name: rename.to_name.clone(),
+        };
+        let (found, _, sent_at) = self
+            .read_op(caller, op::Op::Lookup(lookup))
+            .map_err(|_| FsError::Io)?;
+        match target_object(&found)?.gfid {
+            there if there == rename.gfid => Ok((found, sent_at)),
+            _ => Err(FsError::Io),
+        }
+    }
+
+    fn queue_dentry_invalidation(&self, (parent, name): (NodeId, &[u8])) {
+        let (name, then) = (name.into(), None);
+        self.invalidations
+            .push(Invalidation::Dentry { parent, name, then });
+    }
+
+    /// Updates the recorded location of the object `moved` after a rename, if it is a directory.
+    fn update_dir_location(&self, moved: Option<Gfid>, (parent, name): (NodeId, &[u8])) {
+        if let Some(moved) = moved {
+            self.dir_locations
+                .record_rename(self.inodes.node(moved), parent, name);
+        }
+    }
+
+    fn rename_cached_dentries(
+        &self,
+        from: (Gfid, &[u8]),
+        to: (Gfid, &[u8]),
+        how: RenameHow,
+        moved: Option<Gfid>,
+        replaced: Option<Gfid>,
+    ) {
+        let [at_from, at_to] =
+            [from, to].map(|(parent, name)| self.kernel_dentries.get(parent, name));
+        let at_to = at_to.filter(|_| how == RenameMode::RenameExchange);
+        self.kernel_dentries.set(from.0, from.1, at_to);
+        self.kernel_dentries.set(to.0, to.1, at_from);
+        match moved {
+            Some(moved) => self.dentries.put(to.0, to.1, moved),
+            None => self.dentries.remove(to.0, to.1),
+        }
+        match (how, replaced) {
+            (RenameMode::RenameExchange, Some(replaced)) => {
+                self.dentries.put(from.0, from.1, replaced);
+            }
+            _ => self.dentries.remove(from.0, from.1),
+        }
+    }
+
+    fn remove(
+        &self,
+        caller: Caller,
+        parent: NodeId,
+        name: &[u8],
+        removal: Removal,
+    ) -> FsResult<()> {
+        check_entry_name(name)?;
+        let parent_gfid = self.inodes.gfid(parent)?;
+        let mut cached = self.dentries.get(parent_gfid, name);
+        for _ in 0..REMOVE_ATTEMPTS_MAX {
+            let gfid = match cached.take() {
+                Some(gfid) => gfid,
+                None => self.lookup_gfid(caller, parent_gfid, name)?,
+            };
+            match self.remove_entry(caller, parent_gfid, name, gfid, removal) {
+                // The entry is gone or refers to another object. Only a new lookup can tell which.
+                Err(FsError::NotFound | FsError::Stale) => {}
+                outcome => {
+                    if outcome.is_ok() {
+                        self.dentries.remove(parent_gfid, name);
+                        self.kernel_dentries.set(parent_gfid, name, None);
+                    }
+                    return outcome;
+                }
+            }
+        }
+        Err(FsError::Stale)
+    }
+
+    pub(in crate::fs) fn lookup_gfid(
+        &self,
+        caller: Caller,
+        parent: Gfid,
+        name: &[u8],
+    ) -> FsResult<Gfid> {
+        let lookup = Lookup {
+            parent: Some(parent),
+            name: Bytes::copy_from_slice(name),
+        };
+        let (result, _, _) = self.read_op(caller, op::Op::Lookup(lookup))?;
+        target_object(&result)?.gfid.ok_or(FsError::Io)
+    }
+
+    /// Unlinks or removes the directory entry `name`, provided that it refers to `gfid`. A recently
+    /// closed file is released in the same request, so that the primary need not keep it briefly as
+    /// an orphan.
+    fn remove_entry(
+        &self,
+        caller: Caller,
+        parent: Gfid,
+        name: &[u8],
+        gfid: Gfid,
+        removal: Removal,
+    ) -> FsResult<()> {
+        let (parent, expected_gfid) = (Some(parent), Some(gfid));
+        let name = Bytes::copy_from_slice(name);
+        let op = match removal {
+            Removal::Unlink => op::Op::Unlink(Unlink {
+                parent,
+                name,
+                gfid: expected_gfid,
+            }),
+            Removal::RmDir => op::Op::Rmdir(RmDir {
+                parent,
+                name,
+                gfid: expected_gfid,
+            }),
+        };
+        let session = self.session_of(gfid)?;
+        let holdings = session.open_state();
+        let waiting = session.wait_policy(&caller);
+        let go_on = || session.check_wait(&waiting);
+        // The release can be combined with the unlink only if both go to the same replica set.
+        let is_remote = parent.is_some_and(|it| self.router.home_of(it) != self.home_of(gfid));
+        if removal == Removal::RmDir || is_remote || !holdings.take_if_idle(gfid, &go_on)? {
+            return self.send_removal(caller, op);
+        }
+        let release = op::Op::Release(Release {
+            gfid: expected_gfid,
+        });
+        let reply = self.send_ops(
+            caller,
+            vec![release, op.clone()],
+            &[],
+            Idempotency::NonIdempotent,
+        );
+        let mut reply = match reply {
+            Ok(reply) => reply,
+            Err(error) => {
+                holdings.abort_release(&[gfid]);
+                return Err(error);
+            }
+        };
+        if reply.take(0).is_err() {
+            // The primary had no record of the open, so the removal was not executed.
+            match self.follow_migration(caller, gfid)? {
+                Some(_) => holdings.abort_release(&[gfid]),
+                None => holdings.finish_release(&[gfid]),
+            }
+            return self.send_removal(caller, op);
+        }
+        holdings.finish_release(&[gfid]);
+        if let Some(object) = reply.take(1)?.objects.first() {
+            self.record_link_removed(object);
+        }
+        Ok(())
+    }
+
+    fn send_removal(&self, caller: Caller, op: op::Op) -> FsResult<()> {
+        let (result, _) = self.change_op(caller, op, Idempotency::NonIdempotent)?;
+        if let Some(object) = result.objects.first() {
+            self.record_link_removed(object);
+        }
+        Ok(())
+    }
+
+    /// Updates the inode table after `object` lost a link. If the object is stored in another
+    /// replica set, expires its attributes, so that the link count is fetched again.
+    fn record_link_removed(&self, object: &Object) {
+        match object.gfid.filter(|_| object.elsewhere) {
+            Some(gfid) => self.inodes.expire(self.inodes.node(gfid)),
+            None => self.inodes.record_unlink(object),
+        }
+    }
+}

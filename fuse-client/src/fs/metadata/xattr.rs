@@ -1,0 +1,309 @@
+//! GETXATTR, LISTXATTR, SETXATTR, REMOVEXATTR.
+
+use bytes::Bytes;
+use mortar_common::labels::is_host_label;
+use mortar_common::placement::policy::PlacementPolicy;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{
+    Caller, GetXattr, ListXattr, Presence, RemoveXattr, SetXattr, op, result,
+};
+use tracing::info;
+
+use crate::cache::{Attrs, NodeId};
+use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged};
+use mortar_client::session::Idempotency;
+
+/// The kernel's limits on the length of an xattr name and value.
+const NAME_BYTES_MAX: usize = 255;
+const VALUE_BYTES_MAX: usize = 65_536;
+
+/// The cache key of an inode's list of xattr names.
+const NAME_LIST_KEY: &[u8] = b"";
+
+const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
+const ACL_DEFAULT: &[u8] = b"system.posix_acl_default";
+
+/// The result of GETXATTR or LISTXATTR.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum XattrReply {
+    /// The caller asked for the length only.
+    Len(u32),
+    /// The value or the list of names.
+    Bytes(Bytes),
+}
+
+impl Fs {
+    /// Returns the value of an extended attribute, or only its length if the buffer size is 0. Uses
+    /// the caches where possible, because `ls -l` and every first write query attributes that
+    /// usually do not exist.
+    pub fn getxattr(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        name: &[u8],
+        buffer_size: u32,
+    ) -> FsResult<XattrReply> {
+        let gfid = self.inodes.gfid(node)?;
+        let kind = presence_of(name)?;
+        let attrs = self.inodes.unexpired_attrs(node).map(|(attrs, _)| attrs);
+        let cached = match &attrs {
+            Some(attrs) if !attrs.has_xattrs(kind) => Some(None),
+            Some(attrs) if is_cacheable(kind) => self.xattrs.get(node, name, attrs),
+            Some(_) | None => None,
+        };
+        if let Some(value) = cached {
+            return fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size);
+        }
+        let get = GetXattr {
+            gfid: Some(gfid),
+            name: Bytes::copy_from_slice(name),
+        };
+        let reply = self.read_op(caller, op::Op::Getxattr(get));
+        let value = match reply.map(|(result, _, _)| result.ok) {
+            Ok(Some(result::Ok::Bytes(value))) => Some(value),
+            Ok(_) => return Err(FsError::Io),
+            Err(FsError::NoAttribute) => None,
+            Err(error) => return Err(error),
+        };
+        if let Some(attrs) = attrs.filter(|_| is_cacheable(kind)) {
+            self.xattrs.put(node, name, &attrs, value.clone());
+        }
+        fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size)
+    }
+
+    /// Returns an inode's extended attribute names, each NUL-terminated, or only the length of the
+    /// list if the buffer size is 0.
+    pub fn listxattr(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        buffer_size: u32,
+    ) -> FsResult<XattrReply> {
+        let gfid = self.inodes.gfid(node)?;
+        let attrs = self.inodes.unexpired_attrs(node).map(|(attrs, _)| attrs);
+        let cached = match &attrs {
+            Some(Attrs { presence: 0, .. }) => Some(Bytes::new()),
+            Some(attrs) => self.xattrs.get(node, NAME_LIST_KEY, attrs).flatten(),
+            None => None,
+        };
+        let mut names = match cached {
+            Some(names) => names,
+            None => {
+                let list = op::Op::Listxattr(ListXattr { gfid: Some(gfid) });
+                let (result, _, _) = self.read_op(caller, list)?;
+                let Some(result::Ok::Bytes(names)) = result.ok else {
+                    return Err(FsError::Io);
+                };
+                if let Some(attrs) = &attrs {
+                    self.xattrs
+                        .put(node, NAME_LIST_KEY, attrs, Some(names.clone()));
+                }
+                names
+            }
+        };
+        let unprivileged = is_unprivileged(&caller);
+        let is_hidden = |name: &[u8]| {
+            // Bricks of older releases also list their host's security labels.
+            is_host_label(name.strip_suffix(b"\0").unwrap_or(name))
+                || unprivileged && name.starts_with(b"trusted.")
+        };
+        if names.split_inclusive(|byte| *byte == 0).any(is_hidden) {
+            names = names
+                .split_inclusive(|byte| *byte == 0)
+                .filter(|name| !is_hidden(name))
+                .flatten()
+                .copied()
+                .collect();
+        }
+        fit_to_buffer(names, buffer_size)
+    }
+
+    /// Sets an extended attribute, with `flags` as in setxattr(2). Setting an access ACL may clear
+    /// setgid.
+    pub fn setxattr(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        name: &[u8],
+        value: &[u8],
+        flags: u32,
+        kill_sgid: KillSetId,
+    ) -> FsResult<()> {
+        let gfid = self.inodes.gfid(node)?;
+        presence_of(name)?;
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(FsError::TooBig);
+        }
+        let kill_sgid = name == ACL_ACCESS
+            && match kill_sgid {
+                KillSetId::Yes => true,
+                KillSetId::No => false,
+                KillSetId::Unspecified => {
+                    let (attrs, _) = self.getattr(caller, node)?;
+                    is_unprivileged(&caller) && !in_group(&caller, attrs.gid)
+                }
+            };
+        let set = SetXattr {
+            gfid: Some(gfid),
+            name: Bytes::copy_from_slice(name),
+            value: Bytes::copy_from_slice(value),
+            flags,
+            kill_sgid,
+            by_name: self.is_access_by_dentry(caller, node, gfid),
+        };
+        let outcome = self.change_op(caller, op::Op::Setxattr(set), Idempotency::NonIdempotent);
+        self.record_if_estale(caller, &outcome);
+        if outcome.as_ref().is_err_and(|it| *it == FsError::Invalid)
+            && name == PlacementPolicy::XATTR.as_bytes()
+        {
+            info!(
+                "cannot set {} to '{}': the value must be 'together' or 'spread', and only \
+                 directories accept it",
+                PlacementPolicy::XATTR,
+                value.escape_ascii()
+            );
+        }
+        let (_, sent_at) = outcome?;
+        self.expire_attrs_older_than(node, sent_at);
+        Ok(())
+    }
+
+    /// Removes an extended attribute.
+    pub fn removexattr(&self, caller: Caller, node: NodeId, name: &[u8]) -> FsResult<()> {
+        let gfid = self.inodes.gfid(node)?;
+        let kind = presence_of(name)?;
+        let was_there = self
+            .inodes
+            .last_attrs(node)
+            .is_none_or(|attrs| attrs.has_xattrs(kind));
+        let remove = RemoveXattr {
+            gfid: Some(gfid),
+            name: Bytes::copy_from_slice(name),
+            by_name: self.is_access_by_dentry(caller, node, gfid),
+        };
+        let outcome = self.change_op(
+            caller,
+            op::Op::Removexattr(remove),
+            Idempotency::NonIdempotent,
+        );
+        self.record_if_estale(caller, &outcome);
+        let (_, sent_at) = match (outcome, kind) {
+            // Removing an ACL that does not exist is not an error.
+            (Err(FsError::NoAttribute), Presence::AclAccess | Presence::AclDefault) => {
+                return Ok(());
+            }
+            // The kernel removes the capability before a write, and another mount has just done so.
+            (Err(FsError::NoAttribute), Presence::Capability) if was_there => return Ok(()),
+            (outcome, _) => outcome?,
+        };
+        self.expire_attrs_older_than(node, sent_at);
+        Ok(())
+    }
+
+    /// Returns whether the request may have reached the inode through a stale dentry: the file is
+    /// not open on this mount, and the request is not a retry after ESTALE.
+    fn is_access_by_dentry(&self, caller: Caller, node: NodeId, gfid: Gfid) -> bool {
+        !self.handles.is_open(gfid) && !self.retries.take_retry_of(caller.pid, node)
+    }
+
+    pub(in crate::fs) fn record_if_estale<T>(&self, caller: Caller, outcome: &FsResult<T>) {
+        if matches!(outcome, Err(FsError::Stale)) {
+            self.retries.record_estale(caller.pid);
+        }
+    }
+
+    /// Expires an inode's cached attributes if they predate this mount's xattr change sent at
+    /// `sent_at`, so that their xattr presence bits are not stale.
+    fn expire_attrs_older_than(&self, node: NodeId, sent_at: std::time::Instant) {
+        if self
+            .inodes
+            .sent_at(node)
+            .is_none_or(|cached| cached < sent_at)
+        {
+            self.inodes.expire(node);
+        }
+    }
+}
+
+/// Returns the presence bit that tells whether an inode has any xattr of the class of `name`, or an
+/// error if the name is invalid or unsupported.
+///
+/// Labels of the host's security modules are unsupported, as on other FUSE file systems. Where such
+/// a module is active, the kernel handles them without a request.
+fn presence_of(name: &[u8]) -> FsResult<Presence> {
+    if name.len() > NAME_BYTES_MAX {
+        return Err(FsError::Range);
+    }
+    if is_host_label(name) {
+        return Err(FsError::NotSupported);
+    }
+    match name {
+        b"security.capability" => Ok(Presence::Capability),
+        ACL_ACCESS => Ok(Presence::AclAccess),
+        ACL_DEFAULT => Ok(Presence::AclDefault),
+        b"user." | b"security." | b"trusted." => Err(FsError::Invalid),
+        _ if name.starts_with(b"user.") => Ok(Presence::User),
+        _ if name.starts_with(b"security.") => Ok(Presence::Security),
+        _ if name.starts_with(b"trusted.") => Ok(Presence::Trusted),
+        _ => Err(FsError::NotSupported),
+    }
+}
+
+/// Returns whether xattrs of the class `kind` are cached. ACLs and file capabilities are not: the
+/// kernel caches ACLs itself, and relies on the reply to decide whether to clear capabilities.
+fn is_cacheable(kind: Presence) -> bool {
+    matches!(
+        kind,
+        Presence::User | Presence::Security | Presence::Trusted
+    )
+}
+
+fn fit_to_buffer(bytes: Bytes, buffer_size: u32) -> FsResult<XattrReply> {
+    let len = u32::try_from(bytes.len()).map_err(|_| FsError::TooBig)?;
+    match buffer_size {
+        0 => Ok(XattrReply::Len(len)),
+        buffer_size if len > buffer_size => Err(FsError::Range),
+        _ => Ok(XattrReply::Bytes(bytes)),
+    }
+}
+
+/// Returns whether the caller is a member of the group `gid`. Reads supplementary groups from
+/// `/proc`, because FUSE requests do not carry them.
+fn in_group(caller: &Caller, gid: u32) -> bool {
+    caller.gid == gid
+        || std::fs::read_to_string(format!("/proc/{}/status", caller.pid)).is_ok_and(|status| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix("Groups:"))
+                .is_some_and(|groups| groups.split_whitespace().any(|g| g.parse() == Ok(gid)))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn xattr_names_map_to_a_presence_bit_or_are_rejected() {
+        assert_eq!(presence_of(b"user.a"), Ok(Presence::User));
+        assert_eq!(presence_of(b"security.NTACL"), Ok(Presence::Security));
+        assert_eq!(presence_of(b"security.selinux"), Err(FsError::NotSupported));
+        assert_eq!(
+            presence_of(b"security.capability"),
+            Ok(Presence::Capability)
+        );
+        assert_eq!(presence_of(b"system.nfs4_acl"), Err(FsError::NotSupported));
+        assert_eq!(presence_of(b"user."), Err(FsError::Invalid));
+    }
+
+    #[test]
+    fn value_larger_than_the_buffer_is_rejected() {
+        let bytes = || Bytes::from_static(b"12345");
+        assert_eq!(fit_to_buffer(bytes(), 0), Ok(XattrReply::Len(5)));
+        assert_eq!(fit_to_buffer(bytes(), 4), Err(FsError::Range));
+        assert!(matches!(
+            fit_to_buffer(bytes(), 5),
+            Ok(XattrReply::Bytes(_))
+        ));
+    }
+}

@@ -1,0 +1,6 @@
+//! Protects file data from the kernel's writeback and truncation of stale cached state.
+
+pub(super) mod eof_zero_ranges;
+pub(super) mod failed_direct_write;
+pub(super) mod range_changes;
+pub(super) mod range_set;

@@ -11,9 +11,9 @@ use mortar_proto::control::{
 use serde_json::{Value, json};
 
 use super::connect::Session;
+use super::format::{brick_name, format_bytes, format_hms};
+use super::query::{check_name, query_status};
 use super::set_headings::SetHeadings;
-use super::volume::{brick_name, check_name};
-use super::volume_status::{format_bytes, format_hms, query_status};
 use super::{Failure, Next, Report, Verdict, print_progress};
 
 /// Runs `mortar volume check`: shows progress while the bricks are compared, then reports the

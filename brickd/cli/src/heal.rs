@@ -6,9 +6,10 @@ use mortar_proto::control::{BrickHeal, HealAction, HealEntry, VolumeHealReply, V
 use serde_json::{Value, json};
 
 use super::connect::Session;
+use super::format::brick_name;
 use super::prompt::Prompter;
+use super::query::check_name;
 use super::set_headings::SetHeadings;
-use super::volume::{brick_name, check_name};
 use super::{Failure, Report, keywords};
 
 /// The status of a reachable brick.

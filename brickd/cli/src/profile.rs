@@ -8,8 +8,8 @@ use mortar_proto::data::OperationTimes;
 use serde_json::{Value, json};
 
 use super::connect::Session;
-use super::volume::{brick_name, check_name};
-use super::volume_status::{operations_json, query_status};
+use super::format::{brick_name, operations_json};
+use super::query::{check_name, query_status};
 use super::{Failure, Report};
 
 /// Sampling period of `info incremental`.

@@ -10,8 +10,8 @@ use mortar_proto::registry::{RebalanceStatus, Volume};
 use serde_json::{Value, json};
 
 use super::connect::Session;
-use super::volume::{brick_name, check_name};
-use super::volume_status::{format_bytes, format_hms};
+use super::format::{brick_name, format_bytes, format_hms};
+use super::query::check_name;
 use super::{Failure, Next, Report, report_outcome};
 
 const IN_PROGRESS: &str = "in progress";

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::connect::Session;
 use super::grammar::RegistryCommand;
-use super::volume_status::query_status;
+use super::query::query_status;
 use super::{Failure, Report, report_outcome};
 
 /// Runs a `mortar registry` subcommand: `status`, `backup`, `restore` or `recover`.

@@ -11,9 +11,9 @@ use mortar_proto::registry::{Brick, BrickStatus, ReplicaSet, Volume};
 use serde_json::{Value, json};
 
 use super::connect::Session;
+use super::format::{brick_name, format_bytes, format_hms};
 use super::keywords::{self, RemoveBrick};
-use super::volume::{brick_name, check_name};
-use super::volume_status::{format_bytes, format_hms};
+use super::query::check_name;
 use super::{Failure, Next, Report, report_outcome};
 
 /// Per-object overhead, expressed as the bytes that could be copied in the same time.

@@ -8,8 +8,9 @@ use mortar_proto::control::{BrickState, ClientState, CopyRole, VolumeStatusReply
 use serde_json::{Value, json};
 
 use super::connect::Session;
+use super::format::{format_bytes, operations_json};
 use super::profile::{brick_delta, latencies_since, latency_table};
-use super::volume_status::{format_bytes, operations_json, query_status};
+use super::query::query_status;
 use super::{Failure, Next, Report};
 
 /// Sampling period of one report.

@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
-use mortar_common::name::volume_name_error;
 use mortar_common::{BrickId, Incarnation, VolumeId};
 use mortar_proto::control::{
     Empty, VolumeAddBrickRequest, VolumeName, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
@@ -14,13 +13,14 @@ use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume, Volum
 use serde_json::{Map, Value, json};
 
 use super::connect::Session;
+use super::format::{brick_name, status_word};
 use super::grammar::VolumeCommand;
 use super::keywords::{self, Force};
+use super::query::check_name;
 use super::set_headings::SetHeadings;
 use super::{
     Failure, Report, check, heal, profile, rebalance, remove_brick, report_outcome, volume_status,
 };
-pub(super) use brickd::admin::health::brick_name;
 use brickd::options::{self, Spec, TABLE};
 
 const STOP_QUESTION: &str =
@@ -62,24 +62,6 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
         VolumeCommand::Heal { name, words } => heal::run(name, &words, session).await,
         VolumeCommand::Profile { name, words } => profile::run(&name, &words, session).await,
         VolumeCommand::Check { name } => check::run(name, session).await,
-    }
-}
-
-/// Validates a volume name locally, before brickd is contacted. `what` is the command name that
-/// prefixes the error message.
-pub(super) fn check_name(what: &str, name: &str) -> Result<(), Failure> {
-    match volume_name_error(name) {
-        Some(refusal) => Err(Failure(format!("{what}: failed: {refusal}"))),
-        None => Ok(()),
-    }
-}
-
-/// Returns the volume's status in gluster's wording: "Created", "Started" or "Stopped".
-pub(super) fn status_word(volume: &Volume) -> &'static str {
-    match volume.status() {
-        VolumeStatus::VolumeCreated => "Created",
-        VolumeStatus::VolumeStarted => "Started",
-        VolumeStatus::VolumeStopped => "Stopped",
     }
 }
 

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use mortar_common::{BrickId, Incarnation, SessionId};
-use mortar_proto::control::{BrickState, CopyRole, VolumeName, VolumeStatusReply};
-use mortar_proto::data::OperationTimes;
+use mortar_proto::control::{BrickState, CopyRole, VolumeStatusReply};
 use mortar_proto::registry::Volume;
 use mortar_proto::wire;
 use serde_json::{Value, json};
@@ -15,9 +14,10 @@ mod health;
 pub use health::check;
 
 use super::connect::Session;
+use super::format::{brick_name, format_bytes, operations_json, status_word};
 use super::keywords::{self, StatusView};
+use super::query::query_status;
 use super::set_headings::SetHeadings;
-use super::volume::{brick_name, check_name, status_word};
 use super::{Failure, Report, rebalance, remove_brick};
 use brickd::admin::health::role_name;
 use brickd::options::{Options, SelfHeal};
@@ -45,32 +45,6 @@ pub async fn run(words: &[String], session: &Session<'_>) -> Result<Report, Fail
     let json: Vec<Value> = replies.iter().map(to_json).collect();
     let note = (!note.is_empty()).then_some(note);
     Ok(Report::new(text, json!({ "note": note, "volumes": json })))
-}
-
-/// Queries brickd for the status of volume `name`, or of all volumes if `None`. Also returns a
-/// warning that the status may be stale, or an empty string. Fails if the named volume does not
-/// exist or is not started.
-pub(super) async fn query_status(
-    name: Option<&str>,
-    session: &Session<'_>,
-) -> Result<(Vec<VolumeStatusReply>, String), Failure> {
-    if let Some(name) = name {
-        check_name("volume status", name)?;
-    }
-    let mut client = session.client().await?;
-    let request = VolumeName {
-        volume: name.unwrap_or_default().to_owned(),
-    };
-    let reply = session.call(client.volume_status(request)).await?;
-    let note = reply.note.clone();
-    let replies = match name {
-        Some(_) => vec![reply],
-        None => reply.others,
-    };
-    match (name, replies.first().and_then(|one| one.problem.as_ref())) {
-        (Some(_), Some(problem)) => Err(Failure(problem.message.clone())),
-        _ => Ok((replies, note)),
-    }
 }
 
 fn table(reply: &VolumeStatusReply) -> String {
@@ -319,22 +293,6 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
     })
 }
 
-/// Formats per-operation latency statistics as `[{operation, count, total_us, median_us, p99_us,
-/// longest_us}]`.
-pub(super) fn operations_json(times: &[OperationTimes]) -> Vec<Value> {
-    let one = |it: &OperationTimes| {
-        json!({
-            "operation": it.operation,
-            "count": it.count(),
-            "total_us": it.total_us,
-            "median_us": it.percentile_us(50),
-            "p99_us": it.percentile_us(99),
-            "longest_us": it.longest_us,
-        })
-    };
-    times.iter().map(one).collect()
-}
-
 /// Returns whether `volume status` shows the brick as online: it is running, and is a primary, a
 /// backup or being healed. A brick that is starting, evicted, or waiting for other replicas or the
 /// administrator receives no changes and counts as offline.
@@ -368,20 +326,6 @@ fn or_not_available(text: &str) -> String {
     }
 }
 
-/// Formats a duration in seconds as `h:mm:ss`.
-pub(super) fn format_hms(secs: u64) -> String {
-    format!("{}:{:02}:{:02}", secs / 3600, secs / 60 % 60, secs % 60)
-}
-
-/// Formats a byte count as gluster does: binary units with one decimal, such as `1.5KB`.
-pub(super) fn format_bytes(bytes: u64) -> String {
-    let units = [(50, "PB"), (40, "TB"), (30, "GB"), (20, "MB"), (10, "KB")];
-    match units.iter().find(|(shift, _)| bytes >> shift > 0) {
-        Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1u64 << shift) as f64),
-        None => format!("{bytes}Bytes"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -410,12 +354,5 @@ mod tests {
             text,
             format!("{label:<43} N/A       N/A        N       N/A  \n")
         );
-    }
-
-    #[test]
-    fn byte_counts_are_formatted_in_binary_units() {
-        assert_eq!(format_bytes(12), "12Bytes");
-        assert_eq!(format_bytes(1536), "1.5KB");
-        assert_eq!(format_bytes(10 << 30), "10.0GB");
     }
 }

@@ -1,0 +1,58 @@
+//! Formatting that several commands share.
+
+use mortar_proto::data::OperationTimes;
+use mortar_proto::registry::{Volume, VolumeStatus};
+use serde_json::{Value, json};
+
+pub(super) use brickd::admin::health::brick_name;
+
+/// Returns the volume's status in gluster's wording: "Created", "Started" or "Stopped".
+pub(super) fn status_word(volume: &Volume) -> &'static str {
+    match volume.status() {
+        VolumeStatus::VolumeCreated => "Created",
+        VolumeStatus::VolumeStarted => "Started",
+        VolumeStatus::VolumeStopped => "Stopped",
+    }
+}
+
+/// Formats a byte count as gluster does: binary units with one decimal, such as `1.5KB`.
+pub(super) fn format_bytes(bytes: u64) -> String {
+    let units = [(50, "PB"), (40, "TB"), (30, "GB"), (20, "MB"), (10, "KB")];
+    match units.iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1u64 << shift) as f64),
+        None => format!("{bytes}Bytes"),
+    }
+}
+
+/// Formats a duration in seconds as `h:mm:ss`.
+pub(super) fn format_hms(secs: u64) -> String {
+    format!("{}:{:02}:{:02}", secs / 3600, secs / 60 % 60, secs % 60)
+}
+
+/// Formats per-operation latency statistics as `[{operation, count, total_us, median_us, p99_us,
+/// longest_us}]`.
+pub(super) fn operations_json(times: &[OperationTimes]) -> Vec<Value> {
+    let one = |it: &OperationTimes| {
+        json!({
+            "operation": it.operation,
+            "count": it.count(),
+            "total_us": it.total_us,
+            "median_us": it.percentile_us(50),
+            "p99_us": it.percentile_us(99),
+            "longest_us": it.longest_us,
+        })
+    };
+    times.iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn byte_counts_are_formatted_in_binary_units() {
+        assert_eq!(format_bytes(12), "12Bytes");
+        assert_eq!(format_bytes(1536), "1.5KB");
+        assert_eq!(format_bytes(10 << 30), "10.0GB");
+    }
+}

@@ -1,10 +1,8 @@
 //! Placement: pure functions that map names and objects to replica sets.
 //!
 //! An object is stored in the set that owns its slot, which is part of its gfid. [`policy`] chooses
-//! the slot of a new object, and [`even_out`] chooses the slots to move when the sets are unevenly
-//! full.
+//! the slot of a new object.
 
-pub mod even_out;
 mod layout;
 pub mod policy;
 

@@ -1,11 +1,9 @@
-//! Simulates the placement of typical trees in volumes of 2 to 1,000 replica sets. Measures the
-//! balance, the share of changes that span two sets, the data moved when a set is added, and the
-//! cost of a decision.
+//! Simulates the placement of new objects for typical trees in volumes of 2 to 1,000 replica sets.
+//! Measures the balance, the share of changes that span two sets, and the cost of a decision.
 
 use std::collections::HashMap;
 use std::time::Instant;
 
-use mortar_common::placement::even_out::{even_out, moved};
 use mortar_common::placement::policy::{
     Depth, NewKind, ParentInfo, Placement, PlacementPolicy, SetSelector, SetSpace, place_new,
 };
@@ -171,31 +169,6 @@ impl Volume {
         let mean = used().sum::<f64>() / self.spaces.len() as f64;
         used().fold(0.0, f64::max) / mean
     }
-
-    /// Adds a replica set and rebalances. Returns the bytes moved divided by the new set's fair
-    /// share.
-    fn grow(&mut self) -> f64 {
-        let sets = self.spaces.len() + 1;
-        let moves = even_out(&self.layout, &self.slot_bytes, &vec![SET_BYTES; sets]);
-        let bytes = moves
-            .iter()
-            .map(|one| self.slot_bytes[usize::from(one.slot.get())]);
-        let fair = self.slot_bytes.iter().sum::<u64>() as f64 / sets as f64;
-        let share = bytes.sum::<u64>() as f64 / fair;
-        self.layout = moved(&self.layout, &moves);
-        self.spaces = vec![
-            SetSpace {
-                free_bytes: SET_BYTES,
-                used_bytes: 0,
-            };
-            sets
-        ];
-        for slot in 0..SLOTS {
-            let set = self.set_of(Slot::new(slot));
-            self.spaces[set].used_bytes += self.slot_bytes[usize::from(slot)];
-        }
-        share
-    }
 }
 
 type Tree = fn(&mut Volume, &SimDirectory);
@@ -282,7 +255,6 @@ struct Row {
     imbalance: f64,
     pointers: f64,
     cross_set_renames: f64,
-    moved: f64,
     names: u64,
 }
 
@@ -294,23 +266,21 @@ fn place(tree: Tree, sets: u32) -> Row {
         pointers: volume.pointers as f64 / volume.names as f64,
         cross_set_renames: volume.cross_set_renames as f64 / volume.renamed.max(1) as f64,
         names: volume.names,
-        moved: volume.grow(),
     }
 }
 
 #[test]
 fn typical_trees_are_balanced_and_kept_together() {
-    println!("tree | sets | fullest | names elsewhere | moves far | moved by one more set");
+    println!("tree | sets | fullest | pointers | cross-set renames");
     let mut rows = HashMap::new();
     for (name, tree) in TREES {
         for sets in [2, 3, 10, 100, 1_000] {
             let row = place(*tree, sets);
             println!(
-                "{name} | {sets} | {:.2} | {:.1} % | {:.0} % | {:.2}",
+                "{name} | {sets} | {:.2} | {:.1} % | {:.0} %",
                 row.imbalance,
                 row.pointers * 100.0,
                 row.cross_set_renames * 100.0,
-                row.moved
             );
             rows.insert((*name, sets), row);
         }
@@ -335,14 +305,6 @@ fn typical_trees_are_balanced_and_kept_together() {
             0.0,
             "a hard link crossed sets"
         );
-        // A new set takes its share and no more.
-        for tree in [0, 1, 2, 6] {
-            assert!(
-                (0.7..1.1).contains(&row(tree, sets).moved),
-                "{}",
-                TREES[tree].0
-            );
-        }
     }
     assert!(row(6, 2).names > 100_000_000);
 }

@@ -12,6 +12,7 @@ mod background;
 pub mod backup;
 mod brick_health;
 pub mod clients;
+mod commands;
 pub mod core;
 mod epochs;
 pub mod heal_tracker;
@@ -32,7 +33,7 @@ use mortar_common::{BrickId, Gfid, Incarnation, Signal, VolumeId};
 use mortar_proto::control::CopyReason;
 use mortar_proto::data::{self, Goodbye, link_message};
 use mortar_proto::registry::{Epoch, Limits};
-use tracing::{info, warn};
+use tracing::warn;
 
 use self::background::PostponedTasks;
 use self::backup::apply_pool::ApplyPool;
@@ -41,14 +42,14 @@ use self::clients::connections::Connections;
 use self::clients::invalidated_dentries::InvalidatedDentries;
 use self::clients::session_state::SessionTable;
 use self::clients::usage::Usage;
-use self::core::{Awaited, Command, Core, DeathCause, Pairing, RegistryView, Role, Timing};
+use self::core::{Awaited, Core, DeathCause, Pairing, RegistryView, Role, Timing};
 use self::heal_tracker::HealTracker;
 pub use self::ports::Ports;
 use self::primary::conflict_scheduler::ConflictScheduler;
 use self::primary::deferred_unlinks::DeferredUnlinks;
 pub use self::primary::heal_driver::BrickMove;
 use self::primary::heal_driver::HealDriver;
-use self::primary::pending::{Pending, Stage};
+use self::primary::pending::Pending;
 use self::primary::placement_hints::PlacementHints;
 use self::primary::rebalance::Rebalancer;
 use self::primary::recover::Tail;
@@ -396,138 +397,6 @@ impl Replica {
     /// Returns whether [`Replica::halt`] has been called.
     pub fn is_stopped(&self) -> bool {
         self.stop.is_stopped()
-    }
-
-    /// Delivers an event by calling `happened` with the locked core state machine and the current
-    /// time, then executes the returned commands outside the lock.
-    fn event(self: &Arc<Self>, happened: impl FnOnce(&mut Core, u64) -> Vec<Command>) {
-        let commands = happened(&mut self.lock_core(), now_ms());
-        self.run_commands(commands);
-    }
-
-    /// Executes the core's `commands` in order, then wakes the threads that wait for a core state
-    /// change.
-    fn run_commands(self: &Arc<Self>, commands: Vec<Command>) {
-        if commands.is_empty() {
-            return;
-        }
-        for command in commands {
-            self.execute_command(command);
-        }
-        self.core_changed.notify_all();
-    }
-
-    fn execute_command(self: &Arc<Self>, command: Command) {
-        match command {
-            Command::Apply(number) => self.pending.advance(number, Stage::MayApply),
-            Command::Reply(number) => {
-                self.pending.advance(number, Stage::MayReply);
-            }
-            Command::Abandon(numbers) => {
-                for number in numbers {
-                    self.pending.advance(number, Stage::Abandoned);
-                }
-            }
-            Command::OpenStream {
-                to,
-                incarnation,
-                joined,
-            } => {
-                self.open_stream(to, incarnation, joined);
-            }
-            Command::CloseStream(to) => self.close_stream(to),
-            Command::Heartbeat { to, sent } => self.ports.send(to, self.build_heartbeat(to, sent)),
-            Command::HeartbeatReply { to, sent } => {
-                self.ports.send(to, self.build_heartbeat_reply(to, sent))
-            }
-            Command::Query(to) => self.ports.send(to, self.build_state_query(to)),
-            Command::ReadRegistry => self.in_background("registry-read", |replica| {
-                if let Some(view) = replica.ports.read_registry() {
-                    replica.on_registry_view(view);
-                }
-            }),
-            Command::Propose { .. } if self.stop.is_stopped() => {}
-            Command::Propose {
-                expect,
-                next,
-                unregistered_ancestors: lone,
-            } => {
-                self.in_background("propose", move |replica| {
-                    let outcome = replica.propose(expect, &next, &lone);
-                    replica.event(|core, now| core.on_proposal_outcome(expect, outcome, now));
-                });
-            }
-            Command::Store {
-                epoch,
-                history,
-                standalone: alone,
-            } => self.store_epoch(epoch, history, alone),
-            Command::MarkDirty {
-                brick,
-                incarnation,
-                epoch,
-                unacked: unanswered,
-            } => {
-                let went_out = self.eviction_record(brick, incarnation, epoch);
-                self.log_missed_changes(brick, went_out, &unanswered);
-            }
-            Command::SuspectDivergence {
-                brick,
-                epoch,
-                cleared_by,
-            } => {
-                if let Err(failure) = self
-                    .heal_tracker
-                    .suspect_divergence(brick, epoch, cleared_by)
-                {
-                    self.disk_failed(&failure);
-                }
-            }
-            Command::StartHeal(brick) => self.start_heal(brick),
-            Command::StopHeal(brick) => self.stop_heal(brick),
-            Command::SendSessionState(brick) => self.transfer_session_state(brick),
-            Command::Recover => self.in_background("recover", |replica| replica.recover()),
-            Command::RoleChanged(role) => self.role_changed(&role),
-        }
-    }
-
-    fn role_changed(self: &Arc<Self>, role: &Role) {
-        let epoch = self.lock_core().epoch().clone();
-        let (volume, number) = (&self.setting.volume_name, epoch.number);
-        let brick = self.ports.name_of(self.setting.me);
-        let in_sync: Vec<String> = epoch
-            .in_sync
-            .iter()
-            .map(|copy| self.ports.name_of(BrickId(copy.brick)))
-            .collect();
-        let in_sync = in_sync.join(", ");
-        match role {
-            Role::Stopped(_) if self.stop.is_stopped() => info!(volume, brick, "halted"),
-            Role::Split | Role::Stopped(_) => {
-                warn!(
-                    volume,
-                    brick,
-                    epoch = number,
-                    ?role,
-                    "replica is fenced and does not serve clients"
-                );
-            }
-            _ => info!(volume, brick, epoch = number, in_sync, ?role, "role"),
-        }
-        let last = self.newest_change_number();
-        let (absent, incarnation) = (&self.heal_tracker, self.setting.incarnation);
-        if let Err(failure) =
-            absent.on_role_change(role, &epoch, incarnation, last, &self.ports.bricks())
-        {
-            return self.disk_failed(&failure);
-        }
-        self.conflicts.invalidate();
-        // Notify this host's replicas of the volume's other sets, so that objects referenced from
-        // this side of a partition are never served by the other side.
-        self.ports.notify_siblings();
-        if *role == Role::Primary {
-            self.begin_as_primary();
-        }
     }
 
     /// Returns this replica's pairing state (such as paired, standalone or fenced), by which this

@@ -6,6 +6,8 @@
 //! be committed after a replica has continued standalone. The registry then substitutes a brick
 //! with a new id, which was never in sync and is filled by self-heal.
 
+mod eviction;
+
 use std::time::Duration;
 
 use mortar_common::{BrickId, VolumeId};
@@ -15,7 +17,7 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    Brick, BrickStatus, Copy, Limits, Peer, ReplaceBrick, ReplicaSet, View, Volume, VolumeStatus,
+    Brick, BrickStatus, Limits, Peer, ReplaceBrick, ReplicaSet, View, Volume, VolumeStatus,
 };
 
 use super::bricks::{self, BrickSpec};
@@ -24,11 +26,7 @@ use super::provisioning::volume_id_of;
 use super::state_reason::reason_of;
 use super::volumes::{POLL_INTERVAL, find_brick, resolve_brick_hosts};
 use super::{AdminService, ProposeError, Refusal};
-use crate::options::Options;
 
-/// Maximum wait, beyond the ping timeout, for a stopped brick to be evicted from its set's epoch.
-/// Its host may have failed silently, and the registry may need to elect a leader.
-const EVICTION_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Maximum wait for a stopped brick to flush its data and close its directory.
 pub(super) const BRICK_CLOSE_WAIT_MAX: Duration = Duration::from_secs(20);
 
@@ -46,35 +44,6 @@ struct IncomingBrick {
     peer: Peer,
     spec: BrickSpec,
     id: BrickId,
-}
-
-/// The status of an outgoing replica in its set's epoch, according to the registry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum EvictionState {
-    /// The replica has been evicted: it is no longer in sync.
-    Evicted,
-    /// The replica is in sync, but so is another one that has not been stopped.
-    Redundant,
-    /// No other in-sync replica is running: a concurrent command has stopped them.
-    LastRunning,
-}
-
-fn eviction_state(view: &View, outgoing: &OutgoingBrick) -> EvictionState {
-    let epoch = set_of(view, outgoing).and_then(|set| set.epoch.as_ref());
-    let is_in_sync = |id: u64| {
-        let mut in_sync = epoch.iter().flat_map(|epoch| &epoch.in_sync);
-        in_sync.any(|replica| replica.brick == id)
-    };
-    if !is_in_sync(outgoing.brick.id) {
-        return EvictionState::Evicted;
-    }
-    let volume = view.volumes.get(&outgoing.volume.name);
-    let mut others = volume.iter().flat_map(|volume| &volume.bricks);
-    let runs = |brick: &Brick| brick.status() == BrickStatus::BrickUp && is_in_sync(brick.id);
-    match others.any(|brick| brick.id != outgoing.brick.id && runs(brick)) {
-        true => EvictionState::Redundant,
-        false => EvictionState::LastRunning,
-    }
 }
 
 impl AdminService {
@@ -317,140 +286,6 @@ impl AdminService {
             spec,
             id: BrickId::random(),
         })
-    }
-
-    /// Checks that `outgoing` can be removed without data loss: another in-sync replica is online,
-    /// and `outgoing` is not in split-brain. `removed_ids` lists the ids of all bricks being removed,
-    /// including this one.
-    pub(super) async fn check_safe_to_remove(
-        &self,
-        outgoing: &OutgoingBrick,
-        removed_ids: &[u64],
-    ) -> Result<(), Refusal> {
-        let view = self.registry.view();
-        let in_sync = set_of(&view, outgoing).and_then(|set| set.epoch.as_ref());
-        let others: Vec<_> = in_sync
-            .map_or(&[][..], |epoch| &epoch.in_sync)
-            .iter()
-            .filter(|replica| !removed_ids.contains(&replica.brick))
-            .collect();
-        if others.is_empty() {
-            return Err(Refusal(format!(
-                "cannot remove {}: it is the only in-sync replica; wait until another brick is \
-                 healed and 'mortar volume heal {} info' lists nothing",
-                outgoing.spec, outgoing.volume.name
-            )));
-        }
-        let states = self.brick_states(&view, &outgoing.volume.name).await;
-        let is_split_brain = |id: u64| {
-            states
-                .get(&id)
-                .is_some_and(|state| reason_of(state) == CopyReason::ReasonSplit)
-        };
-        // A replica that is dead but not yet evicted could not take over from this one.
-        let is_alive = |replica: &&Copy| {
-            states
-                .get(&replica.brick)
-                .is_some_and(|state| state.online && state.incarnation == replica.incarnation)
-        };
-        if !others.iter().any(is_alive) {
-            return Err(Refusal(format!(
-                "cannot remove {}: no other in-sync replica is reachable; check 'mortar volume \
-                 status {}'",
-                outgoing.spec, outgoing.volume.name
-            )));
-        }
-        if is_split_brain(outgoing.brick.id) {
-            return Err(Refusal(format!(
-                "cannot remove {}: it holds changes that no other replica has; resolve the \
-                 split-brain first ('mortar volume heal {} info split-brain')",
-                outgoing.spec, outgoing.volume.name
-            )));
-        }
-        Ok(())
-    }
-
-    /// Stops the outgoing brick and waits until its replica set has evicted it from the epoch. If
-    /// the eviction does not happen, restarts the brick and fails.
-    pub(super) async fn stop_and_evict(&self, outgoing: &OutgoingBrick) -> Result<(), Refusal> {
-        let name = &outgoing.volume.name;
-        let runs = outgoing.brick.status() == BrickStatus::BrickUp;
-        let conflict = || {
-            Refusal(format!(
-                "a concurrent command is stopping the other replicas of {}: check its result \
-                 with 'mortar volume info {name}' and try again",
-                outgoing.spec
-            ))
-        };
-        if runs && eviction_state(&self.registry.view(), outgoing) == EvictionState::LastRunning {
-            return Err(conflict());
-        }
-        if runs {
-            self.set_brick_status(name, outgoing.brick.id, BrickStatus::BrickDown)
-                .await?;
-        }
-        let ping = Duration::from_millis(Options::of(&outgoing.volume).ping_timeout_ms);
-        let out =
-            tokio::time::timeout(ping + EVICTION_WAIT_MAX, self.wait_for_eviction(outgoing)).await;
-        if let Ok(EvictionState::Evicted) = out {
-            return Ok(());
-        }
-        self.restart_outgoing_brick(outgoing).await;
-        if let Ok(EvictionState::LastRunning) = out {
-            return Err(conflict());
-        }
-        Err(Refusal(format!(
-            "the other replicas of volume {name} did not take over from {}: they may be missing \
-             changes, or be unreachable; check 'mortar volume status {name}'",
-            outgoing.spec
-        )))
-    }
-
-    /// Polls until the outgoing replica is evicted from its set's epoch (`Evicted`), or no other
-    /// replica is left to take over (`LastRunning`).
-    async fn wait_for_eviction(&self, outgoing: &OutgoingBrick) -> EvictionState {
-        loop {
-            match eviction_state(&self.registry.view(), outgoing) {
-                EvictionState::Redundant if self.others_have_restarted(outgoing).await => {
-                    return match eviction_state(&self.registry.view(), outgoing) {
-                        EvictionState::Evicted => EvictionState::Evicted,
-                        EvictionState::Redundant | EvictionState::LastRunning => {
-                            EvictionState::LastRunning
-                        }
-                    };
-                }
-                EvictionState::Redundant => tokio::time::sleep(POLL_INTERVAL).await,
-                judged => return judged,
-            }
-        }
-    }
-
-    /// Returns whether every other in-sync replica runs in a new incarnation. If so, a concurrent
-    /// command has stopped and restarted them, and they are waiting for `outgoing`.
-    async fn others_have_restarted(&self, outgoing: &OutgoingBrick) -> bool {
-        let view = self.registry.view();
-        let epoch = set_of(&view, outgoing).and_then(|set| set.epoch.as_ref());
-        let in_sync = epoch.iter().flat_map(|epoch| &epoch.in_sync);
-        for replica in in_sync.filter(|replica| replica.brick != outgoing.brick.id) {
-            let brick = outgoing
-                .volume
-                .bricks
-                .iter()
-                .find(|it| it.id == replica.brick);
-            let Some(peer) = brick.and_then(|brick| view.peers.get(&brick.peer)) else {
-                return false;
-            };
-            let states = self.brick_states_on(peer, &outgoing.volume.name).await;
-            let has_restarted = states.unwrap_or_default().iter().any(|state| {
-                state.id == replica.brick
-                    && state.incarnation != 0
-                    && state.incarnation != replica.incarnation
-            });
-            if !has_restarted {
-                return false;
-            }
-        }
-        true
     }
 
     async fn wait_for_brick_shutdown(&self, outgoing: &OutgoingBrick) {

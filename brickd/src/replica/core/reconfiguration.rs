@@ -11,12 +11,14 @@
 //! A network partition therefore causes a split-brain only if both sides have clients. The replicas
 //! detect it when they reconnect (`core/start.rs`).
 
-use mortar_common::{BrickId, Incarnation};
+mod standalone;
+
+use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{Copy, Epoch};
 
-use super::history::{self, epoch_ref, extended};
-use super::{Command, Core, JoinStage, Proposal, Role, StoringEpoch, VotingMode};
+use super::history::{self, epoch_ref};
+use super::{Command, Core, JoinStage, Proposal, Role, VotingMode};
 
 /// Stagger between the backups' attempts to replace the primary.
 const TURN_MS: u64 = 200;
@@ -443,98 +445,6 @@ impl Core {
                 unregistered_ancestors: proposal.unregistered_ancestors.clone(),
             });
         }
-    }
-
-    /// Returns whether this replica may act in an epoch that a two-voter registry has not
-    /// committed: its partner is dead or has timed out, or it is the chosen survivor and there is
-    /// no quorum.
-    fn may_go_standalone(&self, now_ms: u64) -> bool {
-        if self.votes() != VotingMode::Two || self.newer.is_some() || self.unregistered {
-            return false;
-        }
-        let no_quorum = self
-            .proposal
-            .as_ref()
-            .is_some_and(|proposal| proposal.no_quorum);
-        if self
-            .proposal
-            .as_ref()
-            .is_some_and(|proposal| proposal.chosen_by.is_some())
-        {
-            return no_quorum;
-        }
-        // Proof of death counts at once only if the partner cannot have gone standalone first.
-        let recent = |heard_ms: u64| now_ms < heard_ms + self.timing.ping_timeout_ms;
-        match self.role {
-            Role::Primary | Role::Recovering => {
-                !self.links.is_empty()
-                    && self.links.iter().all(|(brick, link)| {
-                        let incarnation = link.incarnation;
-                        let clear =
-                            !self.may_have_gone_standalone(*brick, incarnation, link.replied_ms);
-                        clear && self.died_with_its_vote(*brick, incarnation)
-                            || !recent(link.heard_ms) && self.may_evict_on_timeout(now_ms)
-                            || clear
-                                && no_quorum
-                                && (link.failed || self.is_dead(*brick, incarnation))
-                    })
-            }
-            Role::Backup if self.epoch.in_sync.len() == 2 => {
-                let primary = BrickId(self.epoch.primary);
-                let incarnation =
-                    history::member_incarnation(&self.epoch, primary).unwrap_or(Incarnation(0));
-                let clear =
-                    !self.may_have_gone_standalone(primary, incarnation, self.primary_heard_ms);
-                let heard = recent(self.last_heartbeat_ms);
-                clear && heard && self.died_with_its_vote(primary, incarnation)
-                    || clear && no_quorum && self.is_dead(primary, incarnation)
-                    || self.primary_is_silent(now_ms)
-            }
-            _ => false,
-        }
-    }
-
-    /// Creates and stores a standalone epoch (without quorum) with this replica as its only member.
-    pub(super) fn go_standalone(&mut self, out: &mut Vec<Command>) {
-        let me = Copy {
-            brick: self.me.0,
-            incarnation: self.incarnation.0,
-        };
-        let proposal = self.proposal.take();
-        let mut ancestors = self.unregistered_ancestors.clone();
-        if self.unregistered && self.epoch.number > 0 {
-            ancestors.push(self.epoch.clone());
-        }
-        let epoch = match proposal {
-            // The proposal may still be committed, so use the very same epoch.
-            Some(proposal) if proposal.next.in_sync == [me] => {
-                ancestors.extend(proposal.unregistered_ancestors);
-                proposal.next
-            }
-            Some(proposal) => {
-                let after = proposal.next.number;
-                ancestors.extend(proposal.unregistered_ancestors);
-                ancestors.push(proposal.next);
-                self.next_epoch(after, vec![me], self.me)
-            }
-            None => self.next_epoch(self.epoch.number, vec![me], self.me),
-        };
-        ancestors.sort_by_key(|epoch| epoch.number);
-        ancestors.dedup();
-        let before = [self.epoch_ref()]
-            .into_iter()
-            .chain(ancestors.iter().map(epoch_ref));
-        let history = extended(&self.history, before);
-        self.store(
-            StoringEpoch {
-                epoch,
-                history,
-                standalone: true,
-                unregistered: true,
-                unregistered_ancestors: ancestors,
-            },
-            out,
-        );
     }
 
     fn abort_stalled_heals(&mut self, now_ms: u64, out: &mut Vec<Command>) {

@@ -1,0 +1,213 @@
+//! Write-back of cached inode metadata, and syncs of one object or the whole brick.
+
+use std::os::fd::AsFd;
+use std::sync::{Arc, PoisonError, RwLockReadGuard};
+
+use mortar_common::Gfid;
+use mortar_proto::data::Time;
+use rustix::fs::{AtFlags, Timespec, Timestamps};
+use rustix::io::Errno;
+
+use super::{Inner, disk_clock_ms, is_exhausted, is_full};
+use crate::brick::ballast::BallastUse;
+use crate::brick::disk_format;
+use crate::brick::durable;
+use crate::brick::handle::Target;
+use crate::brick::inode_cache::{CachedInode, Dirty, InodeState, lock};
+use crate::brick::store::BrickError;
+use crate::brick::xattr;
+
+/// A dirty inode is written back after it has been idle for this long.
+const WRITE_BACK_IDLE_MS: u64 = 1_000;
+
+impl Inner {
+    /// Returns a guard that makes syncs wait for the caller's write-back. Acquire it before taking
+    /// inodes from the cache or dirty lists, and hold it until they are written.
+    pub fn begin_write_back(&self) -> RwLockReadGuard<'_, ()> {
+        self.writing_back
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a newly created object to the inode cache and writes back any dirty eviction
+    /// candidates.
+    pub fn insert_new(&self, inode: CachedInode) -> Arc<CachedInode> {
+        let mut to_write = Vec::new();
+        let _writing_back = self.begin_write_back();
+        let inode = self.inode_cache.insert_new(inode, &mut to_write);
+        self.write_back_evicted(&to_write);
+        self.inode_cache.close_idle_descriptors();
+        inode
+    }
+
+    /// Writes an inode's dirty timestamps and change counters to the backing file, without syncing.
+    pub fn write_back(&self, inode: &CachedInode) -> Result<(), Errno> {
+        self.write_back_state(inode, &mut inode.state())
+    }
+
+    fn write_back_state(&self, inode: &CachedInode, state: &mut InodeState) -> Result<(), Errno> {
+        if state.dirty == Dirty::Clean || state.freed {
+            return Ok(());
+        }
+        let target = self.target(inode)?;
+        let encoded = state.stored(inode.gfid, disk_clock_ms()).encode();
+        self.retry_with_ballast(BallastUse::Metadata, || {
+            if state.dirty == Dirty::Times {
+                self.set_times(&target, None, Some(state.mtime))?;
+            }
+            self.with_xattr_target(&target, |of| {
+                xattr::set(of, disk_format::XATTR, encoded.bytes())
+            })
+        })?;
+        state.dirty = Dirty::Clean;
+        Ok(())
+    }
+
+    /// Sets the on-disk atime and mtime of `target`; `None` leaves a timestamp unchanged.
+    pub fn set_times(
+        &self,
+        target: &Target,
+        atime: Option<Time>,
+        mtime: Option<Time>,
+    ) -> Result<(), Errno> {
+        let times = Timestamps {
+            last_access: timespec(atime),
+            last_modification: timespec(mtime),
+        };
+        match target {
+            Target::Fd(fd) => rustix::fs::futimens(fd, &times),
+            Target::Handle(name) => {
+                let flags = AtFlags::SYMLINK_NOFOLLOW;
+                rustix::fs::utimensat(&self.handle, name.c_str(), &times, flags)
+            }
+        }
+    }
+
+    /// Writes back dirty eviction candidates, so that a later pass can evict them from the inode
+    /// cache.
+    pub fn write_back_evicted(&self, evicted: &[Arc<CachedInode>]) {
+        for inode in evicted {
+            let _requeued = self.write_back_or_requeue(inode, &mut inode.state());
+        }
+    }
+
+    /// Writes back one inode. If space, descriptors or memory are exhausted, requeues the inode and
+    /// returns the error. Other errors except ENOENT mark the disk as failed and surface at the
+    /// next change.
+    fn write_back_or_requeue(
+        &self,
+        inode: &CachedInode,
+        state: &mut InodeState,
+    ) -> Result<(), Errno> {
+        match self.write_back_state(inode, state) {
+            // ENOENT: the object was freed between the cache lookup and the write.
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            Err(error) if is_full(error) || is_exhausted(error) => {
+                self.inode_cache.add_to_dirty_list(inode.gfid, state);
+                Err(error)
+            }
+            Err(error) => {
+                self.fail("writing back cached metadata", error);
+                Ok(())
+            }
+        }
+    }
+
+    /// Writes back all dirty inodes and waits for concurrent write-backs. Returns only out-of-space
+    /// and out-of-resource errors; other errors mark the disk as failed.
+    pub fn write_back_all(&self) -> Result<(), Errno> {
+        let _one_at_a_time = lock(&self.writing_back_all);
+        let all = {
+            let others = self.writing_back.write();
+            let _none = others.unwrap_or_else(PoisonError::into_inner);
+            self.inode_cache.take_dirty()
+        };
+        let mut done = Ok(());
+        for inode in all {
+            let mut state = inode.state();
+            state.on_dirty_list = false;
+            self.update_slot_usage(&inode, &mut state);
+            done = done.and(self.write_back_or_requeue(&inode, &mut state));
+        }
+        done
+    }
+
+    /// Makes the object `gfid` durable, including its data, inode, directory entries and handle.
+    /// With `data_only`, uses fdatasync if only file data has changed since the last fsync.
+    pub fn sync_object(&self, gfid: Gfid, data_only: bool) -> Result<(), Errno> {
+        let inode = self.cached_inode(gfid)?;
+        if !self.ordered_journal || !(inode.is_dir() || inode.is_file()) {
+            self.write_back(&inode)?;
+            return self.sync_disk();
+        }
+        let fd = self.descriptor(&inode)?;
+        {
+            let mut state = inode.state();
+            // Only data changed. The counters need no write-back, because crash recovery raises
+            // them to the floor.
+            if data_only && inode.is_file() && !state.unsynced {
+                drop(state);
+                return durable::sync_data(fd.as_fd()).map_err(|_| Errno::IO);
+            }
+            self.write_back_state(&inode, &mut state)?;
+            state.unsynced = false;
+        }
+        durable::sync_file(fd.as_fd()).map_err(|_| Errno::IO)
+    }
+
+    /// Flushes the brick's file system with syncfs(2). Every error is reported as EIO, which is
+    /// fatal to the brick.
+    pub fn sync_disk(&self) -> Result<(), Errno> {
+        durable::sync_disk(self.root.as_fd()).map_err(|_| Errno::IO)
+    }
+
+    /// Writes back all dirty inodes, syncs the file system, and records the sync's start time,
+    /// before which a crash cannot have lost anything.
+    pub fn sync_all(&self) -> Result<(), BrickError> {
+        self.check_failed()?;
+        let begun_ms = disk_clock_ms();
+        self.write_back_all()
+            .map_err(|error| self.error(error, || "writing back cached metadata".to_owned()))?;
+        self.sync_disk()
+            .map_err(|error| self.error(error, || "syncing the file system".to_owned()))?;
+        self.check_failed()?;
+        lock(&self.state).record_sync(begun_ms);
+        Ok(())
+    }
+
+    /// Writes back the dirty inodes that have not changed for a second, and requeues the others.
+    pub fn write_back_idle(&self, now_ms: u64) {
+        let _writing_back = self.begin_write_back();
+        for inode in self.inode_cache.take_dirty() {
+            let mut state = inode.state();
+            state.on_dirty_list = false;
+            if state.freed {
+                continue;
+            }
+            let is_idle = now_ms.saturating_sub(state.touched_ms) >= WRITE_BACK_IDLE_MS;
+            if state.dirty != Dirty::Clean && !is_idle {
+                self.inode_cache.add_to_dirty_list(inode.gfid, &mut state);
+                continue;
+            }
+            self.update_slot_usage(&inode, &mut state);
+            if state.dirty == Dirty::Clean {
+                continue;
+            }
+            // On a full disk the inode is retried later.
+            let _requeued = self.write_back_or_requeue(&inode, &mut state);
+        }
+    }
+}
+
+fn timespec(time: Option<Time>) -> Timespec {
+    match time {
+        Some(time) => Timespec {
+            tv_sec: time.secs,
+            tv_nsec: time.nanos.into(),
+        },
+        None => Timespec {
+            tv_sec: 0,
+            tv_nsec: rustix::fs::UTIME_OMIT,
+        },
+    }
+}

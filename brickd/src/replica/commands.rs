@@ -1,0 +1,144 @@
+//! Delivers events to the core state machine and executes the commands that it returns.
+
+use std::sync::Arc;
+
+use mortar_common::BrickId;
+use tracing::{info, warn};
+
+use super::core::{Command, Core, Role};
+use super::primary::pending::Stage;
+use super::{Replica, now_ms};
+
+impl Replica {
+    /// Delivers an event by calling `happened` with the locked core state machine and the current
+    /// time, then executes the returned commands outside the lock.
+    pub(super) fn event(self: &Arc<Self>, happened: impl FnOnce(&mut Core, u64) -> Vec<Command>) {
+        let commands = happened(&mut self.lock_core(), now_ms());
+        self.run_commands(commands);
+    }
+
+    /// Executes the core's `commands` in order, then wakes the threads that wait for a core state
+    /// change.
+    pub(super) fn run_commands(self: &Arc<Self>, commands: Vec<Command>) {
+        if commands.is_empty() {
+            return;
+        }
+        for command in commands {
+            self.execute_command(command);
+        }
+        self.core_changed.notify_all();
+    }
+
+    fn execute_command(self: &Arc<Self>, command: Command) {
+        match command {
+            Command::Apply(number) => self.pending.advance(number, Stage::MayApply),
+            Command::Reply(number) => {
+                self.pending.advance(number, Stage::MayReply);
+            }
+            Command::Abandon(numbers) => {
+                for number in numbers {
+                    self.pending.advance(number, Stage::Abandoned);
+                }
+            }
+            Command::OpenStream {
+                to,
+                incarnation,
+                joined,
+            } => {
+                self.open_stream(to, incarnation, joined);
+            }
+            Command::CloseStream(to) => self.close_stream(to),
+            Command::Heartbeat { to, sent } => self.ports.send(to, self.build_heartbeat(to, sent)),
+            Command::HeartbeatReply { to, sent } => {
+                self.ports.send(to, self.build_heartbeat_reply(to, sent))
+            }
+            Command::Query(to) => self.ports.send(to, self.build_state_query(to)),
+            Command::ReadRegistry => self.in_background("registry-read", |replica| {
+                if let Some(view) = replica.ports.read_registry() {
+                    replica.on_registry_view(view);
+                }
+            }),
+            Command::Propose { .. } if self.stop.is_stopped() => {}
+            Command::Propose {
+                expect,
+                next,
+                unregistered_ancestors: lone,
+            } => {
+                self.in_background("propose", move |replica| {
+                    let outcome = replica.propose(expect, &next, &lone);
+                    replica.event(|core, now| core.on_proposal_outcome(expect, outcome, now));
+                });
+            }
+            Command::Store {
+                epoch,
+                history,
+                standalone: alone,
+            } => self.store_epoch(epoch, history, alone),
+            Command::MarkDirty {
+                brick,
+                incarnation,
+                epoch,
+                unacked: unanswered,
+            } => {
+                let went_out = self.eviction_record(brick, incarnation, epoch);
+                self.log_missed_changes(brick, went_out, &unanswered);
+            }
+            Command::SuspectDivergence {
+                brick,
+                epoch,
+                cleared_by,
+            } => {
+                if let Err(failure) = self
+                    .heal_tracker
+                    .suspect_divergence(brick, epoch, cleared_by)
+                {
+                    self.disk_failed(&failure);
+                }
+            }
+            Command::StartHeal(brick) => self.start_heal(brick),
+            Command::StopHeal(brick) => self.stop_heal(brick),
+            Command::SendSessionState(brick) => self.transfer_session_state(brick),
+            Command::Recover => self.in_background("recover", |replica| replica.recover()),
+            Command::RoleChanged(role) => self.role_changed(&role),
+        }
+    }
+
+    fn role_changed(self: &Arc<Self>, role: &Role) {
+        let epoch = self.lock_core().epoch().clone();
+        let (volume, number) = (&self.setting.volume_name, epoch.number);
+        let brick = self.ports.name_of(self.setting.me);
+        let in_sync: Vec<String> = epoch
+            .in_sync
+            .iter()
+            .map(|copy| self.ports.name_of(BrickId(copy.brick)))
+            .collect();
+        let in_sync = in_sync.join(", ");
+        match role {
+            Role::Stopped(_) if self.stop.is_stopped() => info!(volume, brick, "halted"),
+            Role::Split | Role::Stopped(_) => {
+                warn!(
+                    volume,
+                    brick,
+                    epoch = number,
+                    ?role,
+                    "replica is fenced and does not serve clients"
+                );
+            }
+            _ => info!(volume, brick, epoch = number, in_sync, ?role, "role"),
+        }
+        let last = self.newest_change_number();
+        let (absent, incarnation) = (&self.heal_tracker, self.setting.incarnation);
+        if let Err(failure) =
+            absent.on_role_change(role, &epoch, incarnation, last, &self.ports.bricks())
+        {
+            return self.disk_failed(&failure);
+        }
+        self.conflicts.invalidate();
+        // Notify this host's replicas of the volume's other sets, so that objects referenced from
+        // this side of a partition are never served by the other side.
+        self.ports.notify_siblings();
+        if *role == Role::Primary {
+            self.begin_as_primary();
+        }
+    }
+}

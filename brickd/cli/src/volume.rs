@@ -9,7 +9,7 @@ use mortar_proto::control::{
     Empty, VolumeAddBrickRequest, VolumeName, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
     VolumeResetRequest, VolumeSetRequest, VolumeStartRequest,
 };
-use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume, VolumeStatus};
+use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume};
 use serde_json::{Map, Value, json};
 
 use super::connect::Session;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use mortar_common::Gfid;
 use mortar_proto::data::{
-    Caller, Create, Hello, KeepAlive, Lookup, Op, Reply, Request, Role, SessionOpen, Unlink, op,
+    Caller, Create, Hello, KeepAlive, Lookup, Op, Reply, Request, Role, SessionOpen, SlotSeq,
+    Unlink, op,
 };
 use mortar_proto::frame::{self, Frame, FrameError, Kind};
 use mortar_proto::registry::Volume;
@@ -20,6 +21,7 @@ pub struct RawClient {
     session: u64,
     seq: u64,
     retransmit: bool,
+    abandoned: Vec<SlotSeq>,
 }
 
 impl RawClient {
@@ -68,12 +70,18 @@ impl RawClient {
             session,
             seq: 0,
             retransmit: false,
+            abandoned: Vec::new(),
         }
     }
 
     /// Flags all further requests as retransmissions.
     pub fn mark_as_retransmit(&mut self) {
         self.retransmit = true;
+    }
+
+    /// Lists the request with this (session slot, sequence number) as abandoned in the next one.
+    pub fn abandon(&mut self, (slot, seq): (u32, u64)) {
+        self.abandoned.push(SlotSeq { slot, seq });
     }
 
     /// Sends `op` with the next sequence number and returns the reply.
@@ -98,6 +106,7 @@ impl RawClient {
             caller: Some(Caller::default()),
             ops: vec![Op { op: Some(op) }],
             again: self.retransmit,
+            abandoned: std::mem::take(&mut self.abandoned),
             ..Default::default()
         };
         frame::send(&mut self.stream, Kind::Request, &request, &[])?;

@@ -186,6 +186,12 @@ impl Connection {
                 _ => Err(error),
             },
         };
+        if outcome.is_err() {
+            // Close with a reset. After a plain close, the kernel would go on retransmitting the
+            // request and deliver it when a network partition ends.
+            let socket = socket2::SockRef::from(self.reader.get_ref());
+            let _ = socket.set_linger(Some(Duration::ZERO));
+        }
         let (reply, frame) = outcome.map_err(|source| self.exchange_error(source))?;
         let matches_request =
             (reply.slot, reply.seq) == (request.slot, request.seq) || reply.farewell;

@@ -284,6 +284,7 @@ impl Replica {
             let reason = "the request's session slot is out of range";
             return Err(NotServed::new(ReplyStatus::ReplyMalformed, reason));
         }
+        self.cancel_abandoned(request, session);
         let _slot_guard = changes.then(|| self.slot_locks.lock((request.session, request.slot)));
         let failed_at = if changes {
             self.begin_slot(request, session)?

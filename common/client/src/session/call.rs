@@ -227,6 +227,7 @@ impl Session {
                 Ok(SendOutcome::Replied(answer)) => {
                     if let Some(slot) = slot {
                         slot.answered();
+                        incarnation.confirm_cancelled(&request.abandoned);
                     }
                     self.sole_client
                         .store(answer.sole_client, Ordering::Relaxed);
@@ -512,6 +513,7 @@ pub(super) fn assign_session_and_slot(
     request.session = incarnation.id();
     request.again = false;
     (request.slot, request.seq) = slot.map_or((0, 0), SlotGuard::number);
+    request.abandoned = slot.map_or_else(Vec::new, |_| incarnation.to_cancel());
 }
 
 fn opens_session(request: &Request) -> bool {

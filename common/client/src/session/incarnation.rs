@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mortar_common::{FsError, SessionId, Signal};
 use mortar_proto::SLOTS_PER_SESSION;
+use mortar_proto::data::SlotSeq;
 
 /// Delay before reusing a slot whose request was abandoned without a reply. That request may still
 /// arrive.
@@ -42,6 +43,8 @@ struct Slots {
     free: Vec<u32>,
     /// Slots whose request was abandoned without a reply, oldest first.
     abandoned: VecDeque<(Instant, u32)>,
+    /// Abandoned requests that the primary has not been notified of; at most one per slot.
+    to_cancel: Vec<SlotSeq>,
 }
 
 /// Reserves a slot for one request until the request gets a reply or is abandoned.
@@ -72,6 +75,21 @@ impl SessionIncarnation {
     /// Returns the sequence number of this incarnation within its session.
     pub fn number(&self) -> IncarnationNumber {
         self.number
+    }
+
+    /// Returns the abandoned requests that the next change must cancel. They may still be in
+    /// flight, and would otherwise overwrite it.
+    pub fn to_cancel(&self) -> Vec<SlotSeq> {
+        let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        slots.to_cancel.clone()
+    }
+
+    /// Records that the primary has cancelled `requests`.
+    pub fn confirm_cancelled(&self, requests: &[SlotSeq]) {
+        if !requests.is_empty() {
+            let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+            slots.to_cancel.retain(|it| !requests.contains(it));
+        }
     }
 
     /// Reserves a free request slot and assigns its next sequence number. Blocks until a slot is
@@ -141,7 +159,10 @@ impl Drop for SlotGuard {
         if self.answered {
             slots.free.push(self.slot);
         } else {
-            slots.abandoned.push_back((Instant::now(), self.slot));
+            let (slot, seq) = self.number();
+            slots.abandoned.push_back((Instant::now(), slot));
+            slots.to_cancel.retain(|it| it.slot != slot);
+            slots.to_cancel.push(SlotSeq { slot, seq });
         }
         drop(slots);
         self.incarnation.freed.notify_one();
@@ -175,5 +196,18 @@ mod tests {
             .unwrap_err();
         assert_eq!(refusal, FsError::TimedOut);
         drop(held);
+    }
+
+    #[test]
+    fn an_abandoned_request_is_listed_until_it_is_cancelled() {
+        let incarnation = Arc::new(SessionIncarnation::new(IncarnationNumber::default()));
+        let take = || incarnation.take_slot(|| Ok(())).unwrap();
+        take().answered();
+        drop(take());
+        let sent = incarnation.to_cancel();
+        assert_eq!(sent, [SlotSeq { slot: 0, seq: 2 }]);
+        drop(take());
+        incarnation.confirm_cancelled(&sent);
+        assert_eq!(incarnation.to_cancel(), [SlotSeq { slot: 1, seq: 1 }]);
     }
 }

@@ -129,6 +129,7 @@ impl Replica {
         let mut object_locks: Vec<KeyedMutexGuard<'_, Gfid>> = Vec::new();
         loop {
             let guard = self.scheduler.acquire(held.clone());
+            self.check_not_cancelled(origin)?;
             if self.cross_set_rename_source(op).is_some()
                 && let Some(recorded) = self.cached_outcome(origin)
             {

@@ -17,17 +17,36 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mortar_common::{Gfid, SessionId};
+use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Op, ReplyStatus, Request, SettledStep};
 
 use super::{NotServed, READY_TIMEOUT, RequestContext};
 use crate::replica::Replica;
-use crate::replica::clients::session_state::RequestDisposition;
+use crate::replica::clients::session_state::{CacheLookup, RequestDisposition};
 use crate::replica::core::WaitFor;
 use crate::replica::primary::order::Origin;
 
 impl Replica {
+    /// Makes the requests stale that the client has abandoned before `request`. One that is already
+    /// running stops when it next acquires its conflict keys, so it cannot overtake `request`.
+    pub(super) fn cancel_abandoned(&self, request: &Request, session: SessionId) {
+        for it in request.abandoned.iter().take(SLOTS_PER_SESSION as usize) {
+            let mut table = self.lock_session_state();
+            table.begin_request(session, it.slot, it.seq.saturating_add(1));
+        }
+    }
+
+    /// Fails if the client has abandoned the request of `origin` and sent a later change.
+    pub(super) fn check_not_cancelled(&self, origin: Origin) -> Result<(), NotServed> {
+        let (session, table) = (SessionId(origin.session), self.lock_session_state());
+        match table.cached_result(session, origin.slot, origin.seq, origin.index) {
+            CacheLookup::Stale => Err(stale_sequence_error()),
+            CacheLookup::New | CacheLookup::Done(_) => Ok(()),
+        }
+    }
+
     /// Starts `request` in its session slot, and rejects an outdated sequence number. If an earlier
     /// transmission of the request failed, returns the index of the failed operation and its errno,
     /// to be replayed.

@@ -61,6 +61,17 @@ fn late_duplicate_of_a_failed_request_changes_nothing() {
 }
 
 #[test]
+fn an_abandoned_request_does_not_take_effect_after_a_later_one() {
+    let cluster = Cluster::one_host();
+    let mut client = RawClient::open(cluster.host("gfs01"), &cluster.volume(VOLUME));
+    client.abandon((1, 1));
+    assert_eq!(client.create_as((2, 1), b"later"), Some(0));
+    assert_eq!(client.create_as((1, 1), b"abandoned"), None);
+    assert!(!cluster.brick("gfs01").join("abandoned").exists());
+    assert_eq!(client.create_as((1, 2), b"next"), Some(0));
+}
+
+#[test]
 fn invalid_names_on_the_wire_are_rejected() {
     let cluster = Cluster::one_host();
     let host = cluster.host("gfs01");

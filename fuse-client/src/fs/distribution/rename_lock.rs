@@ -9,6 +9,7 @@
 //! The lock costs two changes, and the verification one request to each replica set along the path.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -52,6 +53,17 @@ enum WalkEnd {
     Moved,
 }
 
+/// Owners that may still hold the rename lock because a request of theirs got no reply. A rename
+/// releases them all first, so there is at most one per concurrent rename.
+#[derive(Debug, Default)]
+pub(in crate::fs) struct StaleRenameLocks(Mutex<Vec<u64>>);
+
+impl StaleRenameLocks {
+    fn owners(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// Guard for the volume-wide lock that keeps other mounts from moving directories.
 pub(in crate::fs) struct RenameLockGuard<'a> {
     fs: &'a Fs,
@@ -66,8 +78,8 @@ impl Drop for RenameLockGuard<'_> {
             .fs
             .set_rename_lock(caller, self.owner, LockType::LockUnlock);
         if let Err(error) = unlocked {
-            tracing::warn!(%error, "cannot release the directory rename lock: other mounts cannot move directories \
-                 until this mount ends");
+            tracing::debug!(%error, "the directory rename lock will be released in the background");
+            self.fs.stale_rename_locks.owners().push(self.owner);
         }
     }
 }
@@ -89,9 +101,12 @@ impl Fs {
         if self.router.layout().is_none() || !moves.iter().any(needs_lock) {
             return Ok(None);
         }
+        self.release_stale_rename_locks(caller)?;
         let owner = LAST_OWNER.fetch_add(1, Ordering::Relaxed) + 1;
         while let Err(error) = self.set_rename_lock(caller, owner, LockType::LockWrite) {
             if error != FsError::Again {
+                // The primary may have granted the lock.
+                self.stale_rename_locks.owners().push(owner);
                 return Err(error);
             }
             if has_pending_signal(caller.pid) {
@@ -107,6 +122,16 @@ impl Fs {
             self.verify_ancestors(caller, it.moved, it.to)?;
         }
         Ok(Some(lock))
+    }
+
+    /// Releases the rename lock for earlier renames that may still hold it.
+    pub(in crate::fs) fn release_stale_rename_locks(&self, caller: Caller) -> FsResult<()> {
+        let owners = self.stale_rename_locks.owners().clone();
+        for owner in owners {
+            self.set_rename_lock(caller, owner, LockType::LockUnlock)?;
+            self.stale_rename_locks.owners().retain(|it| *it != owner);
+        }
+        Ok(())
     }
 
     fn set_rename_lock(&self, caller: Caller, owner: u64, how: LockType) -> FsResult<()> {

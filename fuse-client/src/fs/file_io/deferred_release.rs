@@ -31,6 +31,14 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
         let Some(session) = session.upgrade().filter(|session| !session.is_closing()) else {
             return;
         };
+        if let Some(fs) = fs.upgrade()
+            && fs
+                .session_of(Gfid::ROOT)
+                .is_ok_and(|it| Arc::ptr_eq(&it, &session))
+            && let Err(error) = fs.release_stale_rename_locks(Caller::default())
+        {
+            tracing::debug!(%error, "cannot release the directory rename lock yet");
+        }
         let holdings = session.open_state().clone();
         if !holdings.wait_idle(SHUTDOWN_POLL_INTERVAL) {
             continue;

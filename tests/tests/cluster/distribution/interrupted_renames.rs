@@ -86,3 +86,53 @@ fn late_rename_does_not_create_a_directory_cycle() {
         ["a", "b"]
     );
 }
+
+/// The source set abandons its request after 2 s. TCP would deliver that request at 3 s, after the
+/// retry has completed the rename and the entry has been renamed again.
+#[test]
+fn a_request_delayed_by_a_partition_does_not_bring_back_a_name() {
+    const PARTITION: Duration = Duration::from_millis(1_800);
+    const RETRANSMITTED_WITHIN: Duration = Duration::from_secs(4);
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let from = create_dir_in_set(&cluster, &mount, 0, "from");
+    let to = create_dir_in_set(&cluster, &mount, 1, "to");
+    for name in ["first", "file"] {
+        write_synced(&from.join(name), name);
+    }
+    // Leaves an idle connection between the sets.
+    fs::rename(from.join("first"), to.join("first")).unwrap();
+    let source = cluster.host("gfs01");
+    source.drop_between(cluster.host("gfs02"));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(PARTITION);
+            source.clear_packet_filters();
+        });
+        fs::rename(from.join("file"), to.join("file")).unwrap();
+    });
+    fs::rename(to.join("file"), to.join("final")).unwrap();
+    std::thread::sleep(RETRANSMITTED_WITHIN);
+    let mount = cluster.mount("client", SOURCE, "");
+    assert_eq!(contents(mount.path()), ["file", "first"]);
+}
+
+#[test]
+fn a_directory_rename_that_times_out_does_not_block_later_ones() {
+    let cluster = cluster();
+    let options = "io-timeout=1,entry-timeout=60,attribute-timeout=60";
+    let mount = cluster.mount("client", SOURCE, options);
+    let [a, b, c] = ["a", "b", "c"].map(|name| create_dir_in_set(&cluster, &mount, 1, name));
+    // The lock request is then the first one that the rename sends to the root's set.
+    fs::create_dir(a.join("directory")).unwrap();
+    let [from, to] = [a, b].map(|path| fs::File::open(path).unwrap());
+    cluster.host("gfs01").freeze_brickd();
+    let renamed = rustix::fs::renameat(&from, "directory", &to, "directory");
+    cluster.host("gfs01").thaw_brickd();
+    assert_eq!(renamed, Err(rustix::io::Errno::TIMEDOUT));
+    let other = cluster.mount("client", SOURCE, "");
+    let mut mv = Command::new("mv");
+    mv.arg(other.join("a/directory")).arg(other.join("c"));
+    run(mv, TIMEOUT).ok();
+    assert!(c.join("directory").exists());
+}

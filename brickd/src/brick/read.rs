@@ -229,6 +229,9 @@ impl Inner {
 
     pub fn heal_source(&self, gfid: Gfid) -> Result<HealObjectStep, Errno> {
         let inode = self.cached_inode(gfid)?;
+        // Otherwise a crash here would lose timestamps that the heal target keeps. On a full disk
+        // they stay dirty.
+        let _ = self.write_back(&inode);
         let object = self.object(gfid)?;
         let target = match inode.file_type {
             libc::S_IFLNK => self.read_link(gfid)?,

@@ -406,3 +406,13 @@ fn free_racing_with_a_heal_does_not_leak_the_file() {
         assert!(!fix.handles().contains(&file));
     }
 }
+
+#[test]
+fn the_mtime_read_for_a_heal_survives_a_crash_of_the_source() {
+    let mut source = Fixture::new();
+    let file = source.file(Gfid::ROOT, "file");
+    source.write(file, 0, b"data");
+    let sent = source.brick().heal_object(file).unwrap().object.unwrap();
+    source.crash();
+    assert_eq!(source.object(file).mtime, sent.mtime);
+}

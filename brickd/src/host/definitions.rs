@@ -63,7 +63,9 @@ impl BrickHost {
         brick: &reg::Brick,
         replica: &Replica,
     ) {
-        if replica.layout_version() != volume.layout_version
+        // A fence alone adds no set, and must not wait for an fsync on a busy disk.
+        let fence = u64::from(volume.layout_fenced);
+        if replica.layout_version() + fence < volume.layout_version
             && let Err(error) = self.store_definition(&volume.name, brick)
         {
             debug!(brick.path, %error, "cannot store the volume definition in the brick before a layout change");

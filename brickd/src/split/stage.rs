@@ -173,7 +173,8 @@ pub fn apply_metadata(
 }
 
 /// Copies the xattrs, owner and mode of the fenced replica's directory `source_gfid` to the
-/// directory `gfid` on the surviving replica.
+/// directory `gfid` on the surviving replica. If both are the same directory, also removes the
+/// xattrs that the fenced replica has removed.
 pub(super) fn copy_directory_attributes(
     source: &dyn HealSource,
     survivor: SurvivorOps<'_>,
@@ -182,6 +183,13 @@ pub(super) fn copy_directory_attributes(
 ) -> Result<(), MergeError> {
     let metadata = source.heal_object(source_gfid)?;
     let object = metadata.object.unwrap_or_default();
+    if source_gfid == gfid {
+        for name in survivor.xattr_names(gfid)?.split(|byte| *byte == 0) {
+            if !name.is_empty() && metadata.xattrs.iter().all(|xattr| xattr.name != name) {
+                survivor.remove_xattr(gfid, name)?;
+            }
+        }
+    }
     for xattr in &metadata.xattrs {
         survivor.set_xattr(gfid, &xattr.name, &xattr.value)?;
     }

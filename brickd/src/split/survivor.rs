@@ -9,9 +9,9 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{
-    self, Caller, CopyRange, Create, Extent, Fallocate, Fsync, GetAttr, GetXattr, Link, Lookup,
-    Object, Op, Read, ReadDir, ReadDirPage, ReadLink, RemoveXattr, Rename, RenameMode, RmDir,
-    SetAttr, SetXattr, SplitWork, StatFsOp, Unlink, Write,
+    self, Caller, CopyRange, Create, Extent, Fallocate, Fsync, GetAttr, GetXattr, Link, ListXattr,
+    Lookup, Object, Op, Read, ReadDir, ReadDirPage, ReadLink, RemoveXattr, Rename, RenameMode,
+    RmDir, SetAttr, SetXattr, SplitWork, StatFsOp, Unlink, Write,
 };
 
 /// Successful reply to one operation.
@@ -248,6 +248,13 @@ impl<'a> SurvivorOps<'a> {
         self.call(OpKind::Setattr(set)).map(drop)
     }
 
+    /// Returns the NUL-terminated xattr names of an object on the surviving replica.
+    pub fn xattr_names(&self, gfid: Gfid) -> Result<Bytes, FsError> {
+        let list = ListXattr { gfid: Some(gfid) };
+        self.call(OpKind::Listxattr(list))
+            .map(|reply| bytes(&reply))
+    }
+
     /// Sets an xattr of an object on the surviving replica.
     pub fn set_xattr(&self, gfid: Gfid, name: &[u8], value: &Bytes) -> OpResult {
         let set = SetXattr {
@@ -260,10 +267,10 @@ impl<'a> SurvivorOps<'a> {
     }
 
     /// Removes an xattr of an object on the surviving replica. A missing xattr is not an error.
-    pub fn remove_xattr(&self, gfid: Gfid, name: &'static [u8]) -> OpResult {
+    pub fn remove_xattr(&self, gfid: Gfid, name: &[u8]) -> OpResult {
         let remove = RemoveXattr {
             gfid: Some(gfid),
-            name: Bytes::from_static(name),
+            name: Bytes::copy_from_slice(name),
             ..Default::default()
         };
         match self.call(OpKind::Removexattr(remove)) {

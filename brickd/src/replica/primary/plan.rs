@@ -236,10 +236,11 @@ impl Planned {
         }
     }
 
-    /// Returns whether the step removes an object's last link, so that the object is freed or, by
-    /// an unlink, orphaned.
+    /// Returns whether the step removes an object's last link, so that the object is freed or
+    /// orphaned.
     pub fn removes_last_link(&self) -> bool {
-        let orphan = matches!(self.step(), Some(Step::Unlink(step)) if step.orphan);
+        let orphan = matches!(self.step(), Some(Step::Unlink(step)) if step.orphan)
+            || matches!(self.step(), Some(Step::Rename(step)) if step.replaced_orphan);
         self.freed.is_some() || orphan
     }
 

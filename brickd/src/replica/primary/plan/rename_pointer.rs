@@ -161,7 +161,9 @@ fn replace_local(
     match context.pointer_at(to_parent, &op.to_name)? {
         Some(behind) if behind.pointer_id == at.pointer_id => {}
         Some(other) => {
-            return Err(Prerequisite::Local(Box::new(other.hidden_unlink_step(&op.to_name))).into());
+            return Err(
+                Prerequisite::Local(Box::new(other.hidden_unlink_step(&op.to_name))).into(),
+            );
         }
         None => {
             let link = LinkStep {

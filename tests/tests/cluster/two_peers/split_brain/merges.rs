@@ -439,3 +439,34 @@ fn preallocated_space_survives_a_merge() {
         });
     }
 }
+
+#[test]
+fn an_xattr_removed_from_a_directory_stays_removed() {
+    use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
+
+    let set = |path: PathBuf, name: &str| setxattr(path, name, b"1", XattrFlags::empty()).unwrap();
+    let has = |path: PathBuf, name: &str| getxattr(path, name, &mut [0; 8]).is_ok();
+    let split = SplitBrain::new(|root| {
+        for name in ["one", "two", "both"] {
+            fs::create_dir(root.join(name)).unwrap();
+            set(root.join(name), "user.removed");
+            set(root.join(name), "user.kept");
+        }
+    });
+    let work = |side: &'static str| {
+        move |root: &Path| {
+            removexattr(root.join(side), "user.removed").unwrap();
+            set(root.join("both"), &format!("user.{side}"));
+        }
+    };
+    split.diverge(work("one"), work("two"));
+    split.wait_merged();
+    split.wait_on_both_mounts("each side's removal is merged", |root| {
+        let is_merged =
+            |side| has(root.join(side), "user.kept") && !has(root.join(side), "user.removed");
+        is_merged("one") && is_merged("two")
+    });
+    let both = split.mounts[0].join("both");
+    assert!(has(both.clone(), "user.one") || has(both, "user.two"));
+    split.finish();
+}

@@ -206,7 +206,9 @@ impl Node {
         let mut state = applied.state().clone();
         let last = self.metrics().last_applied.map_or(0, |log_id| log_id.index);
         for entry in self.log.entries_after(last) {
-            if let EntryPayload::Normal(change) = &entry.payload {
+            if let EntryPayload::Normal(change) = &entry.payload
+                && !super::claims::is_stale_expiry(&change.command, entry.log_id.leader_id.term)
+            {
                 state.apply(entry.log_id.index, change);
             }
         }

@@ -195,7 +195,7 @@ pub async fn break_lock(name: &str, global: &Global) -> Result<Report, Failure> 
     let Some(claim) = find(&list.claims, ClaimKind::ClaimLock, name).next() else {
         return Err(Failure(format!("lock: failed: nobody holds {name}")));
     };
-    pool.release(claim.id).await;
+    pool.try_release(claim.id).await?;
     Ok(Report::message(format!(
         "lock: success: {name} was revoked from {}",
         claim.holder

@@ -96,12 +96,17 @@ impl PoolClient {
         }
     }
 
-    /// Releases the claim `id`. Errors are ignored, because an unreleased claim expires after its
-    /// TTL.
-    pub async fn release(&mut self, id: u64) {
+    /// Releases the claim `id`.
+    pub async fn try_release(&mut self, id: u64) -> Result<(), Failure> {
         let release =
             async |client: &mut ClaimsClient<Channel>| client.release(ClaimId { id }).await;
-        drop(self.call_with_failover(release).await);
+        self.call_with_failover(release).await.map(drop)
+    }
+
+    /// Releases this process's own claim `id`. Errors are ignored, because a claim that is no longer
+    /// renewed expires after its TTL.
+    pub async fn release(&mut self, id: u64) {
+        drop(self.try_release(id).await);
     }
 
     /// Lists all claims in the registry, and adds the peers named in the reply to the failover

@@ -2,7 +2,7 @@
 #
 #   docker build --tag mortar --file packaging/Dockerfile .
 #
-# packaging/compose.yml says what its containers need.
+# packaging/compose.yml lists the capabilities and devices that its containers need.
 ARG RUST_IMAGE=rust:1.95-bookworm
 ARG DEBIAN_IMAGE=debian:bookworm-slim
 

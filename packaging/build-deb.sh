@@ -1,9 +1,9 @@
 #!/bin/sh
-# Makes a Debian package of a release build, and prints its name:
+# Builds a Debian package from a release build, and prints its path:
 #
-#   cargo build --release && packaging/build-deb.sh [FOLDER]
+#   cargo build --release && packaging/build-deb.sh [DIRECTORY]
 #
-# BUILD=dir takes the programs from another folder.
+# BUILD=dir takes the binaries from another directory.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -16,7 +16,7 @@ chmod 755 "$tree"
 BUILD=$build DESTDIR=$tree "$here/install.sh" >/dev/null
 strip "$tree/usr/sbin/brickd" "$tree/usr/bin/mortar" "$tree/sbin/mount.mortar"
 gzip -9n "$tree"/usr/share/man/man[18]/*
-# Where / and /usr are one, dpkg must not be given files under both names.
+# With a merged /usr, a package must not ship files under both /sbin and /usr/sbin.
 mkdir -p "$tree/usr/sbin"
 mv "$tree"/sbin/* "$tree/usr/sbin/"
 rmdir "$tree/sbin"
@@ -25,7 +25,7 @@ install -m 644 "$here"/monitoring/* "$tree/usr/share/doc/mortar/"
 
 version=$("$build/mortar" --version | awk '{print $NF}')
 architecture=$(dpkg --print-architecture)
-# The oldest C library that has all that the programs call.
+# The oldest glibc version that provides all symbols that the binaries use.
 libc=$(objdump -T "$tree"/usr/bin/mortar "$tree"/usr/sbin/brickd "$tree"/usr/sbin/mount.mortar |
     grep -o 'GLIBC_[0-9.]*' | sort -Vu | tail -1 | cut -d_ -f2)
 mkdir "$tree/DEBIAN"
@@ -39,8 +39,8 @@ Recommends: logrotate
 Section: admin
 Priority: optional
 Installed-Size: $(du -ks "$tree" | cut -f1)
-Description: distributed file system of folders on ordinary hosts
- Folders on several hosts become one file system, mounted with 'mount -t mortar'.
+Description: distributed file system of directories on ordinary hosts
+ Directories on several hosts become one file system, mounted with 'mount -t mortar'.
  Every write is on two hosts, and either may fail without any program noticing.
 EOF
 echo /etc/logrotate.d/mortar >"$tree/DEBIAN/conffiles"
@@ -49,7 +49,7 @@ cat >"$tree/DEBIAN/postinst" <<'EOF'
 set -e
 if [ "$1" = configure ] && [ -d /run/systemd/system ]; then
     systemctl daemon-reload
-    # An upgrade goes on with the new programs; a new host decides itself whether it is a server.
+    # An upgrade restarts a running brickd. A new installation does not enable it.
     systemctl try-restart brickd.service
 fi
 EOF

@@ -1,10 +1,10 @@
 #!/bin/sh
-# Makes mount.mortar and mortar as static programs, which need no C library where they run: for
-# Alpine, for old releases of Debian, and for images that hold nothing else.
+# Builds mount.mortar and mortar as static binaries, which need no C library at run time: for
+# Alpine, old Debian releases and scratch images.
 #
-#   packaging/build-static.sh [FOLDER]
+#   packaging/build-static.sh [DIRECTORY]
 #
-# PROFILE=dev makes them of a debug build.
+# PROFILE=dev uses a debug build.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -12,7 +12,7 @@ to=$(cd "${1:-.}" && pwd)
 cd "$here/.."
 messages=$(cargo build --profile "${PROFILE:-release}" --workspace --bins --message-format json)
 
-# Rust's own library is made for both ways of linking, so nothing has to be built anew.
+# Rust's standard library supports static and dynamic linking, so no dependency is rebuilt.
 link() { # PROGRAM SOURCE LIBRARY
     library=$(printf '%s\n' "$messages" | grep -o "[^\"]*/lib$3-[0-9a-f]*\.rlib" | tail -1)
     rustc --edition 2024 --crate-name "$3_static" "$2" --extern "$3=$library" \

@@ -1,7 +1,7 @@
-# Three hosts, a volume with two copies of each file, and a client:
+# Three hosts, a volume with two replicas, and a client:
 #
 #   docker compose -f packaging/compose.yml up
-#   docker compose -f packaging/compose.yml exec client sh     # begins in the volume, at /data
+#   docker compose -f packaging/compose.yml exec client sh     # starts in the volume, at /data
 #
 # The files are in the volumes gfs01 and gfs02. 'down' keeps them, 'down --volumes' deletes them.
 
@@ -9,7 +9,7 @@ x-peer: &peer
   image: mortar
   restart: unless-stopped
   stop_grace_period: 30s
-  # For attributes named trusted.*, and to open files by their handles.
+  # For trusted.* xattrs and open_by_handle_at(2).
   cap_add: [SYS_ADMIN, DAC_READ_SEARCH]
 
 services:
@@ -33,12 +33,12 @@ services:
     depends_on: [gfs01]
     volumes: ["gfs03:/var/lib/mortar"]
 
-  # Makes the pool and the volume, and ends. It changes nothing when they exist.
+  # Creates the pool and the volume, and exits. It is idempotent.
   pool:
     image: mortar
     pull_policy: never
     depends_on: [gfs01, gfs02, gfs03]
-    # With the admin socket of gfs01.
+    # Provides the admin socket of gfs01.
     volumes: ["gfs01:/var/lib/mortar"]
     command:
       - sh
@@ -54,7 +54,7 @@ services:
   client:
     image: mortar
     pull_policy: never
-    # The hosts too, so that they stop after it.
+    # Lists the hosts too, so that they stop after the client.
     depends_on:
       gfs01: {condition: service_started}
       gfs02: {condition: service_started}
@@ -63,7 +63,7 @@ services:
     restart: unless-stopped
     cap_add: [SYS_ADMIN]
     devices: [/dev/fuse]
-    # Docker's profile of AppArmor forbids every mount.
+    # Docker's default AppArmor profile denies all mounts.
     security_opt: ["apparmor:unconfined"]
     working_dir: /data
     command: mount.mortar --foreground gfs01,gfs02,gfs03:/v01 /data

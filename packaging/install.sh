@@ -4,13 +4,13 @@
 #   cargo build --release && sudo packaging/install.sh
 #
 # brickd            -> /usr/sbin            the server (with a systemd unit, not enabled)
-# mortar            -> /usr/bin             the command line, with completions and manual pages
-# mount-mortar      -> /sbin/mount.mortar   what 'mount -t mortar' runs (and 'mount -o remount', as
+# mortar            -> /usr/bin             the CLI, with completions and manual pages
+# mount-mortar      -> /sbin/mount.mortar   the helper for 'mount -t mortar' (and 'mount -o remount', as
 #                                           /sbin/mount.fuse.mortar)
 #
-# BUILD=dir takes the programs from another folder; DESTDIR=dir installs below another root, as a
-# package's build does. 'install.sh --remove' takes away what this put in place; the data in
-# /var/lib/mortar and in the brick folders stays.
+# BUILD=dir takes the binaries from another directory. DESTDIR=dir installs below another root,
+# for package builds. 'install.sh --remove' uninstalls Mortar, and keeps the data in
+# /var/lib/mortar and in the bricks.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -42,7 +42,7 @@ remove() {
         "$unit_dir/brickd.service" "$root/etc/logrotate.d/mortar" "$man_dir/man1/mortar.1" \
         "$man_dir"/man1/mortar-*.1 "$man_dir/man8/brickd.8" "$man_dir/man8/mount.mortar.8"
     reload_units
-    echo "Mortar is removed; data in /var/lib/mortar and in brick folders is untouched."
+    echo "Mortar is removed; data in /var/lib/mortar and in brick directories is untouched."
 }
 
 [ -n "$root" ] || [ "$(id -u)" -eq 0 ] || fail "run it as root, or set DESTDIR"

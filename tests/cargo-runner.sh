@@ -5,7 +5,7 @@ set -eu
 sandbox=${0%/*}/sandbox.sh
 
 case $1 in
-*/deps/cluster-*) exec "$@" ;; # It makes one sandbox per test.
+*/deps/cluster-*) exec "$@" ;; # It creates one sandbox per test.
 */deps/*) ;;
 *) exec "$@" ;; # cargo run
 esac

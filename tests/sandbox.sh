@@ -3,7 +3,7 @@
 # Its processes, mounts and files disappear when it ends or when its caller dies.
 #
 #   sandbox.sh [--host-network] PROGRAM [ARGUMENT...]
-#   sandbox.sh --check      prints what this machine lacks for that, and fails if it lacks anything
+#   sandbox.sh --check      prints the first missing prerequisite and fails, or succeeds silently
 set -eu
 export PATH="$PATH:/usr/sbin:/sbin"
 
@@ -27,7 +27,7 @@ check() {
     error=$("$0" true 2>&1) || lacks "namespaces and loop mounts ($(echo "$error" | head -n 1))"
 }
 
-# As PID 1 of the new namespaces.
+# Runs as PID 1 of the new namespaces.
 init() {
     mkdir -p /run/netns /run/mortar-test
     mount -t tmpfs tmpfs /run/netns
